@@ -1,13 +1,13 @@
-"""Users, roles and permissions: who may do what, decided without a loop, a clock or a file.
+"""Role-based access control: users, roles and permissions. Sans-I/O: no event loop, clock or files.
 
 ==============  ====================================================================================================
-``ranges``      a union of key ranges, and whether it covers another one
-``store``       users, roles and the auth revision: the replicated state, and the checks on it
-``tokens``      the tokens with which users are logged in
-``changes``     what a log entry changes in the store, and the answer for whoever asked for it
-``requests``    what each request for key-values and leases needs
-``policies``    the table from every RPC to what it needs
+``ranges``      a union of key ranges with coverage checks
+``store``       the replicated state (users, roles, auth revision) and the permission checks
+``tokens``      login tokens
+``changes``     the log entries that modify the store, and their response types
+``requests``    the permissions that KV and lease requests require
+``policies``    the access policy of each RPC
 ==============  ====================================================================================================
 
-A password never comes here, only its hash; a token never either, only its digest.
+This package sees only password hashes and token digests, never a password or a token.
 """

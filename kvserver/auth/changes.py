@@ -1,7 +1,7 @@
-"""Changes of users and roles as they stand in the log, and what applying one does and answers.
+"""User and role changes: their log encoding, how they are applied, and their response types.
 
-A change is one byte that numbers it, and the serialized request. The numbers stand on disk and between members: never
-reuse or renumber one. A request carries a password as its bcrypt hash in ``hashedPassword``, and ``password`` is empty.
+A change is a one-byte type number followed by the serialized request. The numbers are persisted and replicated: never
+reuse or renumber them. Requests carry the bcrypt hash in ``hashedPassword`` and leave ``password`` empty.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from kvserver.proto import rpc_pb2 as pb
 
 
 class Change(NamedTuple):
-    """One kind of change."""
+    """A type of auth change."""
 
     number: int
     request: Any
-    """The class of its request."""
+    """The request class."""
     response: Any
-    """The class of its response, which has nothing but a header."""
+    """The response class, which contains only a header."""
     make: Callable[[AuthStore, Any], None]
 
 
@@ -76,6 +76,6 @@ CHANGES = {
         lambda store, request: store.revoke_permission(request.role, request.key, request.range_end),
     ),
 }
-"""The changes by the names of their RPCs."""
+"""Change types by RPC name."""
 
 BY_NUMBER = {change.number: change for change in CHANGES.values()}

@@ -1,10 +1,10 @@
-"""The table from every RPC to what it needs once authentication is enabled. An RPC without a row is refused.
+"""The access policy of each RPC when authentication is enabled. An RPC without a policy is denied.
 
-What is written is judged when it is applied, by ``StateMachine`` with the state of that moment; its row only asks for a
-user. Reads are judged by their row, once more if users or roles change before the answer leaves. Open calls that go on
-delivering are judged again at every change.
+``StateMachine`` authorizes writes at apply time, against the state at that point, so their policy only requires an
+authenticated user. Reads are checked by their policy, and again if users or roles change before the response is sent.
+Open streams are rechecked on every change.
 
-Where a row asks for more than etcd, its comment says why.
+A policy that is stricter than etcd's has a comment explaining why.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvserver.proto import rpc_pb2 as pb
 from kvserver.proto.conventions import prefix_end
 
 Check = Callable[[RequestChecks, Identity | None, Any], None]
-"""Raises what the caller is told who may not make a request."""
+"""Raises the error to return if the caller is not authorized to make the request."""
 
 
 def _nothing(request: object) -> bool:
@@ -33,23 +33,25 @@ def _everything(request: object) -> bool:
 
 
 class Policy(NamedTuple):
-    """What one RPC needs."""
+    """The access policy of one RPC."""
 
     check: Check
     reveals: Callable[[Any], bool] = _nothing
-    """Whether the answer to a request tells what its reader may lose the right to see before it leaves. Never true for
-    a request that changes something: it was judged when that was done."""
+    """Whether the response contains data that the caller could lose access to before it is sent. Never true for a
+    write, which is authorized at apply time.
+    """
     parse: Callable[[bytes], Any] = bytes
-    """Decodes a message of a streaming call; unary calls come parsed."""
+    """Decodes a message of a streaming call. Unary requests arrive parsed."""
     is_anonymous: bool = False
-    """Whether nobody looks who calls: a token that has ended must not keep its owner from logging in again."""
+    """Whether credentials are ignored. An expired token must not prevent its owner from logging in again."""
     after_catching_up: bool = False
-    """Whether it is judged only after the member has caught up with the leader: for changes that the log does not judge
-    again when it applies them."""
+    """Whether the check waits until the member has caught up with the leader. Used for changes that are not rechecked
+    at apply time.
+    """
 
 
 def _anybody(checks: RequestChecks, who: Identity | None, request: object) -> None:
-    """Need nothing."""
+    """Allow any caller."""
 
 
 def _user(checks: RequestChecks, who: Identity | None, request: object) -> None:
@@ -66,10 +68,10 @@ def _nobody(checks: RequestChecks, who: Identity | None, request: object) -> Non
 
 
 DENIED = Policy(_nobody)
-"""What holds for an RPC without a row."""
+"""The default for RPCs that have no policy."""
 
 FOR_USERS = Policy(_user)
-"""For every user: what a write may change is judged when it is applied."""
+"""Allows any authenticated user. Writes are authorized at apply time."""
 
 
 def _range(checks: RequestChecks, who: Identity | None, request: pb.RangeRequest) -> None:
@@ -84,7 +86,7 @@ def _txn(checks: RequestChecks, who: Identity | None, txn: Txn) -> None:
 
 
 def _is_short_read(txn: Txn) -> bool:
-    """Return whether a txn only reads, and is judged at one go; a long one is judged by ``NodeService`` as it runs."""
+    """Return whether a txn is read-only and checked in one step. ``NodeService`` checks long txns as they run."""
     return txn.is_read_only and not txn.is_long
 
 
@@ -128,8 +130,8 @@ def _role_get(checks: RequestChecks, who: Identity | None, request: pb.AuthRoleG
         checks.store.check_root(who)
 
 
-# The lock and election services read and write below ``name/``. A contender's key ends in its lease's id, so nobody can
-# be granted that key alone; etcd, which makes the single requests with the caller's token, comes to the same end.
+# The lock and election services read and write under ``name/``. A contender's key ends in its lease ID, so it cannot be
+# granted on its own. etcd makes the individual requests with the caller's token, which has the same effect.
 
 
 def _contenders(checks: RequestChecks, who: Identity | None, name: bytes, *, write: bool) -> None:

@@ -1,4 +1,4 @@
-"""A union of key ranges: what a user may read, or write."""
+"""A union of key ranges, used for a user's read and write permissions."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from kvserver.proto.conventions import EVERY_KEY, exclusive_end
 
 
 class KeyRanges:
-    """A union of key ranges, merged so that one search decides about any range.
+    r"""A union of key ranges, merged so that a coverage check is one binary search.
 
-    Ranges are given as in the protocol: an empty end stands for the single key, ``b"\\0"`` for every key from the start
-    on. Ranges that touch count as one.
+    Ranges follow the protocol's convention: an empty end means the single key, and ``b"\\0"`` means all keys from the
+    start key on. Adjacent ranges are merged.
 
-    Hot: :meth:`covers` runs once for each key or range of a request of a user (0.3 us).
+    Hot path: :meth:`covers` runs once per key or range of an authenticated request (0.3 us).
 
     Args:
-        ranges: (key, range_end), in any order.
+        ranges: (key, range_end) pairs, in any order.
     """
 
     __slots__ = ("_ends", "_starts")
@@ -25,7 +25,7 @@ class KeyRanges:
     def __init__(self, ranges: Iterable[tuple[bytes, bytes]] = ()) -> None:
         self._starts: list[bytes] = []
         self._ends: list[bytes | None] = []
-        """The end of the range that begins at the same place of ``_starts``; None: it has no end."""
+        """Range ends, parallel to ``_starts``. None means unbounded."""
         for start, end in sorted(
             ((key, exclusive_end(key, range_end)) for key, range_end in ranges),
             key=_by_start,
@@ -41,7 +41,7 @@ class KeyRanges:
             self._ends.append(end)
 
     def holds(self, key: bytes) -> bool:
-        """Return whether a key lies in the union. Hot: once a user's read."""
+        """Return whether the union contains a key. Hot path: runs once per authenticated read."""
         place = bisect_right(self._starts, key)
         if not place:
             return False
@@ -49,10 +49,9 @@ class KeyRanges:
         return end is None or key < end
 
     def covers(self, key: bytes, range_end: bytes = b"") -> bool:
-        """Return whether a whole range, given as in the protocol, lies in the union.
+        """Return whether the union contains the whole range, given in the protocol's convention.
 
-        A range that ends before it begins holds no key. It counts as covered if all from its end to its start is, as in
-        etcd.
+        An inverted range is empty. As in etcd, it counts as covered if the span from its end to its start is covered.
         """
         place = bisect_right(self._starts, key)
         if not place:

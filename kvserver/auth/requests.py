@@ -1,7 +1,7 @@
-"""What each request for key-values and leases needs; the checks run when a read is made and when a write is applied.
+"""Permission checks for KV and lease requests. Reads are checked when served, writes when applied.
 
-One recursive walk looks at all parts of a txn, nested ones too, on both branches: what a txn would do only if its
-compares came out otherwise is checked as well, or its outcome would tell what the user may not read.
+A txn is checked recursively, including both branches and nested txns. The branch that is not taken must be checked too,
+or the outcome would leak data that the user cannot read.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from kvserver.proto.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, Rang
 
 
 class RequestChecks:
-    """Checks requests against users' permissions.
+    """Checks requests against user permissions.
 
-    Every method raises what :meth:`AuthStore.check_range` raises, and does nothing while authentication is disabled.
+    All methods raise the errors of :meth:`AuthStore.check_range`, and are no-ops while authentication is disabled.
 
     Args:
-        store: users and roles.
-        lessor: knows which keys hang on a lease.
+        store: The users and roles.
+        lessor: Provides the keys attached to each lease.
     """
 
     def __init__(self, store: AuthStore, lessor: Lessor) -> None:
@@ -35,7 +35,7 @@ class RequestChecks:
         self.store.check_range(who, request.key, request.range_end)
 
     def put(self, who: Identity | None, request: PutRequest) -> None:
-        """Check a put: the previous version is a read, and a lease that is used has to be the user's to end."""
+        """Check a put. ``prev_kv`` requires read access, and a lease requires permission to revoke it."""
         check = self.store.check_range
         check(who, request.key, b"", write=True)
         if request.lease:
@@ -44,20 +44,20 @@ class RequestChecks:
             check(who, request.key, b"")
 
     def delete_range(self, who: Identity | None, request: DeleteRangeRequest) -> None:
-        """Check a deletion: the previous versions are a read."""
+        """Check a delete. ``prev_kv`` requires read access."""
         check = self.store.check_range
         check(who, request.key, request.range_end, write=True)
         if request.prev_kv:
             check(who, request.key, request.range_end)
 
     def txn(self, who: Identity | None, txn: Txn) -> None:
-        """Check a txn with all that is in it; a compare is a read."""
+        """Check a txn recursively. Compares require read access."""
         self._compares(who, txn.compares)
         for operation in (*txn.success, *txn.failure):
             self._operation(who, operation)
 
     def txn_slices(self, who: Identity | None, txn: Txn) -> Generator[None, None, None]:
-        """Check a txn as :meth:`txn` does, a slice a step; users and roles must not change in between."""
+        """Like :meth:`txn`, but yield after each slice. Users and roles must not change between slices."""
         compares = iter(txn.compares)
         while some := list(islice(compares, SLICE_OPERATIONS)):
             self._compares(who, some)
@@ -86,11 +86,11 @@ class RequestChecks:
             self.txn(who, operation)
 
     def lease_write(self, who: Identity | None, lease_id: int) -> None:
-        """Check that somebody may renew, end or use a lease: with it all its keys live and go."""
+        """Check that the user may renew, revoke or attach to a lease, which controls the lifetime of all its keys."""
         self._lease(who, lease_id, write=True)
 
     def lease_read(self, who: Identity | None, lease_id: int) -> None:
-        """Check that somebody may learn the names of a lease's keys."""
+        """Check that the user may list a lease's keys."""
         self._lease(who, lease_id, write=False)
 
     def _lease(self, who: Identity | None, lease_id: int, *, write: bool) -> None:
@@ -99,13 +99,13 @@ class RequestChecks:
             return
         keys = self._lessor.keys(lease_id)
         try:
-            store.check_range(who, keys[0], keys[-1] + b"\0", write=write)  # mostly they lie together
+            store.check_range(who, keys[0], keys[-1] + b"\0", write=write)  # usually contiguous
         except errors.PermissionDeniedError:
             for key in keys:
                 store.check_range(who, key, b"", write=write)
 
     def all_leases(self, who: Identity | None) -> None:
-        """Check that somebody may learn of all leases."""
+        """Check that the user may list all leases."""
         if not self.store.is_root(who):
             for lease_id in self._lessor.leases():
                 self._lease(who, lease_id, write=False)

@@ -1,16 +1,15 @@
-"""Users, roles and the auth revision: the replicated state of authentication, and the checks on it.
+"""The replicated auth state (users, roles and the auth revision) and the permission checks.
 
-States: *disabled*, where everybody may do everything and users and roles can be prepared, and *enabled*. Every change
-of a user or a role, and disabling, raises the auth revision by one. A request carries the auth revision at which its
-user was known. When the request is applied at a later one it is refused, and the client asks again.
+While authentication is *disabled*, all requests are allowed and users and roles can be set up. Every change to a user
+or role, and disabling, increments the auth revision. A request carries the auth revision at which its user was
+authenticated. If it is applied at a later revision, it is rejected and the client retries.
 
-The user ``root`` with the role ``root`` has to exist before authentication can be enabled, and stays while it is. The
-role ``root`` may do everything; it can be granted though nobody created it.
+The user ``root`` must exist and have the role ``root`` for authentication to be *enabled*, and cannot be removed while
+it is. The role ``root`` has all permissions and can be granted without being created.
 
-:meth:`AuthStore.dump` returns users and roles as the messages in which etcd keeps them, :meth:`AuthStore.load` takes
-them back.
+:meth:`AuthStore.dump` and :meth:`AuthStore.load` convert users and roles to and from etcd's storage messages.
 
-Codes, texts and the order of the checks are etcd's.
+Error codes, error messages and the order of the checks match etcd's.
 """
 
 from __future__ import annotations
@@ -28,13 +27,13 @@ from kvserver.proto.auth_pb2 import User as UserMessage
 from kvserver.proto.conventions import EVERY_KEY
 
 ROOT = "root"
-"""The name of the user and of the role that may do everything."""
+"""The name of the superuser and of the role that has all permissions."""
 
 READ, WRITE, READWRITE = Permission.READ, Permission.WRITE, Permission.READWRITE
 
 
 class Identity(NamedTuple):
-    """Who asks: a user, and the auth revision at which the user was known."""
+    """The caller: a user name and the auth revision at which the user was authenticated."""
 
     user: str
     revision: int
@@ -42,21 +41,20 @@ class Identity(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """A user; ``password`` is a bcrypt hash, empty for one who can log in by certificate only."""
+    """A user. ``password`` is a bcrypt hash, or empty if the user can only authenticate by certificate."""
 
     password: str = ""
     no_password: bool = False
     roles: tuple[str, ...] = ()
-    """In order."""
+    """Sorted."""
 
 
 Role = dict[tuple[bytes, bytes], Permission.Type.ValueType]
-"""The permissions of a role: (key, range_end) as in the protocol, and READ, WRITE or READWRITE. In order of the keys;
-those with equal keys in the order in which they were granted."""
+"""A role's permissions: maps (key, range_end) to READ, WRITE or READWRITE. Sorted by key, then in grant order."""
 
 
 class AuthState(NamedTuple):
-    """All there is to users and roles, as plain data; tokens are left out."""
+    """All users and roles as plain data, without tokens."""
 
     enabled: bool
     revision: int
@@ -66,7 +64,7 @@ class AuthState(NamedTuple):
 
 
 class Rights(NamedTuple):
-    """What a user may do."""
+    """A user's effective permissions."""
 
     is_root: bool
     reads: KeyRanges
@@ -77,9 +75,9 @@ class AuthStore:
     """The users and roles of a cluster.
 
     Attributes:
-        enabled: whether users need permissions.
-        revision: counts the changes; 1 in a new cluster.
-        tokens: who is logged in.
+        enabled: Whether permissions are enforced.
+        revision: The auth revision. Starts at 1 and increments on each change.
+        tokens: The active login tokens.
     """
 
     def __init__(self, token_ttl_seconds: float) -> None:
@@ -89,19 +87,19 @@ class AuthStore:
         self._users: dict[str, User] = {}
         self._roles: dict[str, Role] = {}
         self._rights: dict[str, Rights] = {}
-        """What users may do at this revision, for those who asked."""
+        """Lazily filled cache of effective permissions at the current revision."""
 
     # -- checks ---------------------------------------------------------------------------------------------------
 
     def check_range(self, who: Identity | None, key: bytes, range_end: bytes, *, write: bool = False) -> None:
-        """Check that somebody may read, or write, a range given as in the protocol.
+        """Check that the caller may read or write a range, given in the protocol's convention.
 
-        Hot: once for each key or range of a user's request.
+        Hot path: runs once per key or range of an authenticated request.
 
         Raises:
-            UserEmptyError: nobody asks.
-            AuthOldRevisionError: users or roles were changed since the user was known.
-            PermissionDeniedError: the user may not.
+            UserEmptyError: The caller is not authenticated.
+            AuthOldRevisionError: Users or roles changed after the caller was authenticated.
+            PermissionDeniedError: The user lacks the permission.
         """
         if not self.enabled:
             return
@@ -116,28 +114,28 @@ class AuthStore:
         raise errors.PermissionDeniedError
 
     def may_read(self, user: str, key: bytes) -> bool:
-        """Return whether somebody who is known at this revision may read a key, if that was found out before.
+        """Return whether cached permissions allow a user authenticated at this revision to read a key.
 
-        False says nothing: :meth:`check_range` looks closer. Hot: once a user's read.
+        False is inconclusive: fall back to :meth:`check_range`. Hot path: runs once per authenticated read.
         """
         rights = self._rights.get(user)
         return rights is not None and (rights.is_root or rights.reads.holds(key))
 
     def may_write(self, who: Identity, key: bytes) -> bool:
-        """Return whether somebody may write a key, if that was found out before.
+        """Return whether cached permissions allow the caller to write a key.
 
-        False says nothing, as in :meth:`may_read`. Hot: once a user's write.
+        False is inconclusive, as in :meth:`may_read`. Hot path: runs once per authenticated write.
         """
         rights = self._rights.get(who.user)
         return rights is not None and who.revision == self.revision and (rights.is_root or rights.writes.holds(key))
 
     def check_root(self, who: Identity | None) -> None:
-        """Check that somebody has the role root.
+        """Check that the caller has the root role.
 
         Raises:
-            UserEmptyError: nobody asks.
-            UserNotFoundError: there is no such user; known by a certificate, then.
-            PermissionDeniedError: the user has not.
+            UserEmptyError: The caller is not authenticated.
+            UserNotFoundError: The caller's certificate names a user that does not exist.
+            PermissionDeniedError: The user does not have the role.
         """
         if not self.enabled:
             return
@@ -149,11 +147,11 @@ class AuthStore:
             raise errors.PermissionDeniedError
 
     def is_root(self, who: Identity | None) -> bool:
-        """Return whether somebody may do everything."""
+        """Return whether the caller has all permissions."""
         return not self.enabled or (who is not None and ROOT in self._users.get(who.user, _NOBODY).roles)
 
     def has_role(self, who: Identity | None, role: str) -> bool:
-        """Return whether a role is granted to somebody."""
+        """Return whether the caller has a role."""
         return who is not None and role in self._users.get(who.user, _NOBODY).roles
 
     def _find_rights(self, name: str) -> Rights:
@@ -175,11 +173,11 @@ class AuthStore:
     # -- enabling -------------------------------------------------------------------------------------------------
 
     def enable(self) -> None:
-        """Have everybody need permissions from now on.
+        """Enable authentication.
 
         Raises:
-            RootUserNotExistError: there is no user root.
-            RootRoleNotExistError: the user root has not the role root.
+            RootUserNotExistError: The root user does not exist.
+            RootRoleNotExistError: The root user does not have the root role.
         """
         if self.enabled:
             return
@@ -191,7 +189,7 @@ class AuthStore:
         self.enabled = True
 
     def disable(self) -> None:
-        """Let everybody do everything from now on; all tokens end."""
+        """Disable authentication and invalidate all tokens."""
         if self.enabled:
             self.enabled = False
             self.tokens.clear()
@@ -203,7 +201,7 @@ class AuthStore:
         """Return a user.
 
         Raises:
-            UserNotFoundError: there is no such user.
+            UserNotFoundError: The user does not exist.
         """
         try:
             return self._users[name]
@@ -215,14 +213,14 @@ class AuthStore:
         return self._users.get(name)
 
     def users(self) -> list[str]:
-        """Return the names of all users, in order."""
+        """Return all user names, sorted."""
         return sorted(self._users, key=str.encode)
 
     def add_user(self, name: str, password: str, *, no_password: bool = False) -> None:
         """Add a user without roles.
 
         Raises:
-            UserEmptyError, UserExistsError: the name is empty, or taken.
+            UserEmptyError, UserExistsError: The name is empty or already in use.
         """
         if not name:
             raise errors.UserEmptyError
@@ -232,11 +230,11 @@ class AuthStore:
         self._changed()
 
     def delete_user(self, name: str) -> None:
-        """Delete a user, whose tokens end.
+        """Delete a user and invalidate the user's tokens.
 
         Raises:
-            InvalidAuthManagementError: it is root, and authentication is enabled.
-            UserNotFoundError: there is no such user.
+            InvalidAuthManagementError: The user is root and authentication is enabled.
+            UserNotFoundError: The user does not exist.
         """
         if self.enabled and name == ROOT:
             raise errors.InvalidAuthManagementError
@@ -246,10 +244,10 @@ class AuthStore:
         self._changed()
 
     def change_password(self, name: str, password: str) -> None:
-        """Give a user another password; the tokens end. One who has none goes on without.
+        """Change a user's password and invalidate the user's tokens. A passwordless user stays passwordless.
 
         Raises:
-            UserNotFoundError: there is no such user.
+            UserNotFoundError: The user does not exist.
         """
         user = self.user(name)
         self._users[name] = replace(user, password="" if user.no_password else password)
@@ -257,10 +255,10 @@ class AuthStore:
         self._changed()
 
     def grant_role(self, name: str, role: str) -> None:
-        """Grant a role to a user; nothing happens if the user has it.
+        """Grant a role to a user. Idempotent.
 
         Raises:
-            UserNotFoundError, RoleNotFoundError: there is no such user, or role.
+            UserNotFoundError, RoleNotFoundError: The user or the role does not exist.
         """
         user = self.user(name)
         if role != ROOT:
@@ -270,12 +268,12 @@ class AuthStore:
             self._changed()
 
     def revoke_role(self, name: str, role: str) -> None:
-        """Take a role from a user.
+        """Revoke a role from a user.
 
         Raises:
-            InvalidAuthManagementError: it is root's role root, and authentication is enabled.
-            UserNotFoundError: there is no such user.
-            RoleNotGrantedError: the user has not the role.
+            InvalidAuthManagementError: The user and the role are both root, and authentication is enabled.
+            UserNotFoundError: The user does not exist.
+            RoleNotGrantedError: The user does not have the role.
         """
         if self.enabled and name == role == ROOT:
             raise errors.InvalidAuthManagementError
@@ -288,10 +286,10 @@ class AuthStore:
     # -- roles ----------------------------------------------------------------------------------------------------
 
     def role(self, name: str) -> Role:
-        """Return the permissions of a role; not to be changed.
+        """Return a role's permissions. The caller must not modify them.
 
         Raises:
-            RoleNotFoundError: there is no such role.
+            RoleNotFoundError: The role does not exist.
         """
         try:
             return self._roles[name]
@@ -299,10 +297,10 @@ class AuthStore:
             raise errors.RoleNotFoundError from None
 
     def permissions(self, name: str) -> list[Permission]:
-        """Return the permissions of a role in order of their keys; the role root has one for every key.
+        """Return a role's permissions, sorted by key. The root role has one permission that covers all keys.
 
         Raises:
-            RoleNotFoundError: there is no such role.
+            RoleNotFoundError: The role does not exist.
         """
         role = self.role(name)
         if name == ROOT:
@@ -310,14 +308,14 @@ class AuthStore:
         return _permissions(role)
 
     def roles(self) -> list[str]:
-        """Return the names of all roles that were created, in order."""
+        """Return the names of all explicitly created roles, sorted."""
         return sorted(self._roles, key=str.encode)
 
     def add_role(self, name: str) -> None:
         """Create a role without permissions.
 
         Raises:
-            RoleEmptyError, RoleExistsError: the name is empty, or taken.
+            RoleEmptyError, RoleExistsError: The name is empty or already in use.
         """
         if not name:
             raise errors.RoleEmptyError
@@ -327,11 +325,11 @@ class AuthStore:
         self._changed()
 
     def delete_role(self, name: str) -> None:
-        """Delete a role, and take it from all users.
+        """Delete a role and revoke it from all users.
 
         Raises:
-            InvalidAuthManagementError: it is root, and authentication is enabled.
-            RoleNotFoundError: there is no such role.
+            InvalidAuthManagementError: The role is root and authentication is enabled.
+            RoleNotFoundError: The role does not exist.
         """
         if self.enabled and name == ROOT:
             raise errors.InvalidAuthManagementError
@@ -341,12 +339,12 @@ class AuthStore:
         self._changed()
 
     def grant_permission(self, name: str, permission: Permission | None) -> None:
-        """Grant a permission to a role, in the place of the one that it has for the same range.
+        """Grant a permission to a role, replacing any existing permission for the same range.
 
         Raises:
-            PermissionNotGivenError: there is no permission.
-            InvalidAuthManagementError: the range has no key, or ends before it begins.
-            RoleNotFoundError: there is no such role.
+            PermissionNotGivenError: ``permission`` is None.
+            InvalidAuthManagementError: The key is empty, or the range is empty or inverted.
+            RoleNotFoundError: The role does not exist.
         """
         if permission is None:
             raise errors.PermissionNotGivenError
@@ -357,11 +355,11 @@ class AuthStore:
         self._changed()
 
     def revoke_permission(self, name: str, key: bytes, range_end: bytes) -> None:
-        """Take the permission for exactly this range from a role.
+        """Revoke a role's permission for exactly this range.
 
         Raises:
-            RoleNotFoundError: there is no such role.
-            PermissionNotGrantedError: it has no permission for this range.
+            RoleNotFoundError: The role does not exist.
+            PermissionNotGrantedError: The role has no permission for this range.
         """
         role = self.role(name)
         if (key, range_end) not in role:
@@ -369,15 +367,15 @@ class AuthStore:
         self._roles[name] = {span: kind for span, kind in role.items() if span != (key, range_end)}
         self._changed()
 
-    # -- as data --------------------------------------------------------------------------------------------------
+    # -- serialization --------------------------------------------------------------------------------------------
 
     @property
     def is_untouched(self) -> bool:
-        """Whether nothing was ever changed."""
+        """Whether the store is still in its initial state."""
         return self.revision == 1
 
     def dump(self) -> AuthState:
-        """Return all users and roles, in order of their names."""
+        """Return all users and roles, sorted by name."""
         users = [
             UserMessage(
                 name=name.encode(),
@@ -393,7 +391,7 @@ class AuthStore:
         return AuthState(self.enabled, self.revision, users, roles)
 
     def load(self, state: AuthState) -> None:
-        """Replace all users and roles; tokens stay."""
+        """Replace all users and roles, keeping the tokens."""
         users = {
             user.name.decode(): User(
                 user.password.decode(), user.options.no_password, tuple(sorted(user.roles, key=str.encode))
@@ -409,7 +407,7 @@ class AuthStore:
         self._rights.clear()
 
     def snapshot(self) -> dict[str, object]:
-        """Return users, roles and tokens as values that JSON knows."""
+        """Return users, roles and tokens as JSON-serializable values."""
         state = self.dump()
         return {
             "enabled": state.enabled,
@@ -420,14 +418,14 @@ class AuthStore:
         }
 
     def restore(self, fields: Mapping[str, Any] | None, now: float) -> None:
-        """Replace everything by what :meth:`snapshot` returned; None stands for a new cluster.
+        """Replace the whole state from a snapshot.
 
         Args:
-            fields: the snapshot's.
-            now: the time in seconds; the tokens' idle time begins.
+            fields: The result of :meth:`snapshot`, or None for the state of a new cluster.
+            now: The current time in seconds. The tokens' idle timers restart from it.
 
         Raises:
-            DecodeError, KeyError, TypeError, ValueError: it is of another format; the state stays as it was.
+            DecodeError, KeyError, TypeError, ValueError: The snapshot is malformed. The state is left unchanged.
         """
         if fields is None:
             self.tokens.clear()

@@ -1,17 +1,16 @@
-"""The tokens with which users are logged in: who a token stands for, and until when.
+"""Login tokens: their users and their expiry.
 
-Only a token's digest is kept, here as in the log and in snapshots, so nobody who reads a data directory can log in with
-what stands there. A token is long and random: a plain digest of it cannot be turned back.
+Only a token's digest is stored, in memory, in the log and in snapshots, so read access to a data directory does not
+yield usable credentials. Tokens are long and random, so an unsalted digest cannot be reversed.
 
-A token ends when nobody has used it for ``ttl_seconds``, on whichever member. So members tell each other about uses, by
-entries in the log:
+A token expires after ``ttl_seconds`` without use on any member. Members share token activity through log entries:
 
-- *login*: every member takes the token.
-- *used*: a member tells of tokens that were used there, each once in a third of the TTL. A client that turns to another
-  member is known there, and need not log in again.
-- *ended*: the leader has seen no use for longer than news of one can take, and every member forgets the token.
+- *login*: every member adds the token.
+- *used*: a member reports the tokens used on it, each at most once per third of the TTL. A client can therefore switch
+  members without logging in again.
+- *ended*: the leader has seen no use for the TTL plus the reporting delay, and every member removes the token.
 
-A member that starts, or gets the state of another one, does not know when a token was used last: its time begins anew.
+A member that starts or installs a snapshot does not know when tokens were last used, so it restarts their idle timers.
 """
 
 from __future__ import annotations
@@ -23,12 +22,12 @@ from kvserver.limits import TOKENS_MAX
 
 
 def digest_of(token: bytes) -> bytes:
-    """Return what is kept of a token."""
+    """Return the digest that is stored instead of the token."""
     return sha256(token).digest()
 
 
 class Token:
-    """One login. ``told_at`` is the last use that all members know of."""
+    """A login session. ``reported_at`` is the last use known to all members."""
 
     __slots__ = ("told_at", "used_at", "user")
 
@@ -39,25 +38,25 @@ class Token:
 
 
 class Tokens:
-    """The users that are logged in, by the digests of their tokens.
+    """The logged-in users, by token digest.
 
-    Times are seconds of the member's own monotonic clock.
+    Times are in seconds on the member's monotonic clock.
 
     Args:
-        ttl_seconds: how long a token lives that nobody uses.
+        ttl_seconds: The idle time after which a token expires.
     """
 
     def __init__(self, ttl_seconds: float) -> None:
         self.ttl_seconds = ttl_seconds
         self._tokens: dict[bytes, Token] = {}
-        """In the order in which all members heard of them last."""
+        """Ordered by last replicated use."""
         self._untold: list[bytes] = []
         self._untold_since = 0.0
 
     def __len__(self) -> int:
         return len(self._tokens)
 
-    # -- what all members do ----------------------------------------------------------------------------------------
+    # -- replicated operations --------------------------------------------------------------------------------------
 
     def add(self, digest: bytes, user: str, now: float) -> None:
         """Log a user in."""
@@ -66,7 +65,7 @@ class Tokens:
         self._tokens[digest] = Token(user, now)
 
     def used(self, digest: bytes, used_at: float) -> None:
-        """Note that a token was used, on whichever member."""
+        """Record that a token was used on any member."""
         token = self._tokens.pop(digest, None)
         if token is not None:
             token.used_at = max(token.used_at, used_at)
@@ -74,27 +73,27 @@ class Tokens:
             self._tokens[digest] = token
 
     def end(self, digest: bytes) -> None:
-        """Forget a token."""
+        """Remove a token."""
         self._tokens.pop(digest, None)
 
     def log_out(self, user: str) -> None:
-        """Forget the tokens of a user."""
+        """Remove all tokens of a user."""
         self._tokens = {digest: token for digest, token in self._tokens.items() if token.user != user}
 
     def clear(self) -> None:
-        """Forget all tokens."""
+        """Remove all tokens."""
         self._tokens.clear()
         self._untold.clear()
 
-    # -- what each member does by itself ------------------------------------------------------------------------------
+    # -- local operations ---------------------------------------------------------------------------------------------
 
     @property
     def telling_seconds(self) -> float:
-        """How long the use of a token need not be told again."""
+        """The minimum interval between usage reports for a token."""
         return self.ttl_seconds / 3
 
     def use(self, digest: bytes, now: float) -> Token | None:
-        """Return a token that is used now; None if it is nobody's, or was idle for too long."""
+        """Mark a token as used and return it. Return None if it is unknown or expired."""
         token = self._tokens.get(digest)
         if token is None or now - token.used_at > self.ttl_seconds:
             return None
@@ -107,9 +106,9 @@ class Tokens:
         return token
 
     def take_untold(self, now: float, limit: int) -> list[tuple[bytes, float]]:
-        """Return (digest, seconds since the last use) of up to so many tokens whose use the others should know by now.
+        """Remove and return up to ``limit`` usage reports that are due, as (digest, seconds since last use).
 
-        It may be called once a tick: uses are gathered for a while, so that there are few entries.
+        Safe to call on every tick: reports are batched to keep the number of log entries low.
         """
         if not self._untold or now - self._untold_since < self.ttl_seconds / 30:
             return []
@@ -117,7 +116,7 @@ class Tokens:
         return [(digest, now - self._tokens[digest].used_at) for digest in untold if digest in self._tokens]
 
     def idle(self, now: float, limit: int) -> list[bytes]:
-        """Return the digests of up to so many tokens that nobody uses any more, as far as the leader can know."""
+        """Return the digests of up to ``limit`` tokens that, as far as the leader knows, have expired on all members."""
         idle: list[bytes] = []
         for digest, token in self._tokens.items():
             if now - token.used_at <= 1.5 * self.ttl_seconds or len(idle) == limit:
@@ -126,17 +125,17 @@ class Tokens:
         return idle
 
     def begin(self, now: float) -> None:
-        """Begin the idle time of all tokens anew: this member has started."""
+        """Restart the idle timers of all tokens when this member starts."""
         for token in self._tokens.values():
             token.used_at = token.told_at = now
 
-    # -- as data ------------------------------------------------------------------------------------------------------
+    # -- serialization ------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> list[tuple[str, str]]:
-        """Return (digest as hexadecimal digits, user) of all tokens."""
+        """Return (hex digest, user) for all tokens."""
         return [(digest.hex(), token.user) for digest, token in self._tokens.items()]
 
     def restore(self, tokens: Iterable[tuple[bytes, str]], now: float) -> None:
-        """Replace all tokens by (digest, user) of others; their idle time begins."""
+        """Replace all tokens with the given (digest, user) pairs and start their idle timers."""
         self.clear()
         self._tokens = {digest: Token(user, now) for digest, user in tokens}

@@ -1,8 +1,8 @@
-"""The way in and out: etcd's own database files, read and written.
+"""Reading and writing etcd's bbolt database files, for backup, restore and migration.
 
-Such a file is what ``etcdctl snapshot save`` saves, and what lies in an etcd data directory as ``member/snap/db``. The
-layout of its pages is in ``pages``, what etcd keeps in which bucket in ``history`` and ``buckets``. Both ways are
-streams: neither the file nor a copy of the store is ever in memory as a whole.
+This is the format of ``etcdctl snapshot save`` and of ``member/snap/db`` in an etcd data directory. ``pages`` defines
+the page layout; ``history`` and ``buckets`` define etcd's schema. Both directions are streamed: neither the whole file
+nor a copy of the store is ever held in memory.
 
-What must not live here: the node, its log and its data directory.
+This package must not depend on the node, its log or its data directory.
 """

@@ -1,24 +1,24 @@
-"""What etcd keeps in its small buckets: everything beside the history.
+"""etcd's metadata buckets: everything except the key history.
 
 ===================  =======================================  ===============================================
 bucket               key                                      value
 ===================  =======================================  ===============================================
-``alarm``            an ``etcdserverpb.AlarmMember``          nothing
-``auth``             ``authEnabled``, ``authRevision``        a byte, a number
-``authUsers``        a user's name                            an ``authpb.User``
-``authRoles``        a role's name                            an ``authpb.Role``
-``cluster``          ``clusterVersion``                       text
-``lease``            a lease's id                             a ``leasepb.Lease``: id, granted TTL, what is left
-``members``          a member's id, hexadecimal               JSON
-``members_removed``  the same                                 ``removed``
-``meta``             ``consistent_index``, ``term``,          numbers; where in the Raft log the state belongs
+``alarm``            an ``etcdserverpb.AlarmMember``          empty
+``auth``             ``authEnabled``, ``authRevision``        a byte, an integer
+``authUsers``        user name                                an ``authpb.User``
+``authRoles``        role name                                an ``authpb.Role``
+``cluster``          ``clusterVersion``                       a string
+``lease``            lease ID                                 a ``leasepb.Lease``: ID, TTL, remaining TTL
+``members``          member ID in hex                         JSON
+``members_removed``  member ID in hex                         ``removed``
+``meta``             ``consistent_index``, ``term``,          integers: the state's position in the Raft log
                      ``confState``,                           JSON
-                     ``storageVersion``,                      text; which etcd can read the file
-                     ``scheduledCompactRev``,                 revisions as in the bucket ``key``: what was
-                     ``finishedCompactRev``                   compacted, and what of that is removed
+                     ``storageVersion``,                      a string: the etcd version required to read it
+                     ``scheduledCompactRev``,                 revisions, encoded as in the ``key`` bucket: the
+                     ``finishedCompactRev``                   last requested and last completed compaction
 ===================  =======================================  ===============================================
 
-Numbers are big-endian, 8 bytes.
+Integers are 8 bytes, big-endian.
 """
 
 from __future__ import annotations
@@ -37,33 +37,34 @@ from kvserver.proto.lease_pb2 import Lease
 from kvserver.proto.rpc_pb2 import AlarmMember, Member
 
 STORAGE_VERSION = "3.6.0"
-"""What the files say that are written here. etcd 3.6 and 3.7 open them. Had they a version that the reading etcd does
-not know, ``etcdutl snapshot restore`` would succeed, and the server would not start."""
+"""The storage version of written files, which etcd 3.6 and 3.7 can open. With a version unknown to the reading etcd,
+``etcdutl snapshot restore`` would succeed but the server would not start.
+"""
 
 NEWEST_READABLE = (3, 7)
 
 ABSENT_REVISION = -1
-"""The revision of a compaction that never was."""
+"""The compact revision of a store that was never compacted."""
 
 
 NO_USERS = AuthState(False, 1, [], [])
-"""What a new cluster has."""
+"""The auth state of a new cluster."""
 
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """What a database holds beside the history.
+    """The contents of a database other than the key history.
 
     Attributes:
-        index: the Raft index that the state belongs to.
-        term: its term.
-        compact_revision: below it no history can be read.
-        removed_revision: the compact revision for which everything needless is removed.
-        leases: id, granted TTL and, if it has a checkpoint, the remaining seconds; in order of the ids.
-        alarms: those that are on.
-        members: the cluster's members.
-        removed_members: ids that never come back.
-        users: users and roles.
+        index: The Raft index of the state.
+        term: The term at that index.
+        compact_revision: The oldest readable revision.
+        removed_revision: The last compact revision whose obsolete versions have all been removed.
+        leases: ID, granted TTL and, if checkpointed, remaining seconds. Sorted by ID.
+        alarms: The active alarms.
+        members: The cluster members.
+        removed_members: The IDs of removed members, which are never reused.
+        users: The users and roles.
     """
 
     index: int
@@ -78,11 +79,11 @@ class Surroundings:
 
 
 def buckets_of(state: Surroundings, history: Bucket) -> list[Bucket]:
-    """Return all buckets of a database, in order.
+    """Return all buckets of a database, sorted by name.
 
     Args:
-        state: what goes into the small ones.
-        history: the bucket ``key``.
+        state: The contents of the metadata buckets.
+        history: The ``key`` bucket.
     """
     auth = [(b"authRevision", _number(state.users.revision))]
     if state.users.enabled:
@@ -102,7 +103,7 @@ def buckets_of(state: Surroundings, history: Bucket) -> list[Bucket]:
 
 
 class _LeaseItems:
-    """The items of the leases, made anew at each walk: there may be a million."""
+    """The items of the lease bucket, generated on each pass because there may be a million."""
 
     def __init__(self, leases: Iterable[tuple[int, ...]]) -> None:
         self._leases = leases
@@ -122,7 +123,7 @@ def _revision(value: int) -> bytes:
 
 
 def _member(member: Member) -> bytes:
-    """Return a member as etcd writes it."""
+    """Serialize a member in etcd's format."""
     fields = {
         "id": member.ID,
         "peerURLs": list(member.peerURLs),
@@ -146,14 +147,14 @@ def _meta(state: Surroundings) -> list[tuple[bytes, bytes]]:
 
 
 def read_surroundings(items: Callable[[bytes], Iterable[tuple[bytes, bytes]]], name: str) -> Surroundings:
-    """Read the small buckets.
+    """Read the metadata buckets.
 
     Args:
-        items: returns those of a bucket, none if there is no such bucket.
-        name: the file's, for errors.
+        items: Returns a bucket's items, or no items if the bucket does not exist.
+        name: The file name, for error messages.
 
     Raises:
-        DatabaseError: of a newer version, or not what etcd writes.
+        DatabaseError: The storage version is too new, or a bucket is malformed.
     """
     bucket = "meta"
 
@@ -184,27 +185,25 @@ def read_surroundings(items: Callable[[bytes], Iterable[tuple[bytes, bytes]]], n
             ),
         )
     except (DecodeError, KeyError, TypeError, ValueError) as error:
-        raise DatabaseError(
-            f"{name}: what stands in bucket {bucket} is not what etcd writes there: {error!r}"
-        ) from error
+        raise DatabaseError(f"{name}: bucket {bucket} is not in etcd's format: {error!r}") from error
 
 
 def _check_version(version: str, name: str) -> None:
-    """Refuse what a later etcd wrote; files of etcd 3.5 and before have no version."""
+    """Reject files from a newer etcd. Files from etcd 3.5 and earlier have no version."""
     if not version:
         return
     major, minor = map(int, version.split(".")[:2])
     if (major, minor) > NEWEST_READABLE:
         newest = ".".join(map(str, NEWEST_READABLE))
         raise DatabaseError(
-            f"{name}: storage version {version}; this release reads up to {newest}: take the snapshot from a cluster "
-            f"that was brought back to {newest} with 'downgrade', or use a newer kvserver"
+            f"{name}: storage version {version}; this release reads up to {newest}: downgrade the cluster to "
+            f"{newest} with 'downgrade' and take a new snapshot, or use a newer kvserver"
         )
 
 
 def _read_number(value: bytes) -> int:
     if len(value) != 8:
-        raise ValueError(f"a number of {len(value)} bytes")
+        raise ValueError(f"expected an 8-byte integer, got {len(value)} bytes")
     return int.from_bytes(value, "big")
 
 
@@ -216,7 +215,7 @@ def _read_revision(meta: Mapping[bytes, bytes], name: bytes) -> int:
 def _read_lease(key: bytes, value: bytes) -> tuple[int, ...]:
     lease = Lease.FromString(value)
     if _read_number(key) != lease.ID:
-        raise ValueError(f"lease {lease.ID:x} stands under the key {key.hex()}")
+        raise ValueError(f"lease {lease.ID:x} is stored under the wrong key {key.hex()}")
     return (lease.ID, lease.TTL, lease.RemainingTTL) if 0 < lease.RemainingTTL < lease.TTL else (lease.ID, lease.TTL)
 
 

@@ -1,12 +1,12 @@
-"""A database file as the beginning of a cluster: its history as a snapshot that the store can begin with.
+"""Converts a database file into the store snapshot that bootstraps a restored cluster.
 
-The elements of the history are taken over as they are, and become records when a member starts with them: a restore
-costs little more than reading and writing the file.
+History elements are copied unchanged and become records only when a member loads them, so a restore costs little more
+than reading and writing the file.
 
-The history may be raised by a number of revisions, which are then compacted. Clients that knew the store before would
-otherwise see its revisions a second time with another content: a watcher would wait for one that has passed, and a new
-lock would get a lower fencing token than the last. The result is that of ``etcdutl snapshot restore --bump-revision N
---mark-compacted``, to the hash.
+The revision can be bumped, and the skipped revisions are then marked compacted. Without a bump, existing clients would
+see revisions reused with different contents: a watcher would wait for a revision that has passed, and a new lock would
+get a lower fencing token than the previous one. The result, including its hash, matches ``etcdutl snapshot restore
+--bump-revision N --mark-compacted``.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from kvserver.mvcc.snapshot import encode_block, encode_elements, encode_end, en
 
 
 class Status(NamedTuple):
-    """What ``etcdutl snapshot status`` tells of a file.
+    """The fields reported by ``etcdutl snapshot status``.
 
     Attributes:
-        hash: CRC-32C over the names of all buckets, and all keys and values.
-        revision: the last one in the history.
-        total_keys: keys that are there at that revision.
-        total_bytes: size of the pages in use.
-        version: which etcd can read the file; empty before etcd 3.6.
+        hash: The CRC-32C of all bucket names, keys and values.
+        revision: The last revision in the history.
+        total_keys: The number of live keys at that revision.
+        total_bytes: The size of the pages in use.
+        version: The storage version. Empty before etcd 3.6.
     """
 
     hash: int
@@ -44,21 +44,21 @@ class Status(NamedTuple):
 
 
 class Contents:
-    """What a database file holds.
+    """The contents of a database file.
 
     Args:
-        file: the file, opened as bytes.
-        name: what errors call it.
-        raise_by: how many revisions to raise the store by.
+        file: The file, opened in binary mode.
+        name: The file name, for error messages.
+        raise_by: The number of revisions to bump the store by.
 
     Attributes:
-        surroundings: everything beside the history.
-        revision: the store's, when it was raised.
-        compact_revision: below it no history can be read; -1 if it never was compacted.
+        metadata: Everything except the key history.
+        revision: The store revision, after the bump.
+        compact_revision: The oldest readable revision, or -1 if the store was never compacted.
 
     Raises:
-        DatabaseError: it is something else, damaged, or of a newer version; says what and where.
-        OSError: it cannot be read.
+        DatabaseError: The file is not an etcd database, is corrupt, or is too new. The message gives the location.
+        OSError: The file cannot be read.
     """
 
     def __init__(self, file: BinaryIO, name: str, raise_by: int = 0) -> None:
@@ -67,20 +67,20 @@ class Contents:
         self.surroundings = read_surroundings(self.database.items, name)
         last = self.database.last_key(b"key")
         if last is not None and len(last) < REVISION.size:
-            raise DatabaseError(f"{name}: not a database of etcd: what stands in its bucket key is no history")
+            raise DatabaseError(f"{name}: not an etcd database: bucket 'key' does not contain revisions")
         newest = 1 if last is None else REVISION.unpack_from(last)[0]
         self._raised = raise_by > 0
         self.revision = max(newest, self.surroundings.compact_revision) + raise_by
         self.compact_revision = self.revision if self._raised else self.surroundings.compact_revision
 
     def store_chunks(self, *, thorough: bool = False) -> Iterator[bytes]:
-        """Yield the history as ``Store.restore`` takes it.
+        """Yield the history in the format that ``Store.restore`` accepts.
 
         Args:
-            thorough: look into every value, for a file without a checksum.
+            thorough: Validate every value. Use this for files without a checksum.
 
         Raises:
-            DatabaseError: it is damaged; says where.
+            DatabaseError: The file is corrupt.
         """
         yield encode_header(self.revision, self.compact_revision, self.surroundings.removed_revision, has_elements=True)
         blocks = 0
@@ -98,13 +98,13 @@ class Contents:
         yield encode_end(blocks)
 
     def status(self, progress: Callable[[int, int], None] = lambda done, total: None) -> Status:
-        """Read everything, and return what is told of the file.
+        """Scan the whole file and return its status.
 
         Args:
-            progress: is told how many bytes of how many were read.
+            progress: Called with the number of bytes read and the total.
 
         Raises:
-            DatabaseError: it is damaged; says where.
+            DatabaseError: The file is corrupt.
         """
         database = self.database
         crc = revision = done = 0

@@ -1,11 +1,11 @@
-"""The write-ahead log of an etcd: only whether it has writes that the database lacks.
+"""Checks whether etcd's write-ahead log contains writes that are missing from its database.
 
-A stopped etcd may have acknowledged writes that are in its log and not in its database yet: it commits the database ten
-times a second. After a clean stop both end at the same entry from etcd 3.5 on. The database of etcd 3.4 notes only
-the last entry that changed a key, and each start adds some to the log; so the entries after it are looked at.
+etcd commits its database ten times per second, so a stopped etcd may have acknowledged writes that are only in the log.
+Since etcd 3.5, both end at the same entry after a clean shutdown. etcd 3.4's database records only the last entry that
+changed a key, and every start appends entries to the log, so the later entries must be inspected.
 
-A segment is a row of frames: 8 bytes, little-endian, of which the low 56 bits are the length of the record and the top
-byte says how many bytes fill the frame up; then the record, a ``walpb.Record``. Zeros follow the last one.
+A segment is a sequence of frames, followed by zeros. A frame is an 8-byte little-endian header and a ``walpb.Record``.
+The header's low 56 bits hold the record length, and its top byte holds the number of padding bytes.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ _FRAME = struct.Struct("<q")
 _LENGTH_BITS = 56
 _ENTRY = 2
 _NORMAL = 0
-"""The type of entries with requests; the others change members, which a restore replaces."""
+"""The type of request entries. Other entries change the membership, which a restore replaces."""
 
 
 def entries_after(directory: Path, index: int) -> list[Entry]:
-    """Return the entries of a log after an index, without those that a later leader replaced; none without a log.
+    """Return the entries after ``index``, except those overwritten by a later leader. Empty if there is no log.
 
     Raises:
-        DatabaseError: it is no log of etcd.
-        OSError: it cannot be read.
+        DatabaseError: The files are not an etcd WAL.
+        OSError: The log cannot be read.
     """
     found: list[Entry] = []
     for path in sorted(directory.glob("*-*.wal"), reverse=True):
@@ -44,18 +44,18 @@ def entries_after(directory: Path, index: int) -> list[Entry]:
                 if not found or entry.Index < found[-1].Index:
                     found.append(entry)
         except DecodeError as error:
-            raise DatabaseError(f"{path}: no log of etcd, or damaged: {error}") from error
+            raise DatabaseError(f"{path}: corrupt or not an etcd WAL: {error}") from error
     return found[::-1]
 
 
 def first_missing_write(entries: Iterable[Entry], leases: Collection[int]) -> int | None:
-    """Return the index of an entry that may have changed keys, leases or users beyond a database; None if none has.
+    """Return the index of an entry whose change to keys, leases or users may be missing from the database, or None.
 
     Args:
-        entries: those after the database's index.
-        leases: the ids of its leases.
+        entries: The entries after the database's index.
+        leases: The lease IDs in the database.
     """
-    last_word: dict[int, tuple[int, bool]] = {}  # by lease: the entry, and whether the lease exists after it
+    last_word: dict[int, tuple[int, bool]] = {}  # lease ID -> (last entry index, whether the lease then exists)
     for entry in entries:
         if entry.Type != _NORMAL:
             continue
@@ -75,7 +75,7 @@ def first_missing_write(entries: Iterable[Entry], leases: Collection[int]) -> in
 
 
 def _entries(path: Path) -> Iterator[bytes]:
-    """Yield the entries of a segment, serialized."""
+    """Yield the serialized entries of a segment."""
     with path.open("rb") as segment:
         while len(head := segment.read(_FRAME.size)) == _FRAME.size:
             (frame,) = _FRAME.unpack(head)

@@ -1,4 +1,4 @@
-"""The bucket ``key``: every kept version of every key, by revision. What its elements are says ``mvcc.elements``."""
+"""The ``key`` bucket: all retained key versions, by revision. ``mvcc.elements`` describes the element format."""
 
 from __future__ import annotations
 
@@ -30,25 +30,25 @@ _behind = {size: itemgetter(slice(size, None)) for size in (2, 3)}
 
 
 class Run(NamedTuple):
-    """Consecutive records, which make one leaf."""
+    """Consecutive records that form one leaf."""
 
     mains: Sequence[int]
     subs: Sequence[int] | None
-    """None if all are 0."""
+    """None if all sub revisions are 0."""
     records: Sequence[bytes]
     size: int
-    """The leaf's size in bytes at most; records know it only with their frames."""
+    """An upper bound on the leaf size in bytes, because record lengths include framing."""
     raised_revisions: Sequence[int]
-    """Where the store was raised to a revision, by whatever restored it."""
+    """The revisions that restores bumped the store to."""
 
     @property
     def first_key(self) -> bytes:
-        """Its first key."""
+        """The first key in the leaf."""
         key = REVISION.pack(self.mains[0], b"_", self.subs[0] if self.subs else 0)
         return key + DELETED if self.records[0][0] == TOMBSTONE else key
 
     def page(self, page_id: int) -> bytes:
-        """Return the page. Hot: every record of a backup passes here while the node serves."""
+        """Return the encoded page. Hot path: handles every record of a backup while the node is serving."""
         records = self.records
         count = len(records)
         if self.subs is None:
@@ -88,11 +88,7 @@ class Run(NamedTuple):
 
 
 class KeyBucket:
-    """The history of a store as it was when this was made, whatever becomes of the store.
-
-    Args:
-        store: the store.
-    """
+    """A point-in-time view of a store's history, unaffected by later changes to the store."""
 
     name = b"key"
 
@@ -102,7 +98,7 @@ class KeyBucket:
         self._raised_revisions = store.raised_revisions
 
     def leaves(self) -> Iterator[Leaf | None]:
-        """Yield its leaves in order; None where a step would take long without one."""
+        """Yield the leaves in order, with None in between to keep each step short."""
         mains: list[int] = []
         subs: list[int] = []
         records: list[bytes] = []
@@ -113,7 +109,7 @@ class KeyBucket:
             while start < len(part):
                 stop = bisect_right(ends, ends[start] + LEAF_BYTES - filled) - 1
                 if stop > start or not records:
-                    stop = max(stop, start + 1)  # a large record has a leaf of its own
+                    stop = max(stop, start + 1)  # a large record gets its own leaf
                     mains += part_mains[start:stop]
                     subs += part_subs[start:stop] if part_subs else repeat(0, stop - start)
                     records += part[start:stop]
@@ -127,12 +123,12 @@ class KeyBucket:
             yield self._run(mains, subs, records, filled)
 
     def _run(self, mains: list[int], subs: list[int], records: list[bytes], record_bytes: int) -> Run:
-        # Of a record two bytes or more are its frame, and a deletion's has a revision that the leaf has not.
+        # A record has at least two bytes of framing, and a tombstone includes a revision that the leaf omits.
         size = PAGE_HEADER.size + record_bytes + len(records) * (LEAF_ELEMENT.size + PUT_KEY_BYTES - 2)
         return Run(mains, subs if any(subs) else None, records, size, self._raised_revisions)
 
     def _parts(self) -> Iterator[tuple[Sequence[int], Sequence[int] | None, Sequence[bytes]]]:
-        """Yield the records, some at a time: main revisions, sub revisions unless all are 0, and records."""
+        """Yield batches of (main revisions, sub revisions or None if all are 0, records)."""
         for chunk in self._chunks:
             entries = chunk.entries[: chunk.place(self._revision + 1)]
             if set(map(type, entries)) == {bytes}:
@@ -147,7 +143,7 @@ class KeyBucket:
 
 
 def _separated(items: Iterator[tuple[int, Entry]]) -> Iterator[tuple[list[int], list[int], list[bytes]]]:
-    """Yield the records of revisions, of which some have several, as :meth:`KeyBucket._parts` does."""
+    """Like :meth:`KeyBucket._parts`, for revisions that may have several records."""
     mains: list[int] = []
     subs: list[int] = []
     records: list[bytes] = []
@@ -166,38 +162,38 @@ def _separated(items: Iterator[tuple[int, Entry]]) -> Iterator[tuple[list[int], 
 
 
 def check_elements(batch: Batch) -> None:
-    """Check that the elements can be those of the bucket, as far as their sizes tell.
+    """Check that the key sizes are valid for the ``key`` bucket.
 
     Raises:
-        DatabaseError: they cannot.
+        DatabaseError: A key has an invalid size.
     """
     usual = array("I", [PUT_KEY_BYTES]) * len(batch.key_sizes)
     if batch.key_sizes != usual and not {PUT_KEY_BYTES, DELETION_KEY_BYTES}.issuperset(batch.key_sizes):
-        raise DatabaseError(f"{batch.name}: not a database of etcd: what stands in its bucket key is no history")
+        raise DatabaseError(f"{batch.name}: not an etcd database: bucket 'key' does not contain revisions")
 
 
 def changed_keys(batch: Batch) -> Iterator[tuple[bytes, bool]]:
-    """Yield the key that each element is about, and whether it was deleted."""
+    """Yield each element's user key and whether it is a tombstone."""
     for key, value in batch.items():
         yield _key_value(value, batch.name).key, len(key) > PUT_KEY_BYTES
 
 
 def check_values(batch: Batch) -> None:
-    """Check every value of some elements of the bucket: for a file without a checksum.
+    """Validate every value in a batch. Used for files without a checksum.
 
     Raises:
-        DatabaseError: one is damaged; says at which revision.
+        DatabaseError: A value is corrupt. The message gives its revision.
     """
     for key, value in batch.items():
         main = int.from_bytes(key[:8], "big")
         message = _key_value(value, batch.name)
         is_whole = message.mod_revision == main and message.version > 0 and 0 < message.create_revision <= main
         if value and not (message.key and (is_whole or len(key) > PUT_KEY_BYTES)):
-            raise DatabaseError(f"{batch.name}: damaged: the value at revision {main} says that it is of another one")
+            raise DatabaseError(f"{batch.name}: corrupt: the value at revision {main} does not match that revision")
 
 
 def _key_value(value: bytes, name: str) -> KeyValue:
     try:
         return parse_key_value(value)
     except DecodeError as error:
-        raise DatabaseError(f"{name}: damaged: a value in its bucket key cannot be read: {error}") from error
+        raise DatabaseError(f"{name}: corrupt: cannot decode a value in bucket 'key': {error}") from error

@@ -1,9 +1,9 @@
-"""Reads database files: finds the state that counts, walks a bucket's tree, and checks every page on the way.
+"""Database file reader: finds the current meta page, walks bucket trees, and validates every page it visits.
 
-Some leaves at a time are in memory. A file that was saved as a snapshot ends with the SHA-256 of all before; one that
-was copied out of a data directory has none.
+Only a batch of leaves is in memory at a time. A saved snapshot ends with the SHA-256 of the preceding bytes. A file
+copied from a data directory has no checksum.
 
-What must not live here: what the buckets mean.
+This module must not interpret bucket contents.
 """
 
 from __future__ import annotations
@@ -32,49 +32,50 @@ from kvserver.bbolt.pages import (
 
 DIGEST_BYTES = hashlib.sha256().digest_size
 SECTOR_BYTES = 512
-"""Pages are multiples of this, so what is left over by a file's length tells whether a digest follows the pages."""
+"""Page sizes are multiples of this, so the remainder of the file size shows whether a digest follows the pages."""
 
 BATCH_BYTES = 262_144
-"""Leaves are looked into together up to about this size: single pages of 4 KB would cost several times as much."""
+"""Leaves are decoded in batches of about this size. Decoding 4 KB pages one by one is several times slower."""
 
 DIGEST_BLOCK_BYTES = 1 << 22
-"""Read at a time for the checksum. After each block its thread waits for the interpreter, for 5 ms where another thread
-is busy, so they are large."""
+"""The read size for checksumming. It is large because the thread must reacquire the GIL after each block, which takes 5
+ms if another thread is busy.
+"""
 
 BLOCK_BYTES = 1 << 18
 BLOCKS_KEPT = 16
-"""Of the file in memory."""
+"""The number of file blocks to cache."""
 
 DEPTH_MAX = 32
-"""Branches above a leaf: more than any file can need, so there is a circle."""
+"""The maximum tree depth. No valid file is this deep, so reaching it indicates a cycle."""
 
 _OTHER_FORMATS = {
-    b"\x1f\x8b": "it is compressed by gzip: unpack it first",
-    b"\x28\xb5\x2f\xfd": "it is compressed by zstd: unpack it first",
-    b"BZh": "it is compressed by bzip2: unpack it first",
-    b"\xfd7zXZ": "it is compressed by xz: unpack it first",
-    b"KVSS": "it is a snapshot in a data directory of kvserver: start kvserver on that directory",
+    b"\x1f\x8b": "the file is compressed with gzip: decompress it first",
+    b"\x28\xb5\x2f\xfd": "the file is compressed with zstd: decompress it first",
+    b"BZh": "the file is compressed with bzip2: decompress it first",
+    b"\xfd7zXZ": "the file is compressed with xz: decompress it first",
+    b"KVSS": "the file is a snapshot from a kvserver data directory: start kvserver on that directory",
 }
-"""First bytes of files that are easily taken for a snapshot."""
+"""Magic bytes of files that are easily mistaken for a snapshot."""
 
 
 class Batch(NamedTuple):
-    """Consecutive elements of a bucket, not taken apart yet."""
+    """Consecutive elements of a bucket, not yet split."""
 
     name: str
-    """The file's, for errors."""
+    """The file name, for error messages."""
     after: bytes
-    """The key before the first one."""
+    """The key that precedes the batch."""
     key_sizes: array[int]
     value_sizes: array[int]
     data: bytes
-    """Each key with its value behind it."""
+    """The keys and values, interleaved."""
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield keys and values.
+        """Yield the key-value pairs.
 
         Raises:
-            DatabaseError: they are not in order.
+            DatabaseError: The keys are out of order.
         """
         data = self.data
         before = self.after
@@ -84,13 +85,13 @@ class Batch(NamedTuple):
             end = middle + value_size
             key = data[start:middle]
             if key <= before:
-                raise DatabaseError(f"{self.name}: damaged: the key {key!r} stands after {before!r}")
+                raise DatabaseError(f"{self.name}: corrupt: keys out of order: {key!r} follows {before!r}")
             yield key, data[middle:end]
             before, start = key, end
 
     @property
     def last_key(self) -> bytes:
-        """The last key; that before the first one if there is none."""
+        """The last key, or ``after`` if the batch is empty."""
         if not self.key_sizes:
             return self.after
         end = len(self.data) - self.value_sizes[-1]
@@ -110,15 +111,15 @@ class _Meta(NamedTuple):
 
 
 class Database:
-    """A database file that is open for reading.
+    """A database file opened for reading.
 
     Args:
-        file: the file, opened as bytes.
-        name: what errors call it.
+        file: The file, opened in binary mode.
+        name: The file name, for error messages.
 
     Raises:
-        DatabaseError: it is something else, cut short, or its first pages are damaged.
-        OSError: it cannot be read.
+        DatabaseError: The file is not a database, is truncated, or has corrupt meta pages.
+        OSError: The file cannot be read.
     """
 
     def __init__(self, file: BinaryIO, name: str) -> None:
@@ -128,26 +129,30 @@ class Database:
         self.has_digest = size % SECTOR_BYTES == DIGEST_BYTES
         """Whether a digest follows the pages."""
         self.size_bytes = size - DIGEST_BYTES if self.has_digest else size
-        """The size of the pages, with those that were never used."""
+        """The size of all pages, including those never used."""
         self._blocks: dict[int, memoryview] = {}
         meta = self._find_meta()
         self._page_bytes = meta.page_bytes
         self._page_count = meta.page_count
         self.used_bytes = whole = meta.page_count * meta.page_bytes
-        """The size of the pages up to the last one that was ever used."""
+        """The size of the pages up to the high-water mark."""
         if size % SECTOR_BYTES not in (0, DIGEST_BYTES):
-            raise DatabaseError(f"{name}: cut short: {size} bytes end in the middle of a page; copy the whole file")
+            raise DatabaseError(
+                f"{name}: truncated: the file ends in the middle of a page, at {size} bytes; copy the whole file"
+            )
         if self.size_bytes < whole:
-            raise DatabaseError(f"{name}: cut short: it has {size} of at least {whole} bytes; copy the whole file")
+            raise DatabaseError(
+                f"{name}: truncated: the file has {size} of at least {whole} bytes; copy the whole file"
+            )
         self._buckets = dict(chain.from_iterable(batch.items() for batch in self._batches(meta.root)))
 
-    # -- the state that counts ----------------------------------------------------------------------------------------
+    # -- meta pages and checksum --------------------------------------------------------------------------------------
 
     def _find_meta(self) -> _Meta:
-        """Return the valid meta page of the later transaction; the other one may be half written."""
+        """Return the valid meta page with the higher transaction ID. The other may be partially written."""
         head = bytes(self._read(0, PAGE_HEADER.size))
         found: list[_Meta] = []
-        # Of a damaged first page it is not known how long it is, and so not where the second one begins.
+        # If the first page is corrupt, the page size is unknown, so probe for the start of the second.
         for at in (0, *(1 << shift for shift in range(10, 17))):
             if found and at != found[0].page_bytes:
                 continue
@@ -157,24 +162,26 @@ class Database:
             meta = _Meta(*META_BODY.unpack_from(body))
             if meta.magic == MAGIC and CHECKSUM.unpack_from(body, META_BODY.size)[0] == fnv1a(body[: META_BODY.size]):
                 if meta.version != VERSION:
-                    raise DatabaseError(f"{self._name}: version {meta.version} of the file format, not {VERSION}")
+                    raise DatabaseError(
+                        f"{self._name}: unsupported file format version {meta.version}, expected {VERSION}"
+                    )
                 found.append(meta)
         if not found:
             hints = (hint for start, hint in _OTHER_FORMATS.items() if head.startswith(start))
-            hint = next(hints, "neither of its first two pages has a valid header" if head else "it is empty")
-            raise DatabaseError(f"{self._name}: not a database of etcd: {hint}")
+            hint = next(hints, "neither of the first two pages has a valid header" if head else "the file is empty")
+            raise DatabaseError(f"{self._name}: not an etcd database: {hint}")
         return max(found, key=lambda meta: meta.txn)
 
     def stored_digest(self) -> bytes:
-        """Return what the file says is the SHA-256 of all pages; empty if it says nothing."""
+        """Return the SHA-256 stored at the end of the file, or empty bytes if there is none."""
         self._file.seek(self.size_bytes)
         return self._file.read(DIGEST_BYTES)
 
     def digest(self) -> bytes:
-        """Return the SHA-256 of all pages.
+        """Compute the SHA-256 of all pages.
 
         Raises:
-            DatabaseError: another one stands at the end of the file.
+            DatabaseError: The result does not match the stored checksum.
         """
         digest = hashlib.sha256()
         self._file.seek(0)
@@ -182,47 +189,47 @@ class Database:
         while left:
             part = self._file.read(min(DIGEST_BLOCK_BYTES, left))
             if not part:
-                raise DatabaseError(f"{self._name}: cut short while it was read, {left} bytes are missing")
+                raise DatabaseError(f"{self._name}: truncated while being read, {left} bytes are missing")
             digest.update(part)
             left -= len(part)
         if self.has_digest and self.stored_digest() != digest.digest():
             raise DatabaseError(
-                f"{self._name}: damaged: the checksum at its end does not fit the {self.size_bytes} bytes before it"
+                f"{self._name}: corrupt: the trailing checksum does not match the preceding {self.size_bytes} bytes"
             )
         return digest.digest()
 
     # -- buckets ------------------------------------------------------------------------------------------------------
 
     def buckets(self) -> list[bytes]:
-        """Return the names of the buckets, in order."""
+        """Return the bucket names, sorted."""
         return list(self._buckets)
 
     def items(self, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the items of a bucket, in order; none if there is no such bucket.
+        """Yield a bucket's items in key order. A missing bucket is treated as empty.
 
         Raises:
-            DatabaseError: damaged; says where.
+            DatabaseError: The bucket is corrupt.
         """
         return chain.from_iterable(batch.items() for batch in self.batches(bucket))
 
     def batches(self, bucket: bytes) -> Iterator[Batch]:
-        """Yield the same, many at a time, and without a look at their order."""
+        """Yield a bucket's items in batches, without checking their order."""
         value = self._buckets.get(bucket)
         if value is None:
             return
         if len(value) < BUCKET_HEADER.size:
-            raise DatabaseError(f"{self._name}: damaged: bucket {bucket.decode()} has no header")
+            raise DatabaseError(f"{self._name}: corrupt: bucket {bucket.decode()} has no header")
         root, _ = BUCKET_HEADER.unpack_from(value)
         if root:
             yield from self._batches(root)
             return
         page = memoryview(value)[BUCKET_HEADER.size :]
         if len(page) < PAGE_HEADER.size or PAGE_HEADER.unpack_from(page)[1] != LEAF:
-            raise DatabaseError(f"{self._name}: damaged: bucket {bucket.decode()} is none")
+            raise DatabaseError(f"{self._name}: corrupt: bucket {bucket.decode()} has no valid inline page")
         yield self._elements([page], b"")
 
     def last_key(self, bucket: bytes) -> bytes | None:
-        """Return the last key of a bucket, None if it is empty."""
+        """Return the last key of a bucket, or None if the bucket is empty."""
         value = self._buckets.get(bucket)
         page_id = BUCKET_HEADER.unpack_from(value)[0] if value is not None else 0
         for _ in range(DEPTH_MAX if page_id else 0):
@@ -236,7 +243,7 @@ class Database:
         return last or None
 
     def _batches(self, root: int) -> Iterator[Batch]:
-        """Yield the elements below a page."""
+        """Yield the elements of the tree rooted at a page."""
         after = b""
         pages: list[memoryview] = []
         size = 0
@@ -256,22 +263,22 @@ class Database:
         if flags == LEAF:
             yield page
         elif depth == DEPTH_MAX:
-            raise self._damaged(page, "the pages above it lead in a circle")
+            raise self._damaged(page, "its parent pages form a cycle")
         else:
             for child in self._children(page):
                 yield from self._leaves(child, depth + 1)
 
     def _page(self, page_id: int) -> tuple[memoryview, int]:
-        """Return a page of a tree, and its kind."""
+        """Return a branch or leaf page and its flags."""
         at = page_id * self._page_bytes
         if not 1 < page_id < self._page_count:
-            raise DatabaseError(f"{self._name}: damaged: it refers to page {page_id} of {self._page_count}")
+            raise DatabaseError(f"{self._name}: corrupt: invalid reference to page {page_id} of {self._page_count}")
         page = self._read(at, self._page_bytes)
         own_id, flags, _, overflow = PAGE_HEADER.unpack_from(page)
         if own_id != page_id or flags not in (LEAF, BRANCH) or page_id + overflow >= self._page_count:
             raise DatabaseError(
-                f"{self._name}: damaged: page {page_id} at byte {at}: its header says id {own_id}, kind {flags:#x}, "
-                f"{overflow} more pages"
+                f"{self._name}: corrupt: page {page_id} at byte {at}: invalid header (id {own_id}, flags "
+                f"{flags:#x}, overflow {overflow})"
             )
         if overflow:
             page = self._read(at, self._page_bytes * (overflow + 1))
@@ -281,18 +288,18 @@ class Database:
         count = PAGE_HEADER.unpack_from(page)[2]
         end = PAGE_HEADER.size + BRANCH_ELEMENT.size * count
         if not count or end > len(page):
-            raise self._damaged(page, f"a branch with {count} children")
+            raise self._damaged(page, f"invalid branch with {count} children")
         return [child for _, _, child in BRANCH_ELEMENT.iter_unpack(page[PAGE_HEADER.size : end])]
 
     def _elements(self, pages: list[memoryview], after: bytes) -> Batch:
-        """Put the elements of leaves together. Hot: every record of a restored backup passes here.
+        """Combine the elements of several leaves into a batch. Hot path: handles every record of a restore.
 
-        bbolt writes keys and values one behind the other, right after the elements. So what is in a page is two pieces,
-        however many elements it has. Where that does not work out, each element is looked at.
+        bbolt writes keys and values contiguously after the element headers, so each page is copied as two slices,
+        whatever its element count. If the sizes do not add up, the elements are read one by one.
 
         Args:
-            pages: the leaves.
-            after: the key before the first one.
+            pages: The leaf pages.
+            after: The key that precedes the first page.
         """
         columns = array("I")
         data = []
@@ -314,7 +321,7 @@ class Database:
         return batch
 
     def _each_element(self, pages: list[memoryview], after: bytes) -> Batch:
-        """Put elements together that do not lie one behind the other; find out what is wrong, if something is."""
+        """Slow path: combine elements that are not contiguous, checking the bounds of each."""
         key_sizes, value_sizes, data = array("I"), array("I"), []
         for page in pages:
             for number in range(PAGE_HEADER.unpack_from(page)[2]):
@@ -323,7 +330,7 @@ class Database:
                 start = place + position
                 end = start + key_size + value_size
                 if end > len(page):
-                    raise self._damaged(page, f"element {number} reaches beyond its end")
+                    raise self._damaged(page, f"element {number} extends past the end of the page")
                 key_sizes.append(key_size)
                 value_sizes.append(value_size)
                 data.append(page[start:end])
@@ -332,10 +339,10 @@ class Database:
     # -- bytes --------------------------------------------------------------------------------------------------------
 
     def _read(self, at: int, size: int) -> memoryview:
-        """Return bytes of the file, fewer at its end.
+        """Return ``size`` bytes at offset ``at``, or fewer at the end of the file.
 
-        After years of changes, pages that follow each other in a tree lie in no order but near each other. So the file
-        is read in blocks, and the last ones are kept.
+        In a long-lived database, pages that are adjacent in a tree are close together on disk but unordered. The file
+        is therefore read in blocks, and the most recent blocks are cached.
         """
         number, start = divmod(at, BLOCK_BYTES)
         if start + size <= BLOCK_BYTES:
@@ -354,5 +361,5 @@ class Database:
 
     def _damaged(self, page: memoryview, what: str) -> DatabaseError:
         page_id = PAGE_HEADER.unpack_from(page)[0]
-        where = f"page {page_id} at byte {page_id * self._page_bytes}" if page_id else "a small bucket"
-        return DatabaseError(f"{self._name}: damaged: {where}: {what}")
+        where = f"page {page_id} at byte {page_id * self._page_bytes}" if page_id else "an inline bucket"
+        return DatabaseError(f"{self._name}: corrupt: {where}: {what}")

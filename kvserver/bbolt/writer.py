@@ -1,12 +1,11 @@
-"""Writes database files as a stream of pages, in one pass over the file.
+"""Database file writer: streams pages sequentially, without seeking.
 
-The first page names the root and counts all pages, so the sizes have to be known before the first byte leaves. What is
-written is therefore walked twice: :meth:`DatabaseWriter.measure` lays the pages out, :meth:`DatabaseWriter.pages` makes
-them. A bucket has to yield the same leaves both times. Between the walks one key and one number a leaf are remembered,
-about 5 MB for a file of 2 GB.
+The first page holds the root page ID and the page count, so all sizes must be known before the first byte is written.
+The data is therefore traversed twice: :meth:`DatabaseWriter.measure` computes the layout, and
+:meth:`DatabaseWriter.pages` encodes the pages. A bucket must yield the same leaves in both passes. One key and one
+integer per leaf are kept between the passes, about 5 MB for a 2 GB file.
 
-Order of the pages: both meta pages, the list of free pages (empty), then each bucket with its leaves and the branches
-above them, and the root bucket.
+Page order: the two meta pages, the empty freelist, each bucket's leaves and branches, and the root bucket.
 """
 
 from __future__ import annotations
@@ -31,33 +30,33 @@ from kvserver.bbolt.pages import (
 )
 
 CHILDREN_MAX = 100
-"""Children of a branch: with the keys of etcd's largest bucket they fill one page nearly, as bbolt's own do."""
+"""The branch fan-out. With the keys of etcd's largest bucket, a branch nearly fills a page, as in bbolt."""
 
 LEAF_BYTES = 65_536
-"""About how large a leaf is. bbolt reads leaves of any length, and splits one into single pages when it changes it."""
+"""The target leaf size. bbolt reads leaves of any size and splits them into single pages on modification."""
 
 INLINE_BYTES_MAX = PAGE_BYTES // 4
-"""The largest bucket that stands in its value, as bbolt has it."""
+"""The maximum size of an inline bucket, as in bbolt."""
 
 STEP_ITEMS = 500
-"""Items that a step makes: 1 or 2 ms for leases."""
+"""Items generated per step, which takes 1 to 2 ms for leases."""
 
 _FREE_LIST_PAGE = 2
 
 
 class Leaf(Protocol):
-    """A leaf page to be."""
+    """A leaf page to be written."""
 
     @property
     def first_key(self) -> bytes:
-        """Its first key."""
+        """The first key in the leaf."""
 
     @property
     def size(self) -> int:
-        """Its size in bytes at most; the same in both walks."""
+        """An upper bound on the size in bytes. Must be the same in both passes."""
 
     def page(self, page_id: int) -> bytes:
-        """Return the page, not filled up."""
+        """Return the encoded page, without padding."""
 
 
 class Bucket(Protocol):
@@ -65,38 +64,38 @@ class Bucket(Protocol):
 
     @property
     def name(self) -> bytes:
-        """Its name."""
+        """The bucket name."""
 
     def leaves(self) -> Iterator[Leaf | None]:
-        """Yield its leaves in order; None where a step would take long without one."""
+        """Yield the leaves in order, with None in between to keep each step short."""
 
 
 class ItemsLeaf(NamedTuple):
-    """A leaf of given items."""
+    """A leaf built from a sequence of items."""
 
     items: Sequence[tuple[bytes, bytes]]
 
     @property
     def first_key(self) -> bytes:
-        """Its first key."""
+        """The first key in the leaf."""
         return self.items[0][0]
 
     @property
     def size(self) -> int:
-        """Its size in bytes."""
+        """The size in bytes."""
         return PAGE_HEADER.size + sum(LEAF_ELEMENT.size + len(key) + len(value) for key, value in self.items)
 
     def page(self, page_id: int) -> bytes:
-        """Return the page."""
+        """Return the encoded page."""
         return leaf_page(page_id, self.items)
 
 
 class ItemsBucket:
-    """A bucket of items that are made one after the other.
+    """A bucket built from an iterable of items.
 
     Args:
-        name: its name.
-        items: keys, in order, and values; has to give the same at each iteration.
+        name: The bucket name.
+        items: Key-value pairs, sorted by key. Must yield the same items on every iteration.
     """
 
     def __init__(self, name: bytes, items: Iterable[tuple[bytes, bytes]]) -> None:
@@ -104,7 +103,7 @@ class ItemsBucket:
         self._items = items
 
     def leaves(self) -> Iterator[Leaf | None]:
-        """Yield its leaves in order."""
+        """Yield the leaves in order."""
         items: list[tuple[bytes, bytes]] = []
         size = 0
         for number, item in enumerate(self._items, 1):
@@ -121,22 +120,22 @@ class ItemsBucket:
 
 @dataclass(slots=True)
 class _Plan:
-    """Where a bucket's pages go; an inline one has none, but its value."""
+    """The page layout of a bucket. An inline bucket has a value instead of pages."""
 
     bucket: Bucket
     inline: bytes | None
     leaf_pages: list[int]
-    """Pages that each leaf takes."""
+    """The page count of each leaf."""
     branches: list[tuple[int, list[tuple[bytes, int]]]]
-    """Id and children of each branch page, in order."""
+    """The ID and children of each branch page, in order."""
     root: int
 
 
 class DatabaseWriter:
-    """Lays out and writes one file.
+    """Lays out and writes one database file.
 
     Args:
-        buckets: what it holds, in the order of their names.
+        buckets: The buckets to write, sorted by name.
     """
 
     def __init__(self, buckets: Sequence[Bucket]) -> None:
@@ -148,11 +147,11 @@ class DatabaseWriter:
 
     @property
     def size_bytes(self) -> int:
-        """The size of the file; known when it was measured."""
+        """The file size. Available after :meth:`measure` completes."""
         return self._page_count * PAGE_BYTES
 
     def measure(self) -> Generator[None, None, None]:
-        """Lay the pages out, a short step at a time."""
+        """Compute the page layout incrementally, yielding after each short step."""
         next_page = _FREE_LIST_PAGE + 1
         for bucket in self._buckets:
             plan, next_page = yield from _plan(bucket, next_page)
@@ -163,7 +162,7 @@ class DatabaseWriter:
         self._page_count = next_page + pages_for(ItemsLeaf(self._root_items).size)
 
     def pages(self) -> Iterator[bytes]:
-        """Yield the file in pieces of whole pages, or nothing where a step would take long without a page."""
+        """Yield the file in chunks of whole pages, with empty chunks in between to keep each step short."""
         yield b"".join(
             (
                 *(
@@ -186,11 +185,11 @@ class DatabaseWriter:
                 page = leaf.page(page_id)
                 missing = count * PAGE_BYTES - len(page)
                 if missing < 0:
-                    raise RuntimeError(f"bucket {plan.bucket.name!r} changed between the two walks over it")
+                    raise RuntimeError(f"bucket {plan.bucket.name!r} changed between the two passes")
                 yield page + bytes(missing)
                 page_id += count
             if next(sizes, 0):
-                raise RuntimeError(f"bucket {plan.bucket.name!r} lost leaves between the two walks over it")
+                raise RuntimeError(f"bucket {plan.bucket.name!r} lost leaves between the two passes")
             for branch_id, children in plan.branches:
                 page = padded(branch_page(branch_id, children))
                 yield page
@@ -199,7 +198,7 @@ class DatabaseWriter:
 
 
 def _plan(bucket: Bucket, next_page: int) -> Generator[None, None, tuple[_Plan, int]]:
-    """Lay out a bucket from a page on; return where the next one begins too."""
+    """Lay out a bucket starting at ``next_page``. Return the plan and the next free page ID."""
     children: list[tuple[bytes, int]] = []
     counts: list[int] = []
     only: Leaf | None = None

@@ -1,4 +1,4 @@
-"""Leases: granted through the log, expired by the leader, keys attached by the store. Pure: time is an argument."""
+"""Leases: granted through the log, expired by the leader, attached to keys by the store. Sans-I/O."""
 
 from kvserver.lease.lessor import LeaseRow, Lessor, TimeToLive
 

@@ -1,15 +1,15 @@
-"""Lessor: leases, the keys that hang on them, and when they run out.
+"""The lessor: tracks leases, their attached keys and their expiry.
 
-Two kinds of state:
-- replicated: ids, granted TTLs, checkpoints and attached keys. Changed by applied entries alone, equal on every member.
-- the leader's: when each lease runs out, by the leader's clock. A member that does not lead (*demoted*) has no expiry
-  times; on promotion every lease gets its full TTL and an extension, since the old leader may have renewed it last.
-  ``resume`` then shortens those that have a checkpoint (see ``node.core.lease_checkpoints``).
+There are two kinds of state:
+- replicated: IDs, granted TTLs, checkpoints and attached keys. Changed only by applied entries, equal on all members.
+- leader-only: expiry times, on the leader's clock. A *demoted* member has none. On promotion every lease gets its full
+  TTL plus an extension, because the old leader may have just renewed it. ``resume`` then shortens the leases that have
+  a checkpoint (see ``node.core.lease_checkpoints``).
 
-``expired`` only names leases; they end when their revoke has been agreed and applied. Time arrives as an argument, in
-seconds of any monotonic clock.
+``expired`` only reports leases. They are removed when their revocation is committed and applied. The caller passes in
+the time, in seconds on any monotonic clock.
 
-Invariants: a key hangs on at most one lease; an id is positive; order of iteration never depends on hashes.
+Invariants: a key is attached to at most one lease; IDs are positive; iteration order never depends on hashes.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from kvserver import errors
 from kvserver.limits import LEASE_LIST_SLICE, LEASE_TTL_MAX_SECONDS
 
 LeaseRow = tuple[int, ...]
-"""A lease in a snapshot or backup: id, TTL and, only if it has a checkpoint, the remaining seconds."""
+"""A lease in a snapshot or backup: ID, TTL and, if checkpointed, the remaining seconds."""
 
 
 class Lease:
-    """A lease: its id, its TTL in seconds, its keys."""
+    """A lease with its ID, TTL in seconds and attached keys."""
 
     __slots__ = ("expiry", "is_inherited", "keys", "lease_id", "queued", "ttl")
 
@@ -37,12 +37,12 @@ class Lease:
         self.ttl = ttl
         self.keys: dict[bytes, None] = {}
         self.expiry: float | None = None
-        self.is_inherited = False  # neither granted nor renewed since this member began to lead
-        self.queued = 0.0  # time of the one queue item that counts; at or before the expiry
+        self.is_inherited = False  # not granted or renewed since this member became leader
+        self.queued = 0.0  # time of the lease's one valid heap item; at or before the expiry
 
 
 class TimeToLive(NamedTuple):
-    """What is left of a lease in seconds, cut off as etcd does, its TTL, and its keys in order."""
+    """A lease's remaining seconds (truncated, as in etcd), granted TTL and sorted keys."""
 
     remaining: int
     granted: int
@@ -54,22 +54,22 @@ def _by_expiry(lease: Lease) -> tuple[float, int]:
 
 
 class Lessor:
-    """The leases of a member: which there are, what hangs on them, when they run out."""
+    """Tracks a member's leases, their attached keys and their expiry times."""
 
     def __init__(self, minimum_ttl: int = 1) -> None:
-        """Make a lessor without leases.
+        """Create an empty lessor.
 
         Args:
-            minimum_ttl: shortest TTL in seconds; shorter grants get it. Must be the same on every member.
+            minimum_ttl: The minimum TTL in seconds. Shorter TTLs are raised to it. Must be equal on all members.
         """
         self.minimum_ttl = minimum_ttl
         self._leases: dict[int, Lease] = {}
         self.checkpoints: dict[int, int] = {}
         """The remaining seconds of the leases that have a checkpoint."""
         self._promoted = False
-        self._judged_at = -inf  # the time as of which ``expired`` named leases last
-        # (time to look at it, id). Renewing leaves the item where it is: it is put back when its time comes, so a
-        # renewal costs no more than an assignment and the queue is as long as there are leases.
+        self._judged_at = -inf  # the latest time passed to ``expired``
+        # (check time, ID). A renewal does not touch the heap: the item is requeued when it comes due. A renewal is
+        # therefore a single assignment, and the heap holds one item per lease.
         self._heap: list[tuple[float, int]] = []
 
     def __len__(self) -> int:
@@ -78,12 +78,12 @@ class Lessor:
     # -- replicated state -----------------------------------------------------------------------------------------
 
     def check_grant(self, lease_id: int, ttl: int) -> None:
-        """Check a grant.
+        """Validate a grant.
 
         Raises:
-            LeaseTtlTooLargeError: the TTL is above the protocol's maximum.
-            LeaseNotFoundError: the id is 0.
-            LeaseExistsError: the id is taken.
+            LeaseTtlTooLargeError: The TTL exceeds the protocol's maximum.
+            LeaseNotFoundError: The ID is 0.
+            LeaseExistsError: The ID is already in use.
         """
         if lease_id == 0:
             raise errors.LeaseNotFoundError
@@ -96,12 +96,12 @@ class Lessor:
         """Grant a lease.
 
         Args:
-            lease_id: its id, not 0; whoever proposes the grant chooses it.
-            ttl: seconds it lives without renewal; raised to the minimum.
-            now: the time; looked at only while promoted.
+            lease_id: A nonzero ID, chosen by the proposer.
+            ttl: The time to live in seconds. Raised to the minimum TTL if lower.
+            now: The current time. Used only while promoted.
 
         Raises:
-            LeaseNotFoundError, LeaseTtlTooLargeError, LeaseExistsError: as :meth:`check_grant`.
+            LeaseNotFoundError, LeaseTtlTooLargeError, LeaseExistsError: See :meth:`check_grant`.
         """
         self.check_grant(lease_id, ttl)
         lease = self._leases[lease_id] = Lease(lease_id, max(ttl, self.minimum_ttl))
@@ -111,10 +111,10 @@ class Lessor:
         return lease
 
     def revoke(self, lease_id: int) -> list[bytes]:
-        """End a lease; return the keys to delete, in order.
+        """Revoke a lease and return the sorted keys to delete.
 
         Raises:
-            LeaseNotFoundError: there is no such lease.
+            LeaseNotFoundError: The lease does not exist.
         """
         lease = self._leases.pop(lease_id, None)
         if lease is None:
@@ -122,51 +122,51 @@ class Lessor:
         lease.expiry = None
         self.checkpoints.pop(lease_id, None)
         if len(self._heap) > 2 * len(self._leases) + LEASE_LIST_SLICE:
-            # The item of a revoked lease would stay for its whole TTL, outside of any budget.
+            # Otherwise a revoked lease's heap item would stay for its whole TTL, not counted against any quota.
             self._heap[:] = [(one.queued, one.lease_id) for one in self._leases.values()]
             heapq.heapify(self._heap)
         return sorted(lease.keys)
 
     def checkpoint(self, lease_id: int, seconds: int) -> None:
-        """Record the remaining seconds of a lease, if it exists; 0 clears the record."""
+        """Record the remaining seconds of a lease, if it exists. 0 clears the checkpoint."""
         if seconds and lease_id in self._leases:
             self.checkpoints[lease_id] = seconds
         else:
             self.checkpoints.pop(lease_id, None)
 
     def keys(self, lease_id: int) -> list[bytes]:
-        """Return the keys of a lease that exists, in the order in which they were attached."""
+        """Return the keys of an existing lease, in attachment order."""
         return list(self._leases[lease_id].keys)
 
     def key_count(self, lease_id: int) -> int:
-        """Return how many keys hang on a lease; 0 if there is no such lease."""
+        """Return the number of keys attached to a lease, or 0 if the lease does not exist."""
         lease = self._leases.get(lease_id)
         return 0 if lease is None else len(lease.keys)
 
     def exists(self, lease_id: int) -> bool:
-        """Return whether there is such a lease."""
+        """Return whether the lease exists."""
         return lease_id in self._leases
 
     def attach(self, lease_id: int, key: bytes) -> None:
-        """Hang a key on a lease; the store tells it when it writes the key."""
+        """Attach a key to a lease. Called by the store when it writes the key."""
         lease = self._leases.get(lease_id)
         if lease is not None:
             lease.keys[key] = None
 
     def detach(self, lease_id: int, key: bytes) -> None:
-        """Take a key off a lease; nothing happens if the lease has ended."""
+        """Detach a key from a lease. Does nothing if the lease no longer exists."""
         lease = self._leases.get(lease_id)
         if lease is not None:
             lease.keys.pop(key, None)
 
     def leases(self) -> list[int]:
-        """Return the ids of all leases, those that run out first first."""
+        """Return all lease IDs, earliest expiry first."""
         return [lease_id for some in self.lease_slices() for lease_id in some]
 
     def lease_slices(self) -> Iterator[list[int]]:
-        """Yield the ids of all leases as of the first step, some at a time, and none while they are being sorted.
+        """Yield in batches the IDs of all leases that exist at the first step. Batches are empty during sorting.
 
-        Each step is short, however many leases there are. Others may come and go between two steps.
+        Each step is short regardless of the lease count. Leases may be granted and revoked between steps.
         """
         leases = list(self._leases.values())
         runs = []
@@ -178,15 +178,15 @@ class Lessor:
             yield some
 
     def all(self) -> list[Lease]:
-        """Return all leases in the order of their grants."""
+        """Return all leases in grant order."""
         return list(self._leases.values())
 
     def snapshot(self) -> list[LeaseRow]:
-        """Return all leases in order of ids; keys are found again in the store."""
+        """Return all leases, sorted by ID. Attached keys are omitted because they are recovered from the store."""
         return sorted(chain.from_iterable(self.snapshot_slices()))
 
     def snapshot_slices(self) -> Iterator[list[LeaseRow]]:
-        """Return all leases as they are at this call, some at a time, in the order of their grants."""
+        """Return a point-in-time view of all leases, in batches and in grant order."""
         leases, checkpoints = self.all(), self.checkpoints.copy()
 
         def row(lease: Lease) -> LeaseRow:
@@ -199,11 +199,11 @@ class Lessor:
         )
 
     def restore(self, leases: Sequence[LeaseRow], attachments: Iterable[tuple[int, bytes]] = ()) -> None:
-        """Replace all leases by those of a snapshot.
+        """Replace all leases from a snapshot.
 
         Args:
-            leases: as :meth:`snapshot` returned them.
-            attachments: (id, key) of the keys that hang on leases, as ``Store.leased_keys`` finds them.
+            leases: The result of :meth:`snapshot`.
+            attachments: (lease ID, key) pairs from ``Store.leased_keys``.
         """
         for _ in self.restore_slices(leases):
             pass
@@ -211,7 +211,7 @@ class Lessor:
             self.attach(lease_id, key)
 
     def restore_slices(self, leases: Sequence[LeaseRow]) -> Iterator[None]:
-        """Replace all leases by those of a snapshot, some of them a step."""
+        """Replace all leases from a snapshot, one batch per step."""
         self._leases = {}
         self.checkpoints = {}
         self._heap.clear()
@@ -224,21 +224,21 @@ class Lessor:
             yield
 
     def adopt(self, other: Lessor) -> None:
-        """Take over the leases of another lessor, which must not be used any more; this one decides about nothing."""
+        """Take over the leases of ``other``, which must not be used afterwards. This lessor ends up demoted."""
         self._leases = other._leases
         self.checkpoints = other.checkpoints
         self._heap.clear()
         self._promoted = False
 
-    # -- the leader's state ---------------------------------------------------------------------------------------
+    # -- leader-only state ----------------------------------------------------------------------------------------
 
     @property
     def promoted(self) -> bool:
-        """Whether this member decides about expiry."""
+        """Whether this member is responsible for expiring leases."""
         return self._promoted
 
     def promote(self, now: float, extend: float = 0.0) -> None:
-        """Begin to decide about expiry: every lease gets its full TTL and ``extend`` seconds."""
+        """Start tracking expiry. Every lease gets its full TTL plus ``extend`` seconds."""
         self._promoted = True
         self._judged_at = -inf
         self._heap.clear()
@@ -249,9 +249,9 @@ class Lessor:
         heapq.heapify(self._heap)
 
     def resume(self, now: float, extend: float = 0.0) -> None:
-        """Shorten leases to their checkpoints and ``extend`` seconds, once all entries of earlier leaders are applied.
+        """Shorten leases to their checkpoints plus ``extend`` seconds.
 
-        Before that, a checkpoint may be one that an acknowledged renewal has cleared.
+        Call this once all entries of earlier leaders are applied: an acknowledged renewal may clear a checkpoint.
         """
         for lease_id, seconds in self.checkpoints.items():
             lease = self._leases[lease_id]
@@ -261,20 +261,20 @@ class Lessor:
                 self._queue(lease, lease.expiry)
 
     def demote(self) -> None:
-        """Stop deciding about expiry."""
+        """Stop tracking expiry."""
         self._promoted = False
         self._heap.clear()
         for lease in self._leases.values():
             lease.expiry = None
 
     def renew(self, lease_id: int, now: float) -> int:
-        """Give a lease its full TTL again, and return that TTL.
+        """Reset a lease to its full TTL and return that TTL.
 
-        A lease ends when it is judged (:meth:`expired`), not by itself: a renewal that comes before that is in time.
+        A lease expires only when :meth:`expired` checks it, so any renewal that arrives earlier succeeds.
 
         Raises:
-            LeaseNotFoundError: there is no such lease, or its time was over and it waits to be revoked.
-            NotLeaderError: this member does not decide about expiry.
+            LeaseNotFoundError: The lease does not exist, or has expired and is about to be revoked.
+            NotLeaderError: This lessor is demoted.
         """
         lease = self._leases.get(lease_id)
         if lease is None:
@@ -282,7 +282,7 @@ class Lessor:
         if lease.expiry is None:
             raise errors.NotLeaderError
         if lease.expiry <= self._judged_at:
-            # Its revoke is on the way: a success now would be taken back.
+            # The revocation is already in flight and would undo a successful renewal.
             raise errors.LeaseNotFoundError
         lease.expiry = now + lease.ttl
         lease.is_inherited = False
@@ -293,7 +293,7 @@ class Lessor:
         heapq.heappush(self._heap, (time, lease.lease_id))
 
     def expired(self, now: float, limit: int) -> list[int]:
-        """Return up to ``limit`` leases whose time is over, the longest overdue first, until they are revoked."""
+        """Return up to ``limit`` expired leases, most overdue first. A lease is reported until it is revoked."""
         heap = self._heap
         self._judged_at = max(self._judged_at, now)
         overdue: list[Lease] = []
@@ -301,11 +301,11 @@ class Lessor:
             time, lease_id = heapq.heappop(heap)
             lease = self._leases.get(lease_id)
             if lease is None or lease.expiry is None or lease.queued != time:
-                continue  # of a lease that was revoked
+                continue  # stale item of a revoked lease
             if lease.expiry > time:
-                self._queue(lease, lease.expiry)  # it was renewed
+                self._queue(lease, lease.expiry)  # renewed in the meantime
             else:
-                lease.queued = inf  # a second item of the same time must not count
+                lease.queued = inf  # ignore a duplicate item with the same time
                 overdue.append(lease)
         for lease in overdue:
             if lease.expiry is not None:
@@ -313,10 +313,10 @@ class Lessor:
         return [lease.lease_id for lease in overdue]
 
     def time_to_live(self, lease_id: int, now: float, keys: bool = False) -> TimeToLive:
-        """Return what is left of a lease.
+        """Return a lease's remaining time to live.
 
         Raises:
-            LeaseNotFoundError: there is no such lease.
+            LeaseNotFoundError: The lease does not exist.
         """
         lease = self._leases.get(lease_id)
         if lease is None:

@@ -1,7 +1,7 @@
-"""Multi-version key-value store: revisions, history, compaction, hashes, snapshots, watchers. Pure: no IO, no clock.
+"""Multi-version key-value store: revisions, history, compaction, hashes, snapshots and watchers. Sans-I/O.
 
-``Store`` keeps the versions, ``requests`` and ``txn`` carry out the KV service's requests on it and return the answers
-as bytes, ``WatchableStore`` announces changes. Knows neither Raft nor storage nor the node.
+``Store`` holds the versions, ``requests`` and ``txn`` execute KV requests and return serialized responses, and
+``WatchableStore`` notifies watchers. This package does not depend on Raft, storage or the node.
 """
 
 from kvserver.mvcc.ranges import RangeOptions, RangeResult

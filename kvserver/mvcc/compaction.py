@@ -1,13 +1,13 @@
-"""Physical compaction: removing what no read can see any more, a slice a step.
+"""Physical compaction: incrementally removes versions that can no longer be read.
 
-To forget everything below revision C is to remove, of each key, all versions older than the version that is current at
-C, and the current version too if it is a tombstone. Revision C itself stays whole until the next compaction, tombstones
-and all: a watcher may still start at C.
+Compacting at revision C removes, for each key, all versions older than the one current at C, and that one too if it is
+a tombstone. Revision C itself stays intact until the next compaction, including its tombstones, because a watcher can
+still start at C.
 
-Work is in proportion to what was written since the last compaction, not to what is kept: a record written in
-(last, C] condemns the version before it, and nothing else can have been condemned. The job walks those revisions in the
-log, drops the condemned from the log slice by slice, and at its end cuts the histories. Histories are only appended to
-meanwhile, so the places that the job remembers stay right.
+The cost is proportional to the writes since the last compaction, not to the store size: only a record written in (last,
+C] can make an earlier version obsolete. The job scans those revisions, removes obsolete records from the log in slices,
+and finally trims the per-key histories. Concurrent writes only append to histories, so the positions saved by the job
+stay valid.
 
 A pin (``Store.pin``) stops the job at the pinned revision until it is released.
 """
@@ -23,15 +23,16 @@ from kvserver.mvcc.revision_log import find_last
 from kvserver.mvcc.versions import Versions
 
 DEAD_AT_ONCE = 8192
-"""Records that are condemned before they are removed. They may lie anywhere, and each removal copies a chunk for each
-place: with keys changed at random, removing a thousand at a time took most of a compaction."""
+"""The number of obsolete records to collect before removing them. They can be anywhere in the log, and a removal copies
+every chunk it touches. With random writes, batches of 1,000 took most of the compaction time.
+"""
 
 PLACES_AT_ONCE = 40_000
-"""Keys whose histories are cut together. A dict of many more takes milliseconds whenever it grows."""
+"""The number of keys whose histories are trimmed together. Resizing a much larger dict takes milliseconds."""
 
 
 class CompactionJob:
-    """The physical side of a store's compactions, one after the other."""
+    """Runs a store's physical compactions sequentially."""
 
     def __init__(self, store: Versions) -> None:
         self._store = store
@@ -39,22 +40,22 @@ class CompactionJob:
         self._running: Generator[None, None, None] | None = None
 
     def abandon(self) -> None:
-        """End all work: the store's state is going to be replaced."""
+        """Stop all work because the store's state is about to be replaced."""
         self._running = None
         self.done_revision = 1 << 62
 
     def rebind(self, store: Versions) -> None:
-        """Work on another store from now on, whose state was taken over with this job."""
+        """Switch to the store that adopted this job together with its state."""
         self._store = store
 
     def run(self, revision: int) -> Generator[None, None, None]:
-        """Run until everything below ``revision`` is removed; several runs share the work."""
+        """Run until everything below ``revision`` is removed. Concurrent runs share the work."""
         store = self._store
         while self.done_revision < revision:
             if self._running is None:
                 target = store.oldest_pin(store.compact_revision)
                 if target <= self.done_revision:
-                    yield  # pinned; ask again
+                    yield  # pinned; retry
                     continue
                 self._running = self._remove_below(target)
             try:
@@ -66,18 +67,18 @@ class CompactionJob:
     def _remove_below(self, revision: int) -> Generator[None, None, None]:
         store = self._store
         log = store._log
-        # The tail may hold revisions up to the target; closing it makes them replaceable.
+        # The tail may contain revisions up to the target. Sealing it makes them replaceable.
         log.seal()
-        # key -> twice the place in its history of the last version seen, plus 1 if that is a removed tombstone
+        # key -> 2 * (history position of the last version seen), plus 1 if that version is a removed tombstone
         places: dict[bytes, int] = {}
         dead: list[tuple[int, bytes]] = []
         released: list[bytes] = []
         seen = 0
-        # The last target's own revision is seen again: its tombstones were left to a later compaction.
+        # Revisit the previous target revision, whose tombstones were left for this compaction.
         for main, entry in log.items(max(0, self.done_revision), revision + 1):
             if isinstance(entry, tuple):
                 yield from self._visit_txn(entry, main, revision, places, dead, released)
-                seen += 1 + (len(entry) - 1) % SLICE_RECORDS  # since its last step
+                seen += 1 + (len(entry) - 1) % SLICE_RECORDS  # since the last yield
             else:
                 if self._visit(entry, main, revision, places, dead, (), 0):
                     dead.append((main, entry))
@@ -88,7 +89,7 @@ class CompactionJob:
                 if len(places) >= PLACES_AT_ONCE:
                     yield from log.remove_slices(dead)
                     yield from self._cut_all(places, revision)
-                    places = {}  # one that was emptied stays as large
+                    places = {}  # an emptied dict keeps its capacity
                 seen = 0
                 yield
         yield from log.remove_slices(dead)
@@ -99,7 +100,7 @@ class CompactionJob:
         self.done_revision = revision
 
     def _cut_all(self, places: dict[bytes, int], target: int) -> Generator[None, None, None]:
-        """Cut the histories of the keys in ``places``, a slice a step; what goes has to be out of the log."""
+        """Incrementally trim the histories of the keys in ``places``. Their records must already be out of the log."""
         while places:
             for _ in range(min(SLICE_RECORDS, len(places))):
                 key, place = places.popitem()
@@ -115,10 +116,10 @@ class CompactionJob:
         dead: list[tuple[int, bytes]],
         released: list[bytes],
     ) -> Generator[None, None, None]:
-        """Visit the records of one txn, a slice a step, since it may have deleted very many keys; see :meth:`_visit`.
+        """Visit a txn's records incrementally, because it may have deleted many keys. See :meth:`_visit`.
 
-        What goes of a long txn itself goes at once, at its end: that means making its entry anew. So many records are
-        not let go at once; ``released`` gets them.
+        A long txn's own obsolete records are removed together at the end, since removal rebuilds its entry. They are
+        added to ``released`` so that they can be freed gradually.
         """
         log = self._store._log
         if len(entry) <= SLICE_RECORDS:
@@ -140,14 +141,14 @@ class CompactionJob:
             lost = lost or gone
         before, left = left, self._without_own(left, main, dead)
         if lost or left is not before:
-            # A snapshot may be taken between any two steps. A tombstone that went before what it deleted would bring
-            # that back.
+            # A snapshot can be taken between any two steps. Removing a tombstone before the version it deleted would
+            # resurrect that version.
             yield from log.remove_slices(dead)
             log.replace(main, tuple(left))
 
     @staticmethod
     def _without_own(left: list[bytes | None], main: int, dead: list[tuple[int, bytes]]) -> list[bytes | None]:
-        """Take from ``dead`` what a txn itself replaced or deleted; return what is left of its records."""
+        """Take the txn's own records out of ``dead``, and return ``left`` without them."""
         own = {id(record) for at, record in dead if at == main}
         if not own:
             return left
@@ -164,26 +165,26 @@ class CompactionJob:
         entry: tuple[bytes | None, ...],
         sub: int,
     ) -> bool:
-        """Condemn what ``record`` replaced; return whether it is an old tombstone, which has to go itself.
+        """Mark the version that ``record`` replaced as obsolete. Return whether ``record`` is an obsolete tombstone.
 
         Args:
-            record: a record at main revision ``main``.
-            main: its revision.
-            target: the revision compacted at.
-            places: see :meth:`_remove_below`.
-            dead: gets what is condemned.
-            entry: the records of the same txn, if there are others.
-            sub: its place among them.
+            record: The record to visit.
+            main: The record's main revision.
+            target: The compact revision.
+            places: See :meth:`_remove_below`.
+            dead: Receives the obsolete records.
+            entry: All records of the txn, if it has more than one.
+            sub: The record's index in ``entry``.
         """
         store = self._store
         key = key_of(record)
         history = store._history.get(key)
         if history is None:
-            return False  # it is current and the only version
+            return False  # the key's only version
         revisions = members(history)
         last = places.get(key)
         if last is None:
-            last = -2 if revisions[0] == main else 0  # the history begins with this version, or with the one before
+            last = -2 if revisions[0] == main else 0  # the history starts with this version or the previous one
         place = (last >> 1) + 1
         if place > 0:
             previous_main = revisions[place - 1]
@@ -208,11 +209,11 @@ class CompactionJob:
         store.history_records -= 1
 
     def _cut(self, key: bytes, place: int, target: int) -> None:
-        """Cut a history before ``place``: the version that is current at the target, or what follows it."""
+        """Trim a history before ``place``, the position of the version current at the target or of its successor."""
         store = self._store
         history = store._history[key]
         while place and members(history)[place - 1] == target:
-            place -= 1  # the target's own revision stays whole
+            place -= 1  # the target revision stays intact
         left = without_first(history, place)
         if left is None:
             del store._history[key]

@@ -1,11 +1,10 @@
-"""Records as a backup has them: the elements of etcd's bucket ``key``, every kept version of every key by revision.
+"""Converts the elements of etcd's ``key`` bucket, the backup format of key versions, into records.
 
-An element's key is the main revision, ``_`` and the sub revision, and ``t`` behind those of a deletion. Its value is
-the serialized ``mvccpb.KeyValue``, of a deletion the key alone. ``etcdutl snapshot restore --bump-revision`` leaves an
-empty value at the revision that it raises the store to; see ``records.raised``.
+An element's key is the main revision, ``_`` and the sub revision, plus ``t`` for a deletion. Its value is a serialized
+``mvccpb.KeyValue``, which holds only the key for a deletion. ``etcdutl snapshot restore --bump-revision`` writes an
+empty value at the bumped revision; see ``records.bump_record``.
 
-A store that begins with a backup takes the elements over as they lie in the file. They become records here, when the
-member starts.
+A restore copies the elements unchanged from the file. They are converted here when the member starts.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ SUB_REVISION_MAX = (1 << 32) - 1
 
 
 class Cuts(dict[int, str]):
-    """How ``struct`` cuts out so many bytes, behind a key if there is one."""
+    """Maps a value size to its ``struct`` format, with an optional key format as a prefix."""
 
     def __init__(self, key: str = "") -> None:
         super().__init__({size: f"{key}{size}s" for size in range(1024)})
@@ -43,7 +42,7 @@ class Cuts(dict[int, str]):
 
 
 class _Frames(dict[int, bytes]):
-    """What stands before a value of so many bytes in a record."""
+    """Maps a value size to the record's tag and length prefix."""
 
     def __missing__(self, size: int) -> bytes:
         return b"\x12" + varint(size)
@@ -58,25 +57,25 @@ class Records(NamedTuple):
 
     mains: array[int]
     subs: Sequence[int] | None
-    """None if all are 0."""
+    """None if all sub revisions are 0."""
     records: Sequence[bytes]
 
 
 def records_of(key_sizes: Sequence[int], value_sizes: Sequence[int], data: bytes) -> Records:
-    """Return the records of some elements, at least one.
+    """Convert one or more elements into records.
 
-    Hot: every record of a restored backup passes here. So each step goes over all elements by a call or two.
+    Hot path: handles every record of a restore, so each stage processes all elements in one or two calls.
 
     Args:
-        key_sizes: how long their keys are.
-        value_sizes: how long their values are.
-        data: each key with its value behind it.
+        key_sizes: The length of each key.
+        value_sizes: The length of each value.
+        data: The keys and values, interleaved.
 
     Raises:
-        ValueError: they are not what etcd writes.
+        ValueError: The elements are not in etcd's format.
     """
     count = len(value_sizes)
-    # Not by ``struct.unpack``, which would keep the formats.
+    # Avoid ``struct.unpack``, which would cache the formats.
     items = struct.Struct("".join([">", *_cuts(key_sizes, value_sizes)])).unpack(data)
     mains, subs = array("q", items[::4]), items[2::4]
     has_subs = any(subs)
@@ -99,7 +98,7 @@ def records_of(key_sizes: Sequence[int], value_sizes: Sequence[int], data: bytes
 
 
 def _cuts(key_sizes: Sequence[int], value_sizes: Sequence[int]) -> Iterator[str]:
-    """Return how to take each element apart: into main revision, ``_``, sub revision and value."""
+    """Return the formats that split each element into main revision, ``_``, sub revision and value."""
     if DELETION_KEY_BYTES not in key_sizes:
         return map(_PUTS.__getitem__, value_sizes)
     kinds = {PUT_KEY_BYTES: _PUTS, DELETION_KEY_BYTES: _DELETIONS}
@@ -110,4 +109,4 @@ def _tombstone(value: bytes, main: int) -> bytes:
     try:
         return tombstone(parse_key_value(value).key, varint(main))
     except DecodeError as error:
-        raise ValueError(f"the deletion at revision {main} cannot be read: {error}") from error
+        raise ValueError(f"cannot decode the deletion at revision {main}: {error}") from error

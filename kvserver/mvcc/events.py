@@ -1,9 +1,9 @@
-"""Events: what watchers are told of the records of revisions, composed once for all who get the same.
+"""Encodes records as watch events, once for all watchers that receive the same events.
 
-An event with the previous version needs a read in the past, and one revision may have changed a hundred thousand keys.
-So events are composed in steps, and a step counts what it costs: see :class:`Budget`.
+An event with ``prev_kv`` needs a historical read, and one revision can change 100,000 keys. Encoding is therefore
+incremental, and each step is limited by a :class:`Budget`.
 
-What must not live here: who watches what (``watchers``), who has been told what (``watch``).
+Watcher lookup belongs in ``watchers`` and delivery state in ``watch``.
 """
 
 from __future__ import annotations
@@ -17,22 +17,22 @@ from kvserver.mvcc.requests import joined
 from kvserver.mvcc.store import Store
 
 PREVIOUS, NO_PUT, NO_DELETE = 1, 2, 4
-"""Which form of events a watcher gets, to be added up: with the previous version, without puts, without deletes."""
+"""Flags that make up a watcher's event variant: include the previous version, omit puts, omit deletes."""
 
 PREVIOUS_COST = 6
-"""What it costs to look up the previous version of a key; see :class:`Budget`."""
+"""The cost of looking up a key's previous version. See :class:`Budget`."""
 
 
 COPIED_SHIFT = 12
-"""A unit of the budget copies two to the power of so many bytes."""
+"""Copying ``2 ** COPIED_SHIFT`` bytes costs one budget unit."""
 
 
 FEW_RECORDS = 100
-"""So many records are composed at once, unless watchers want more than what stands in them."""
+"""The number of records encoded in one go, unless watchers need previous versions."""
 
 
 class Budget:
-    """What the present step may still cost, in microseconds of processor time, about."""
+    """The remaining budget of the current step, in approximate microseconds of CPU time."""
 
     __slots__ = ("left",)
 
@@ -41,13 +41,13 @@ class Budget:
 
 
 class Portion:
-    """The events of consecutive revisions, for all watchers that get the same form of the same keys' events.
+    """The events of consecutive revisions, shared by all watchers with the same key range and variant.
 
     Attributes:
-        first: the revision of the first event.
-        last: the revision of the last event.
-        size: of all events, in bytes.
-        events: each framed as ``WatchResponse.events``; those of one very large revision are joined to few pieces.
+        first: The revision of the first event.
+        last: The revision of the last event.
+        size: The total size of the events in bytes.
+        events: Events framed as ``WatchResponse.events``. Those of a very large revision are joined into a few parts.
     """
 
     __slots__ = ("_revisions", "_since", "events", "first", "last", "size")
@@ -61,7 +61,7 @@ class Portion:
         self._since: tuple[int, list[bytes]] | None = None
 
     def since(self, revision: int) -> list[bytes]:
-        """Return the events from a revision on, joined; the same list if the last one asked for the same events."""
+        """Return the joined events from ``revision`` on. Consecutive calls for the same events return the same list."""
         if self.first == self.last:
             return self.events
         place = bisect_left(self._revisions, revision)
@@ -71,7 +71,7 @@ class Portion:
 
 
 def append(portions: list[Portion], portion: Portion) -> None:
-    """Add a portion behind others; it is joined to the last one if they fit one answer."""
+    """Append a batch, merging it into the previous batch if both fit in one response."""
     if portions and portions[-1].size + portion.size <= RESPONSE_BYTES_MAX:
         last = portions[-1]
         revisions, events = last._revisions + portion._revisions, last.events + portion.events
@@ -81,26 +81,26 @@ def append(portions: list[Portion], portion: Portion) -> None:
 
 
 class Composer:
-    """Composes the events of a store's records."""
+    """Encodes a store's records as watch events."""
 
     def __init__(self, store: Store, budget: Budget) -> None:
         self._store = store
         self._budget = budget
         self.pinned_revision: int | None = None
-        """From here on previous versions can be read, although the store was compacted at a later revision."""
+        """Previous versions are readable from this revision on, even if the compact revision is higher."""
 
     def portions(self, revisions: list[int], records: list[bytes], variant: int) -> Iterable[Portion | None]:
-        """Compose the events of records, in order, for watchers that get one form of events.
+        """Encode records as events, in order, for the watchers of one variant.
 
-        Hot: one call a group of watchers and flush.
+        Hot path: called once per watcher group and flush.
 
         Args:
-            revisions: the revision of each record; nobody may change the list any more.
-            records: the records.
-            variant: the form.
+            revisions: The revision of each record. Must not be modified afterwards.
+            records: The records to encode.
+            variant: The event variant flags.
 
         Returns:
-            Portions that fit one answer each, unless a single revision is larger; None whenever the step has to end.
+            Batches that each fit in one response unless a single revision is larger, and None at the end of each step.
         """
         if not variant and len(records) == 1:
             composed = event(records[0])
@@ -118,7 +118,7 @@ class Composer:
     def _portion_of_one(
         self, revision: int, records: list[bytes], variant: int
     ) -> Generator[Portion | None, None, None]:
-        """Compose the events of one revision that changed very many keys: one portion, however large it is."""
+        """Encode the events of one large revision as a single batch, regardless of its size."""
         budget = self._budget
         pieces: list[bytes] = []
         size = 0
@@ -141,7 +141,7 @@ class Composer:
         self, revisions: list[int], records: list[bytes], variant: int
     ) -> Generator[Portion | None, None, None]:
         budget = self._budget
-        wanted = (not variant & NO_PUT, not variant & NO_DELETE)  # of puts, of deletes
+        wanted = (not variant & NO_PUT, not variant & NO_DELETE)  # puts, deletes
         numbers: list[int] = []
         events: list[bytes] = []
         size = whole = whole_size = 0

@@ -1,11 +1,11 @@
-"""Running a txn: compares and operations at one main revision.
+"""Txn execution: evaluates compares and runs operations at one main revision.
 
-Nothing is written before all of this is known, for a txn that passed ``txn.check_txn``:
-1. the path: all compares, nested ones too, see the state before the txn, so the branches to take are known at once;
-2. the operations on the path can run: leases exist, keys that ``ignore_*`` needs exist, revisions are neither future
-   nor compacted.
+For a txn that passed ``txn.check_txn``, two things are established before anything is written:
+1. The path. All compares, including nested ones, see the state before the txn, so the branches are known up front.
+2. That every operation on the path can run: leases exist, keys needed by ``ignore_*`` exist, and revisions are neither
+   in the future nor compacted.
 
-Responses inside a txn carry a header with only the revision, that of a nested txn an empty one, as etcd's do.
+As in etcd, inner responses have a header with only the revision, and a nested txn has an empty header.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest
 
 _NOTHING = KeyValue()
-"""What compares see of a missing key."""
+"""The key-value that compares see for a missing key."""
 
 
 # -- the path ---------------------------------------------------------------------------------------------------------
 
 
 def _judge(store: Store, txn: Txn, outcomes: list[bool]) -> None:
-    """Find out which branches a txn and those nested in it take.
+    """Evaluate the compares of a txn and its nested txns to determine the path.
 
     Args:
-        store: as it is before the txn.
-        txn: the txn.
-        outcomes: gets whether the compares hold, first of this txn, then of the nested ones on its branch, in order.
+        store: The store before the txn.
+        txn: The txn to evaluate.
+        outcomes: Receives this txn's outcome, then those of the nested txns on the chosen branch, in order.
     """
     succeeded = True
     for compare in txn.compares:
@@ -63,17 +63,17 @@ def _judge(store: Store, txn: Txn, outcomes: list[bool]) -> None:
 
 
 def _check_path(store: Store, requests: Iterable[Operation], unbounded: list[bytes], revisions: list[int]) -> None:
-    """Check that the next operations on a path can run, but for ranges, which :func:`_check_revisions` is for.
+    """Check that the next operations on a path can run. Ranges are checked by :func:`_check_revisions`.
 
     Args:
-        store: as it is before the txn.
-        requests: the operations.
-        unbounded: gets where unbounded deletes begin: no others can be before a put of a key that they delete, see
-            ``txn._written``.
-        revisions: gets the revisions of ranges.
+        store: The store before the txn.
+        requests: The operations to check.
+        unbounded: Receives the start keys of unbounded deletes, the only deletes that can precede a put of a key they
+            cover. See ``txn._written``.
+        revisions: Receives the revisions requested by ranges.
 
     Raises:
-        KeyNotFoundError, LeaseNotFoundError: a put cannot run.
+        KeyNotFoundError, LeaseNotFoundError: A put cannot run.
     """
     for request in requests:
         if isinstance(request, PutRequest):
@@ -91,10 +91,10 @@ def _check_path(store: Store, requests: Iterable[Operation], unbounded: list[byt
 
 
 def _check_revisions(store: Store, revisions: list[int], current: int) -> None:
-    """Check the revisions of ranges on a path; ``current`` is the revision that the operations see.
+    """Check the revisions requested by ranges on a path against the ``current`` revision.
 
     Raises:
-        FutureRevisionError, CompactedError: a range cannot run.
+        FutureRevisionError, CompactedError: A range cannot run.
     """
     for revision in revisions:
         if revision > current:
@@ -104,7 +104,7 @@ def _check_revisions(store: Store, revisions: list[int], current: int) -> None:
 
 
 def _path(txn: Txn, outcomes: list[bool]) -> Iterable[Operation]:
-    """Return the requests on a path in order, those of nested txns in their places."""
+    """Return the requests on a path in order, with nested txns flattened."""
     return _walk(txn, iter(outcomes)) if txn.is_nested else _branch(txn, outcomes[0])
 
 
@@ -127,7 +127,7 @@ _FIELDS: dict[int, Callable[[KeyValue | Compare], int | bytes]] = {
     Compare.VALUE: operator.attrgetter("value"),
     Compare.LEASE: operator.attrgetter("lease"),
 }
-"""What is compared, by target: a Compare names what it expects as a KeyValue names what it has."""
+"""Field getters by compare target. Compare and KeyValue use the same field names."""
 
 _RESULTS: dict[int, Callable[[int | bytes, int | bytes], bool]] = {
     Compare.EQUAL: operator.eq,
@@ -146,7 +146,7 @@ def _holds(store: Store, compare: Compare) -> bool:
 
 def _holds_of(compare: Compare, records: Sequence[bytes]) -> bool:
     if not records:
-        # A missing value cannot be told from an empty one, so a compare of it never holds.
+        # A missing value is indistinguishable from an empty one, so a value compare always fails.
         return compare.target != Compare.VALUE and _compare(compare, _NOTHING)
     return all(_compare(compare, message) for message in decode_all(records))
 
@@ -163,11 +163,11 @@ def _compare(compare: Compare, current: KeyValue) -> bool:
 
 
 def execute(store: Store, txn: Txn, header: Header) -> Answer:
-    """Run a txn that passed ``txn.check_txn``; return the serialized answer. Hot: most of a txn (benchmark ``txn``).
+    """Run a txn that passed ``txn.check_txn`` and return the serialized response. Hot path (benchmark ``txn``).
 
     Raises:
-        KeyNotFoundError, LeaseNotFoundError, FutureRevisionError, CompactedError: an operation that would run cannot;
-            nothing was written.
+        KeyNotFoundError, LeaseNotFoundError, FutureRevisionError, CompactedError: An operation on the path cannot run.
+        Nothing was written.
     """
     revision = store.revision
     outcomes: list[bool] = []
@@ -179,7 +179,7 @@ def execute(store: Store, txn: Txn, header: Header) -> Answer:
         if type(request) is PutRequest and not (
             request.lease or request.ignore_lease or request.ignore_value or request.prev_kv
         ):
-            # What most locks, elections and updates come to cannot fail, and needs nothing to hold it together.
+            # Fast path for most locks, elections and updates: a plain put cannot fail and needs no write txn.
             store.put(request.key, request.value)
             return header(revision + 1) + (_SUCCEEDED if succeeded else b"") + _put_answer(revision + 1)
     revisions: list[int] = []
@@ -198,13 +198,13 @@ _SUCCEEDED = b"\x10\x01"
 
 
 def _run(store: Store, requests: Iterable[Operation], outcomes: Iterator[bool], revision: int) -> list[bytes]:
-    """Run operations in the open txn; return, in parts, what TxnResponse has of them.
+    """Run operations in the open txn and return their serialized TxnResponse entries, in parts.
 
     Args:
-        store: with an open write txn.
-        requests: a branch of a txn.
-        outcomes: of the nested txns' compares; see :func:`_judge`.
-        revision: the store's before the txn.
+        store: A store with an open write txn.
+        requests: A branch of a txn.
+        outcomes: The outcomes of the nested txns. See :func:`_evaluate`.
+        revision: The store revision before the txn.
     """
     parts: list[bytes] = []
     put_answer = b""
@@ -216,7 +216,7 @@ def _run(store: Store, requests: Iterable[Operation], outcomes: Iterator[bool], 
             else:
                 replaced = store.put(request.key, request.value, request.lease)
             if replaced is None or not request.prev_kv:
-                # All say the same.
+                # All these responses are identical.
                 put_answer = put_answer or _put_answer(revision + 1)
                 parts.append(put_answer)
                 continue
@@ -246,23 +246,23 @@ def _run(store: Store, requests: Iterable[Operation], outcomes: Iterator[bool], 
 
 
 _EMPTY_HEADER = b"\x0a\x00"
-"""What a nested txn has for a header, as in etcd."""
+"""The header of a nested txn's response, as in etcd."""
 
 
 def _frame(field: int, size: int) -> bytes:
-    """Return what stands before an inner response of ``size`` bytes."""
+    """Return the framing that precedes an inner response of ``size`` bytes."""
     length = varint(size)
     return b"\x1a%b%c%b" % (varint(1 + len(length) + size), field, length)
 
 
 def _header(revision: int) -> bytes:
-    """Compose the header of an inner response: only the revision that the txn has at this point."""
+    """Encode the header of an inner response, which holds only the txn's current revision."""
     number = varint(revision)
     return b"\x0a%c\x18%b" % (1 + len(number), number)
 
 
 def _put_answer(revision: int) -> bytes:
-    """Compose the inner response to a put that was not asked for what it replaced."""
+    """Encode the inner response to a put without ``prev_kv``."""
     if 0x4000 <= revision < 0x200000:
         low, middle, high = revision & 0x7F | 0x80, revision >> 7 & 0x7F | 0x80, revision >> 14
         return b"\x1a\x08\x12\x06\x0a\x04\x18%c%c%c" % (low, middle, high)
@@ -271,13 +271,13 @@ def _put_answer(revision: int) -> bytes:
     return b"\x1a%c\x12%c\x0a%c\x18%b" % (size + 5, size + 3, size + 1, number)
 
 
-# -- txns of very many keys -------------------------------------------------------------------------------------------
+# -- large txns -------------------------------------------------------------------------------------------------------
 
 
 def touches_more(store: Store, txn: Txn, limit: int) -> bool:
-    """Estimate cheaply whether a txn touches more than ``limit`` keys, to choose between the two ways to run it."""
+    """Cheaply estimate whether a txn touches more than ``limit`` keys and should run incrementally."""
     if txn.length > limit:
-        return True  # a look at thousands of ranges would take long itself
+        return True  # estimating thousands of ranges would itself be slow
     keys = 0
     for request in txn.ranges:
         if isinstance(request, RangeRequest):
@@ -290,10 +290,10 @@ def touches_more(store: Store, txn: Txn, limit: int) -> bool:
 
 
 def execute_slices(store: Store, txn: Txn, header: Header) -> Generator[None, None, Answer]:
-    """Run a txn as :func:`execute` does, errors included, a slice a step.
+    """Incremental version of :func:`execute`, with the same errors.
 
-    One that writes has the terms of ``Store.txn_slices``. One that only reads sees the state as of the first step,
-    whatever is written and compacted between the others.
+    A writing txn has the restrictions of ``Store.txn_slices``. A read-only txn sees the state as of the first step,
+    regardless of writes and compactions between steps.
     """
     revision = store.revision
     log = store.log
@@ -321,14 +321,14 @@ def execute_slices(store: Store, txn: Txn, header: Header) -> Generator[None, No
 
 
 def path_slices(store: Store, txn: Txn) -> Generator[None, None, Iterable[Operation]]:
-    """Return the operations that a txn would run now, a slice a step; nothing may be written between the steps."""
+    """Incrementally compute the operations that a txn would run now. No writes are allowed between steps."""
     outcomes: list[bool] = []
     yield from _judge_slices(store, txn, outcomes, store.revision)
     return _path(txn, outcomes)
 
 
 def _judge_slices(store: Store, txn: Txn, outcomes: list[bool], revision: int) -> Generator[None, None, None]:
-    """Do what :func:`_judge` does, as of a pinned revision, a slice a step."""
+    """Incremental version of :func:`_evaluate`, at a pinned revision."""
     succeeded = True
     for number, compare in enumerate(txn.compares, 1):
         if number % SLICE_OPERATIONS == 0:
@@ -360,7 +360,7 @@ def _holds_slices(store: Store, compare: Compare, revision: int) -> Generator[No
 
 
 def _check_path_slices(store: Store, requests: Iterable[Operation], current: int) -> Generator[None, None, None]:
-    """Check that all operations on a path can run, a slice a step."""
+    """Incrementally check that all operations on a path can run."""
     unbounded: list[bytes] = []
     revisions: list[int] = []
     left = iter(requests)
@@ -373,7 +373,7 @@ def _check_path_slices(store: Store, requests: Iterable[Operation], current: int
 def _run_slices(
     store: Store, requests: Sequence[Operation], outcomes: Iterator[bool], revision: int, reads_only: bool
 ) -> Generator[None, None, list[bytes]]:
-    """Do what :func:`_run` does, a slice a step; if ``reads_only``, without a txn, as of the pinned revision."""
+    """Incremental version of :func:`_run`. With ``reads_only``, read at the pinned revision without a write txn."""
     parts: list[bytes] = []
     for start in range(0, len(requests), SLICE_OPERATIONS):
         some = requests[start : start + SLICE_OPERATIONS]
@@ -384,14 +384,14 @@ def _run_slices(
             answers = _put_many(store, puts, revision)
         else:
             answers = yield from _run_one_by_one(store, some, outcomes, revision, reads_only)
-        # The answers of single keys are small. Very many parts would take long to send.
+        # Single-key responses are small. Join them, because many parts are slow to send.
         whole = in_one(answers)
         parts += [whole] if isinstance(whole, bytes) else whole
     return parts
 
 
 def _put_many(store: Store, requests: Sequence[PutRequest], revision: int) -> list[bytes]:
-    """Do what :func:`_run` does for puts, in half the time for each."""
+    """A version of :func:`_run` for puts only, which is twice as fast."""
     keys = [request.key for request in requests]
     head = _header(revision + 1)
     usual = _put_answer(revision + 1)
@@ -412,7 +412,7 @@ def _put_many(store: Store, requests: Sequence[PutRequest], revision: int) -> li
 def _run_one_by_one(
     store: Store, requests: Sequence[Operation], outcomes: Iterator[bool], revision: int, reads_only: bool
 ) -> Generator[None, None, list[bytes]]:
-    """Run some operations, each of which may touch very many keys; see :func:`_run_slices`."""
+    """Run operations that may each touch many keys. See :func:`_run_slices`."""
     parts: list[bytes] = []
     for request in requests:
         if isinstance(request, RangeRequest):

@@ -1,14 +1,15 @@
-"""hash_kv: the hash by which members compare their history, by etcd's algorithm.
+"""HashKV: the hash that members use to compare their histories, computed with etcd's algorithm.
 
-CRC-32C over ``"key"`` and then, in order of revisions, each record's revision key (main and sub as 8 big-endian bytes
-around ``_``, and ``t`` behind a tombstone's) and its serialized key-value (of a tombstone: the key alone).
+It is the CRC-32C of ``"key"`` followed by all records in revision order. A record contributes its revision key (main
+and sub as 8 big-endian bytes around ``_``, plus ``t`` for a tombstone) and its serialized key-value (only the key for a
+tombstone).
 
-Which records count, for a hash at revision r of a store compacted at C:
-- none above r;
-- of those at or below C only what is current at r, unless no key exists at r, then all that compaction keeps;
-- never a tombstone at exactly C: some versions of etcd remove it and some keep it.
-Where a restored store was raised to a revision, etcd's value is empty (``records.raised``).
-So the hash does not depend on how far the physical removal has come.
+A hash at revision r of a store compacted at C includes:
+- no records above r;
+- of the records at or below C, only those current at r or, if no key exists at r, all that compaction retains;
+- never a tombstone at exactly C, because some etcd versions remove it and others keep it.
+The hash is therefore independent of the progress of physical compaction. A revision bump is hashed with an empty value,
+as in etcd (``records.bump_record``).
 """
 
 from __future__ import annotations
@@ -28,15 +29,15 @@ _SUB_ZERO = b"_" + bytes(8)
 
 
 def hash_slices(store: Versions, revision: int) -> Generator[None, None, tuple[int, int, int]]:
-    """Hash the history up to ``revision`` (0: the current one), a slice a step, as it is at the first step.
+    """Incrementally hash the history up to ``revision`` (0 for the current revision), as of the first step.
 
     Returns:
-        (hash, compact revision, revision hashed).
+        (hash, compact revision, hashed revision).
 
     Raises:
-        CompactedError: the revision is below the compact revision.
-        FutureRevisionError: the revision is above the current one.
-        StateReplacedError: another state took the place of the store's meanwhile.
+        CompactedError: The revision is below the compact revision.
+        FutureRevisionError: The revision is above the current revision.
+        StateReplacedError: A snapshot replaced the store's state during the hash.
     """
     log = store.log
     compacted = store.compact_revision
@@ -45,7 +46,7 @@ def hash_slices(store: Versions, revision: int) -> Generator[None, None, tuple[i
     if revision > store.revision:
         raise errors.FutureRevisionError
     if revision < 0:
-        return extend(0, b"key"), compacted, revision  # nothing is at or below it
+        return extend(0, b"key"), compacted, revision  # no records at or below it
     if revision == 0:
         revision = store.revision
     pins = (store.pin(revision), store.pin(max(compacted, 0)))
@@ -81,7 +82,7 @@ def hash_slices(store: Versions, revision: int) -> Generator[None, None, tuple[i
 
 
 def _records(chunks: list[Chunk], revision: int) -> Iterator[tuple[int, int, bytes]]:
-    """Yield main revision, sub revision and record of all up to a revision."""
+    """Yield (main revision, sub revision, record) for all records up to ``revision``."""
     for chunk in chunks:
         for main, entry in chunk.items(0, revision + 1):
             if isinstance(entry, tuple):
@@ -93,7 +94,7 @@ def _records(chunks: list[Chunk], revision: int) -> Iterator[tuple[int, int, byt
 
 
 def _kept(store: Versions, record: bytes, main: int, visible_at: int) -> bool:
-    """Return whether a record at or below the compact revision counts."""
+    """Return whether a record at or below the compact revision is included in the hash."""
     if is_tombstone(record):
         return False
     key = key_of(record)
@@ -109,7 +110,7 @@ def _write(parts: list[bytes], record: bytes, main: int, sub: bytes) -> None:
 
 
 def _any_key(store: Versions, chunks: list[Chunk], revision: int) -> Generator[None, None, bool]:
-    """Return whether a key exists at ``revision``; the newest records most likely tell at once."""
+    """Return whether any key exists at ``revision``. The newest records usually decide this immediately."""
     if revision == store.revision:
         return len(store) > 0
     for chunk in reversed(chunks):

@@ -1,10 +1,10 @@
-"""Histories: the main revisions at which one key changed, in as few bytes as Python allows.
+"""Per-key histories: the main revisions at which a key changed, stored as compactly as Python allows.
 
-A history is an int while it has one member, and packed 8-byte ints in a bytearray from two on. Most keys that were
-changed at all were changed once since the last compaction. Neither form is an object of the cyclic garbage collector,
-as a list or an ``array`` would be: a million histories cost it nothing.
+A history of one revision is an int, and a longer one is a bytearray of packed 8-byte ints. Most modified keys have
+changed only once since the last compaction. Unlike a list or an ``array``, neither form is tracked by the cyclic
+garbage collector, so a million histories add no GC cost.
 
-Members ascend; one revision may occur twice, when a txn put a key and deleted it.
+Revisions are in ascending order. A revision appears twice if one txn both put and deleted the key.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ History: TypeAlias = int | bytearray
 
 MEMBER_BYTES = 8
 NATIVE = sys.byteorder
-"""The packing is read in place, so it is this machine's; histories never leave the process."""
+"""Histories are read in place and never leave the process, so they use native byte order."""
 
 
 def extended(history: History | None, *revisions: int) -> History:
-    """Return the history with later revisions added; ``Store.put`` does the same in its own lines."""
+    """Return the history with later revisions appended. ``Store.put`` inlines this logic."""
     if history is None:
         if len(revisions) == 1:
             return revisions[0]
@@ -35,12 +35,12 @@ def extended(history: History | None, *revisions: int) -> History:
 
 
 def members(history: History) -> Sequence[int]:
-    """Return the revisions; the result is to be dropped before the history is changed."""
+    """Return a view of the revisions. Release it before modifying the history."""
     return (history,) if isinstance(history, int) else memoryview(history).cast("q")
 
 
 def last_at(history: History, revision: int) -> int | None:
-    """Return the last member at or below ``revision``."""
+    """Return the last revision at or below ``revision``."""
     if isinstance(history, int):
         return history if history <= revision else None
     revisions = memoryview(history).cast("q")
@@ -49,7 +49,7 @@ def last_at(history: History, revision: int) -> int | None:
 
 
 def has_once(history: History, revision: int) -> bool:
-    """Return whether a member of the history is in it once, not twice."""
+    """Return whether a revision in the history appears only once."""
     if isinstance(history, int):
         return True
     revisions = memoryview(history).cast("q")
@@ -58,7 +58,7 @@ def has_once(history: History, revision: int) -> bool:
 
 
 def without_first(history: History, count: int) -> History | None:
-    """Return the history without its first members; None if nothing is left."""
+    """Return the history without its first ``count`` revisions, or None if it becomes empty."""
     if isinstance(history, int):
         return None if count else history
     left = len(history) // MEMBER_BYTES - count

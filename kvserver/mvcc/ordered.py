@@ -1,13 +1,12 @@
-"""OrderedKeys: a sorted set of keys in buckets.
+"""A sorted set of keys, stored in buckets.
 
-A list of sorted buckets of at most ``2 * LOAD`` keys and, beside it, each bucket's largest key. A key is found by two
-bisections; inserting moves at most one bucket's pointers. Beside the pointer no memory is spent on a key.
+The set is a list of sorted buckets of at most ``2 * LOAD`` keys, and a parallel list of each bucket's largest key. A
+lookup is two binary searches, and an insert shifts pointers in at most one bucket. Each key costs one pointer.
 
-The design is that of ``sortedcontainers.SortedList``, reduced to what the store needs, and with two things that
-``SortedList`` lacks: building from unsorted keys in bounded slices, and removing a whole range at once. Counting adds
-up bucket lengths (1,000 buckets for a million keys: 15 us).
+The design is a reduced ``sortedcontainers.SortedList`` with two additions: incremental construction from unsorted keys,
+and range removal. Counting sums the bucket lengths (15 us for a million keys in 1,000 buckets).
 
-Invariants: no bucket is empty; ``_largest[i] is _buckets[i][-1]``; buckets are in order.
+Invariants: no bucket is empty; ``_largest[i] is _buckets[i][-1]``; buckets are sorted.
 """
 
 from __future__ import annotations
@@ -18,11 +17,11 @@ from heapq import merge
 from itertools import islice
 
 LOAD = 1000
-"""Keys of a bucket after a split. Smaller makes more buckets to bisect and count, larger makes inserts move more."""
+"""The bucket size after a split. Smaller buckets slow down searches and counts; larger buckets slow down inserts."""
 
 
 def sorted_slices(keys: list[bytes], slice_keys: int) -> Generator[None, None, list[bytes]]:
-    """Sort keys, a slice a step."""
+    """Sort keys incrementally."""
     runs = []
     for start in range(0, len(keys), slice_keys):
         runs.append(sorted(keys[start : start + slice_keys]))
@@ -36,7 +35,7 @@ def sorted_slices(keys: list[bytes], slice_keys: int) -> Generator[None, None, l
 
 
 class OrderedKeys:
-    """A sorted set of keys. Hot: ``add`` is in every put of a new key, ``range`` in every range."""
+    """A sorted set of keys. Hot path: ``add`` runs on every put of a new key, and ``range`` on every range read."""
 
     __slots__ = ("_buckets", "_largest", "_length")
 
@@ -81,13 +80,13 @@ class OrderedKeys:
         self._largest.insert(position + 1, upper[-1])
 
     def add_many(self, keys: list[bytes]) -> None:
-        """Insert keys that are in order and not in the set; a bucket's share of them at once."""
+        """Insert sorted keys that are not in the set, one bucket at a time."""
         buckets, largest = self._buckets, self._largest
         self._length += len(keys)
         done = 0
         position = bisect_left(largest, keys[0]) if keys else 0
         while done < len(keys):
-            if position >= len(buckets):  # behind the last bucket, all that are left
+            if position >= len(buckets):  # past the last bucket: append all remaining keys
                 until = len(keys)
                 bucket = keys[done:]
                 position = len(buckets)
@@ -98,7 +97,7 @@ class OrderedKeys:
                     position = bisect_left(largest, keys[done], position)
                     continue
                 bucket = buckets[position] + keys[done:until]
-                bucket.sort()  # two ordered runs: a merge
+                bucket.sort()  # merges two sorted runs
                 end = position + 1
             parts = [bucket]
             if len(bucket) > 2 * LOAD:
@@ -109,10 +108,10 @@ class OrderedKeys:
             done = until
 
     def remove(self, key: bytes) -> None:
-        """Remove a key that is in the set.
+        """Remove a key from the set.
 
         Raises:
-            KeyError: the key is not in the set.
+            KeyError: The key is not in the set.
         """
         position = bisect_left(self._largest, key)
         if position < len(self._largest):
@@ -126,10 +125,10 @@ class OrderedKeys:
         raise KeyError(key)
 
     def remove_many(self, keys: list[bytes]) -> None:
-        """Remove keys that are in order and in the set; a bucket's share of them at once.
+        """Remove sorted keys that are in the set, one bucket at a time.
 
         Raises:
-            KeyError: one is not in the set.
+            KeyError: A key is not in the set.
         """
         buckets, largest = self._buckets, self._largest
         done = 0
@@ -141,7 +140,7 @@ class OrderedKeys:
             until = bisect_right(keys, largest[position], done)
             bucket = buckets[position]
             place = bisect_left(bucket, keys[done])
-            if bucket[place : place + until - done] == keys[done:until]:  # nothing in between stays
+            if bucket[place : place + until - done] == keys[done:until]:  # contiguous in the bucket
                 del bucket[place : place + until - done]
             else:
                 gone = set(keys[done:until])
@@ -173,7 +172,7 @@ class OrderedKeys:
                 del self._largest[position]
 
     def _bounds(self, start: bytes, end: bytes | None) -> tuple[int, int, int, int]:
-        """Return (bucket, place) of the first key >= start and of the first key >= end (None: behind the last)."""
+        """Return (bucket, index) of the first key >= start and of the first key >= end. None is past the last key."""
         buckets = self._buckets
         low = bisect_left(self._largest, start)
         if low == len(buckets):
@@ -187,7 +186,7 @@ class OrderedKeys:
         return low, low_place, high, bisect_left(buckets[high], end)
 
     def range(self, start: bytes, end: bytes | None, limit: int = 0) -> list[bytes]:
-        """Return the keys of [start, end) in order; ``end`` None is no upper bound, ``limit`` 0 is all."""
+        """Return the sorted keys in [start, end). ``end=None`` means unbounded, and ``limit=0`` means no limit."""
         if end is not None and end <= start:
             return []
         low, low_place, high, high_place = self._bounds(start, end)
@@ -210,7 +209,7 @@ class OrderedKeys:
         return keys[:limit] if limit else keys
 
     def last(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
-        """Return the last ``limit`` keys of [start, end), the largest first."""
+        """Return the last ``limit`` keys in [start, end), in descending order."""
         if end is not None and end <= start:
             return []
         low, low_place, high, high_place = self._bounds(start, end)
@@ -225,7 +224,7 @@ class OrderedKeys:
         return keys
 
     def count(self, start: bytes, end: bytes | None) -> int:
-        """Return how many keys [start, end) holds."""
+        """Return the number of keys in [start, end)."""
         if end is not None and end <= start:
             return 0
         low, low_place, high, high_place = self._bounds(start, end)
@@ -258,11 +257,11 @@ class OrderedKeys:
 
     @classmethod
     def build(cls, keys: Collection[bytes], slice_keys: int) -> Generator[None, None, OrderedKeys]:
-        """Build the set from distinct unsorted keys, a slice a step.
+        """Build the set incrementally from distinct, unsorted keys.
 
-        A sample gives bounds of about even buckets, every key is thrown into its bucket, each bucket is sorted: no step
-        sorts more than a few thousand keys, whereas one sort of a million takes most of a second. As many keys as fit
-        one slice are sorted at once, which takes less time in all, and next to none for keys that are in order.
+        This is a sample sort: a sample gives roughly even bucket bounds, the keys are distributed, and each bucket is
+        sorted. No step sorts more than a few thousand keys, whereas sorting a million takes almost a second. Keys that
+        fit in one slice are sorted directly, which is faster overall and nearly free for sorted input.
         """
         built = cls()
         built._length = len(keys)

@@ -1,9 +1,8 @@
-"""A range read in chunks at one revision, for KV.RangeStream: its answers, merged, are the answer of KV.Range.
+"""KV.RangeStream: reads a range in chunks at one revision. The merged responses equal the KV.Range response.
 
-The first chunk is small, so that the client has something soon; the others are near the size that the caller wants.
-Each carries key-values that no other has, in key order; the last one also the header, how many keys the range holds and
-whether the limit cut it. Between two chunks nothing is held: a client that reads slowly keeps no history from being
-compacted, and is told when what it still wants was.
+The first chunk is small, to reduce the time to first result. Later chunks are close to the requested size. Chunks hold
+disjoint key-values in key order, and the last one also holds the header, ``count`` and ``more``. Nothing is pinned
+between chunks, so a slow client does not block compaction. It gets an error if its revision is compacted.
 """
 
 from __future__ import annotations
@@ -25,19 +24,19 @@ FIRST_KEYS = 10
 
 
 class RangeCursor:
-    """Where the reading of one range is.
+    """A cursor for reading one range in chunks.
 
     Args:
-        store: what is read.
-        request: without a sort order other than by key ascending, and without revision filters.
-        header: composes the framed header of the answer.
-        chunk_bytes: about how large a chunk is to be.
+        store: The store to read.
+        request: The range request. Must have no revision filters and no sort order other than ascending by key.
+        header: Encodes the framed response header.
+        chunk_bytes: The target chunk size.
 
     Attributes:
-        done: whether the last chunk was returned.
+        done: Whether the last chunk has been returned.
 
     Raises:
-        CompactedError, FutureRevisionError: the revision is out of what the store keeps.
+        CompactedError, FutureRevisionError: The revision is outside the retained history.
     """
 
     def __init__(self, store: Store, request: RangeRequest, header: Header, chunk_bytes: int) -> None:
@@ -64,11 +63,11 @@ class RangeCursor:
             raise errors.CompactedError
 
     def chunk(self) -> Generator[None, None, bytes]:
-        """Read the next chunk, a bounded slice a step; return the serialized RangeStreamResponse.
+        """Read the next chunk incrementally and return the serialized RangeStreamResponse.
 
         Raises:
-            CompactedError: what comes next was compacted since the last chunk.
-            StateReplacedError: another member's state has taken the place of this one.
+            CompactedError: The revision was compacted after the previous chunk.
+            StateReplacedError: A snapshot replaced the store's state.
         """
         self._check_kept()
         self._slices = self._store.record_slices(self._key, self._end, self._revision)
@@ -80,7 +79,7 @@ class RangeCursor:
     def _chunk(self) -> Generator[None, None, bytes]:
         if self._count_only:
             return (yield from self._last([]))
-        parts: list[bytes] = []  # each of many records: to join them all at the end would hold the loop
+        parts: list[bytes] = []  # joined per slice: one large join would block the event loop
         sent = self._sent
         room = self._chunk_bytes
         keys_max = self._left if self._sent else FIRST_KEYS if self._left < 0 else min(FIRST_KEYS, self._left)
@@ -101,7 +100,7 @@ class RangeCursor:
         return _framed(parts)
 
     def _fill(self) -> Generator[None, None, bool]:
-        """Have records at hand; return whether there are any left."""
+        """Refill the record buffer. Return whether any records remain."""
         assert self._slices is not None
         while not self._records:
             records = next(self._slices, None)
@@ -114,7 +113,7 @@ class RangeCursor:
         return True
 
     def _last(self, parts: list[bytes]) -> Generator[None, None, bytes]:
-        """Return the last chunk, which tells what the whole range holds."""
+        """Return the last chunk, which includes the total count."""
         count = self._sent
         if self._count_only or not self._left:
             self._check_kept()
@@ -126,5 +125,5 @@ class RangeCursor:
 
 
 def _framed(parts: list[bytes]) -> bytes:
-    """Return parts of a RangeResponse as the one field of a RangeStreamResponse."""
+    """Frame the parts of a RangeResponse as the only field of a RangeStreamResponse."""
     return b"".join([b"\x0a", varint(sum(map(len, parts))), *parts])

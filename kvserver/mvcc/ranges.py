@@ -1,7 +1,7 @@
-"""Ranges: a request's options beside its keys, and how the records that were fetched become the answer.
+"""Range options, and how fetched records become a range result.
 
-The order of work is the protocol's: fetch, filter by revisions, sort, limit. ``count`` is how many keys the range
-holds, whatever filters and limit say; ``more`` says that the limit cut something. Ties of a sort stay in key order.
+The protocol defines the order: fetch, filter by revision, sort, limit. ``count`` is the number of keys in the range,
+ignoring filters and the limit. ``more`` means that the limit truncated the result. Sort ties stay in key order.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvserver.proto.rpc_pb2 import RangeRequest
 
 
 class RangeOptions(NamedTuple):
-    """What a range asks beside its keys; the fields of RangeRequest."""
+    """The fields of a RangeRequest other than the key range."""
 
     limit: int = 0
     revision: int = 0
@@ -43,11 +43,11 @@ class RangeOptions(NamedTuple):
 
     @property
     def backwards(self) -> bool:
-        """Whether the answer begins with the last key."""
+        """Whether the result is in descending key order."""
         return self.sort_order == RangeRequest.DESCEND and self.sort_target == RangeRequest.KEY
 
     def fetched_of(self, count: int) -> int:
-        """Return how many of a range's ``count`` keys may have to be fetched for the answer."""
+        """Return the maximum number of keys to fetch from a range of ``count`` keys."""
         if self.count_only:
             return 0
         if 0 < self.limit < count and self.sort_target == RangeRequest.KEY and not self.filtered:
@@ -55,10 +55,10 @@ class RangeOptions(NamedTuple):
         return count
 
     def check(self) -> None:
-        """Check the options.
+        """Validate the options.
 
         Raises:
-            InvalidSortOptionError: sort order or target is not of the protocol.
+            InvalidSortOptionError: The sort order or target is unknown.
         """
         if not (0 <= self.sort_order <= RangeRequest.DESCEND and 0 <= self.sort_target <= RangeRequest.VALUE):
             raise errors.InvalidSortOptionError
@@ -66,7 +66,7 @@ class RangeOptions(NamedTuple):
 
 @dataclass(slots=True)
 class RangeResult:
-    """What a range found: records in answer order, how many keys the range holds, whether the limit cut it."""
+    """A range result: the ordered records, the number of keys in the range, and whether the limit truncated it."""
 
     kvs: list[bytes]
     count: int
@@ -78,7 +78,7 @@ _Item: TypeAlias = tuple[int | bytes, int, bytes]
 
 
 def run(slices: Generator[None, None, _Result]) -> _Result:
-    """Run sliced work to its end at once."""
+    """Run an incremental operation to completion and return its result."""
     while True:
         try:
             next(slices)
@@ -96,28 +96,28 @@ _SORT_FIELDS: dict[int, Callable[[KeyValue], int | bytes]] = {
 
 
 class Shape:
-    """Filters, sorts and limits records that arrive in slices, in key order or ``backwards``, as the options say."""
+    """Filters, sorts and limits records that arrive in slices, in key order or reversed for ``options.backwards``."""
 
     def __init__(self, options: RangeOptions) -> None:
         self._options = options
         self._found: list[bytes] = []
         self._matched = 0
-        # Sorted runs of (field, place, record), one a slice, of at most ``limit`` each; the first item stands last.
+        # One sorted run of (field, position, record) per slice, at most ``limit`` long and stored in reverse.
         self._runs: list[list[_Item]] = []
         self._descending = options.sort_order == RangeRequest.DESCEND
         self._field = _SORT_FIELDS.get(options.sort_target)
 
     @property
     def full(self) -> bool:
-        """Whether more records cannot change the answer, but for its count."""
+        """Whether further records can change only the result's count."""
         options = self._options
         if options.count_only:
             return True
-        # Behind a filter only one more match tells that the limit cuts something.
+        # With a filter, it takes one extra match to know that the limit truncates the result.
         return 0 < options.limit <= len(self._found) - options.filtered
 
     def take(self, records: list[bytes]) -> None:
-        """Take the next records."""
+        """Add the next slice of records."""
         options = self._options
         if options.count_only:
             return
@@ -130,7 +130,7 @@ class Shape:
         self._matched += len(records)
 
     def _run(self, records: list[bytes], field: Callable[[KeyValue], int | bytes]) -> list[_Item]:
-        # Descending order is taken from the end, where ties must come with the first key last.
+        # Negate positions for a descending sort, so that ties stay in key order.
         step = -1 if self._descending else 1
         first = self._matched
         places = range(step * first, step * (first + len(records)), step)
@@ -142,16 +142,16 @@ class Shape:
         return items
 
     def result(self, count: int) -> Generator[None, None, RangeResult]:
-        """Finish the answer, a slice a step.
+        """Build the result incrementally.
 
         Args:
-            count: how many keys the range holds.
+            count: The number of keys in the range.
         """
         options = self._options
         if options.count_only:
             return RangeResult([], count, False)
         limit = max(0, options.limit)
-        # What was fetched may have been limited before; then only the count tells that there is more.
+        # The fetch may already have applied the limit, in which case only the count shows that there is more.
         more = 0 < limit < (self._matched if options.filtered else count)
         records = self._found
         if self._field is None:
@@ -175,7 +175,7 @@ class Shape:
 
 
 def _emptied(run: list[_Item]) -> Iterator[_Item]:
-    """Yield the items of a run from its end on and drop them: to let go of all runs at once would hold the loop."""
+    """Pop and yield a run's items from the end. Freeing all runs at once would block the event loop."""
     while run:
         yield run.pop()
 

@@ -1,11 +1,11 @@
-"""A range of keys as of one revision, read in slices while the store goes on changing.
+"""Reads a key range at a fixed revision, in slices, while the store keeps changing.
 
-There are two ways into the past. The *walk* looks up each key that the range has or ever had in its history, so it
-costs what the range holds. The other way takes the present and corrects it by the changes since, from the revision log,
-so it costs what was written meanwhile. Both give the same records. A reader spends on the log at most about what the
-walk would cost, and walks while it has not caught up with the log.
+There are two strategies for a historical read. The *walk* looks up every current or deleted key of the range in its
+history, so its cost depends on the range size. The other strategy takes the current state and corrects it with the
+later changes from the revision log, so its cost depends on the writes since. Both return the same records. A reader
+spends at most about the cost of a walk on the log, and walks until it has caught up with the log.
 
-What must not live here: filters, sorting and limits (``ranges``), and anything that changes a key.
+Filtering, sorting and limits belong in ``ranges``. This module never modifies keys.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from kvserver.mvcc.records import decode, is_tombstone, key_of
 from kvserver.mvcc.versions import Versions
 
 LOG_RECORDS_PER_KEY = 2
-"""Records of the log that take about as long to read as the walk takes for one key."""
+"""Reading this many log records takes about as long as walking one key."""
 
 CHANGED_KEYS_MAX = 40_000
-"""Changed keys that a reader remembers. A set of many more takes milliseconds whenever it grows."""
+"""The maximum number of changed keys that a reader tracks. Resizing a much larger set takes milliseconds."""
 
 
 class Changes:
-    """What has happened to the keys of [start, end) after a revision, as far as the log has been read.
+    """The changes to [start, end) after a revision, up to the current read position in the log.
 
     Attributes:
-        keys: those that were written or deleted.
-        existed: those of ``keys`` that existed at the revision.
-        growth: how many keys were created, less those deleted.
+        keys: The keys that were written or deleted.
+        existed: The subset of ``keys`` that existed at the revision.
+        growth: The number of keys created minus the number deleted.
     """
 
     def __init__(self, store: Versions, start: bytes, end: bytes | None, revision: int) -> None:
@@ -48,7 +48,7 @@ class Changes:
         return self._store.revision - self._main < records_max and len(self.keys) < CHANGED_KEYS_MAX
 
     def read(self, records_max: int) -> bool:
-        """Read on in the log and in the txn under way; return whether all changes up to now are known."""
+        """Continue reading the log and the open txn. Return whether all changes so far have been read."""
         records: list[bytes | None] = []
         done = True
         for main, entry in self._store.entries_from(self._main):
@@ -57,7 +57,7 @@ class Changes:
             first = self._sub if main == self._main else 0
             some = members[first : first + room]
             records += some
-            # The place stays within this revision: a txn under way may add to it.
+            # Stay positioned in this revision, because an open txn may add to it.
             self._main, self._sub = main, first + len(some)
             if self._sub < len(members):
                 done = False
@@ -80,16 +80,16 @@ class Changes:
 
 
 class RangeReader:
-    """Reads [start, end) as of a revision, which is pinned within ``with``.
+    """Reads [start, end) at a revision, which is pinned inside the ``with`` block.
 
-    Every step raises StateReplacedError once another member's state has taken the place of this one.
+    Any step raises StateReplacedError if a snapshot has replaced the store's state.
 
     Args:
-        store: what is read.
-        start: first key.
-        end: the first key behind the range; None for every key >= ``start``.
-        revision: one that the store still has.
-        slice_keys: how many keys, or records of the log, a step reads.
+        store: The store to read.
+        start: The first key.
+        end: The exclusive end, or None for all keys >= ``start``.
+        revision: A revision that the store still retains.
+        slice_keys: The number of keys or log records to read per step.
     """
 
     def __init__(self, store: Versions, start: bytes, end: bytes | None, revision: int, slice_keys: int) -> None:
@@ -110,17 +110,17 @@ class RangeReader:
         self._store.unpin(self._pin)
 
     def count(self) -> Generator[None, None, int | None]:
-        """Return how many keys the range held; None if it is cheaper to count what :meth:`slices` yields."""
+        """Return the number of keys in the range, or None if counting the output of :meth:`slices` is cheaper."""
         if not (yield from self._catch_up(self._changes)):
             return None
         return self._store._order.count(self._start, self._end) - self._changes.growth
 
     def slices(self, wanted: int = 0, backwards: bool = False) -> Iterator[list[bytes]]:
-        """Yield the records in key order, a slice at a time; a slice may be empty.
+        """Yield the records in key order, in slices that may be empty.
 
         Args:
-            wanted: how many will probably be enough; the first slice is no longer.
-            backwards: whether to begin with the last key.
+            wanted: The expected number of records needed. Limits the size of the first slice.
+            backwards: Whether to start with the last key.
         """
         store, changes, revision = self._store, self._changes, self._revision
         start, end = self._start, self._end
@@ -133,7 +133,7 @@ class RangeReader:
             keys = take(store._order, start, end, size)
             if others := take(changes.existed if caught_up else store._deleted, start, end, size):
                 keys = sorted(dict.fromkeys(keys + others), reverse=backwards)[:size]
-            if caught_up and not changes.keys:  # hot: the benchmark's range of 1,000 keys
+            if caught_up and not changes.keys:  # hot path: the 1,000-key range benchmark
                 yield list(map(store._live.__getitem__, keys))
             elif caught_up:
                 live, changed = store._live, changes.keys
@@ -147,9 +147,9 @@ class RangeReader:
             size = self._slice_keys
 
     def written_from(self, first: int, backwards: bool) -> Generator[None, None, Iterator[list[bytes]]]:
-        """Return :meth:`slices` that may leave out keys which were not written at revision ``first`` or later.
+        """Like :meth:`slices`, but may omit keys that were last written before revision ``first``.
 
-        ``first`` may be compacted: the log still has each version that the reader's own revision sees.
+        ``first`` may be compacted, because the log still holds every version visible at the reader's revision.
         """
         changes = Changes(self._store, self._start, self._end, first - 1)
         if not (yield from self._catch_up(changes)):
@@ -161,7 +161,7 @@ class RangeReader:
         return (self._looked_up(keys[at : at + size]) for at in range(0, len(keys), size))
 
     def _catch_up(self, changes: Changes) -> Generator[None, None, bool]:
-        """Read the log, a slice a step; return whether its end was reached for less than the walk costs."""
+        """Read the log incrementally. Return whether its end was reached for less than the cost of a walk."""
         left = self._log_records_max
         while left > 0 and changes.within_reach(left):
             self._check_state()

@@ -1,12 +1,12 @@
 """Records: the stored form of one version of a key.
 
-A record is the serialized ``mvccpb.KeyValue`` framed as field 2 (``0x12 length key-value``). That is the tag of
-``RangeResponse.kvs``, of ``PutResponse.prev_kv`` and of ``Event.kv``, so an answer is a header and joined records; no
-record is decoded to be sent. A deletion is a tombstone: a record that holds only key and mod_revision, which is what a
-DELETE event carries, behind a first byte of its own, 0x13, so that telling it from a put costs no decoding.
+A record is a serialized ``mvccpb.KeyValue`` framed as field 2 (``0x12 length key-value``). That is the tag of
+``RangeResponse.kvs``, ``PutResponse.prev_kv`` and ``Event.kv``, so a response is a header plus concatenated records,
+with no decoding. A deletion is a tombstone: a record with only the key and mod_revision, as in a DELETE event. Its
+first byte is 0x13, so it can be distinguished from a put without decoding.
 
-Records are immutable and compared by identity: the live index, the history of a key and the revision log share the one
-object. What must not live here: anything that knows where a record is kept.
+Records are immutable and compared by identity: the live index, the key's history and the revision log share one object.
+This module must not know where records are stored.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import RangeResponse
 
 parse_key_value = KeyValue.FromString
-"""Decode an unframed key-value; bound once, as it stands on hot paths."""
+"""Decodes an unframed key-value. Bound once because it is used on hot paths."""
 
 PREFIXES = tuple([b"\x12" + number for number in NUMBERS])
 """``0x12 length`` for bodies of up to 16,383 bytes."""
@@ -28,11 +28,11 @@ _EVENT_PREFIXES = tuple([b"\x5a" + number for number in NUMBERS])
 
 
 TOMBSTONE = 0x13
-"""First byte of a tombstone: no field of any message begins with it."""
+"""The first byte of a tombstone. No message field starts with this byte."""
 
 
 def is_tombstone(record: bytes) -> bool:
-    """Return whether a record says that its key was deleted."""
+    """Return whether a record is a tombstone."""
     return record[0] == TOMBSTONE
 
 
@@ -48,7 +48,7 @@ def frame_record(body: bytes) -> bytes:
 
 
 def body_offset(record: bytes) -> int:
-    """Return where the serialized key-value begins: behind the tag and the length."""
+    """Return the offset of the serialized key-value, after the tag and the length."""
     offset = 1
     while record[offset] > 0x7F:
         offset += 1
@@ -70,7 +70,7 @@ def decode(record: bytes) -> KeyValue:
 
 
 def decode_all(records: Sequence[bytes]) -> Sequence[KeyValue]:
-    """Decode records, of which none is a tombstone; many small ones at one go, which takes a third of the time."""
+    """Decode records that are not tombstones. Many small records are decoded in one call, which is 3x faster."""
     if len(records) < 4 or sum(map(len, records)) > RESPONSE_PART_BYTES:
         return [decode(record) for record in records]
     return RangeResponse.FromString(b"".join(records)).kvs[:]
@@ -92,11 +92,11 @@ def mod_revision(record: bytes) -> int:
 
 
 def tombstone(key: bytes, revision: bytes) -> bytes:
-    """Compose the record of a deletion of ``key``.
+    """Encode a tombstone for ``key``.
 
     Args:
-        key: the key.
-        revision: its main revision as a varint; a range of keys is deleted at one revision.
+        key: The deleted key.
+        revision: The main revision, already encoded as a varint because a range delete shares one revision.
     """
     length = len(key)
     body = b"\x0a%b%b\x18%b" % (NUMBERS[length] if length < 0x4000 else varint(length), key, revision)
@@ -104,7 +104,7 @@ def tombstone(key: bytes, revision: bytes) -> bytes:
 
 
 def tombstones(keys: Iterable[bytes], revision: bytes) -> list[bytes]:
-    """Compose the records of the deletion of many keys as :func:`tombstone` does, in less time for each."""
+    """A faster batch version of :func:`tombstone`."""
     end = b"\x18" + revision
     beginnings: dict[int, bytes] = {}
     records = []
@@ -119,7 +119,7 @@ def tombstones(keys: Iterable[bytes], revision: bytes) -> list[bytes]:
 
 
 def key_field(body: bytes) -> bytes:
-    """Return the field ``key`` of a serialized key-value, which comes first."""
+    """Return the ``key`` field, which is the first field of a serialized key-value."""
     length = body[1]
     if length < 0x80:
         return body[: 2 + length]
@@ -128,17 +128,17 @@ def key_field(body: bytes) -> bytes:
 
 
 def raised(revision: int) -> bytes:
-    """Compose the record that a restored store has at the revision that it was raised to.
+    """Encode the placeholder record at the revision that a restore bumped the store to.
 
-    ``etcdutl snapshot restore --bump-revision`` leaves an empty value there. To etcd this is a version of the key
-    ``""``, which no request can name. Here it is one too, with a mod_revision like any other; what leaves the store as
-    etcd's bytes (hashes, database files) has the empty value again.
+    ``etcdutl snapshot restore --bump-revision`` writes an empty value there, which etcd treats as a version of the key
+    ``""``. No request can address that key. This store does the same but adds a mod_revision. Output in etcd's format
+    (hashes, database files) uses the empty value again.
     """
     return frame_record(b"\x0a\x00\x18" + varint(revision))
 
 
 def first_version(key: bytes, value: bytes, lease: int, revision: int) -> bytes:
-    """Compose the serialized key-value of a key that is created at main revision ``revision``."""
+    """Encode the key-value of a key created at main revision ``revision``."""
     number = varint(revision)
     body = b"\x0a%b%b\x10%b\x18%b\x20\x01" % (varint(len(key)), key, number, number)
     if value:
@@ -149,7 +149,7 @@ def first_version(key: bytes, value: bytes, lease: int, revision: int) -> bytes:
 
 
 def without_values(records: Sequence[bytes]) -> list[bytes]:
-    """Return the records with empty values, as ``keys_only`` asks."""
+    """Return the records with empty values, for ``keys_only``."""
     found = []
     for message in decode_all(records):
         message.value = b""
@@ -158,7 +158,7 @@ def without_values(records: Sequence[bytes]) -> list[bytes]:
 
 
 def event(record: bytes) -> bytes:
-    """Compose the event of a record, framed as ``WatchResponse.events``."""
+    """Encode a record as an event, framed as ``WatchResponse.events``."""
     length = len(record)
     if record[0] == TOMBSTONE:
         return b"\x5a%b\x08\x01\x12%b" % (varint(length + 2), record[1:])
@@ -166,7 +166,7 @@ def event(record: bytes) -> bytes:
 
 
 def event_with_previous(record: bytes, previous: bytes) -> bytes:
-    """Compose the event of a record together with the version it replaced (``prev_kv``)."""
+    """Encode a record as an event that includes the version it replaced (``prev_kv``)."""
     tag = b"\x08\x01\x12" if record[0] == TOMBSTONE else b"\x12"
     body = b"".join((tag, record[1:], b"\x1a", previous[1:]))
     return b"\x5a" + varint(len(body)) + body

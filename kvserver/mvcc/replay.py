@@ -1,7 +1,7 @@
-"""Puts of a log that is read back: what :meth:`Store.put` does, for many at once.
+"""A bulk version of :meth:`Store.put` for replaying the log at startup.
 
-Nobody waits for an answer and nobody reads meanwhile. So most requests need not be decoded: the key and the value stand
-in the new record as they stand in the request. The keys get their places in order when all are known.
+Replay has no responses and no concurrent reads, so most requests need no decoding: the key and value bytes are copied
+from the request into the record. New keys are added to the sorted index at the end.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from kvserver.mvcc.store import Store
 from kvserver.proto.conventions import varint
 
 _VALUE = 0x12
-"""Tag of the field ``value`` of ``PutRequest``, which follows the key."""
+"""The tag of ``PutRequest.value``, which follows the key."""
 
 _LOWEST = tuple(bytes((number | 0x80,)) for number in range(0x80))
-"""First bytes of varints that have more."""
+"""The first bytes of multi-byte varints."""
 
 
 def _value_start(request: bytes, key_end: int) -> int:
-    """Return where the value begins that is the rest of a request; 0 if there is more in it, or an odd encoding."""
+    """Return the offset of the value, or 0 if the request has further fields or a non-canonical encoding."""
     left = len(request) - key_end - 2
     if left <= 0 or request[key_end] != _VALUE:
         return 0
@@ -33,18 +33,18 @@ def _value_start(request: bytes, key_end: int) -> int:
 
 
 def replay_puts(store: Store, requests: Iterable[bytes], put: Callable[[bytes], object]) -> None:
-    """Carry out puts in their order.
+    """Apply puts in order.
 
-    Hot: every entry of a log that was a put passes here when a member starts. So nothing is called for a new key.
+    Hot path: handles every put in the log when a member starts, so the code for new keys is inlined.
 
     Args:
-        store: the store; its ranges are right again at the end.
-        requests: serialized ``PutRequest`` messages.
-        put: carries out one that has more than a short key and a value.
+        store: The store. Range reads are invalid until this function returns.
+        requests: Serialized ``PutRequest`` messages.
+        put: The fallback for requests that contain more than a short key and a value.
     """
     live, histories, log = store._live, store._history, store._log
     created: list[bytes] = []
-    upper = b""  # the revision's varint but for its first byte, which alone changes from one revision to the next
+    upper = b""  # the revision's varint after its first byte, which rarely changes between revisions
     for request in requests:
         key_end = 2 + request[1] if request[:1] == b"\x0a" and 0 < request[1] < 0x80 else 0
         start = _value_start(request, key_end) if key_end else 0

@@ -1,9 +1,9 @@
-"""The requests of the KV service, applied to a store and answered as bytes.
+"""Applies KV requests to a store and returns serialized responses.
 
-An answer is composed from the caller's header bytes and stored records; no response object is built. ``header`` is
-given the store's revision and returns the ``ResponseHeader`` framed as field 1, the first field of every response.
+A response is built from the caller's header bytes and stored records, without creating a response object. ``header``
+takes the store revision and returns the ``ResponseHeader`` framed as field 1, the first field of every response.
 
-``check_*`` are the static checks of a request, to be done before it is proposed; ``apply_*`` expect them done.
+The ``check_*`` functions validate a request before it is proposed. The ``apply_*`` functions assume a valid request.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from kvserver.proto.conventions import varint
 from kvserver.proto.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 
 Header = Callable[[int], bytes]
-"""Composes the framed header for a revision."""
+"""Encodes the framed response header for a revision."""
 
 
 def check_range(request: RangeRequest) -> None:
-    """Check a range.
+    """Validate a range request.
 
     Raises:
-        EmptyKeyError: no key.
-        InvalidSortOptionError: sort order or target unknown.
+        EmptyKeyError: The key is empty.
+        InvalidSortOptionError: The sort order or target is unknown.
     """
     if not request.key:
         raise errors.EmptyKeyError
@@ -40,12 +40,12 @@ def check_range(request: RangeRequest) -> None:
 
 
 def check_put(request: PutRequest) -> None:
-    """Check a put. Hot: in every write.
+    """Validate a put request. Hot path: runs on every write.
 
     Raises:
-        EmptyKeyError: no key.
-        ValueProvidedError: ``ignore_value`` with a value.
-        LeaseProvidedError: ``ignore_lease`` with a lease.
+        EmptyKeyError: The key is empty.
+        ValueProvidedError: ``ignore_value`` is set together with a value.
+        LeaseProvidedError: ``ignore_lease`` is set together with a lease.
     """
     if not request.key:
         raise errors.EmptyKeyError
@@ -56,10 +56,10 @@ def check_put(request: PutRequest) -> None:
 
 
 def check_delete_range(request: DeleteRangeRequest) -> None:
-    """Check a delete.
+    """Validate a delete request.
 
     Raises:
-        EmptyKeyError: no key.
+        EmptyKeyError: The key is empty.
     """
     if not request.key:
         raise errors.EmptyKeyError
@@ -69,29 +69,29 @@ _read_options = attrgetter(*RangeOptions._fields)
 
 
 def options_of(request: RangeRequest) -> RangeOptions:
-    """Take a range request's options. Hot: in every range, so past the constructor, which is written in Python."""
+    """Extract a range request's options. Hot path: bypasses the pure-Python constructor."""
     return tuple.__new__(RangeOptions, _read_options(request))
 
 
 Answer = bytes | list[bytes]
-"""A serialized message: whole, or in parts if a copy of it would hold the loop for long."""
+"""A serialized response, split into parts if copying it whole would block the event loop."""
 
 
 def in_one(parts: list[bytes]) -> Answer:
-    """Return an answer whole if it is small."""
+    """Join the parts of a response if it is small."""
     return b"".join(parts) if sum(map(len, parts)) <= RESPONSE_PART_BYTES else parts
 
 
 def portions(records: list[bytes]) -> Iterator[list[bytes]]:
-    """Cut records into runs of so many, or of so many bytes: each takes about as long to copy.
+    """Split records into batches bounded by count and size, so that each takes a similar time to copy.
 
-    The list is emptied on the way: to let go of very many records at once would hold the loop, too.
+    The list is emptied along the way, because freeing many records at once would also block the event loop.
     """
     records.reverse()
     while records:
         some = records[: -SLICE_RECORDS - 1 : -1]
         del records[-SLICE_RECORDS:]
-        if sum(map(len, some)) <= RESPONSE_PART_BYTES:  # nearly always
+        if sum(map(len, some)) <= RESPONSE_PART_BYTES:  # the common case
             yield some
             continue
         ends = list(accumulate(map(len, some)))
@@ -103,7 +103,7 @@ def portions(records: list[bytes]) -> Iterator[list[bytes]]:
 
 
 def joined(records: list[bytes]) -> Generator[None, None, list[bytes]]:
-    """Join very many records to few parts, a slice a step; one that is large by itself is not copied."""
+    """Incrementally join many records into a few parts. A single large record is not copied."""
     parts: list[bytes] = []
     for some in portions(records):
         parts.append(b"".join(some))
@@ -112,28 +112,28 @@ def joined(records: list[bytes]) -> Generator[None, None, list[bytes]]:
 
 
 def range_tail(result: RangeResult) -> bytes:
-    """Encode everything of RangeResponse behind the key-values."""
+    """Encode the RangeResponse fields that follow the key-values."""
     tail = b"\x18\x01" if result.more else b""
     return tail + b"\x20" + varint(result.count) if result.count else tail
 
 
 def apply_range(store: Store, request: RangeRequest, header: Header) -> Answer:
-    """Carry out a range request at once; return the serialized answer.
+    """Execute a range request in one step and return the serialized response.
 
     Raises:
-        CompactedError, FutureRevisionError: the revision is out of what the store keeps.
+        CompactedError, FutureRevisionError: The revision is outside the retained history.
     """
     result = store.range(request.key, request.range_end, options_of(request))
     return in_one([header(store.revision), *result.kvs, range_tail(result)])
 
 
 def apply_range_slices(store: Store, request: RangeRequest, header: Header) -> Generator[None, None, Answer]:
-    """Carry out a large range request a bounded slice a step; return the serialized answer.
+    """Execute a large range request incrementally and return the serialized response.
 
-    The answer's header carries the revision at which the range was pinned.
+    The response header carries the revision at which the range was pinned.
 
     Raises:
-        CompactedError, FutureRevisionError: as :func:`apply_range`, by the first step.
+        CompactedError, FutureRevisionError: As for :func:`apply_range`, in the first step.
     """
     revision = store.revision
     result = yield from store.range_slices(request.key, request.range_end, options_of(request))
@@ -143,10 +143,10 @@ def apply_range_slices(store: Store, request: RangeRequest, header: Header) -> G
 
 
 def put_keeping(store: Store, request: PutRequest) -> bytes:
-    """Carry out a put that keeps the key's value or lease; return the record it replaced.
+    """Execute a put that keeps the key's value or lease, and return the replaced record.
 
     Raises:
-        KeyNotFoundError: there is no such key.
+        KeyNotFoundError: The key does not exist.
     """
     previous = store.get(request.key)
     if previous is None:
@@ -158,11 +158,11 @@ def put_keeping(store: Store, request: PutRequest) -> bytes:
 
 
 def apply_put(store: Store, request: PutRequest, header: Header) -> bytes:
-    """Carry out a put; return the serialized answer. Hot: one call a client write (benchmark ``put``).
+    """Execute a put and return the serialized response. Hot path: runs once per client write (benchmark ``put``).
 
     Raises:
-        KeyNotFoundError: ``ignore_value`` or ``ignore_lease``, and there is no such key.
-        LeaseNotFoundError: there is no such lease.
+        KeyNotFoundError: ``ignore_value`` or ``ignore_lease`` is set and the key does not exist.
+        LeaseNotFoundError: The lease does not exist.
     """
     lease = request.lease
     if lease and not store.leases.exists(lease):
@@ -178,7 +178,7 @@ def apply_put(store: Store, request: PutRequest, header: Header) -> bytes:
 
 
 def apply_delete_range(store: Store, request: DeleteRangeRequest, header: Header) -> Answer:
-    """Carry out a delete; return the serialized answer."""
+    """Execute a delete and return the serialized response."""
     deleted = store.delete_range(request.key, request.range_end)
     parts = [header(store.revision), *delete_range_body(deleted, request.prev_kv)]
     return in_one(parts)
@@ -187,13 +187,13 @@ def apply_delete_range(store: Store, request: DeleteRangeRequest, header: Header
 def apply_delete_range_slices(
     store: Store, request: DeleteRangeRequest, header: Header
 ) -> Generator[None, None, Answer]:
-    """Carry out the delete of very many keys, a slice a step, on the terms of ``Store.txn_slices``."""
+    """Execute a large delete incrementally, with the restrictions of ``Store.txn_slices``."""
     parts = yield from store.txn_slices(delete_range_slices(store, request))
     return [header(store.revision), *parts]
 
 
 def delete_range_body(deleted: list[bytes], with_previous: bool) -> list[bytes]:
-    """Encode everything of DeleteRangeResponse behind the header, in parts."""
+    """Encode the DeleteRangeResponse fields that follow the header, in parts."""
     if not deleted:
         return []
     parts = [b"\x10" + varint(len(deleted))]
@@ -203,7 +203,7 @@ def delete_range_body(deleted: list[bytes], with_previous: bool) -> list[bytes]:
 
 
 def delete_range_slices(store: Store, request: DeleteRangeRequest) -> Generator[None, None, list[bytes]]:
-    """Delete very many keys in the open txn, a slice a step; return what :func:`delete_range_body` does."""
+    """Incrementally delete a large range in the open txn. Return the same parts as :func:`delete_range_body`."""
     count = 0
     previous: list[bytes] = []
     for deleted in store.delete_range_slices(request.key, request.range_end):

@@ -1,19 +1,19 @@
-"""RevisionLog: every kept record in the order of revisions.
+"""The revision log: all retained records in revision order.
 
-One entry a main revision: the record itself for the usual revision of one change, a tuple of records (index = sub
-revision) for a txn of several. Entries stand in chunks. A chunk is dense (the entry of main revision r at place
-``r - first``, None where compaction removed it) or, once compaction left less than half, sparse (an array of main
-revisions beside the entries).
+Each main revision has one entry: the record itself for a single change, or a tuple of records (indexed by sub revision)
+for a txn with several. Entries are stored in chunks. In a dense chunk, the entry of main revision r is at index ``r -
+first``, or None if compacted. Once fewer than half remain, the chunk becomes sparse and keeps a parallel array of main
+revisions.
 
 Invariants:
-- Only the last chunk, the tail, grows; any other chunk is never changed. Compaction puts new chunks in their place.
-  So a view is a copy of the list of chunks, and what it reads stays as it was (snapshots, hashes).
-- Entries are a list in the tail and a tuple elsewhere: the garbage collector visits a tuple of bytes once and never
-  again, where it would visit a list, and so every record there is, at each full collection.
-- Chunks are in order of revisions and, but for the tail, not empty.
-- ``None`` in an entry tuple is a removed record; a tuple never holds only None.
+- Only the last chunk, the tail, grows. All other chunks are immutable, and compaction replaces them. A copy of the
+  chunk list is therefore a stable view for snapshots and hashes.
+- Entries are a list in the tail and a tuple elsewhere. The garbage collector visits a tuple of bytes only once, but
+  would traverse a list, and so every record, on each full collection.
+- Chunks are in revision order, and only the tail can be empty.
+- ``None`` in an entry tuple is a removed record. A tuple never holds only None.
 
-What must not live here: which records may be removed (see ``compaction``).
+``compaction``, not this module, decides which records can be removed.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from kvserver.mvcc.records import key_of
 Entry = bytes | tuple[bytes | None, ...]
 
 CHUNK_ENTRIES = 1024
-"""Entries of a chunk: what compaction copies to remove one record, and the least a view reads at a time."""
+"""Entries per chunk: the unit that compaction copies to remove a record, and the smallest unit that a view reads."""
 
 
 LONG_ENTRY = 64
-"""Records of an entry from which on it is worth while to remember where the last one was found."""
+"""For entries with at least this many records, the position of the last match is cached."""
 
 LONG_ENTRIES_REMEMBERED = 1024
-"""Entries of which that is remembered."""
+"""The maximum number of entries with a cached position."""
 
 
 def find_last(members: Sequence[bytes | None], key: bytes) -> bytes | None:
@@ -48,7 +48,7 @@ def find_last(members: Sequence[bytes | None], key: bytes) -> bytes | None:
 
 
 class Chunk:
-    """Consecutive entries; dense while ``mains`` is None, else sparse."""
+    """Consecutive entries. The chunk is dense if ``mains`` is None, and sparse otherwise."""
 
     __slots__ = ("entries", "first", "mains")
 
@@ -64,7 +64,7 @@ class Chunk:
         return bisect_left(self.mains, revision)
 
     def items(self, start: int, end: int) -> Iterator[tuple[int, Entry]]:
-        """Yield (revision, entry) of what is kept of revisions [start, end)."""
+        """Yield (revision, entry) for the retained revisions in [start, end)."""
         low = self.place(start)
         high = self.place(end)
         if self.mains is None:
@@ -93,7 +93,7 @@ class RevisionLog:
 
     @property
     def next_revision(self) -> int:
-        """The main revision that the next entry gets."""
+        """The main revision of the next entry."""
         return self.firsts[-1] + len(self.tail)
 
     def append(self, entry: Entry) -> None:
@@ -103,11 +103,11 @@ class RevisionLog:
             self.seal()
 
     def load(self, mains: array[int], entries: Sequence[Entry | None]) -> None:
-        """Add entries at the given later main revisions (restore).
+        """Append entries at the given main revisions. Used when restoring.
 
         Args:
-            mains: main revisions, ascending.
-            entries: one for each.
+            mains: Main revisions in ascending order, all later than those in the log.
+            entries: One entry per revision.
         """
         for start in range(0, len(entries), CHUNK_ENTRIES):
             part = mains[start : start + CHUNK_ENTRIES]
@@ -118,7 +118,7 @@ class RevisionLog:
             self.firsts.append(part[-1] + 1)
 
     def take_back(self) -> tuple[bytes | None, ...]:
-        """Remove the last entry that was loaded, and return its records: more of that revision follow (restore)."""
+        """Remove the last loaded entry and return its records, when a restore finds more records of that revision."""
         chunk = self.chunks[-2]
         revision = self.next_revision - 1
         if len(chunk.entries) == 1:
@@ -131,7 +131,7 @@ class RevisionLog:
         return entry if isinstance(entry, tuple) else (entry,)
 
     def seal(self) -> None:
-        """Close the tail for good and start a new one."""
+        """Make the tail immutable and start a new one."""
         if self.tail:
             self.skip_to(self.next_revision)
 
@@ -147,7 +147,7 @@ class RevisionLog:
         self.firsts.append(revision)
 
     def get(self, revision: int) -> Entry | None:
-        """Return the entry of a main revision, None if there is none or it was removed."""
+        """Return the entry of a main revision, or None if it does not exist or was compacted."""
         position = bisect_right(self.firsts, revision) - 1
         if position < 0:
             return None
@@ -158,13 +158,13 @@ class RevisionLog:
         return chunk.entries[place]
 
     def find(self, revision: int, key: bytes, *, once: bool = False) -> bytes | None:
-        """Return the record that a key got last at a main revision; None if there is none or it was removed.
+        """Return a key's last record at a main revision, or None if it does not exist or was compacted.
 
         Args:
-            revision: the main revision.
-            key: the key, which changed there.
-            once: whether it changed there only once. Nearly always it did, and then it is looked for where the last
-                one was found: who asks for all keys of a long txn asks in the order of their changes.
+            revision: The main revision.
+            key: A key that changed at that revision.
+            once: Whether the key changed only once in that revision, the usual case. The search then resumes at the
+                previous match, because callers tend to look up a long txn's keys in the order they changed.
         """
         entry = self.get(revision)
         if not isinstance(entry, tuple):
@@ -182,25 +182,25 @@ class RevisionLog:
         return None
 
     def view(self, start: int, end: int) -> list[Chunk]:
-        """Return the chunks that hold revisions [start, end): what they hold of them never changes."""
+        """Return the chunks that hold revisions [start, end). Their entries for those revisions never change."""
         low = max(0, bisect_right(self.firsts, start) - 1)
         return self.chunks[low : bisect_left(self.firsts, end, low)]
 
     def items(self, start: int, end: int) -> Iterator[tuple[int, Entry]]:
-        """Yield (revision, entry) of what is kept of revisions [start, end)."""
+        """Yield (revision, entry) for the retained revisions in [start, end)."""
         chunks = self.view(start, end)
         chunks.reverse()
-        while chunks:  # one that was replaced meanwhile is let go as soon as it was read
+        while chunks:  # pop, so that a chunk replaced in the meantime is freed once read
             yield from chunks.pop().items(start, end)
 
     def remove_slices(self, dead: list[tuple[int, bytes]]) -> Generator[None, None, None]:
-        """Remove records, given as (main revision, record) and found by identity; the list is emptied.
+        """Incrementally remove the records in ``dead``, a list of (main revision, record) matched by identity.
 
-        A step removes them from one chunk, and no more than belong to its length and to one revision: those of a txn go
-        together, as their entry is made anew.
+        ``dead`` is emptied. Each step removes up to a chunk's worth of records from one chunk, but never splits a txn's
+        records, because their entry is rebuilt.
 
-        The oldest go first, so that a tombstone never goes before what it deleted. The tail must be sealed behind them.
-        Chunks that are left nearly empty are packed and joined with their neighbour.
+        The oldest records go first, so a tombstone is never removed before the version it deleted. The records must be
+        in sealed chunks. Nearly empty chunks are packed and merged with their neighbour.
         """
         dead.sort(key=itemgetter(0), reverse=True)
         while dead:
@@ -213,7 +213,7 @@ class RevisionLog:
             yield
 
     def replace(self, revision: int, entry: tuple[bytes | None, ...]) -> None:
-        """Put an entry in the place of another one of which it is a part; the tail must be sealed behind it."""
+        """Replace an entry with a subset of its records. The entry must be in a sealed chunk."""
         position = bisect_right(self.firsts, revision) - 1
         chunk = self.chunks[position]
         entries = list(chunk.entries)
@@ -238,7 +238,7 @@ class RevisionLog:
         self._put(position, entries)
 
     def _put(self, position: int, entries: list[Entry | None]) -> None:
-        """Give a chunk other entries, with less in them."""
+        """Replace a chunk with one that holds the given, reduced entries."""
         chunk = self.chunks[position]
         kept = len(entries) - entries.count(None)
         if kept == 0:

@@ -1,20 +1,20 @@
-"""Snapshots: a store as a stream of chunks, and back.
+"""Serializes a store to a stream of chunks, and restores it.
 
-A snapshot is the revision log: every kept record with its revision. Everything else of a store (current versions,
-histories, order, what hangs on leases) follows from it. The log's chunks are never changed, so taking a snapshot is
-copying the list of them; the bytes are made while the store goes on.
+A snapshot is the revision log: every retained record with its revision. The rest of the store (current versions,
+histories, key order, lease attachments) is derived from it. Log chunks are immutable, so taking a snapshot only copies
+the chunk list, and the bytes are encoded while the store keeps changing.
 
-Format, little-endian. The first chunk is a header: magic, format, revision, compact revision, removed revision (how far
-the physical removal had come). Then blocks of about 256 KiB::
+The format is little-endian. The first chunk is a header: magic, format, revision, compact revision and removed revision
+(the progress of physical compaction). Blocks of about 256 KiB follow::
 
     count:u32 flags:u32 | mains:i64*count | lengths:u32*count | subs:u32*count if flags & 1 | records joined
 
-A store that begins with a backup has the backup's elements instead (``elements``), in a snapshot of format 2::
+A store restored from a backup uses format 2, whose blocks hold the backup's elements (see ``elements``)::
 
-    count:u32 flags:u32 = 2 | key sizes:u32*count | value sizes:u32*count | each key with its value behind it
+    count:u32 flags:u32 = 2 | key sizes:u32*count | value sizes:u32*count | keys and values, interleaved
 
-The records of one revision may go on in the next block. The last chunk is a block of count 0 whose flags are the number
-of blocks, so that a truncated stream is noticed; each chunk's integrity is the carrier's concern.
+A revision's records may continue in the next block. The last chunk is a block with count 0 and the number of blocks in
+its flags, which detects truncation. The file or transport is responsible for the integrity of each chunk.
 """
 
 from __future__ import annotations
@@ -44,34 +44,34 @@ _FORMAT_WITH_ELEMENTS = 2
 _HAS_SUBS = 1
 _HAS_ELEMENTS = 2
 _NUMBERS_BYTES = 16
-"""Numbers that a block has for each record: its revisions and its length."""
+"""Per-record overhead in a block: the two revisions and the length."""
 _LEASE_TAG = 0x30
 _LEASE_BYTES_MAX = 11
 
 
 class SnapshotFormatError(Exception):
-    """The chunks are not a snapshot of a store that this version can read."""
+    """The chunks are not a store snapshot that this version can read."""
 
 
 def take(store: Versions, removed_revision: int) -> Iterator[bytes]:
-    """Take a snapshot of a store as it is at this call; the chunks are made as they are asked for.
+    """Take a point-in-time snapshot of a store. The chunks are encoded lazily.
 
     Args:
-        store: the store.
-        removed_revision: how far the physical removal of compacted versions has come.
+        store: The store.
+        removed_revision: The progress of physical compaction.
     """
     header = encode_header(store.revision, store.compact_revision, removed_revision)
     return _chunks(header, store.log.view(0, store.revision + 1), store.revision)
 
 
 def encode_header(revision: int, compact_revision: int, removed_revision: int, *, has_elements: bool = False) -> bytes:
-    """Return the first chunk.
+    """Encode the first chunk.
 
     Args:
-        revision: the store's.
-        compact_revision: the store's.
-        removed_revision: the store's.
-        has_elements: whether chunks of :func:`encode_elements` follow.
+        revision: The store revision.
+        compact_revision: The store's compact revision.
+        removed_revision: The progress of physical compaction.
+        has_elements: Whether chunks from :func:`encode_elements` follow.
     """
     version = _FORMAT_WITH_ELEMENTS if has_elements else _FORMAT
     return _HEADER.pack(_MAGIC, version, revision, compact_revision, removed_revision)
@@ -86,7 +86,7 @@ def _chunks(header: bytes, chunks: list[Chunk], revision: int) -> Iterator[bytes
     blocks = 0
 
     def block() -> bytes:
-        """Return what was gathered, and begin anew."""
+        """Encode the buffered records and clear the buffers."""
         encoded = encode_block(mains, subs, list(map(len, records)), records)
         mains.clear()
         subs.clear()
@@ -123,20 +123,20 @@ def _chunks(header: bytes, chunks: list[Chunk], revision: int) -> Iterator[bytes
 
 
 def encode_end(blocks: int) -> bytes:
-    """Return the last chunk, after so many blocks."""
+    """Encode the last chunk, which holds the number of blocks."""
     return _BLOCK.pack(0, blocks)
 
 
 def encode_block(mains: Sequence[int], subs: Sequence[int], lengths: Sequence[int], records: Iterable[bytes]) -> bytes:
-    """Return the chunk of some records, at least one.
+    """Encode a block of one or more records.
 
     Args:
-        mains: their main revisions.
-        subs: their sub revisions.
-        lengths: their lengths.
-        records: the records, or smaller parts which make them when they are joined.
+        mains: The main revision of each record.
+        subs: The sub revision of each record.
+        lengths: The length of each record.
+        records: The records, or parts that concatenate to them.
     """
-    # A txn whose only kept record is sub 0 needs no sub; two records of one revision do.
+    # Sub revisions are omitted if all are 0, even for a txn whose other records were compacted.
     has_subs = any(subs)
     parts = [_BLOCK.pack(len(lengths), _HAS_SUBS if has_subs else 0), _packed("q", mains), _packed("I", lengths)]
     if has_subs:
@@ -146,7 +146,7 @@ def encode_block(mains: Sequence[int], subs: Sequence[int], lengths: Sequence[in
 
 
 def encode_elements(key_sizes: Sequence[int], value_sizes: Sequence[int], data: bytes) -> bytes:
-    """Return the chunk of some elements, at least one; the arguments are those of :func:`elements.records_of`."""
+    """Encode a block of one or more elements. The arguments are those of :func:`elements.records_of`."""
     head = _BLOCK.pack(len(key_sizes), _HAS_ELEMENTS)
     return b"".join((head, _packed("I", key_sizes), _packed("I", value_sizes), data))
 
@@ -162,7 +162,7 @@ def _column(typecode: str, chunk: bytes, start: int, count: int) -> tuple[array[
     column = array(typecode)
     end = start + column.itemsize * count
     if end > len(chunk):
-        raise SnapshotFormatError(f"a block of {len(chunk)} bytes is shorter than its {count} records need")
+        raise SnapshotFormatError(f"a block of {len(chunk)} bytes is too short for its {count} records")
     column.frombytes(chunk[start:end])
     if sys.byteorder == "big":
         column.byteswap()
@@ -170,18 +170,18 @@ def _column(typecode: str, chunk: bytes, start: int, count: int) -> tuple[array[
 
 
 def load(store: Versions, chunks: Iterable[bytes], slice_keys: int = SLICE_KEYS) -> Generator[None, None, int]:
-    """Fill an empty store from a snapshot's chunks, a slice a step.
+    """Incrementally load a snapshot into an empty store.
 
     Args:
-        store: an empty store.
-        chunks: what :func:`take` yielded.
-        slice_keys: how many keys a step may sort; where nobody waits, all at once take the least time.
+        store: An empty store.
+        chunks: The output of :func:`take`.
+        slice_keys: The maximum number of keys to sort per step. If latency is irrelevant, one large step is fastest.
 
     Returns:
-        How far the physical removal of compacted versions had come.
+        The progress of physical compaction when the snapshot was taken.
 
     Raises:
-        SnapshotFormatError: the chunks are not a snapshot, or end early.
+        SnapshotFormatError: The chunks are malformed or truncated.
     """
     source = iter(chunks)
     header = next(source, b"")
@@ -199,7 +199,7 @@ def load(store: Versions, chunks: Iterable[bytes], slice_keys: int = SLICE_KEYS)
         count, flags = _BLOCK.unpack_from(chunk)
         if count == 0:
             if flags != blocks:
-                raise SnapshotFormatError(f"{blocks} blocks, but {flags} were written")
+                raise SnapshotFormatError(f"found {blocks} blocks, but {flags} were written")
             break
         read = _read_elements if flags & _HAS_ELEMENTS else _read_block
         block = read(chunk, count, flags)
@@ -207,7 +207,7 @@ def load(store: Versions, chunks: Iterable[bytes], slice_keys: int = SLICE_KEYS)
         _add_entries(log, block, is_first=blocks == 0)
         yield
     else:
-        raise SnapshotFormatError(f"the snapshot ends early, after {blocks} blocks")
+        raise SnapshotFormatError(f"the snapshot is truncated after {blocks} blocks")
     log.skip_to(revision + 1)
     store._leased = True
     deleted: list[bytes] = []
@@ -239,8 +239,8 @@ def _read_block(chunk: bytes, count: int, flags: int) -> Records:
         subs, start = _column("I", chunk, start, count)
     size = sum(lengths)
     if start + size != len(chunk):
-        raise SnapshotFormatError(f"a block of {len(chunk)} bytes has records of {start + size} bytes")
-    # Not by ``struct.unpack``, which would keep the formats.
+        raise SnapshotFormatError(f"a block has {len(chunk)} bytes, but its record lengths imply {start + size}")
+    # Avoid ``struct.unpack``, which would cache the formats.
     records = struct.Struct("".join(map(_CUTS.__getitem__, lengths))).unpack_from(chunk, start)
     return Records(mains, subs, records)
 
@@ -251,13 +251,13 @@ def _read_elements(chunk: bytes, count: int, flags: int) -> Records:
     try:
         return records_of(key_sizes, value_sizes, chunk[start:])
     except (ValueError, struct.error) as error:
-        raise SnapshotFormatError(f"elements of a backup cannot be read: {error}") from error
+        raise SnapshotFormatError(f"cannot decode the elements of a backup: {error}") from error
 
 
 def _add_keys(store: Versions, block: Records) -> None:
-    """Add the records of a block to their keys.
+    """Add a block's records to the key index.
 
-    Hot: every record passes here when a member starts. So each step goes over the whole block by a call or two.
+    Hot path: handles every record at startup, so each stage processes the whole block in one or two calls.
     """
     mains, _, records = block
     store.size_bytes += sum(map(len, records))
@@ -274,13 +274,13 @@ def _add_keys(store: Versions, block: Records) -> None:
 
 
 def _add_entries(log: RevisionLog, block: Records, *, is_first: bool) -> None:
-    """Add the records of a block to the log; the first of them may belong to the last revision of the block before."""
+    """Add a block's records to the log. The first records may continue the previous block's last revision."""
     mains, subs, records = block
     earlier: tuple[bytes | None, ...] = ()
     if not is_first and mains[0] < log.next_revision:
         earlier = log.take_back()
         if mains[0] != log.next_revision or subs is None or subs[0] < len(earlier):
-            raise SnapshotFormatError(f"a record of revision {mains[0]} stands after one of {log.next_revision}")
+            raise SnapshotFormatError(f"records out of order: revision {mains[0]} follows revision {log.next_revision}")
     if subs is None:
         log.load(mains, records)
         return
@@ -309,7 +309,7 @@ def _add_entries(log: RevisionLog, block: Records, *, is_first: bool) -> None:
 
 
 def add_version(store: Versions, key: bytes, record: bytes, revision: int) -> None:
-    """Let a record follow what a key had before; it may stand among the live ones already."""
+    """Add a record as a key's newest version. The record may already be in the live index."""
     live, histories = store._live, store._history
     replaced = live.pop(key, record) if record[0] == TOMBSTONE else live.get(key, record)
     had_history = key in histories
@@ -328,9 +328,9 @@ def add_version(store: Versions, key: bytes, record: bytes, revision: int) -> No
 
 
 def leased_keys(items: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[int, bytes]]:
-    """Yield (lease, key) of those (key, record) that hang on a lease.
+    """Yield (lease, key) for each (key, record) that is attached to a lease.
 
-    The lease is a key-value's last field, so most records are passed over undecoded.
+    The lease is the last field of a key-value, so most records are skipped without decoding.
     """
     for key, record in items:
         if _LEASE_TAG in record[-_LEASE_BYTES_MAX:]:

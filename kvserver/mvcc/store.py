@@ -1,9 +1,9 @@
-"""Store: the multi-version key-value state of a member, with all that changes it.
+"""A member's multi-version key-value store and all operations that modify it.
 
-The state itself and its invariants stand in ``versions``. The outcome of a write depends on the state and the arguments
-alone: every member computes the same bytes.
+``versions`` defines the state and its invariants. Writes are deterministic: the result depends only on the state and
+the arguments, so every member computes the same bytes.
 
-What must not live here: requests and answers (``requests``, ``txn``), watchers (``watch``), time, and any idea of Raft.
+This module must not know about requests and responses (``requests``, ``txn``), watchers (``watch``), time or Raft.
 """
 
 from __future__ import annotations
@@ -42,20 +42,20 @@ T = TypeVar("T")
 
 
 class Leases(Protocol):
-    """What the store needs of the lessor: keys hang on leases."""
+    """The lessor interface that the store uses to attach keys to leases."""
 
     def exists(self, lease_id: int) -> bool:
-        """Return whether there is such a lease."""
+        """Return whether the lease exists."""
 
     def attach(self, lease_id: int, key: bytes) -> None:
-        """Hang a key on a lease."""
+        """Attach a key to a lease."""
 
     def detach(self, lease_id: int, key: bytes) -> None:
-        """Take a key off a lease."""
+        """Detach a key from a lease."""
 
 
 class NoLeases:
-    """The lessor of a store that has none (tools, tests): every lease exists."""
+    """A null lessor for tools and tests, in which every lease exists."""
 
     def exists(self, lease_id: int) -> bool:
         """Return True."""
@@ -72,15 +72,15 @@ _ALL = RangeOptions()
 
 
 class Store(Versions):
-    """The key-values of a member and their history."""
+    """A member's key-values and their history."""
 
     SLICE_KEYS = SLICE_KEYS
 
     def __init__(self, leases: Leases | None = None) -> None:
-        """Make an empty store.
+        """Create an empty store.
 
         Args:
-            leases: told of keys that are put with a lease, and asked whether a lease exists.
+            leases: The lessor, which checks that leases exist and tracks the keys attached to them.
         """
         super().__init__()
         self.leases: Leases = NoLeases() if leases is None else leases
@@ -90,7 +90,7 @@ class Store(Versions):
     # -- reading ----------------------------------------------------------------------------------------------------
 
     def estimate(self, key: bytes, range_end: bytes, options: RangeOptions = _ALL) -> int:
-        """Return about how many records a range would touch, to choose between ``range`` and ``range_slices``."""
+        """Estimate the number of records a range would touch, to choose between ``range`` and ``range_slices``."""
         if not range_end:
             return 1
         end = exclusive_end(key, range_end)
@@ -103,16 +103,16 @@ class Store(Versions):
         return options.fetched_of(self._order.count(key, end)) + changes
 
     def range(self, key: bytes, range_end: bytes = b"", options: RangeOptions = _ALL) -> RangeResult:
-        """Read [key, range_end) at once.
+        r"""Read [key, range_end) in one step.
 
         Args:
-            key: first key.
-            range_end: end of the range; empty for the single key, ``b"\\0"`` for every key >= ``key``.
-            options: revision, limit, sorting and filters; ``options.check()`` is the caller's.
+            key: The first key.
+            range_end: The exclusive end. Empty for a single key, or ``b"\\0"`` for all keys >= ``key``.
+            options: The revision, limit, sorting and filters. The caller must have run ``options.check()``.
 
         Raises:
-            CompactedError: the revision is below the compact revision.
-            FutureRevisionError: the revision is above the current one.
+            CompactedError: The revision is below the compact revision.
+            FutureRevisionError: The revision is above the current revision.
         """
         if not range_end and options == _ALL:
             record = self.get(key)
@@ -122,10 +122,10 @@ class Store(Versions):
     def range_slices(
         self, key: bytes, range_end: bytes, options: RangeOptions = _ALL
     ) -> Generator[None, None, RangeResult]:
-        """Read [key, range_end) as of now, one bounded slice a step, while the store goes on changing.
+        """Incrementally read a consistent view of [key, range_end) while the store keeps changing.
 
-        Arguments and errors are those of :meth:`range`; errors are raised by the first step. The revision is pinned
-        from the first step until the generator ends or is closed.
+        Arguments and errors are as for :meth:`range`, and errors are raised in the first step. The revision is pinned
+        from the first step until the generator finishes or is closed.
         """
         current = self._current
         revision = options.revision
@@ -140,7 +140,7 @@ class Store(Versions):
     def pinned_range_slices(
         self, key: bytes, range_end: bytes, options: RangeOptions, revision: int
     ) -> Generator[None, None, RangeResult]:
-        """Read as :meth:`range_slices` does, at a revision that is known to be kept: pinned, or just looked at."""
+        """Like :meth:`range_slices`, at a revision known to be retained because it is pinned or was just checked."""
         if not range_end:
             record = self.get(key) if revision == self._current else self.get_at(key, revision)
             found = [] if record is None else [record]
@@ -160,7 +160,7 @@ class Store(Versions):
 
     @staticmethod
     def _read_slices(reader: RangeReader, options: RangeOptions) -> Generator[None, None, RangeResult]:
-        """Fetch no more than the answer needs, unless the keys have to be counted one by one."""
+        """Fetch only the records that the result needs, unless the keys must be counted one by one."""
         count = yield from reader.count()
         yield
         written_from = max(options.min_mod_revision, options.min_create_revision)
@@ -184,24 +184,25 @@ class Store(Versions):
         return (yield from shape.result(seen if count is None else count))
 
     def record_slices(self, key: bytes, end: bytes | None, revision: int) -> Generator[list[bytes], None, None]:
-        """Read the records of [key, end) as of ``revision``, in key order, about SLICE_KEYS at a time.
+        """Yield the records of [key, end) at ``revision``, in key order and about SLICE_KEYS at a time.
 
-        The revision is pinned from the first step until the generator ends or is closed; the store may go on changing.
+        The revision is pinned from the first step until the generator finishes or is closed. The store may keep
+        changing.
 
         Args:
-            key: first key.
-            end: the first key behind the range; None for every key >= ``key``.
-            revision: one that the store still has.
+            key: The first key.
+            end: The exclusive end, or None for all keys >= ``key``.
+            revision: A revision that the store still retains.
 
         Raises:
-            StateReplacedError: another member's state has taken the place of this one.
+            StateReplacedError: A snapshot replaced the store's state.
         """
         with RangeReader(self, key, end, revision, SLICE_KEYS) as reader:
             yield from reader.slices()
 
     @staticmethod
     def _shaped(records: list[bytes], count: int, options: RangeOptions) -> RangeResult:
-        """Filter, sort and limit what was fetched."""
+        """Filter, sort and limit fetched records."""
         if options is _ALL:
             return RangeResult(records, count, False)
         shape = Shape(options)
@@ -216,7 +217,7 @@ class Store(Versions):
         self._open = []
 
     def end(self) -> int:
-        """Close the write txn; return the store's revision, which moved if something was written."""
+        """Close the write txn and return the store revision, which has advanced if anything was written."""
         changes = self._open
         assert changes is not None
         self._open = None
@@ -235,12 +236,12 @@ class Store(Versions):
 
     @property
     def _current(self) -> int:
-        """The revision of what is newest: within a txn its changes can be seen, at the revision that it will have."""
+        """The newest readable revision. Inside a txn, its own changes are visible at the revision it will get."""
         return self.revision + 1 if self._open else self.revision
 
     @property
     def txn_changes(self) -> int:
-        """How many changes the open write txn has made."""
+        """The number of changes in the open write txn."""
         return len(self._open) if self._open else 0
 
     def _append(self, entry: Entry) -> None:
@@ -248,18 +249,18 @@ class Store(Versions):
         self._log.append(entry)
 
     def decode_current(self, keys: Sequence[bytes]) -> list[KeyValue | None]:
-        """Return the decoded current versions of keys, None for those that do not exist, for :meth:`put`."""
+        """Decode the current versions of keys for :meth:`put`. Missing keys give None."""
         records = list(map(self._live.get, keys))
         messages = iter(decode_all([record for record in records if record is not None]))
         return [None if record is None else next(messages) for record in records]
 
     def put(self, key: bytes, value: bytes, lease: int = 0, current: KeyValue | None = None) -> bytes | None:
-        """Write a key; return the record it replaces.
+        """Write a key and return the replaced record.
 
-        Who writes many keys may decode their ``current`` versions before, which takes less time at one go.
+        To write many keys faster, decode their ``current`` versions in one batch with :meth:`decode_current`.
 
-        Hot: the most of a client write (benchmark ``put``). The new version is made by changing the decoded old one:
-        three C calls, where composing it field by field takes as many as there are fields.
+        Hot path: most of the cost of a client write (benchmark ``put``). The new version is built by modifying the
+        decoded old one, which takes three C calls instead of one per field.
         """
         revision = self.revision + 1
         live = self._live
@@ -321,7 +322,7 @@ class Store(Versions):
         return previous
 
     def delete_range(self, key: bytes, range_end: bytes = b"") -> list[bytes]:
-        """Delete [key, range_end); return the records deleted, in key order."""
+        """Delete [key, range_end) and return the deleted records in key order."""
         if not range_end:
             return self.delete_keys((key,))
         end = exclusive_end(key, range_end)
@@ -333,7 +334,7 @@ class Store(Versions):
         return self._delete(keys)
 
     def delete_keys(self, keys: Iterable[bytes]) -> list[bytes]:
-        """Delete the given keys in the given order as one txn; keys that do not exist are passed over."""
+        """Delete keys in the given order as one txn, skipping those that do not exist."""
         present = [key for key in dict.fromkeys(keys) if key in self._live]
         if not present:
             return []
@@ -343,7 +344,7 @@ class Store(Versions):
         return self._delete(present)
 
     def _delete(self, keys: list[bytes]) -> list[bytes]:
-        """Delete live keys, which are out of the order already, as one txn or in the open one; return their records."""
+        """Delete live keys already removed from ``_order``, in the open txn or a new one. Return their records."""
         revision = self.revision + 1
         histories = self._history
         records = list(map(self._live.pop, keys))
@@ -372,13 +373,12 @@ class Store(Versions):
     # -- writing in slices ------------------------------------------------------------------------------------------
 
     def txn_slices(self, steps: Generator[None, None, T]) -> Generator[None, None, T]:
-        """Run steps that write as one txn; between two steps the store reads as it did before the first.
+        """Run incremental writes as one txn. Between steps, readers see the state from before the first step.
 
-        Every version that a txn replaces stays in the history and in the log. So all that a suspended txn takes is that
-        reads at the current revision go there, as reads in the past do, and not to what is newest.
+        Every version that the txn replaces stays in the history and the log. While the txn is suspended, reads at the
+        current revision are therefore served as historical reads.
 
-        Between the steps nothing else may be written, nor compaction go on. Steps that raise something must not have
-        written yet.
+        No other writes and no compaction may run between steps. ``steps`` must not raise after it has written.
         """
         self.begin()
         while True:
@@ -398,13 +398,13 @@ class Store(Versions):
             self.get = self._live.get
 
     def delete_slices(self, keys: list[bytes]) -> Generator[None, None, None]:
-        """Delete many keys, which exist and are in order, in the open txn, a slice a step."""
+        """Incrementally delete many existing, sorted keys in the open txn."""
         for start in range(0, len(keys), SLICE_KEYS):
             self._delete_in_order(keys[start : start + SLICE_KEYS])
             yield
 
     def delete_range_slices(self, key: bytes, range_end: bytes) -> Iterator[list[bytes]]:
-        """Delete [key, range_end) in the open txn, a slice a step; yield the records deleted, in key order."""
+        """Incrementally delete [key, range_end) in the open txn, yielding the deleted records in key order."""
         end = exclusive_end(key, range_end)
         while keys := self._order.range(key, end, SLICE_KEYS):
             yield self._delete_in_order(keys)
@@ -417,11 +417,11 @@ class Store(Versions):
     # -- compaction -------------------------------------------------------------------------------------------------
 
     def check_compaction(self, revision: int) -> None:
-        """Check that the history below ``revision`` may be forgotten.
+        """Check that the store can be compacted at ``revision``.
 
         Raises:
-            CompactedError: it has been already.
-            FutureRevisionError: the revision is above the current one.
+            CompactedError: The revision is already compacted.
+            FutureRevisionError: The revision is above the current revision.
         """
         if revision <= self.compact_revision:
             raise errors.CompactedError
@@ -429,14 +429,14 @@ class Store(Versions):
             raise errors.FutureRevisionError
 
     def compact(self, revision: int) -> Generator[None, None, None]:
-        """Forget the history below ``revision``.
+        """Discard the history below ``revision``.
 
-        From this call on reads below it fail. The generator removes what is not needed any more, a slice a step;
-        it must be run, by the caller's leisure.
+        Reads below the revision fail immediately. The returned generator performs the physical compaction
+        incrementally. The caller must run it, but can do so at any pace.
 
         Raises:
-            CompactedError: it has been forgotten already.
-            FutureRevisionError: the revision is above the current one.
+            CompactedError: The revision is already compacted.
+            FutureRevisionError: The revision is above the current revision.
         """
         self.check_compaction(revision)
         for callback in self.before_compaction:
@@ -445,7 +445,7 @@ class Store(Versions):
         return self._compaction.run(revision)
 
     def bump(self, revision: int) -> Generator[None, None, None]:
-        """Move a restored store on to a later revision and :meth:`compact` there, as its restore did before."""
+        """Bump a restored store to a later revision and :meth:`compact` there, as the original restore did."""
         assert self.raised_revisions
         record = raised(revision)
         snapshot.add_version(self, b"", record, revision)
@@ -457,11 +457,11 @@ class Store(Versions):
 
     @property
     def removed_revision(self) -> int:
-        """How far the physical removal has come: it is done for this compact revision."""
+        """The last compact revision for which physical compaction has finished."""
         return self._compaction.done_revision
 
     def resume_compaction(self) -> Generator[None, None, None] | None:
-        """Return the work that a restored store's last compaction left undone, None if there is none."""
+        """Return the unfinished physical compaction of a restored store, or None."""
         if self.removed_revision >= self.compact_revision:
             return None
         return self._compaction.run(self.compact_revision)
@@ -469,67 +469,67 @@ class Store(Versions):
     # -- hashes and snapshots ---------------------------------------------------------------------------------------
 
     def hash_kv(self, revision: int = 0) -> tuple[int, int, int]:
-        """Hash the history up to ``revision`` at once; see :meth:`hash_kv_slices`."""
+        """Hash the history up to ``revision`` in one step. See :meth:`hash_kv_slices`."""
         return run(hash_slices(self, revision))
 
     def hash_kv_slices(self, revision: int = 0) -> Generator[None, None, tuple[int, int, int]]:
-        """Hash the history up to ``revision`` (0: the current one) by etcd's algorithm, a slice a step.
+        """Incrementally hash the history up to ``revision`` (0 for the current revision) with etcd's algorithm.
 
         Returns:
-            (hash, compact revision, revision hashed).
+            (hash, compact revision, hashed revision).
 
         Raises:
-            CompactedError, FutureRevisionError: by the first step; the compact revision itself has a hash.
+            CompactedError, FutureRevisionError: In the first step. The compact revision itself can be hashed.
         """
         return hash_slices(self, revision)
 
     def snapshot(self) -> Iterator[bytes]:
-        """Take a snapshot of the store as it is at this call; its chunks are made as they are asked for."""
+        """Take a point-in-time snapshot of the store. The chunks are encoded lazily."""
         return snapshot.take(self, self.removed_revision)
 
     @classmethod
     def restore(cls, chunks: Iterable[bytes], leases: Leases | None = None) -> Store:
-        """Rebuild a store at once; see :meth:`restore_slices`."""
+        """Rebuild a store in one step. See :meth:`restore_slices`."""
         return run(cls.restore_slices(chunks, leases, sys.maxsize))
 
     @classmethod
     def restore_slices(
         cls, chunks: Iterable[bytes], leases: Leases | None = None, slice_keys: int = SLICE_KEYS
     ) -> Generator[None, None, Store]:
-        """Rebuild a store from the chunks of a snapshot, a slice a step.
+        """Incrementally rebuild a store from a snapshot.
 
         Args:
-            chunks: what :meth:`snapshot` yielded.
-            leases: as for a new store; it learns its keys from :meth:`leased_keys`.
-            slice_keys: how many keys a step may sort.
+            chunks: The output of :meth:`snapshot`.
+            leases: The lessor, as for a new store. Restore its attachments from :meth:`leased_keys`.
+            slice_keys: The maximum number of keys to sort per step.
 
         Raises:
-            SnapshotFormatError: the chunks are not a snapshot, or end early.
+            SnapshotFormatError: The chunks are malformed or truncated.
         """
         store = cls(leases)
         store._compaction.done_revision = yield from snapshot.load(store, chunks, slice_keys)
         return store
 
     def leased_keys(self) -> Iterator[tuple[int, bytes]]:
-        """Yield (lease, key) of the keys that hang on a lease: what a lessor forgets over a restart."""
+        """Yield (lease, key) for all keys attached to a lease. The lessor does not persist these attachments."""
         return chain.from_iterable(self.leased_slices())
 
     def leased_slices(self) -> Iterator[list[tuple[int, bytes]]]:
-        """Yield the same, some keys at a time; the store must not change meanwhile."""
+        """Yield :meth:`leased_keys` in batches. The store must not change in the meantime."""
         items = iter(self._live.items())
         while part := list(islice(items, SLICE_KEYS)):
             yield list(snapshot.leased_keys(part))
 
     def adopt(self, other: Store) -> None:
-        """Take over the whole state of another store, which must not be used any more.
+        """Take over the entire state of ``other``, which must not be used afterwards.
 
-        For a member that is sent a snapshot: who holds this store goes on with it. Watchers are told by
-        ``WatchableStore.adopted``. Snapshots begun before go on as they were; hashes and ranges in slices fail.
+        This installs a received snapshot while keeping references to this store valid. Call ``WatchableStore.adopted``
+        to update watchers. Snapshots in progress are unaffected, but incremental hashes and ranges fail.
         """
         kept = self.before_compaction
         next_pin = self._next_pin
         self._compaction.abandon()
         self.__dict__.update(other.__dict__)
         self.before_compaction = kept
-        self._next_pin = next_pin  # who still has a pin of the former state must not release another's
+        self._next_pin = next_pin  # a stale pin handle must not release a new pin
         self._compaction.rebind(self)

@@ -1,7 +1,7 @@
-"""Txns as they are asked for: requests taken apart, and what can be checked of them without looking at the store.
+"""Txn parsing and static validation, which needs no access to the store.
 
-The checks hold for both branches, whatever the compares will say: sizes, keys, and no key written twice. The rest, and
-running, is in ``execution``.
+Validation covers both branches regardless of the compares: list sizes, keys, and duplicate writes. ``execution``
+performs the remaining checks and runs the txn.
 """
 
 from __future__ import annotations
@@ -22,30 +22,30 @@ from kvserver.proto.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, Rang
 
 
 class Txn:
-    """A TxnRequest taken apart, once for all that look at it: walking protobuf's lists costs more than what is done.
+    """A TxnRequest unpacked once into Python lists, because iterating over protobuf fields is slow.
 
-    Hot: one is made for each txn (benchmark ``txn``).
+    Hot path: created for every txn (benchmark ``txn``).
 
     Attributes:
-        compares: the request's compares.
-        success: the requests of that branch, nested txns taken apart too; None for an operation that holds none.
-        failure: the same of the other branch.
-        is_nested: whether a branch holds another txn.
-        is_read_only: whether no branch writes; such a txn needs no place in the log.
-        is_too_long: whether a list is longer than it may be; then all lists are empty.
-        ranges: the compares and requests that look at or delete more than one key, on all branches.
-        length: how many compares and requests are carried out at most.
+        compares: The request's compares.
+        success: The success branch, with nested txns unpacked. An empty operation is None.
+        failure: The failure branch, in the same form.
+        is_nested: Whether a branch contains another txn.
+        is_read_only: Whether neither branch writes. Such a txn needs no log entry.
+        is_too_long: Whether a list exceeds the limit, in which case all lists are empty.
+        ranges: The multi-key compares, reads and deletes of all branches.
+        length: The maximum number of compares and requests that can be executed.
     """
 
     __slots__ = ("compares", "failure", "is_nested", "is_read_only", "is_too_long", "length", "ranges", "success")
 
     def __init__(self, request: TxnRequest, operations_max: int = sys.maxsize) -> None:
-        """Take a request apart.
+        """Unpack a request.
 
         Args:
-            request: the request.
-            operations_max: how long a list may be; a nested txn has what its parent's longest list left. An entry of
-                the log was checked before it came there.
+            request: The request.
+            operations_max: The maximum list length. A nested txn's limit is reduced by its parent's longest list. Log
+                entries need no limit, because they were checked before being proposed.
         """
         compares, success, failure = request.compare, request.success, request.failure
         count, successes, failures = len(compares), len(success), len(failure)
@@ -59,7 +59,7 @@ class Txn:
         if self.is_too_long:
             self.compares, self.success, self.failure = [], [], []
         else:
-            # A slice is a list; iterating over the field itself costs three times as much.
+            # Slicing returns a list. Iterating over the field itself is three times slower.
             self.compares = compares[:] if count else []
             for compare in self.compares:
                 if compare.range_end:
@@ -69,16 +69,16 @@ class Txn:
 
     @classmethod
     def parse(cls, message: bytes, operations_max: int = sys.maxsize) -> Txn:
-        """Take apart a serialized TxnRequest.
+        """Parse a serialized TxnRequest.
 
         Raises:
-            DecodeError: it is none.
+            DecodeError: The message is malformed.
         """
         return cls(TxnRequest.FromString(message), operations_max)
 
     @property
     def is_long(self) -> bool:
-        """Whether a look at every operation would take too long for one step."""
+        """Whether the txn has too many operations to process in one step."""
         return self.length > APPLY_KEYS_AT_ONCE
 
     def _requests(self, operations: list[RequestOp], operations_max: int) -> list[Operation]:
@@ -106,7 +106,7 @@ class Txn:
         return requests
 
     def _with_nested(self, nested: Txn) -> Txn:
-        """Note what a txn that is nested in this one says of it; return that txn."""
+        """Merge a nested txn's properties into this txn, and return the nested txn."""
         self.ranges += nested.ranges
         self.length += nested.length
         self.is_nested = True
@@ -115,7 +115,7 @@ class Txn:
 
     @classmethod
     def slices(cls, request: TxnRequest) -> Generator[None, None, Txn]:
-        """Take a request of the log apart, a slice a step."""
+        """Incrementally unpack a request from the log."""
         txn = cls(TxnRequest())
         txn.length = len(request.compare) + max(len(request.success), len(request.failure))
         for start in range(0, len(request.compare), SLICE_OPERATIONS):
@@ -141,7 +141,7 @@ class Txn:
 Operation: TypeAlias = PutRequest | RangeRequest | DeleteRangeRequest | Txn | None
 
 SLICE_OPERATIONS = 100
-"""Operations of a txn that one step looks at, or carries out."""
+"""The number of txn operations checked or executed per step."""
 
 
 def _is_nested(operation: RequestOp) -> bool:
@@ -149,11 +149,11 @@ def _is_nested(operation: RequestOp) -> bool:
 
 
 def is_long(request: TxnRequest, size: int) -> bool:
-    """Return whether a txn has so many operations that taking it apart would take too long for one step.
+    """Return whether a txn has too many operations to unpack in one step.
 
     Args:
-        request: the txn.
-        size: its bytes.
+        request: The txn.
+        size: Its serialized size in bytes.
     """
     if size <= TXN_BYTES_AT_ONCE:
         return False
@@ -164,17 +164,17 @@ def is_long(request: TxnRequest, size: int) -> bool:
 
 
 def check_txn(txn: Txn) -> None:
-    """Check everything about a txn that does not depend on the store.
+    """Run all txn checks that do not depend on the store.
 
     Raises:
-        TooManyOperationsError: a list is too long.
-        EmptyKeyError, ValueProvidedError, LeaseProvidedError, InvalidSortOptionError: as of the single requests.
-        KeyNotFoundError: an operation is empty.
-        DuplicateKeyError: a key is put twice, or put and deleted.
+        TooManyOperationsError: A list is too long.
+        EmptyKeyError, ValueProvidedError, LeaseProvidedError, InvalidSortOptionError: As for individual requests.
+        KeyNotFoundError: An operation is empty.
+        DuplicateKeyError: A key is put twice, or both put and deleted.
     """
     _check_lists(txn)
     for operations in (txn.success, txn.failure):
-        # A single operation meets no other: a txn with one put costs 9 us, with this check 11.
+        # A single operation cannot conflict. This check would slow a one-put txn from 9 us to 11 us.
         if len(operations) > 1 or (operations and txn.is_nested):
             _written(operations)
 
@@ -238,14 +238,14 @@ class _Intervals:
 
 
 def _written(operations: list[Operation]) -> tuple[set[bytes], _Intervals]:
-    """Return the keys put and the intervals deleted by a list of operations and what it nests.
+    r"""Return the keys put and the intervals deleted by a list of operations, including nested txns.
 
-    The order of work is etcd's: deletes of this level, then nested txns one by one, then puts of this level. So are two
-    gaps of it: an unbounded delete (end ``b"\\0"``) counts as an empty interval, and a put in a nested txn may meet a
-    delete in a later one. Both run as written, in order.
+    The order is etcd's: deletes at this level, each nested txn, then puts at this level. Two gaps in etcd's check are
+    preserved: an unbounded delete (end ``b"\\0"``) counts as an empty interval, and a put in a nested txn may overlap a
+    delete in a later one. In both cases the operations run in the order written.
 
     Raises:
-        DuplicateKeyError: a key is put twice, or put and deleted.
+        DuplicateKeyError: A key is put twice, or both put and deleted.
     """
     own: list[bytes] = []
     nested: list[Txn] = []

@@ -1,27 +1,27 @@
-"""Versions: every kept version of every key, and the reads that follow from them.
+"""All retained versions of all keys, and the basic reads on them.
 
-This is the state that the parts of a store share: :class:`~kvserver.mvcc.store.Store` writes it, ``compaction`` removes
-from it what no read can see any more, ``reader``, ``hashing`` and ``snapshot`` read it.
+This is the shared state of a store. :class:`~kvserver.mvcc.store.Store` writes it, ``compaction`` removes obsolete
+versions from it, and ``reader``, ``hashing`` and ``snapshot`` read it.
 
-State, for every key:
-- ``_live``: key -> record of its current version. Deleted keys are not in it.
-- ``_order``: the live keys in order.
-- ``_history``: key -> the main revisions of what its current version replaced, oldest first. A history holds what
-  compaction has not removed; a deleted key's last member is the revision of its tombstone. See ``history``.
-- ``_deleted``: the keys in ``_history`` that are not live, in order, for reads in the past.
-- ``_log``: the records of all kept versions in the order of revisions, for reads in the past, watchers that catch up,
-  hashes and snapshots.
-A key that was written once costs its key, its record, a place in the dict and two pointers: 270 bytes for a key of 22
-bytes and a value of 64. None of these is a container, so the cyclic garbage collector has nothing to walk.
+State:
+- ``_live``: key -> record of its current version. Excludes deleted keys.
+- ``_order``: the live keys, sorted.
+- ``_history``: key -> main revisions of its earlier, uncompacted versions, oldest first. A deleted key's history ends
+  with the revision of its tombstone. See ``history``.
+- ``_deleted``: the sorted keys that are in ``_history`` but not live, for historical reads.
+- ``_log``: the records of all retained versions in revision order, for historical reads, unsynced watchers, hashes and
+  snapshots.
+A key written once costs its key, its record, a dict slot and two pointers: 270 bytes for a 22-byte key and a 64-byte
+value. None of these is a container, so the cyclic garbage collector has nothing to traverse.
 
 Invariants:
-- Revisions are dense: every write txn that changes something takes the next main revision, its changes sub revisions 0,
-  1, ... An empty store is at revision 1.
-- ``_history[key]`` is in order of revisions, and every revision in it is older than ``_live[key]``.
-- Reads at revision r need ``compact_revision <= r <= revision``. Compaction removes nothing that a read at or above its
-  revision, or above the oldest pin, could see.
+- Revisions are dense: each write txn that changes something takes the next main revision, and its changes take sub
+  revisions 0, 1, ... An empty store is at revision 1.
+- ``_history[key]`` is sorted, and all its revisions are older than ``_live[key]``.
+- A read at revision r requires ``compact_revision <= r <= revision``. Compaction removes nothing that is visible at or
+  above its revision, or above the oldest pin.
 
-What must not live here: anything that changes a key.
+This module never modifies keys.
 """
 
 from __future__ import annotations
@@ -35,40 +35,40 @@ from kvserver.mvcc.revision_log import Entry, RevisionLog
 
 
 class Versions:
-    """The kept versions of all keys, with the pins that keep compaction from removing some of them."""
+    """The retained versions of all keys, and the pins that protect versions from compaction."""
 
     def __init__(self) -> None:
-        """Make the state of an empty store."""
+        """Create the state of an empty store."""
         self.revision = 1
         self.compact_revision = -1
         self.size_bytes = 0
-        """The size of all kept records."""
+        """The total size of all retained records."""
         self.history_bytes = 0
-        """The size of those that are not current: replaced and deleted versions, and tombstones."""
+        """The total size of non-current records: replaced versions, deleted versions and tombstones."""
         self.history_records = 0
         self.live_key_bytes = 0
-        """The size of the keys of ``_live``, which are objects of their own beside the records."""
+        """The total size of the keys in ``_live``, which are separate objects from the records."""
         self.history_key_bytes = 0
         self._live: dict[bytes, bytes] = {}
         self.get: Callable[[bytes], bytes | None] = self._live.get
-        """Returns the current record of a key. Hot: the whole of a plain read (benchmark ``range``)."""
+        """Returns a key's current record. Hot path: this is all a plain read does (benchmark ``range``)."""
         self._history: dict[bytes, History] = {}
         self._order = OrderedKeys()
         self._deleted = OrderedKeys()
         self._log = RevisionLog(2)
-        self._open: list[bytes] | None = None  # the records of the txn under way, which are not in the log yet
-        self._suspended: list[bytes] | None = None  # the same between two steps of that txn
-        self._leased = False  # whether any key may hang on a lease
+        self._open: list[bytes] | None = None  # records of the open txn, not yet in the log
+        self._suspended: list[bytes] | None = None  # those records while the txn is suspended between steps
+        self._leased = False  # whether any key may be attached to a lease
         self._pins: dict[int, int] = {}
         self._next_pin = 0
 
     def __len__(self) -> int:
-        """Return how many keys there are now."""
+        """Return the number of live keys."""
         return len(self._live)
 
     @property
     def history_keys(self) -> int:
-        """How many keys have a history."""
+        """The number of keys that have a history."""
         return len(self._history)
 
     @property
@@ -77,14 +77,14 @@ class Versions:
         return self._log
 
     def entries_from(self, revision: int) -> Iterator[tuple[int, Entry | list[bytes]]]:
-        """Yield (revision, records) of all changes from ``revision`` on, last those of a txn under way."""
+        """Yield (revision, records) for all changes from ``revision`` on, ending with those of the open txn."""
         if revision <= self.revision:
             yield from self._log.items(revision, self.revision + 1)
         if revision <= self.revision + 1 and (records := self._open or self._suspended):
             yield self.revision + 1, records
 
     def count_kept(self, start: bytes, end: bytes | None) -> int:
-        """Return how many keys of [start, end) have a version, deleted keys too."""
+        """Return the number of keys in [start, end) that have a retained version, including deleted keys."""
         return self._order.count(start, end) + self._deleted.count(start, end)
 
     def get_at(self, key: bytes, revision: int) -> bytes | None:
@@ -103,7 +103,7 @@ class Versions:
 
     @property
     def raised_revisions(self) -> tuple[int, ...]:
-        """The revisions that the store was raised to when it was restored, as far as they are kept."""
+        """The retained revisions that restores bumped the store to."""
         record = self._live.get(b"")
         if record is None:
             return ()
@@ -113,7 +113,7 @@ class Versions:
     # -- pins -------------------------------------------------------------------------------------------------------
 
     def pin(self, revision: int) -> int:
-        """Keep compaction from removing what a read at ``revision`` sees; return a handle for :meth:`unpin`."""
+        """Protect the versions visible at ``revision`` from compaction. Return a handle for :meth:`unpin`."""
         handle = self._next_pin
         self._next_pin += 1
         self._pins[handle] = revision

@@ -1,37 +1,35 @@
-"""WatchableStore: a store and those who watch it.
+"""Delivers a store's changes to watchers.
 
-Every watcher has a next revision (``StoreWatcher.next_revision``): the first revision whose events it has not been
-given. A watcher is *synced* when its next revision lies above the revision that was last announced, else *unsynced*.
-Synced watchers stand in an index by key and range; :meth:`WatchableStore.flush` announces to them what was written
-since the last flush. Unsynced watchers catch up from the revision log, in :meth:`WatchableStore.sync_unsynced`. Both go
-in steps that count what they cost (``events.Budget``): one revision may have changed very many keys, and very many
-watchers may want the same large events. All work of a step draws on one budget. Say it is 300, a delivery costs 2, and
-a put has 400 watchers::
+Each watcher has a next revision (``StoreWatcher.next_revision``): the first revision whose events it has not received.
+A watcher is *synced* if its next revision is above the last dispatched revision, and *unsynced* otherwise. Synced
+watchers are indexed by key and range, and :meth:`WatchableStore.flush` dispatches new writes to them. Unsynced watchers
+catch up from the revision log in :meth:`WatchableStore.sync_unsynced`. Both work in steps limited by a CPU budget
+(``events.Budget``), because one revision can change many keys and many watchers can want the same large events. All
+work in a step shares one budget. With a budget of 300, a delivery cost of 2 and 400 watchers on a put::
 
-    step 1   compose the event, deliver to about 150; the budget is used up, and waiting requests are served
-    step 2   a fresh budget: the next 150
-    step 3   the last 100; what is left of the budget goes to the next piece of work
+    step 1   encode the event, deliver to about 150; the budget is spent, and waiting requests are served
+    step 2   a new budget: the next 150
+    step 3   the last 100; the remaining budget goes to the next task
 
-The states of a watcher::
+Watcher states::
 
     watch(from now on) ---> synced ----------------------+
                               ^                          | deliver returned False (slow),
             caught up         |                          |
                               |                          v
-    watch(from the past) --> unsynced <--- resume ----- held
+    watch(from the past) --> unsynced <--- resume ----- blocked
 
-The watchers of a slow stream are *held* until the stream resumes. A held watcher keeps its next revision only, no
-events. When compaction overtakes the next revision of a watcher, the watcher is cancelled with the compact revision.
+The watchers of a slow stream are *blocked* until the stream resumes. A blocked watcher buffers no events and keeps only
+its next revision. If that revision is compacted, the watcher is cancelled with the compact revision.
 
-Guarantees, whatever the path: events of a watcher are in order of revisions, none twice, none missing, a revision is
-never split over deliveries, and a progress at revision r means that all events up to r were delivered.
+Guarantees on every path: a watcher's events arrive in revision order, with no duplicates or gaps; a revision is never
+split across deliveries; and progress at revision r means that all events up to r have been delivered.
 
-An event is composed once for all watchers of a group that want the same form of it (``events``). Watchers that get the
-same events one after the other get the same list object, so that the layer above can encode the list once; the layer
-above must not change the list.
+An event is encoded once per watcher group and variant (``events``). Consecutive watchers that receive the same events
+get the same list object, so the layer above can encode the list once. That layer must not modify the list.
 
-What must not live here: messages of the Watch service (the sink's side), time. The caller says when to flush, to sync
-and to tick.
+This module has no clock and does not know the Watch service's messages, which are the sink's concern. The caller
+decides when to flush, sync and tick.
 """
 
 from __future__ import annotations
@@ -65,25 +63,24 @@ from kvserver.proto.conventions import INVALID_WATCH_ID
 from kvserver.proto.rpc_pb2 import WatchCreateRequest
 
 LONG = 10_000
-"""Lists of more records are let go of in steps."""
+"""Record lists longer than this are freed incrementally."""
 
 GROUP_COST, WATCHER_COST, DELIVERY_COST, CONTROL_COST = 4, 2, 2, 20
-"""What it costs to turn to a group, to put a watcher into an index, to deliver to it, to tell it something else; see
-``Budget``."""
+"""The ``Budget`` costs of visiting a group, indexing a watcher, delivering events, and sending a control message."""
 
 
 class WatchError(errors.KvError):
-    """A watcher was not created; ``message`` is the cancel reason to answer with id -1."""
+    """A watcher could not be created. ``message`` is the cancel reason to send with watch ID -1."""
 
 
 class EmptyWatchRangeError(WatchError):
-    """The end of the range is not behind its start."""
+    """The range end is not greater than the range start."""
 
     message = "mvcc: watcher range is empty"
 
 
 class DuplicateWatchIdError(WatchError):
-    """The client chose an id that is in use on the stream."""
+    """The client chose a watch ID that is already in use on the stream."""
 
     message = "mvcc: duplicate watch ID provided on the WatchStream"
 
@@ -95,30 +92,30 @@ class NegativeStartRevisionError(WatchError):
 
 
 class WatchSink(Protocol):
-    """What a stream of watchers delivers to."""
+    """The receiver of a watch stream's events."""
 
     def deliver(self, watch_ids: Sequence[int], revision: int, events: list[bytes]) -> bool:
-        """Take the events of whole revisions, for all of some watchers or for none.
+        """Accept the events of complete revisions, either for all of the given watchers or for none.
 
         Args:
-            watch_ids: the watchers, one at least.
-            revision: all events up to this revision have now been delivered to these watchers.
-            events: serialized events, each framed as ``WatchResponse.events``; shared, not to be changed. Several
-                may be joined to one piece.
+            watch_ids: One or more watch IDs.
+            revision: The revision up to which these watchers have now received all events.
+            events: Serialized events, each framed as ``WatchResponse.events``. An item may hold several events. The
+                list is shared and must not be modified.
 
         Returns:
-            False if there is no room: nothing was taken, and nothing more comes until ``WatchStream.resume``.
+            False if the sink is full and accepted nothing. Deliveries then stop until ``WatchStream.resume``.
         """
 
     def cancelled(self, watch_id: int, compact_revision: int, reason: str) -> None:
-        """Learn that the server cancelled a watcher."""
+        """Handle the server's cancellation of a watcher."""
 
     def progress(self, watch_id: int, revision: int) -> None:
-        """Learn that everything up to ``revision`` was delivered; id -1 stands for every watcher of the stream."""
+        """Handle a progress notification: all events up to ``revision`` were delivered. ID -1 means all watchers."""
 
 
 class StoreWatcher:
-    """One watcher with its range and next revision. Hot: touched at every delivery (benchmark ``watch fan-out``)."""
+    """A watcher's range and next revision. Hot path: accessed on every delivery (benchmark ``watch fan-out``)."""
 
     __slots__ = ("end", "idle", "key", "next_revision", "progress", "stream", "synced", "variant", "watch_id")
 
@@ -129,20 +126,20 @@ class StoreWatcher:
         self.watch_id = watch_id
         self.key = key
         self.end = end
-        # The first revision whose events this watcher has not been given. Announcing does not move the next revision
-        # of a synced watcher: it counts only while it lies above the last announced revision.
+        # The first revision whose events this watcher has not received. Dispatching does not advance it for a synced
+        # watcher, where it matters only while it is above the last dispatched revision.
         self.next_revision = next_revision
         self.variant = variant
         self.synced = False
-        self.progress = False  # wants periodic progress
-        self.idle = True  # got no event since the last periodic progress
+        self.progress = False  # wants periodic progress notifications
+        self.idle = True  # no event since the last periodic notification
 
 
 def watch_range(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
-    """Normalise the range of a watch request: empty key means from the first key on.
+    """Normalise the range of a watch request. An empty key means the smallest possible key.
 
     Returns:
-        (start, end): ``end`` b"" is the single key, None is unbounded.
+        (start, end), where ``end`` is b"" for a single key and None for an unbounded range.
     """
     return key or b"\0", None if range_end == b"\0" else range_end
 
@@ -171,23 +168,23 @@ class WatchStream:
         prev_kv: bool = False,
         progress_notify: bool = False,
     ) -> tuple[int, int]:
-        """Start a watcher.
+        r"""Create a watcher.
 
         Args:
-            key: first key; empty is the first key there can be.
-            range_end: end of the range; empty for the single key, ``b"\\0"`` for every key >= ``key``.
-            start_revision: first revision to deliver; 0 is the next one.
-            watch_id: the client's choice; 0 lets the stream choose.
-            filters: ``WatchCreateRequest.NOPUT``, ``NODELETE``: events not wanted.
-            prev_kv: whether events carry the version they replaced.
-            progress_notify: whether idle times are reported.
+            key: The first key. Empty means the smallest possible key.
+            range_end: The exclusive end. Empty for a single key, or ``b"\\0"`` for all keys >= ``key``.
+            start_revision: The first revision to deliver, or 0 for the next revision.
+            watch_id: The ID chosen by the client, or 0 to assign one.
+            filters: The event types to omit: ``WatchCreateRequest.NOPUT``, ``NODELETE``.
+            prev_kv: Whether events include the previous version.
+            progress_notify: Whether to send periodic progress notifications while the watcher is idle.
 
         Returns:
             (watch_id, first revision that will be delivered).
 
         Raises:
-            NegativeStartRevisionError, EmptyWatchRangeError, DuplicateWatchIdError: to be answered as a refused
-                creation with the error's message.
+            NegativeStartRevisionError, EmptyWatchRangeError, DuplicateWatchIdError: The request is invalid. The caller
+            should reject it with the error's message.
         """
         if start_revision < 0:
             raise NegativeStartRevisionError
@@ -221,7 +218,7 @@ class WatchStream:
         return watch_id, next_revision
 
     def cancel(self, watch_id: int) -> bool:
-        """End a watcher; False if there is none of this id."""
+        """Cancel a watcher. Return False if the ID is unknown."""
         watcher = self.watchers.pop(watch_id, None)
         if watcher is None:
             return False
@@ -229,10 +226,10 @@ class WatchStream:
         return True
 
     def request_progress(self) -> bool:
-        """Report the progress of the whole stream, with id -1, if every watcher has been given everything.
+        """Send a stream-wide progress notification (ID -1) if all watchers are up to date.
 
         Returns:
-            Whether it was reported.
+            Whether the notification was sent.
         """
         self._watchable.flush()
         if not self._watchable.settled:
@@ -245,44 +242,44 @@ class WatchStream:
         return True
 
     def resume(self) -> None:
-        """Note that the sink has room again."""
+        """Resume deliveries after the sink has drained."""
         if self.held:
             self.held = False
             self._watchable.resumed(self)
 
     def close(self) -> None:
-        """End all watchers of the stream."""
+        """Cancel all watchers of the stream."""
         watchers, self.watchers = self.watchers, {}
-        self.held = True  # nothing is delivered from now on
+        self.held = True  # stop all deliveries
         self._watchable.closed(self, watchers)
 
 
 class WatchableStore:
-    """A store that announces its changes."""
+    """Notifies watchers of a store's changes."""
 
     def __init__(self, store: Store, progress_interval_ticks: int = 6000) -> None:
-        """Watch over a store.
+        """Wrap a store.
 
         Args:
-            store: the store; written to directly, whoever writes calls :meth:`flush` afterwards.
-            progress_interval_ticks: ticks between the progress reports of a stream (ten minutes of 100 ms ticks).
+            store: The store. Writers modify it directly and then call :meth:`flush`.
+            progress_interval_ticks: Ticks between a stream's progress notifications. Defaults to 10 minutes at 100 ms.
         """
         self.store = store
         self.announced = store.revision
-        """Up to here synced watchers have been told, or are being told while ``_announcing``."""
+        """The last revision dispatched to synced watchers. Still being dispatched while ``_dispatching`` is set."""
         self._announced_before = store.revision
-        """Up to here they have been told, whatever is being announced."""
+        """The last revision that was fully dispatched before the current dispatch began."""
         self._announcing: Generator[None, None, None] | None = None
         self._round: Generator[None, None, None] | None = None
-        """Unsynced watchers that catch up together."""
+        """The current catch-up round of unsynced watchers."""
         self._chores: deque[Generator[None, None, None]] = deque()
-        """What was begun for a stream with very many watchers."""
+        """Unfinished incremental tasks for streams with many watchers."""
         self._budget = Budget()
         self._composer = Composer(store, self._budget)
         self.streams: dict[int, WatchStream] = {}
         self.progress_interval_ticks = progress_interval_ticks
         self.wake: Callable[[], None] = _no_wake
-        """Called when there is something for :meth:`sync_unsynced` that no flush or sync brought about."""
+        """Called when work for :meth:`sync_unsynced` arises outside a flush or sync."""
         self._synced: WatcherIndex[StoreWatcher] = WatcherIndex()
         self._unsynced: dict[StoreWatcher, None] = {}
         self._held: dict[StoreWatcher, None] = {}
@@ -295,17 +292,17 @@ class WatchableStore:
 
     @property
     def watcher_count(self) -> int:
-        """Watchers of all streams."""
+        """The number of watchers on all streams."""
         return self._synced.count + len(self._unsynced) + len(self._held)
 
     @property
     def unsynced_count(self) -> int:
-        """Watchers that are behind."""
+        """The number of watchers that are behind."""
         return len(self._unsynced) + len(self._held)
 
     @property
     def has_work(self) -> bool:
-        """Whether :meth:`sync_unsynced` has something to do."""
+        """Whether :meth:`sync_unsynced` has work to do."""
         return (
             bool(self._unsynced or self._chores)
             or not self.settled
@@ -320,22 +317,22 @@ class WatchableStore:
         self.streams[stream.number] = stream
         return stream
 
-    # -- the sets -----------------------------------------------------------------------------------------------------
+    # -- watcher sets -------------------------------------------------------------------------------------------------
 
     def make_synced(self, watcher: StoreWatcher) -> None:
-        """Let a watcher get what is announced from now on."""
+        """Mark a watcher as synced, so that it receives future dispatches."""
         watcher.synced = True
         self._synced.add(watcher)
 
     def make_unsynced(self, watcher: StoreWatcher) -> None:
-        """Let a watcher catch up from the log."""
+        """Mark a watcher as unsynced, so that it catches up from the log."""
         if watcher.synced:
             watcher.synced = False
             self._synced.remove(watcher)
         (self._held if watcher.stream.held else self._unsynced)[watcher] = None
 
     def forget(self, watcher: StoreWatcher) -> None:
-        """Drop a watcher."""
+        """Remove a watcher."""
         if watcher.synced:
             watcher.synced = False
             self._synced.remove(watcher)
@@ -344,7 +341,7 @@ class WatchableStore:
             self._held.pop(watcher, None)
 
     def resumed(self, stream: WatchStream) -> None:
-        """Take note that a stream has room again: its watchers catch up."""
+        """Let the watchers of a resumed stream catch up."""
         self._begin(self._return(stream))
         self.wake()
 
@@ -353,14 +350,14 @@ class WatchableStore:
             if self._budget.left <= 0:
                 yield
             if stream.held:
-                return  # again; who is left returns the next time
+                return  # blocked again; the next resume handles the rest
             self._budget.left -= 1
             if watcher in self._held:
                 del self._held[watcher]
                 self._unsynced[watcher] = None
 
     def closed(self, stream: WatchStream, watchers: dict[int, StoreWatcher]) -> None:
-        """Take note that a stream has ended; its watchers are forgotten."""
+        """Remove a closed stream and its watchers."""
         self.streams.pop(stream.number, None)
         self._begin(self._forget_all(watchers))
         self.wake()
@@ -373,16 +370,16 @@ class WatchableStore:
             self.forget(watchers.popitem()[1])
 
     def _begin(self, chore: Generator[None, None, None]) -> None:
-        """Do the first step of some work, which is nearly always all of it; :meth:`sync_unsynced` does the others."""
+        """Run the first step of a task, which usually completes it. :meth:`sync_unsynced` runs any further steps."""
         left, self._budget.left = self._budget.left, STEP_COST // 4
         if next(chore, _DONE) is not _DONE:
             self._chores.append(chore)
-        self._budget.left = left  # a sink may end its stream within a step
+        self._budget.left = left  # a sink may close its stream during a step
 
     def adopted(self) -> None:
-        """Take note that the store took over the state of a snapshot: everybody catches up from its log."""
+        """Handle a snapshot replacing the store's state: all watchers catch up from the new log."""
         self._round = None
-        self._pin = None  # it went with the former state
+        self._pin = None  # discarded with the old state
         self._composer.pinned_revision = None
         told, self.announced = self.announced, self.store.revision
         self._announced_before = told
@@ -390,9 +387,9 @@ class WatchableStore:
         self.flush()
 
     def _fall_behind(self, announcing: Generator[None, None, None] | None, told: int) -> Generator[None, None, None]:
-        """End what was being announced, then let the synced watchers catch up from what they have been told.
+        """Finish the current dispatch, then make the synced watchers catch up from their last delivered revision.
 
-        Who becomes synced meanwhile needs nothing of this: its next revision lies behind the snapshot.
+        Watchers that become synced in the meantime are skipped, because their next revision is after the snapshot.
         """
         if announcing is not None:
             yield from announcing
@@ -407,15 +404,15 @@ class WatchableStore:
                     watcher.next_revision = max(watcher.next_revision, told + 1)
                     self.make_unsynced(watcher)
 
-    # -- announcing ---------------------------------------------------------------------------------------------------
+    # -- dispatching --------------------------------------------------------------------------------------------------
 
     @property
     def settled(self) -> bool:
-        """Whether the synced watchers have been told everything."""
+        """Whether all revisions have been dispatched to the synced watchers."""
         return self._announcing is None and self.announced == self.store.revision
 
     def _keep_unannounced(self) -> None:
-        """Announce what a compaction may remove; what takes more than a few steps is kept until then."""
+        """Dispatch pending revisions before a compaction. If that takes more than a few steps, pin them instead."""
         for _ in range(3):
             self.flush()
         if not self.settled and self._pin is None:
@@ -425,16 +422,16 @@ class WatchableStore:
             self._composer.pinned_revision = kept
 
     def _let_compaction_go_on(self) -> None:
-        """Release what was kept, once it has been announced."""
+        """Release the pin once the pinned revisions have been dispatched."""
         if self._pin is not None and self._announcing is None and self.announced >= self.store.compact_revision:
             self.store.unpin(self._pin)
             self._pin = None
             self._composer.pinned_revision = None
 
     def flush(self) -> None:
-        """Announce what was written since the last flush to the synced watchers, as far as one step goes.
+        """Run one step of dispatching new writes to the synced watchers.
 
-        Hot: one call a client write (benchmark ``put``).
+        Hot path: called once per client write (benchmark ``put``).
         """
         if self._announcing is not None:
             self._budget.left = STEP_COST
@@ -461,7 +458,7 @@ class WatchableStore:
                     self._announcing = self._announce_large(revision, entry)
                     self._announce_more()
                     return
-                last = revision - 1  # it gets a flush of its own
+                last = revision - 1  # the large revision gets its own flush
                 break
             for record in entry if isinstance(entry, tuple) else (entry,):
                 if record is not None:
@@ -485,7 +482,7 @@ class WatchableStore:
             self._announcing = None
 
     def _announce_large(self, revision: int, entry: tuple[bytes | None, ...]) -> Generator[None, None, None]:
-        """Announce a revision with very many changes: who watches them is found a slice a step."""
+        """Dispatch a revision with many changes, matching them to watchers incrementally."""
         touched: dict[Group[StoreWatcher], None] = {}
         budget = self._budget
         for start in range(0, len(entry), FEW_RECORDS):
@@ -503,10 +500,10 @@ class WatchableStore:
         yield from self._announce(touched)
 
     def _announce(self, touched: dict[Group[StoreWatcher], None]) -> Generator[None, None, None]:
-        """Deliver what groups collected.
+        """Deliver the records collected for each group.
 
-        Between two steps watchers may come and go. Who comes is not owed anything of this: its next revision is a later
-        one. Who goes, or turns out to be slow, is not synced any more, which is looked at before each delivery.
+        Watchers can be added and removed between steps. A new watcher needs none of these events, because its next
+        revision is later. A cancelled or slow watcher is no longer synced, which is checked before each delivery.
         """
         budget = self._budget
         for group in touched:
@@ -521,7 +518,7 @@ class WatchableStore:
                         continue
                     watchers = watchers or list(members)
                     each = DELIVERY_COST + (portion.size >> COPIED_SHIFT)
-                    if len(watchers) * each < budget.left:  # nearly always
+                    if len(watchers) * each < budget.left:  # the common case
                         budget.left -= len(watchers) * each
                         self._announce_to(watchers, portion)
                         continue
@@ -538,15 +535,15 @@ class WatchableStore:
 
     @staticmethod
     def _let_go(revisions: list[int], records: list[bytes]) -> Generator[None, None, None]:
-        """Empty long lists: letting go of very many records at once would hold the loop."""
+        """Clear long lists incrementally. Freeing many records at once would block the event loop."""
         while records:
             del revisions[-LONG:], records[-LONG:]
             yield
 
     def _announce_to(self, watchers: list[StoreWatcher], portion: Portion) -> None:
-        """Deliver to watchers of one group and variant, to those of one stream together.
+        """Deliver to the watchers of one group and variant, batched by stream.
 
-        Hot: one pass of the loop a watcher (benchmark ``watch fan-out``).
+        Hot path: one loop iteration per watcher (benchmark ``watch fan-out``).
         """
         first = portion.first
         stream: WatchStream | None = None
@@ -558,7 +555,7 @@ class WatchableStore:
                     together = []
                 stream = watcher.stream
             if not watcher.synced:
-                continue  # it was ended while others were told
+                continue  # cancelled during an earlier delivery
             if watcher.next_revision <= first:
                 watcher.idle = False
                 together.append(watcher.watch_id)
@@ -570,7 +567,7 @@ class WatchableStore:
             self._announce_together(stream, together, portion)
 
     def _announce_together(self, stream: WatchStream, watch_ids: list[int], portion: Portion) -> None:
-        """Deliver to watchers of one stream; if it is slow, they have to catch up later."""
+        """Deliver to watchers of one stream. If the stream is slow, they catch up later."""
         if not stream.held:
             if stream.deliver(watch_ids, portion.last, portion.events):
                 return
@@ -595,10 +592,10 @@ class WatchableStore:
     # -- catching up --------------------------------------------------------------------------------------------------
 
     def sync_unsynced(self) -> bool:
-        """Do one step of what is left: announcing, cancelling, catching up.
+        """Run one step of the pending work: dispatching, cancelling or catching up.
 
         Returns:
-            Whether there is more that can be done now.
+            Whether more work can be done immediately.
         """
         self._budget.left = STEP_COST
         self.flush()
@@ -616,20 +613,19 @@ class WatchableStore:
         return bool(self._unsynced or self._chores) or self._round is not None or not self.settled
 
     def _catch_up(self) -> Generator[None, None, None]:
-        """Let some of the unsynced watchers catch up together: read one stretch of the log for them, and deliver it.
+        """Catch up a batch of unsynced watchers: scan one span of the log for all of them and deliver the events.
 
-        All that counts between two steps is the next revision of each watcher, and in which set it stands. So the steps
-        hold whatever happens between them:
+        The only state that matters between steps is each watcher's next revision and the set it is in, so any
+        interleaving is safe:
 
-        - A watcher that ended, or whose stream is held, is not in the set of the unsynced any more when its turn comes,
-          or finds its stream held then. It gets nothing, and its next revision stays.
-        - What a compaction removes is still there for a stretch whose reading has begun (``RevisionLog.view``).
-          The next stretch begins only if its first revision is kept. Else the watchers end their turn, and are
-          cancelled in the next one.
-        - If the store takes over the state of a snapshot, :meth:`adopted` drops these steps. Whoever had no turn yet is
-          still unsynced.
-        - What is announced meanwhile is read, too, before the next watcher has its turn: otherwise watchers could never
-          become synced while others write.
+        - A cancelled or blocked watcher has left the unsynced set by its turn, or finds its stream blocked then. It
+          receives nothing and keeps its next revision.
+        - Compaction does not affect a span that is already being read (``RevisionLog.view``). The next span starts only
+          if its first revision is retained. Otherwise the watchers end their turn and are cancelled in the next round.
+        - If a snapshot replaces the store's state, :meth:`adopted` discards this generator. Watchers that have not had
+          their turn stay unsynced.
+        - Revisions dispatched in the meantime are read before the next watcher's turn. Otherwise watchers could never
+          become synced under continuous writes.
         """
         yield from self._cancel_held()
         chosen = yield from self._choose()
@@ -667,7 +663,7 @@ class WatchableStore:
                 yield from self._let_go(group.revisions, group.records)
 
     def _read_on(self, stretch: _Stretch) -> Generator[None, None, None]:
-        """Collect for the groups of a stretch what was announced and not read yet, as far as the stretch may go."""
+        """Collect dispatched but unread records for the scan's groups, up to the scan's limit."""
         budget = self._budget
         find = stretch.index.find
         lookup_cost = stretch.index.lookup_cost
@@ -693,10 +689,10 @@ class WatchableStore:
                 stretch.reached = until
 
     def _bring_to(self, watcher: StoreWatcher, reached: int, portions: list[Portion]) -> bool:
-        """Deliver to an unsynced watcher what it lacks of events up to a revision, and note how far it has come.
+        """Deliver an unsynced watcher's missing events up to ``reached``, and update its next revision.
 
         Returns:
-            Whether its turn is over; False if the step is.
+            True if the watcher's turn is over, or False if the step's budget ran out first.
         """
         for portion in portions:
             if watcher.next_revision > portion.last:
@@ -707,7 +703,7 @@ class WatchableStore:
             self._budget.left -= 2 * DELIVERY_COST + (portion.size >> COPIED_SHIFT)
             taken = self._deliver(watcher, revision, portion.since(watcher.next_revision))
             if watcher not in self._unsynced:
-                return True  # its sink ended it
+                return True  # cancelled by its sink
             if not taken:
                 break
             watcher.next_revision = revision + 1
@@ -720,13 +716,13 @@ class WatchableStore:
         if watcher.next_revision > self.announced:
             self.make_synced(watcher)
         else:
-            self._unsynced[watcher] = None  # behind the others: all get their turn
+            self._unsynced[watcher] = None  # requeue at the back, for fairness
         return True
 
     def _choose(self) -> Generator[None, None, list[StoreWatcher]]:
-        """Choose watchers that catch up together: the first in turn, and those about as far behind.
+        """Choose the next batch to catch up: the first watcher in the queue and those at a similar revision.
 
-        Those whose next revision is compacted are cancelled.
+        Watchers whose next revision is compacted are cancelled.
         """
         budget = self._budget
         chosen: list[StoreWatcher] = []
@@ -748,7 +744,7 @@ class WatchableStore:
         return chosen
 
     def _cancel_held(self) -> Generator[None, None, None]:
-        """Cancel those watchers of slow streams that a compaction has overtaken since the last time."""
+        """Cancel blocked watchers whose next revision was compacted since the last check."""
         if self._cancelled_below == self.store.compact_revision:
             return
         self._cancelled_below = self.store.compact_revision
@@ -760,27 +756,27 @@ class WatchableStore:
                 self._cancel_overtaken(watcher)
 
     def _cancel_overtaken(self, watcher: StoreWatcher) -> bool:
-        """Cancel an unsynced watcher if its next revision is compacted; return whether it is."""
+        """Cancel an unsynced watcher if its next revision is compacted. Return whether it was cancelled."""
         compacted = self.store.compact_revision
         if watcher.next_revision >= compacted:
             return False
         self._budget.left -= CONTROL_COST
         self.forget(watcher)
-        if watcher.stream.watchers.pop(watcher.watch_id, None) is not None:  # else the stream has ended
+        if watcher.stream.watchers.pop(watcher.watch_id, None) is not None:  # None if the stream is closed
             watcher.stream.sink.cancelled(watcher.watch_id, compacted, "")
         return True
 
     # -- progress -----------------------------------------------------------------------------------------------------
 
     def start_ticking(self, stream: WatchStream) -> None:
-        """Schedule the periodic progress of a stream; streams are spread over a tenth of the interval."""
+        """Schedule a stream's periodic progress notifications. Streams are staggered over a tenth of the interval."""
         if not stream.ticking:
             stream.ticking = True
             spread = stream.number % max(1, self.progress_interval_ticks // 10)
             heapq.heappush(self._due, (self._ticks + self.progress_interval_ticks + spread, stream.number))
 
     def _report_progress(self, stream: WatchStream) -> Generator[None, None, None]:
-        """Report the progress of each watcher that asked for it and had no event since the last report."""
+        """Send progress to each watcher that requested it and has had no event since the last notification."""
         if not self.settled:
             return
         for watcher in list(stream.watchers.values()):
@@ -789,17 +785,17 @@ class WatchableStore:
             self._budget.left -= 1
             if not watcher.progress or stream.watchers.get(watcher.watch_id) is not watcher:
                 continue
-            # While something is announced nobody knows who has been told: the next report will do.
+            # During a dispatch it is unknown which watchers are up to date, so wait for the next interval.
             if watcher.idle and watcher.synced and self.settled and watcher.next_revision <= self.announced + 1:
                 self._budget.left -= CONTROL_COST
                 watcher.stream.sink.progress(watcher.watch_id, self.announced)
             watcher.idle = True
 
     def tick(self, ticks: int) -> None:
-        """Let time pass: report progress on the streams that are due.
+        """Advance the time and send the progress notifications that are due.
 
         Args:
-            ticks: ticks since the start.
+            ticks: The number of ticks since startup.
         """
         self._ticks = ticks
         due = self._due
@@ -813,12 +809,12 @@ class WatchableStore:
 
 
 class _Stretch:
-    """A stretch of the log that is read for watchers that catch up together.
+    """A scan of the log, shared by watchers that catch up together.
 
     Attributes:
-        index: the watchers.
-        reached: up to this revision all has been read.
-        room: how much more may be read: the others want their turn, too.
+        index: The watchers.
+        reached: The last revision that has been read completely.
+        room: The remaining scan allowance, which keeps other watchers from starving.
     """
 
     __slots__ = ("index", "reached", "room")
@@ -834,7 +830,7 @@ def _next_revision(watcher: StoreWatcher) -> int:
 
 
 def _no_wake() -> None:
-    """Nobody is to be woken."""
+    """Do nothing. The default ``wake`` callback."""
 
 
 _DONE = object()

@@ -1,10 +1,10 @@
-"""Who watches what: groups of watchers found by key.
+"""The watcher index: finds the groups of watchers that match a key.
 
-Watchers of the same key or the same range form a group; an event is composed once for a group and delivered to each of
-its watchers. Groups of single keys stand in a dict, groups of prefixes in a dict that is asked for each prefix of the
-key that has a length somebody watches, groups of other ranges in :class:`RangeIndex`.
+Watchers of the same key or range form a group. An event is encoded once per group and delivered to each member.
+Single-key groups are stored in a dict. Prefix groups are stored in a second dict, which is probed once per watched
+prefix length. All other ranges are stored in :class:`RangeIndex`.
 
-Iteration is in the order of joining, never in hash order.
+Iteration follows insertion order, never hash order.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from kvserver.mvcc.records import key_of
 
 
 class Watching(Protocol):
-    """What the index needs to know of a watcher.
+    """The watcher attributes that the index uses.
 
     Attributes:
-        key: the first key watched.
-        end: the end of the range; b"" is the single key, None is unbounded.
-        variant: which form of events the watcher gets; events are composed once for all watchers of one variant.
+        key: The first watched key.
+        end: The range end: b"" for a single key, None for an unbounded range.
+        variant: The event variant flags. Events are encoded once per variant.
     """
 
     key: bytes
@@ -35,7 +35,7 @@ WatcherT = TypeVar("WatcherT", bound=Watching)
 
 
 class Group(Generic[WatcherT]):
-    """The watchers of one key or one range; ``end`` b"" is the single key, None is unbounded."""
+    """The watchers of one key or range. ``end`` is b"" for a single key and None for an unbounded range."""
 
     __slots__ = ("end", "records", "revisions", "start", "watchers")
 
@@ -44,16 +44,16 @@ class Group(Generic[WatcherT]):
         self.end = end
         # By variant; the inner dicts are ordered sets.
         self.watchers: dict[int, dict[WatcherT, None]] = {}
-        # What was collected for the watchers. Two lists, since very many pairs would be work for the garbage collector.
+        # Records pending delivery. Two parallel lists, because many tuples would burden the garbage collector.
         self.records: list[bytes] = []
         self.revisions: list[int] = []
 
     def add(self, watcher: WatcherT) -> None:
-        """Let a watcher join."""
+        """Add a watcher."""
         self.watchers.setdefault(watcher.variant, {})[watcher] = None
 
     def remove(self, watcher: WatcherT) -> None:
-        """Let a watcher leave."""
+        """Remove a watcher."""
         members = self.watchers[watcher.variant]
         del members[watcher]
         if not members:
@@ -61,7 +61,7 @@ class Group(Generic[WatcherT]):
 
 
 BLOCK_RANGES = 128
-"""Ranges of a block after a split."""
+"""The number of ranges in a block after a split."""
 
 
 class _Block(Generic[WatcherT]):
@@ -80,11 +80,11 @@ class _Block(Generic[WatcherT]):
 
 
 class RangeIndex(Generic[WatcherT]):
-    """Distinct ranges, and which of them hold a key.
+    """An interval index that finds the ranges containing a key.
 
-    Bounded ranges stand ordered by start in blocks; a block whose largest end is not above the key is passed over, and
-    among the rest only ranges starting at or before the key are looked at. Unbounded ranges are ordered by start: those
-    that hold a key are a prefix. With 10,000 disjoint ranges a lookup takes some 10 us, a remembered one 0.1 us.
+    Bounded ranges are sorted by start and stored in blocks. A lookup skips blocks whose largest end is not above the
+    key, and checks only ranges that start at or before the key. Unbounded ranges are sorted by start, so the matches
+    form a prefix of the list. With 10,000 disjoint ranges, a lookup takes about 10 us, or 0.1 us if cached.
     """
 
     __slots__ = ("_blocks", "_firsts", "_memory", "_open_groups", "_open_starts")
@@ -152,7 +152,7 @@ class RangeIndex(Generic[WatcherT]):
             block.measure()
 
     def find(self, key: bytes) -> list[Group[WatcherT]]:
-        """Return the groups whose range holds ``key``, ordered by start."""
+        """Return the groups whose range contains ``key``, ordered by start."""
         found = self._memory.get(key)
         if found is not None:
             return found
@@ -170,14 +170,14 @@ class RangeIndex(Generic[WatcherT]):
 
 
 FEW_RANGES = 8
-"""So many ranges are looked at one by one for many records."""
+"""With at most this many ranges, a batch of records is matched range by range."""
 
 PREFIX_BYTES_MAX = 64
-"""Longest prefix that is looked up by its bytes; bounds how many lengths a key is tried at."""
+"""The longest prefix stored in the prefix dict. Bounds the number of probes per key."""
 
 
 def is_prefix(start: bytes, end: bytes | None) -> bool:
-    """Return whether [start, end) is all keys that begin with ``start``."""
+    """Return whether [start, end) is exactly the keys with the prefix ``start``."""
     return (
         end is not None
         and 0 < len(start) == len(end) <= PREFIX_BYTES_MAX
@@ -187,14 +187,14 @@ def is_prefix(start: bytes, end: bytes | None) -> bool:
 
 
 class WatcherIndex(Generic[WatcherT]):
-    """All groups: by key, by prefix and by range."""
+    """An index of all watcher groups, by key, prefix and range."""
 
     __slots__ = ("_keys", "_lengths", "_prefixes", "_ranges", "_spans", "count")
 
     def __init__(self) -> None:
         self._keys: dict[bytes, Group[WatcherT]] = {}
         self._prefixes: dict[bytes, Group[WatcherT]] = {}
-        self._lengths: dict[int, int] = {}  # of the prefixes, with how many there are
+        self._lengths: dict[int, int] = {}  # prefix length -> number of prefixes
         self._spans: dict[tuple[bytes, bytes | None], Group[WatcherT]] = {}
         self._ranges: RangeIndex[WatcherT] = RangeIndex()
         self.count = 0
@@ -244,18 +244,18 @@ class WatcherIndex(Generic[WatcherT]):
 
     @property
     def lookup_cost(self) -> int:
-        """About how many microseconds :meth:`find` takes."""
+        """The approximate cost of :meth:`find` in microseconds."""
         return 1 + len(self._lengths) // 4 + (6 if len(self._ranges) else 0)
 
     def groups(self) -> Iterator[Group[WatcherT]]:
-        """Yield all groups; no watcher may join or leave meanwhile."""
+        """Yield all groups. Watchers must not be added or removed during iteration."""
         yield from self._keys.values()
         yield from self._spans.values()
 
     def share(self, records: list[bytes]) -> dict[Group[WatcherT], list[bytes]]:
-        """Return which of many records each group watches.
+        """Return the matching records for each group.
 
-        Few ranges are asked one by one for all the records, which takes less time than to ask for each record.
+        With few ranges, matching each range against all records is faster than looking up each record.
         """
         keys = list(map(key_of, records))
         shares: dict[Group[WatcherT], list[bytes]] = {}

@@ -1,4 +1,4 @@
-"""The protocol's messages: our ``.proto`` files and the modules generated from them.
+"""The protocol's ``.proto`` files and the modules generated from them.
 
-``make proto`` regenerates (``python -m kvserver.proto.generate``); a test fails when the committed modules are stale.
+Regenerate with ``make proto`` (``python -m kvserver.proto.generate``). A test fails if the committed modules are stale.
 """

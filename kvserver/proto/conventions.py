@@ -1,20 +1,20 @@
-"""What the protocol agrees on beside its messages: how numbers are encoded, how ranges end, which id means none.
+"""Protocol conventions beyond the message definitions: varint encoding, range ends and sentinel IDs.
 
-For server and clients alike, so it needs nothing but Python.
+Shared by the server and the clients, so it has no dependencies.
 """
 
 from __future__ import annotations
 
 INVALID_WATCH_ID = -1
-"""The watch id that stands for no watcher: a refused creation, or the progress of a whole stream."""
+"""The watch ID of responses that belong to no watcher: a rejected create request, or stream-wide progress."""
 
 EVERY_KEY = b"\0"
-"""As the end of a range: every key from the start on."""
+"""The range end that selects all keys from the start key on."""
 
 _BYTES = [bytes((byte,)) for byte in range(0x100)]
 
 NUMBERS = (*_BYTES[:0x80], *[low + high for high in _BYTES[1:0x80] for low in _BYTES[0x80:]])
-"""Varints of one and two bytes, by number."""
+"""Precomputed one-byte and two-byte varints, indexed by value."""
 
 
 def varint(number: int) -> bytes:
@@ -45,5 +45,5 @@ def prefix_end(prefix: bytes) -> bytes:
 
 
 def exclusive_end(key: bytes, range_end: bytes) -> bytes | None:
-    """Return the first key after the range of a request; None if the range has no upper bound."""
+    """Return the exclusive end of a request's range, or None if the range is unbounded."""
     return None if range_end == EVERY_KEY else range_end or key + b"\0"

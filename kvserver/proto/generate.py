@@ -1,6 +1,6 @@
-"""Generates the ``*_pb2`` modules and their stubs from the ``.proto`` files beside this one.
+"""Generates the ``*_pb2`` modules and their stubs from the ``.proto`` files in this package.
 
-Run it as ``python -m kvserver.proto.generate``; it needs the ``dev`` extra (grpcio-tools, mypy-protobuf).
+Run ``python -m kvserver.proto.generate``. Requires the ``dev`` extra (grpcio-tools, mypy-protobuf).
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ OWN_POOL_IMPORT = "from kvserver.proto import pool as _descriptor_pool"
 
 
 def generate(target: Path) -> list[Path]:
-    """Write the generated modules and stubs below ``target`` and return their paths.
+    """Write the generated modules and stubs under ``target`` and return their paths.
 
     Raises:
-        RuntimeError: protoc failed, with what it printed, or its output no longer has the expected shape.
+        RuntimeError: protoc failed, or its output has an unexpected format.
     """
     sources = sorted(path.relative_to(ROOT).as_posix() for path in HERE.glob("*.proto"))
     command = [
@@ -41,7 +41,7 @@ def generate(target: Path) -> list[Path]:
         text = path.read_text()
         if path.suffix == ".py":
             if DEFAULT_POOL_IMPORT not in text:
-                raise RuntimeError(f"{path.name}: protoc's output changed its shape: no line {DEFAULT_POOL_IMPORT!r}")
+                raise RuntimeError(f"{path.name}: unexpected protoc output: missing line {DEFAULT_POOL_IMPORT!r}")
             text = text.replace(DEFAULT_POOL_IMPORT, OWN_POOL_IMPORT)
             path.write_text(text)
     return written

@@ -1,7 +1,7 @@
-"""A descriptor pool of our own.
+"""A private protobuf descriptor pool.
 
-Other etcd clients (aetcd, etcd3, ...) register the same message names from files of other names in protobuf's default
-pool, which refuses the second registration. With our own pool both live in one process.
+Other etcd clients (aetcd, etcd3, ...) register the same message names under different file names in protobuf's default
+pool, which rejects duplicates. A private pool lets both be imported in one process.
 """
 
 from __future__ import annotations

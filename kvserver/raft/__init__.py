@@ -1,7 +1,8 @@
-"""Consensus: the Raft algorithm as a pure machine. :class:`RawNode` is its surface, :class:`Ready` its one output.
+"""The Raft consensus algorithm as a sans-I/O state machine. :class:`RawNode` is the API, :class:`Ready` its only
+output.
 
-Nothing here knows of clocks, sockets, disks, threads or event loops; random numbers and the logger are arguments. What
-comes out depends on what goes in alone, so a run can be repeated exactly.
+This package uses no clocks, sockets, disks, threads or event loops, and the random source and logger are injected. Its
+output depends only on its input, so every run is reproducible.
 """
 
 from __future__ import annotations

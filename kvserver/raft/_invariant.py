@@ -1,25 +1,25 @@
-"""Checks of what must always hold. A plain ``assert`` vanishes under ``python -O``; these do not.
+"""Invariant checks that, unlike ``assert``, still run under ``python -O``.
 
-A broken invariant means that the log, or the code, can no longer be trusted: the caller has to stop the member before
-it acknowledges anything else.
+A violated invariant means that the log or the code can no longer be trusted. The caller must stop the member before it
+acknowledges anything else.
 """
 
 from __future__ import annotations
 
 
 class InvariantError(Exception):
-    """Something that must always hold does not; the member must stop."""
+    """An invariant was violated. The member must stop."""
 
 
 class RolledBackError(InvariantError):
-    """This member has lost something that it acknowledged to another one; it must never vote with this log again."""
+    """This member lost state that it had acknowledged to a peer. It must never vote with this log again."""
 
 
 def check(condition: object, message: str) -> None:
     """Raise :class:`InvariantError` with ``message`` unless ``condition`` is true.
 
-    The message is a constant on purpose: hot callers must not pay for formatting. Where numbers help, callers test
-    first and raise the error themselves.
+    The message should be a constant, so that hot paths do not pay for formatting. To include values, test the condition
+    and raise the error directly.
     """
     if not condition:
         raise InvariantError(message)

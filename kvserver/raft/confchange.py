@@ -1,9 +1,9 @@
-"""Membership changes: their values, their encoding, and what configuration follows from one.
+"""Membership changes: their types, their encoding and the resulting configurations.
 
-A configuration is a :class:`~kvserver.raft.messages.ConfState`. Going from one to the next is a pure function,
-:func:`apply_change`, that the leader calls before it proposes (to refuse nonsense) and every member calls when the
-entry is applied. A change of at most one voter goes directly (thesis 4.1-4.2); anything larger goes through a joint
-configuration (thesis 4.3), in which the old and the new majority must agree, and which is left by a second change.
+A configuration is a :class:`~kvserver.raft.messages.ConfState`. The pure function :func:`apply_change` computes the
+next one. The leader calls it to validate a change before proposing it, and every member calls it when applying the
+entry. A change of at most one voter takes effect directly (thesis 4.1-4.2). Larger changes use a joint configuration
+(thesis 4.3), which requires both the old and the new majority and is left by a second change.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _FORMAT = 1
 
 
 class ConfChangeType(IntEnum):
-    """What happens to one member; stands on disk, never renumber."""
+    """The type of change to one member. The values are persisted: never renumber them."""
 
     ADD_NODE = 0
     REMOVE_NODE = 1
@@ -31,18 +31,18 @@ class ConfChangeType(IntEnum):
 
 
 class ConfChangeTransition(IntEnum):
-    """How to get to the new configuration; stands on disk, never renumber."""
+    """How to transition to the new configuration. The values are persisted: never renumber them."""
 
     AUTO = 0
-    """Directly if at most one voter changes, else jointly, left automatically."""
+    """Change directly if at most one voter changes. Otherwise behave like JOINT_IMPLICIT."""
     JOINT_IMPLICIT = 1
-    """Jointly, left automatically."""
+    """Use a joint configuration and leave it automatically."""
     JOINT_EXPLICIT = 2
-    """Jointly, left by a further change without changes in it."""
+    """Use a joint configuration, which the application leaves by proposing an empty change."""
 
 
 class ConfChangeSingle(NamedTuple):
-    """One member's change."""
+    """A change to one member."""
 
     type: ConfChangeType
     node_id: int
@@ -50,12 +50,12 @@ class ConfChangeSingle(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ConfChange:
-    """A membership change (v2): any number of members at once. Without any it leaves a joint configuration.
+    """A membership change (v2) for any number of members. An empty change leaves a joint configuration.
 
     Attributes:
-        changes: applied in order.
-        transition: how.
-        context: the application's, carried along.
+        changes: The individual changes, applied in order.
+        transition: Whether and how to use a joint configuration.
+        context: Opaque application data.
     """
 
     changes: tuple[ConfChangeSingle, ...] = ()
@@ -68,7 +68,7 @@ class ConfChange:
         return not self.changes and self.transition is ConfChangeTransition.AUTO
 
     def encode(self) -> bytes:
-        """Return the data of its log entry."""
+        """Encode the change as log entry data."""
         parts = [_HEADER.pack(_FORMAT, self.transition, len(self.changes))]
         parts.extend(_SINGLE.pack(change.type, change.node_id) for change in self.changes)
         parts.append(self.context)
@@ -76,15 +76,17 @@ class ConfChange:
 
     @classmethod
     def decode(cls, data: bytes) -> ConfChange:
-        """Read the data of a log entry.
+        """Decode a change from log entry data.
 
         Raises:
-            ConfChangeError: it is not one that this version writes.
+            ConfChangeError: The data is malformed or has an unsupported format.
         """
         try:
             version, transition, count = _HEADER.unpack_from(data)
             if version != _FORMAT:
-                raise ConfChangeError(f"membership change of format {version}, this version reads format {_FORMAT}")
+                raise ConfChangeError(
+                    f"unsupported membership change format {version}, this version reads format {_FORMAT}"
+                )
             position = _HEADER.size
             changes = []
             for _ in range(count):
@@ -93,20 +95,20 @@ class ConfChange:
                 position += _SINGLE.size
             return cls(tuple(changes), ConfChangeTransition(transition), data[position:])
         except (struct.error, ValueError) as error:
-            raise ConfChangeError(f"membership change of {len(data)} bytes cannot be read: {error}") from error
+            raise ConfChangeError(f"cannot decode a membership change of {len(data)} bytes: {error}") from error
 
 
 def apply_change(state: ConfState, change: ConfChange) -> ConfState:
-    """Return the configuration that ``change`` leads to from ``state``.
+    """Return the configuration that results from applying ``change`` to ``state``.
 
     Raises:
-        ConfChangeError: it cannot be made from there: a joint configuration has to be left first (or is not there to
-            be left), or no voter would remain.
+        ConfChangeError: The change would remove all voters, modify a joint configuration, or leave a configuration that
+            is not joint.
     """
     if change.leaves_joint:
         return _leave_joint(state)
     if state.voters_outgoing:
-        raise ConfChangeError("the configuration is joint; it has to be left before it can change again")
+        raise ConfChangeError("the configuration is joint; leave it before making another change")
     joint = change.transition is not ConfChangeTransition.AUTO or len(change.changes) > 1
     if joint:
         if not state.voters:
@@ -134,7 +136,7 @@ def _apply_singles(state: ConfState, changes: tuple[ConfChangeSingle, ...]) -> C
     for change in changes:
         node = change.node_id
         if not node:
-            continue  # a change that was found void after it was proposed
+            continue  # the change was cancelled after it was proposed
         if change.type is ConfChangeType.UPDATE_NODE:
             continue
         voters.discard(node)
@@ -143,7 +145,7 @@ def _apply_singles(state: ConfState, changes: tuple[ConfChangeSingle, ...]) -> C
         if change.type is ConfChangeType.ADD_NODE:
             voters.add(node)
         elif change.type is ConfChangeType.ADD_LEARNER_NODE:
-            # A voter of the outgoing majority still counts there: it becomes a learner when that is left.
+            # An outgoing voter still counts in the old majority, so it becomes a learner on leaving the joint state.
             (learners_next if node in outgoing else learners).add(node)
     return ConfState(
         tuple(sorted(voters)), tuple(sorted(learners)), outgoing, tuple(sorted(learners_next)), state.auto_leave
@@ -151,20 +153,20 @@ def _apply_singles(state: ConfState, changes: tuple[ConfChangeSingle, ...]) -> C
 
 
 def check_conf_state(state: ConfState) -> None:
-    """Refuse a configuration that no sequence of changes leads to, as from a damaged snapshot.
+    """Reject a configuration that no sequence of changes can produce, such as one from a corrupt snapshot.
 
     Raises:
-        ConfChangeError: it is not consistent; the message says how.
+        ConfChangeError: The configuration is inconsistent.
     """
     groups = (state.voters, state.learners, state.voters_outgoing, state.learners_next)
     if any(tuple(sorted(set(group))) != group for group in groups):
-        raise ConfChangeError("the ids of a configuration are sorted, each once")
+        raise ConfChangeError("the ids of a configuration must be sorted and unique")
     if any(0 in group for group in groups):
-        raise ConfChangeError("0 is no member's id")
+        raise ConfChangeError("0 is not a valid member id")
     voters, outgoing = set(state.voters), set(state.voters_outgoing)
     if set(state.learners) & (voters | outgoing):
-        raise ConfChangeError("a learner is a voter as well")
+        raise ConfChangeError("a member is both a learner and a voter")
     if not set(state.learners_next) <= outgoing - voters:
-        raise ConfChangeError("a voter that becomes a learner is not one of the outgoing voters alone")
+        raise ConfChangeError("a member in learners_next must be an outgoing voter and not an incoming voter")
     if not outgoing and state.auto_leave:
-        raise ConfChangeError("a configuration that is not joint cannot be left")
+        raise ConfChangeError("auto_leave is set, but the configuration is not joint")

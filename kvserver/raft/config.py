@@ -1,4 +1,4 @@
-"""Settings of one consensus core, and the two things it may not make itself: random numbers and log lines."""
+"""Raft settings, and the interfaces of the injected random source and logger."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvserver import limits
 
 
 class Rng(Protocol):
-    """A source of random numbers; ``random.Random`` is one."""
+    """A source of random numbers, such as ``random.Random``."""
 
     def randrange(self, start: int, stop: int, /) -> int:
         """Return an int in [start, stop)."""
@@ -17,23 +17,23 @@ class Rng(Protocol):
 
 
 class Logger(Protocol):
-    """Where the core reports what an operator may want to know; ``logging.Logger`` is one."""
+    """The logger interface that the core uses. ``logging.Logger`` implements it."""
 
     def debug(self, message: str, /, *args: object) -> None:
-        """Report a detail."""
+        """Log a debug message."""
         ...
 
     def info(self, message: str, /, *args: object) -> None:
-        """Report a change of role, term or configuration."""
+        """Log a change of role, term or configuration."""
         ...
 
     def warning(self, message: str, /, *args: object) -> None:
-        """Report something unexpected that was dealt with."""
+        """Log an unexpected condition that was handled."""
         ...
 
 
 class NullLogger:
-    """Reports nothing."""
+    """A logger that discards all messages."""
 
     def debug(self, message: str, /, *args: object) -> None:
         """Do nothing."""
@@ -50,24 +50,24 @@ NULL_LOGGER = NullLogger()
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """Settings of one core. Times are in ticks.
+    """The settings of a Raft node. Times are in ticks.
 
     Attributes:
-        id: this member; never 0.
-        rng: source of the randomized election timeouts.
-        election_ticks: a follower that hears nothing for this long (up to twice as long, at random) campaigns.
-        heartbeat_ticks: how often a leader makes itself heard.
-        pre_vote: ask whether an election could be won before raising the term (thesis 9.6).
-        check_quorum: a leader that hears no quorum for ``election_ticks`` steps down, and nobody votes against a leader
-            heard within that time.
-        logger: where role changes and oddities are reported.
-        message_bytes_max: entries of one append, by their data; a larger single entry travels alone.
-        inflight_messages_max: appends under way to one follower.
-        inflight_bytes_max: their bytes.
-        committed_entries_max: entries of ``Ready.committed_entries``.
-        committed_bytes_max: their bytes; one entry at least.
-        uncommitted_bytes_max: proposals beyond this many uncommitted bytes are refused.
-        pending_reads_max: read requests that wait for a confirmation; more are dropped and have to be asked again.
+        id: This member's ID. Never 0.
+        rng: The source of randomized election timeouts.
+        election_ticks: The minimum election timeout. The actual timeout is randomized up to twice this value.
+        heartbeat_ticks: The leader's heartbeat interval.
+        pre_vote: Whether to check that an election can be won before incrementing the term (thesis 9.6).
+        check_quorum: Whether a leader steps down after ``election_ticks`` without hearing from a quorum. Members also
+            ignore vote requests within that time of hearing from a leader.
+        logger: Receives role changes and unexpected events.
+        message_bytes_max: The maximum entry data per append. A single larger entry is sent on its own.
+        inflight_messages_max: The maximum number of in-flight appends per follower.
+        inflight_bytes_max: The maximum size of in-flight appends per follower.
+        committed_entries_max: The maximum length of ``Ready.committed_entries``.
+        committed_bytes_max: The maximum size of ``Ready.committed_entries``. One entry is always allowed.
+        uncommitted_bytes_max: The size of uncommitted entries above which proposals are rejected.
+        pending_reads_max: The maximum number of unconfirmed reads. Further reads are dropped and must be retried.
     """
 
     id: int
@@ -87,7 +87,7 @@ class Config:
 
     def __post_init__(self) -> None:
         if self.id <= 0:
-            raise ValueError("id must be positive; 0 stands for nobody")
+            raise ValueError("id must be positive; 0 is reserved")
         if self.heartbeat_ticks < 1:
             raise ValueError("heartbeat_ticks must be at least 1")
         if self.election_ticks <= self.heartbeat_ticks:

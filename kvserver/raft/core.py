@@ -1,31 +1,31 @@
-"""The consensus algorithm: messages and ticks in, messages out. See Ongaro and Ousterhout, "In Search of an
-Understandable Consensus Algorithm" (the paper) and Ongaro's thesis; names after etcd-io/raft.
+"""The Raft algorithm: messages and ticks in, messages out. See Ongaro and Ousterhout, "In Search of an Understandable
+Consensus Algorithm" (the paper) and Ongaro's thesis. Names follow etcd-io/raft.
 
-Roles, and what leads from one to another::
+Role transitions::
 
                  times out (pre-vote)             wins pre-vote              wins, durably voted for itself
     FOLLOWER ----------------------> PRE_CANDIDATE ----------> CANDIDATE ----------------------------> LEADER
         ^                                  |                       |                                     |
         +---- sees a leader or a higher term, loses, or (LEADER) hears no quorum, is removed ------------+
 
-What must hold at every moment:
+Invariants:
 
-- ``term``, ``log.commit``, ``log.applied`` never go back; one vote a term.
-- A message that makes a promise (a vote, the acknowledgement of an append) is put into ``_after_persist`` and leaves
-  only when everything the promise rests on is durable. A request for votes makes a promise too: that the candidate has
-  voted for itself, and how far its log goes. If the candidate forgot that in a crash, it could be elected on the
-  strength of entries that it no longer has. What a leader sends leaves at once.
-- A leader counts itself only up to ``log.stable``, and a candidate counts its own vote only when it is durable.
-- Only entries of the current term are committed by counting (paper 5.4.2).
-- A configuration takes effect when its entry is applied, not before, and one change is under way at a time.
-- A member that turns out to lack what it acknowledged (a restored disk) raises ``RolledBackError`` and has to stop.
+- ``term``, ``log.commit`` and ``log.applied`` never decrease, and a member votes at most once per term.
+- A message that makes a promise (a vote or an append acknowledgement) is queued in ``_after_persist`` and sent only
+  once the state behind the promise is durable. A vote request is also a promise: it asserts the candidate's own vote
+  and the extent of its log. A candidate that lost those in a crash could be elected on the basis of entries it no
+  longer has. A leader's messages are sent immediately.
+- A leader counts itself only up to ``log.stable``, and a candidate counts its own vote only once it is durable.
+- Only entries of the current term are committed by counting replicas (paper 5.4.2).
+- A configuration takes effect when its entry is applied, and only one change is in flight at a time.
+- A member found to lack what it acknowledged (a restored disk) raises ``RolledBackError`` and must stop.
 
-Appends are not sent from ``step`` or ``propose``: they only note that there is something to send, and one call of
-:meth:`Raft._flush_appends` per ``Ready`` sends to each member whatever its window takes. So proposals and
-acknowledgements that arrive together cost one message a member.
+``step`` and ``propose`` do not send appends; they only mark them as due. :meth:`Raft._flush_appends` runs once per
+``Ready`` and sends each member as much as its inflight window allows. Proposals and acknowledgements that arrive
+together therefore cost one message per member.
 
-No clock, no randomness but the injected, no set or hash order, no disk and no socket may be used here. What the
-application has to do and when is ``rawnode``'s subject.
+This module must not use a clock, a disk, a socket, set or hash order, or any randomness except the injected source.
+``rawnode`` defines the application's obligations.
 """
 
 from __future__ import annotations
@@ -63,9 +63,9 @@ from kvserver.raft.tracker import FollowerProgress, ProgressState
 
 
 class Raft:
-    """One member's part in the algorithm: its role, its log, and what it knows of the others.
+    """One member's Raft state machine: its role, its log and its view of its peers.
 
-    The surface for callers is :class:`~kvserver.raft.rawnode.RawNode`, which adds the contract about the disk.
+    Use :class:`~kvserver.raft.rawnode.RawNode`, which adds the persistence contract.
     """
 
     def __init__(self, config: Config, initial: InitialState) -> None:
@@ -73,7 +73,7 @@ class Raft:
         self.config = config
         self.id = config.id
         self.log = RaftLog(initial)
-        check(hard_state.term >= self.log.last_term, "the initial term is below that of the last entry")
+        check(hard_state.term >= self.log.last_term, "the initial term is lower than the last entry's term")
         self.term = hard_state.term
         self.vote = hard_state.vote
         self.role = Role.FOLLOWER
@@ -81,14 +81,14 @@ class Raft:
         self.conf_state = initial.snapshot.conf_state
         check_conf_state(self.conf_state)
         self.lead_transferee = 0
-        """While leading: to whom leadership is being handed over."""
+        """Leader only: the target of the current leadership transfer."""
 
         self._logger = config.logger
         self._progress: dict[int, FollowerProgress] = {}
         self._peers: list[int] = []
         self._votes: dict[int, bool] = {}
         self._witnessed: dict[int, Acknowledged] = {}
-        """Not durable on purpose: a cluster whose disks are all restored together has to start."""
+        """Deliberately not persisted, so that a cluster whose disks are all restored together can start."""
         self._committed_elsewhere = (0, 0)
         """Term and index of an entry that another member reported as committed."""
         self._reads = ReadRounds()
@@ -96,19 +96,19 @@ class Raft:
         self._heartbeat_elapsed = 0
         self._election_timeout = 0
         self._pending_conf_index = 0
-        """While leading: no membership change is proposed until this index is applied."""
+        """Leader only: no membership change is proposed until this index is applied."""
         self._term_start = 0
-        """While leading: the index of the first entry of this term."""
+        """Leader only: the index of the first entry of this term."""
         self._appends_due = False
-        """While leading: whether there may be something to send that no append has carried yet."""
+        """Leader only: whether there may be entries or a commit index that have not been sent yet."""
         self._campaign_wanted = False
         """Whether to start an election as soon as all membership changes known to be committed are applied."""
         self._handover_ticks = 0
-        """Ticks until the election that is wanted is given up, if a leader that hands over asked for it; else 0."""
+        """For a campaign requested by a leadership transfer, the ticks until it is abandoned. Otherwise 0."""
         self._bytes_allowed = 0
-        """While leading: what ``log.bytes_total`` may reach before proposals are refused."""
+        """Leader only: the value of ``log.bytes_total`` above which proposals are rejected."""
         self._bytes_ceiling = -1
-        """The same while proposals are accepted, else -1: the one test of the hot path."""
+        """``_bytes_allowed`` while proposals are accepted, otherwise -1, so the hot path needs only one check."""
 
         self._messages: list[Message] = []
         self._after_persist: list[Message] = []
@@ -130,11 +130,11 @@ class Raft:
         self._rebuild_progress()
         self._reset(self.term)
 
-    # -- what is asked from outside -------------------------------------------------------------------------------
+    # -- queries --------------------------------------------------------------------------------------------------
 
     @property
     def is_leader(self) -> bool:
-        """Whether this member leads, as far as it knows."""
+        """Whether this member considers itself the leader."""
         return self.role is Role.LEADER
 
     @property
@@ -153,7 +153,7 @@ class Raft:
         return self.role is Role.LEADER and self.log.commit >= self._term_start
 
     def first_index(self) -> int:
-        """Return the index of the first entry that is not compacted away."""
+        """Return the index of the first uncompacted entry."""
         return self.log.first
 
     def last_index(self) -> int:
@@ -161,17 +161,17 @@ class Raft:
         return self.log.last
 
     def reads_are_local(self) -> bool:
-        """Return whether reads of the applied state are linearizable: the only voter leads, and is up to date."""
+        """Return whether local reads are linearizable: this member is the only voter and an up-to-date leader."""
         return self.has_committed_in_term and self._is_only_voter()
 
     def can_read_index(self) -> bool:
-        """Return whether :meth:`read_index` would start anything: a leader is known."""
+        """Return whether a leader is known, which :meth:`read_index` requires."""
         return self.leader_id != 0
 
     # -- rolled-back disks ----------------------------------------------------------------------------------------
 
     def acknowledged_by(self, member: int) -> Acknowledged:
-        """Return what another member has made durable, as far as this one has witnessed since it started."""
+        """Return the durable state of another member, as observed by this member since it started."""
         log = self.log
         known = self._witnessed.get(member, Acknowledged())._replace(committed=(log.term(log.commit), log.commit))
         progress = self._progress.get(member)
@@ -180,21 +180,22 @@ class Raft:
         return known.merged(Acknowledged(self.term, False, min(progress.match, log.commit)))
 
     def check_acknowledged(self, witness: int, known: Acknowledged) -> None:
-        """Compare this member's state with the :meth:`acknowledged_by` of another member.
+        """Check this member's state against the result of another member's :meth:`acknowledged_by`.
 
-        From now on it votes only for candidates that have the witness's committed entries. With intact disks no other
-        can win anyway; a rolled-back member that nobody exposes could help one to win.
+        From then on, this member votes only for candidates that have the witness's committed entries. With intact disks
+        no other candidate can win anyway, but an undetected rolled-back member could help one win.
 
         Raises:
-            RolledBackError: it has lost an entry, a term or a vote.
+            RolledBackError: This member has lost an entry, a term or a vote.
         """
         self._committed_elsewhere = max(self._committed_elsewhere, known.committed)
         if self.log.last < known.log_index:
             raise RolledBackError(
-                f"it acknowledged entry {known.log_index} to member {witness:x}, and its log ends at {self.log.last}"
+                f"this member acknowledged entry {known.log_index} to member {witness:x}, but its log ends at "
+                f"{self.log.last}"
             )
         if (self.term, self.vote != 0) < (known.term, known.has_voted):
-            raise RolledBackError(f"it has forgotten its part in term {known.term}, which member {witness:x} witnessed")
+            raise RolledBackError(f"this member lost its state of term {known.term}, seen by member {witness:x}")
 
     def _witness(self, member: int, known: Acknowledged) -> None:
         self._witnessed[member] = known.merged(self._witnessed.get(member, known))
@@ -202,16 +203,16 @@ class Raft:
     # -- proposals ------------------------------------------------------------------------------------------------
 
     def propose(self, data: bytes) -> int:
-        """Append an entry to the log, if this member leads.
+        """Propose an entry by appending it to the leader's log.
 
-        Hot: one call a client write (benchmark ``put``); nothing is sent or written before the next ``ready``.
+        Hot path: called once per client write (benchmark ``put``). Nothing is sent or written until the next ``ready``.
 
         Returns:
             The entry's index.
 
         Raises:
-            NotLeaderError: another member leads, or none (``leader_id``).
-            ProposalDroppedError: it cannot be taken now; its subclasses tell why.
+            NotLeaderError: This member is not the leader. See the error's ``leader_id``.
+            ProposalDroppedError: The proposal cannot be accepted now. The subclass gives the reason.
         """
         log = self.log
         total = log.bytes_total + len(data)
@@ -224,16 +225,16 @@ class Raft:
         return index
 
     def propose_batch(self, datas: Sequence[bytes]) -> int:
-        """Append one entry for each of ``datas``, all or none.
+        """Atomically propose one entry for each item of ``datas``.
 
         Returns:
-            The index of the first entry; the others follow it.
+            The index of the first entry. The others follow consecutively.
 
         Raises:
-            NotLeaderError, ProposalDroppedError: as :meth:`propose` does.
+            NotLeaderError, ProposalDroppedError: As for :meth:`propose`.
         """
         if not datas:
-            raise ValueError("an empty batch has no index")
+            raise ValueError("cannot propose an empty batch")
         log = self.log
         total = log.bytes_total + sum(map(len, datas))
         if total > self._bytes_ceiling:
@@ -244,15 +245,15 @@ class Raft:
         return index
 
     def propose_conf_change(self, change: ConfChange) -> int:
-        """Append a membership change to the log, if this member leads.
+        """Propose a membership change by appending it to the leader's log.
 
         Returns:
             The entry's index.
 
         Raises:
-            ConfChangeError: it is not possible from the present configuration.
-            ConfChangePendingError: an earlier change is not applied yet.
-            NotLeaderError, ProposalDroppedError: as :meth:`propose` does.
+            ConfChangeError: The change is invalid for the current configuration.
+            ConfChangePendingError: An earlier change has not been applied yet.
+            NotLeaderError, ProposalDroppedError: As for :meth:`propose`.
         """
         self._check_accepting()
         if self._pending_conf_index > self.log.applied:
@@ -263,18 +264,18 @@ class Raft:
         return self.log.last
 
     def _propose_slowly(self, datas: Sequence[bytes]) -> int:
-        """Take a proposal that did not pass the hot path's test, if it should have.
+        """Slow path: accept or reject a proposal that failed the hot path's check.
 
-        What commits have freed is found out here, once in many proposals.
+        The allowance freed by commits is recomputed here, so that happens only once in many proposals.
         """
         self._check_accepting()
         log = self.log
         self._bytes_allowed = max(self._bytes_allowed, log.bytes_until(log.commit) + self.config.uncommitted_bytes_max)
         self._update_accepting()
-        # A proposal larger than the limit passes when nothing else is under way: the limit is to bound a heap of them.
+        # The limit bounds the backlog, so an oversized proposal is accepted if nothing else is uncommitted.
         if log.bytes_total + sum(map(len, datas)) > self._bytes_ceiling and log.last > log.commit:
             uncommitted = log.bytes_total - self._bytes_allowed + self.config.uncommitted_bytes_max
-            raise UncommittedLimitError(f"{uncommitted} bytes are proposed and not yet committed")
+            raise UncommittedLimitError(f"too much uncommitted data: {uncommitted} bytes are not yet committed")
         index = log.last + 1
         self._append_own([Entry(0, 0, EntryType.NORMAL, data) for data in datas])
         return index
@@ -283,12 +284,12 @@ class Raft:
         if self.role is not Role.LEADER:
             raise NotLeaderError(self.leader_id)
         if self.lead_transferee:
-            raise TransferringError(f"leadership is being handed over to {self.lead_transferee:x}")
+            raise TransferringError(f"leadership is being transferred to {self.lead_transferee:x}")
         if self.id not in self._progress:
             raise ProposalDroppedError("this member was removed")
 
     def _append_own(self, entries: Sequence[Entry]) -> None:
-        """Append entries as the leader, giving them their places."""
+        """Append entries as the leader, assigning their term and index."""
         last = self.log.last
         term = self.term
         self.log.append([Entry(term, last + 1 + at, entry.type, entry.data) for at, entry in enumerate(entries)])
@@ -296,7 +297,7 @@ class Raft:
     # -- messages -------------------------------------------------------------------------------------------------
 
     def step(self, message: Message) -> None:
-        """Take a message of another member."""
+        """Process a message from another member."""
         if message.to_id != self.id:
             self._logger.warning("%x ignored a message to %x", self.id, message.to_id)
             return
@@ -314,10 +315,10 @@ class Raft:
         self._handlers[message.type](message)
 
     def _take_higher_term(self, message: Message) -> bool:
-        """Take over the higher term of a message, unless the message is a kind that does not establish one.
+        """Adopt a message's higher term, unless its type does not establish a term.
 
         Returns:
-            Whether the message is still to be handled.
+            Whether the message still needs to be handled.
         """
         kind = message.type
         if kind is MessageType.VOTE or kind is MessageType.PRE_VOTE:
@@ -331,10 +332,10 @@ class Raft:
                 self._logger.debug("%x ignored a %s of %x: it has a leader", self.id, kind.name, message.from_id)
                 return False
             if kind is MessageType.PRE_VOTE:
-                return True  # answered without taking the term, which nobody has reached yet
+                return True  # respond without adopting the term, which no member has reached yet
             self._become_follower(message.term, 0)
         elif kind is MessageType.PRE_VOTE_RESPONSE and not message.reject:
-            return True  # granted for the term we asked for; it is taken when the pre-vote is won
+            return True  # granted for the proposed term, which is adopted once the pre-vote is won
         elif kind in (MessageType.APPEND, MessageType.HEARTBEAT, MessageType.SNAPSHOT):
             self._become_follower(message.term, message.from_id)
         else:
@@ -342,12 +343,12 @@ class Raft:
         return True
 
     def _answer_lower_term(self, message: Message) -> None:
-        """Answer a message of an earlier term, where silence would leave its sender stuck."""
+        """Respond to a message from an earlier term if ignoring it would leave the sender stuck."""
         kind = message.type
         if kind is MessageType.APPEND or kind is MessageType.HEARTBEAT:
-            # The sender may be a leader that was deposed: it learns the new term. Or this member raised its own term
-            # while it was cut off, and the others ignore its requests for votes because they have a leader: that leader
-            # steps down when it sees the higher term, and an election at that term follows.
+            # The sender may be a deposed leader, which learns the new term from this response. Or this member
+            # incremented its term while partitioned, and the others ignore its vote requests because they have a
+            # leader. That leader steps down on seeing the higher term, and an election follows.
             self._promise(MessageType.APPEND_RESPONSE, message.from_id)
         elif kind is MessageType.PRE_VOTE:
             self._refuse_vote(MessageType.PRE_VOTE_RESPONSE, message.from_id)
@@ -366,7 +367,7 @@ class Raft:
         reject_hint: int = 0,
         force: bool = False,
     ) -> None:
-        """Send a message once all there is now is durable."""
+        """Queue a message to be sent once the current state is durable."""
         self._after_persist.append(
             Message(
                 kind,
@@ -384,16 +385,16 @@ class Raft:
     # -- roles ----------------------------------------------------------------------------------------------------
 
     def _reset(self, term: int) -> None:
-        """Forget what belonged to the role, and to the term if it changes."""
+        """Reset the per-role state, and the per-term state if the term changes."""
         for member in self._peers:
             self._witnessed[member] = self.acknowledged_by(member)
         if term != self.term:
-            check(term > self.term, "the term goes back")
+            check(term > self.term, "the term must not decrease")
             self.term = term
             self.vote = 0
             self._campaign_wanted = False
-            # Promises of an earlier term that did not leave yet are of no use to anybody; and an acknowledgement whose
-            # entries are overwritten before they became durable had better never leave.
+            # Drop unsent promises from earlier terms. They are useless, and an acknowledgement must never be sent if
+            # its entries are overwritten before they become durable.
             self._after_persist = [message for message in self._after_persist if message.term >= term]
         self.leader_id = 0
         self._election_elapsed = 0
@@ -446,7 +447,7 @@ class Raft:
         self.leader_id = self.id
         own = self._progress[self.id]
         own.become_replicate()
-        # There may be a membership change among the entries not committed yet: none is proposed before they are.
+        # The uncommitted entries may include a membership change, so allow no new change until they are applied.
         self._pending_conf_index = self.log.last
         self._append_own([Entry(0, 0, EntryType.NORMAL, b"")])
         self._term_start = self.log.last
@@ -462,7 +463,7 @@ class Raft:
     # -- time -----------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Let one tick pass."""
+        """Advance the logical clock by one tick."""
         self._election_elapsed += 1
         if self.role is not Role.LEADER:
             if self._campaign_wanted and self._handover_ticks:
@@ -474,7 +475,7 @@ class Raft:
                 self._election_elapsed = 0
                 self._campaign()
             elif self.leader_id:
-                # No campaign ends a learner's belief in a silent leader, and its clients have to hear of the loss.
+                # A learner never campaigns, so it must drop a silent leader explicitly for its clients to be notified.
                 self.forget_leader(self.leader_id, 0)
             return
         self._heartbeat_elapsed += 1
@@ -492,7 +493,7 @@ class Raft:
             self._broadcast_heartbeat()
 
     def _quorum_is_active(self) -> bool:
-        """Return whether a quorum was heard since the last call."""
+        """Return whether a quorum has responded since the last call."""
         active = {}
         for member, progress in self._progress.items():
             active[member] = progress.recent_active
@@ -504,7 +505,7 @@ class Raft:
 
     def _is_promotable(self) -> bool:
         own = self._progress.get(self.id)
-        # Not while a snapshot is written or loaded: a leader answers from its state, and sends it to others.
+        # Not while a snapshot is being written or loaded: a leader must serve its state and send it to others.
         return own is not None and not own.is_learner and self.log.applied >= self.log.offset
 
     def _is_only_voter(self) -> bool:
@@ -515,7 +516,7 @@ class Raft:
         return joint_vote(self.conf_state.voters, self.conf_state.voters_outgoing, votes)
 
     def _has_unapplied_conf_change(self) -> bool:
-        """Return whether a membership change is known to be committed and is not in effect here yet."""
+        """Return whether a membership change is known to be committed but has not been applied yet."""
         log = self.log
         if log.conf_change_index <= log.applied or log.commit <= log.applied:
             return False
@@ -523,13 +524,13 @@ class Raft:
         return any(entry.type for entry in log.slice(start, log.commit + 1))
 
     def _campaign(self, *, transfer: bool = False) -> None:
-        """Start an election, preceded by a pre-vote unless leadership is being handed over."""
+        """Start an election, preceded by a pre-vote unless this is a leadership transfer."""
         self._campaign_wanted = False
         if self._has_unapplied_conf_change():
-            # In the configuration to come, this member may be no voter, or the majority may be another one.
+            # In the new configuration, this member may not be a voter, or the majority may be different.
             self._logger.info("%x does not campaign before the membership change it knows of is applied", self.id)
             self._campaign_wanted = transfer
-            # The leader gives up an election timeout after it began. A campaign after that would depose it unasked.
+            # The leader aborts the transfer after an election timeout. A later campaign would depose it needlessly.
             self._handover_ticks = self.config.election_ticks // 2 if transfer else 0
             return
         if self.config.pre_vote and not transfer:
@@ -546,7 +547,7 @@ class Raft:
             self._messages.append(
                 Message(MessageType.PRE_VOTE, member, self.id, self.term + 1, index=log.last, log_term=log.last_term)
             )
-        # A new timeout, so that two candidates that split the votes do not split them again (paper 5.2).
+        # Draw a new timeout, so that a split vote does not repeat (paper 5.2).
         self._draw_election_timeout()
 
     def _ask_for_votes(self, *, force: bool) -> None:
@@ -564,12 +565,12 @@ class Raft:
         return [member for member in sorted({*state.voters, *state.voters_outgoing}) if member != self.id]
 
     def _own_vote_is_durable(self) -> None:
-        """Count the candidate's own vote, now that it cannot be forgotten."""
+        """Count the candidate's own vote now that it is durable."""
         if self.role is Role.CANDIDATE:
             self._record_own_vote()
 
     def _record_own_vote(self) -> None:
-        """Judge this member like any other candidate; see :meth:`check_acknowledged`."""
+        """Vote for this member by the same rules as for any other candidate. See :meth:`check_acknowledged`."""
         term, index = self._committed_elsewhere
         has_committed = (self.log.last_term, self.log.last) >= (term, index)
         if not has_committed:
@@ -597,11 +598,11 @@ class Raft:
             self._refuse_vote(answer, candidate)
 
     def _refuse_vote(self, answer: MessageType, candidate: int) -> None:
-        """Refuse a vote, and tell the candidate what is committed.
+        """Reject a vote request, including the commit index in the response.
 
-        A candidate that does not know that a membership change is committed asks members that were removed by it. If
-        their logs are longer, their refusals would keep the candidate from ever being elected, while they cannot be
-        elected themselves. With the commit index it can apply the change, and asks the right members.
+        A candidate that does not know that a membership change is committed asks the removed members for votes. If
+        their logs are longer, their rejections would block it forever, although they cannot be elected themselves. The
+        commit index lets the candidate apply the change and ask the right members.
         """
         commit = self.log.commit
         self._promise(answer, candidate, reject=True, index=commit, log_term=self.log.term(commit))
@@ -613,9 +614,9 @@ class Raft:
         if self.role not in (Role.PRE_CANDIDATE, Role.CANDIDATE) or message.type is not expected:
             return
         if expected is MessageType.PRE_VOTE_RESPONSE and not message.reject and message.term != self.term + 1:
-            return  # an answer to an earlier pre-vote
+            return  # a response to an earlier pre-vote
         if message.reject and message.log_term and self.log.matches(message.index, message.log_term):
-            self.log.commit_to(message.index)  # an entry that one member knows to be committed is so for all
+            self.log.commit_to(message.index)  # an entry committed on one member is committed on all
         self._record_vote(message.from_id, granted=not message.reject)
 
     def _record_vote(self, voter: int, *, granted: bool) -> None:
@@ -636,14 +637,14 @@ class Raft:
         self._campaign(transfer=True)
 
     def forget_leader(self, leader_id: int, campaign_ticks: int) -> None:
-        """Stop following a leader before the election timeout, on better evidence than its silence.
+        """Stop following a leader before the election timeout, given external evidence that it has failed.
 
-        A follower without a leader grants pre-votes at once, so a quorum of members that know elects another leader
-        without delay. Being wrong costs only time: a leader that lives is followed again at its next message.
+        A follower without a leader grants pre-votes immediately, so a quorum of such followers elects a new leader
+        without delay. A false alarm only costs time: a live leader is followed again on its next message.
 
         Args:
-            leader_id: the leader that is gone; nothing happens if another member leads.
-            campaign_ticks: campaign after this many ticks, unless a leader's message arrives before.
+            leader_id: The suspected leader. Does nothing if another member is the leader.
+            campaign_ticks: Campaign after this many ticks, unless a message from a leader arrives first.
         """
         if self.role is Role.FOLLOWER and self.leader_id == leader_id:
             self._logger.info("%x takes its leader %x for gone", self.id, leader_id)
@@ -653,9 +654,9 @@ class Raft:
     # -- following ------------------------------------------------------------------------------------------------
 
     def _follow(self, leader_id: int) -> None:
-        """Accept the sender of a leader's message of this term."""
+        """Accept ``leader_id`` as the leader of the current term."""
         if self.role is Role.LEADER or (self.leader_id and self.leader_id != leader_id):
-            raise InvariantError(f"{self.leader_id:x} and {leader_id:x} both lead term {self.term}")
+            raise InvariantError(f"{self.leader_id:x} and {leader_id:x} are both leaders in term {self.term}")
         if self.role is not Role.FOLLOWER:
             self._become_follower(self.term, leader_id)
         self.leader_id = leader_id
@@ -672,7 +673,7 @@ class Raft:
             log.commit_to(min(message.commit, last_new))
             self._promise(MessageType.APPEND_RESPONSE, message.from_id, index=last_new)
             return
-        # Tell where the logs may match at best, a whole term further down at a time (end of paper 5.3).
+        # Send the highest index at which the logs can match, skipping a whole term at a time (end of paper 5.3).
         hint, hint_term = log.conflict_by_term(min(message.index, log.last), message.log_term)
         self._promise(
             MessageType.APPEND_RESPONSE,
@@ -685,9 +686,9 @@ class Raft:
 
     def _on_heartbeat(self, message: Message) -> None:
         leader, log, commit = message.from_id, self.log, message.commit
-        # A restored log may also be long enough, and end in entries that were overwritten later. (0.3.0 sends no term.)
+        # A restored log may be long enough but end in entries that were later overwritten. (0.3.0 sends no term.)
         if commit > log.last or (commit > log.offset and message.log_term not in (0, log.term(commit))):
-            raise RolledBackError(f"its log lacks entry {commit}, which it acknowledged to member {leader:x}")
+            raise RolledBackError(f"this member's log lacks entry {commit}, which it acknowledged to member {leader:x}")
         self._follow(leader)
         self._witness(leader, Acknowledged(message.term, True, message.index))
         log.commit_to(commit)
@@ -702,7 +703,7 @@ class Raft:
             self._logger.warning("%x ignored a snapshot message of %x without one", self.id, message.from_id)
             return
         self._maybe_restore(snapshot)
-        # If it was restored, this is its index: the acknowledgement waits until it is durable.
+        # After a restore this is the snapshot's index, and the acknowledgement waits until the snapshot is durable.
         self._promise(MessageType.APPEND_RESPONSE, message.from_id, index=self.log.commit)
 
     def _maybe_restore(self, snapshot: Snapshot) -> bool:
@@ -710,7 +711,7 @@ class Raft:
         if snapshot.index <= log.commit:
             return False
         if log.matches(snapshot.index, snapshot.term):
-            # The entries are all here; knowing that they are committed is enough.
+            # The log already has all the entries, so advancing the commit index is enough.
             log.commit_to(snapshot.index)
             return False
         check_conf_state(snapshot.conf_state)
@@ -722,7 +723,7 @@ class Raft:
     # -- leading: replication -------------------------------------------------------------------------------------
 
     def _flush_appends(self) -> None:
-        """Send to every member what its window takes."""
+        """Send each member as many appends as its inflight window allows."""
         self._appends_due = False
         log = self.log
         last, commit = log.last, log.commit
@@ -737,7 +738,7 @@ class Raft:
                 pass
 
     def _send_append(self, member: int, progress: FollowerProgress) -> bool:
-        """Send one append, or a snapshot, to a member that lacks something, if its window is open; tell whether."""
+        """Send one append or a snapshot to a member unless it is paused. Return whether an append was sent."""
         config = self.config
         log = self.log
         if progress.is_paused(config.inflight_messages_max, config.inflight_bytes_max):
@@ -770,10 +771,10 @@ class Raft:
     def _send_snapshot(self, member: int, progress: FollowerProgress) -> bool:
         log = self.log
         if not progress.recent_active:
-            return False  # nobody there to receive it
+            return False  # the member appears to be down
         index = log.applied
-        check(index >= log.offset, "entries are dropped that the state does not include")
-        # The state as it is now: the application sends exactly this one, or a newer one.
+        check(index >= log.offset, "unapplied entries were compacted")
+        # Describes the current state. The application sends this state or a newer one.
         snapshot = Snapshot(index, log.term(index), self.conf_state)
         self._messages.append(Message(MessageType.SNAPSHOT, member, self.id, self.term, snapshot=snapshot))
         progress.become_snapshot(index)
@@ -796,7 +797,7 @@ class Raft:
                 self._appends_due = True
             return
         if message.index > log.last:
-            raise InvariantError(f"{message.from_id:x} acknowledged {message.index}, the last entry is {log.last}")
+            raise InvariantError(f"{message.from_id:x} acknowledged {message.index}, but the last entry is {log.last}")
         was_paused = progress.is_paused(self.config.inflight_messages_max, self.config.inflight_bytes_max)
         advanced = progress.maybe_update(message.index)
         if progress.state is ProgressState.PROBE:
@@ -804,7 +805,7 @@ class Raft:
                 progress.become_replicate()
         elif progress.state is ProgressState.SNAPSHOT:
             if progress.match >= log.offset:
-                # What it has now reaches the entries that are here, by this snapshot or a newer one.
+                # With this snapshot or a newer one, the member can continue from the entries in the log.
                 progress.become_probe()
                 progress.become_replicate()
         else:
@@ -817,13 +818,13 @@ class Raft:
             self._send_timeout_now(message.from_id)
 
     def _leaders_view(self, message: Message) -> FollowerProgress | None:
-        """Return the progress of the sender of an answer, if this member leads and the sender is a member."""
+        """Return the sender's progress, or None if this member is not the leader or the sender is not a member."""
         if self.role is not Role.LEADER:
             return None
         return self._progress.get(message.from_id)
 
     def _maybe_commit(self) -> bool:
-        """Commit what a quorum has, if it is of this term (paper 5.3, 5.4.2); tell whether anything."""
+        """Commit the quorum's index if it is from this term (paper 5.3, 5.4.2). Return whether the commit advanced."""
         log = self.log
         if self._is_only_voter():
             index = self._progress[self.id].match
@@ -840,28 +841,28 @@ class Raft:
         return True
 
     def _own_entries_are_durable(self) -> None:
-        """Count the leader itself up to what it has on disk."""
+        """Advance the leader's own match index to its last durable entry."""
         if self.role is Role.LEADER:
             own = self._progress.get(self.id)
             if own is not None and own.maybe_update(self.log.stable):
                 self._maybe_commit()
 
     def report_unreachable(self, member: int) -> None:
-        """Note that the last messages to ``member`` were probably lost."""
+        """Report that recent messages to ``member`` were probably lost."""
         progress = self._progress.get(member)
         if self.role is Role.LEADER and progress is not None and progress.state is ProgressState.REPLICATE:
-            # What was sent ahead may be lost: find out where to go on.
+            # Pipelined appends may have been lost, so probe for the match index.
             progress.become_probe()
 
     def report_snapshot(self, member: int, *, ok: bool) -> None:
-        """Note that sending a snapshot to ``member`` has ended, and whether it arrived."""
+        """Report that a snapshot transfer to ``member`` has finished, and whether it succeeded."""
         progress = self._progress.get(member)
         if self.role is not Role.LEADER or progress is None or progress.state is not ProgressState.SNAPSHOT:
             return
         if not ok:
             progress.pending_snapshot = 0
         progress.become_probe()
-        # Arrived: wait for the member's own answer. Failed: wait a heartbeat before trying again.
+        # On success, wait for the member's response. On failure, wait one heartbeat before retrying.
         progress.probe_sent = True
 
     # -- leading: heartbeats and reads ----------------------------------------------------------------------------
@@ -874,7 +875,7 @@ class Raft:
             progress = self._progress[member]
             known = min(progress.match, log.commit)
             if known < log.offset:
-                known = 0  # without the entry's term the member could not verify that it has the same one
+                known = 0  # without the entry's term, the member could not verify that its entry matches
             self._messages.append(
                 Message(
                     MessageType.HEARTBEAT, member, self.id, self.term, durable, log.term(known), known, context=context
@@ -893,9 +894,9 @@ class Raft:
             self._appends_due = True
         elif progress.state is ProgressState.REPLICATE and progress.match < self.log.last:
             if progress.is_paused(self.config.inflight_messages_max, self.config.inflight_bytes_max):
-                # It lives and yet the window does not move: let one message through.
+                # The member is alive but the window is stuck, so let one message through.
                 progress.free_first()
-            # Appends may have been lost. If there is nothing new to send, an empty one finds out.
+            # Appends may have been lost. If there is nothing new to send, an empty append detects that.
             progress.is_doubtful = True
             self._appends_due = True
         if message.context:
@@ -904,16 +905,16 @@ class Raft:
                 self._maybe_finish_read_round()
 
     def read_index(self, context: bytes) -> bool:
-        """Ask for an index at which a read that begins now is linearizable (thesis 6.4); see ``Ready.read_states``.
+        """Request a read index for a linearizable read that starts now (thesis 6.4). See ``Ready.read_states``.
 
-        The answer may never come (messages are lost, leaders change): ask again, with another context, after a while
-        and whenever the leader changed.
+        The response can be lost, for example in a leader change. Retry with a new context after a timeout and whenever
+        the leader changes.
 
         Args:
-            context: comes back with the answer; different for every call.
+            context: A unique request ID, returned with the read state.
 
         Returns:
-            False if nothing was started: no leader is known, or too many reads wait.
+            False if the request was dropped because no leader is known or too many reads are pending.
         """
         if self.role is Role.LEADER:
             return self._take_read(self.id, context)
@@ -943,7 +944,7 @@ class Raft:
         return bool(reads.waiting) and not reads.pending and self.has_committed_in_term
 
     def _begin_read_round(self) -> None:
-        """Begin a round if reads wait, none is under way, and the commit index is known to be current."""
+        """Start a read round if reads are waiting, no round is in flight, and the commit index is current."""
         while self._read_round_is_due():
             self._reads.begin(self.log.commit, self.id)
             if self._tally(self._reads.acks) is not VoteResult.WON:
@@ -973,9 +974,9 @@ class Raft:
     # -- leading: leadership transfer -----------------------------------------------------------------------------
 
     def transfer_leader(self, member: int) -> None:
-        """Hand leadership over to ``member`` (thesis 3.10), if this member leads and ``member`` is another voter.
+        """Transfer leadership to ``member`` (thesis 3.10). Ignored unless called on the leader for another voter.
 
-        Proposals are refused until ``member`` leads, or the attempt is given up after an election timeout.
+        Proposals are rejected until ``member`` becomes the leader or the transfer is aborted after an election timeout.
         """
         if self.role is not Role.LEADER:
             return
@@ -1001,13 +1002,13 @@ class Raft:
     # -- membership -----------------------------------------------------------------------------------------------
 
     def apply_conf_change(self, change: ConfChange) -> ConfState:
-        """Put a committed membership change into effect; called when its entry is applied.
+        """Apply a committed membership change. Call this when its entry is applied.
 
-        A change that is not possible from the present configuration has no effect, on any member alike. Neither has one
-        that was handed out before a newer snapshot came in: the snapshot's configuration is in force already.
+        A change that is invalid for the current configuration is ignored, identically on all members. So is a change
+        that was returned before a newer snapshot arrived, because the snapshot's configuration is already active.
 
         Returns:
-            The configuration in force now.
+            The active configuration.
         """
         if self.log.applied < self.log.offset:
             return self.conf_state
@@ -1028,7 +1029,7 @@ class Raft:
             one = known.get(member)
             if one is None:
                 one = FollowerProgress(0, self.log.last + 1, is_learner=False)
-                # Counted as heard of, so that a leader does not step down before the new member could answer.
+                # Mark a new member as active, so that the leader does not step down before it can respond.
                 one.recent_active = True
                 if member == self.id:
                     one.match = self.log.stable
@@ -1056,9 +1057,9 @@ class Raft:
         self._maybe_finish_read_round()
 
     def _resign(self) -> None:
-        """Stop leading: this member was removed (thesis 4.2.2), or made a learner.
+        """Step down because this member was removed (thesis 4.2.2) or demoted to a learner.
 
-        The others are told that the change is committed, and one that has all there is is asked to take over at once.
+        The peers are sent the change's commit index, and a caught-up voter is asked to campaign immediately.
         """
         self._flush_appends()
         for voter in self.conf_state.voters:
@@ -1068,7 +1069,7 @@ class Raft:
         self._become_follower(self.term, 0)
 
     def _maybe_leave_joint(self) -> None:
-        """Propose to leave a joint configuration that is to be left automatically."""
+        """Propose leaving the joint configuration if it has ``auto_leave`` set."""
         if (
             self.conf_state.auto_leave
             and self.role is Role.LEADER

@@ -1,15 +1,15 @@
-"""What the consensus core raises.
+"""Raft errors.
 
-:class:`ProposalDroppedError` and its children mean that nothing was appended: the caller may try again, here or at the
-leader. :class:`ConfChangeError` means that the change itself makes no sense for the present configuration.
-A broken invariant is no error of this tree; see ``_invariant``.
+:class:`ProposalDroppedError` and its subclasses mean that nothing was appended, so the caller can retry here or on the
+leader. :class:`ConfChangeError` means that the change is invalid for the current configuration. Invariant violations
+are not part of this hierarchy; see ``_invariant``.
 """
 
 from __future__ import annotations
 
 
 class RaftError(Exception):
-    """Base of the consensus core's errors."""
+    """The base class of Raft errors."""
 
 
 class ProposalDroppedError(RaftError):
@@ -17,10 +17,10 @@ class ProposalDroppedError(RaftError):
 
 
 class NotLeaderError(ProposalDroppedError):
-    """This member does not lead.
+    """This member is not the leader.
 
     Attributes:
-        leader_id: who leads, as far as this member knows; 0 when nobody is known to.
+        leader_id: The last known leader, or 0 if no leader is known.
     """
 
     def __init__(self, leader_id: int) -> None:
@@ -33,12 +33,12 @@ class UncommittedLimitError(ProposalDroppedError):
 
 
 class TransferringError(ProposalDroppedError):
-    """Leadership is being handed over; proposals resume with the next leader."""
+    """A leadership transfer is in progress. The next leader will accept proposals."""
 
 
 class ConfChangePendingError(ProposalDroppedError):
-    """An earlier membership change is not applied yet; one at a time."""
+    """An earlier membership change has not been applied yet. Only one change can be in flight."""
 
 
 class ConfChangeError(RaftError):
-    """The membership change is not possible from the present configuration."""
+    """The membership change is invalid for the current configuration."""

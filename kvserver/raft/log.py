@@ -1,21 +1,21 @@
-"""The log of one member in memory: entries after the compaction point, and how far each of its marks has come.
+"""The in-memory Raft log: the entries after the compaction point, and the indexes that track their progress.
 
-All entries that may still be needed are in one list; what is on disk is told by marks, all of them indexes::
+One list holds all entries that may still be needed. These indexes track their state::
 
-      offset < first ................ last                the entries in memory; `offset` is the last index dropped
+      offset < first ................ last                the entries in memory; `offset` is the last compacted index
       applied <= handed_committed <= min(commit, stable)  applied / handed out to be applied
       stable <= handed_stable <= last                     durable here / handed out to be written
       commit <= last                                      known to be committed
 
-`commit`, `applied` never go back. `stable` and `handed_stable` go back when a new leader overwrites entries: a write
-that was under way then no longer counts beyond the overwritten index, although it is reported durable (see
+`commit` and `applied` never decrease. `stable` and `handed_stable` decrease when a new leader overwrites entries. A
+write in flight at that time then counts only up to the overwritten index, even once it is reported durable (see
 :meth:`RaftLog.persisted`).
 
-Sizes are kept without work per entry: `bytes_total` counts the bytes of all entries ever appended, and marks remember
-its value at the end of each batch. The difference of two marks is an upper bound of the bytes between them (overwritten
-entries stay counted); only when the bound exceeds a limit are entries looked at one by one.
+Size accounting needs no per-entry work. `bytes_total` counts the bytes of all entries ever appended, and a mark records
+its value at the end of each batch. The difference between two marks is an upper bound on the bytes between them,
+because overwritten entries stay counted. Entries are measured individually only when the bound exceeds a limit.
 
-No role, no message and no quorum may live here.
+This module must not know about roles, messages or quorums.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from kvserver.raft._invariant import InvariantError, check
 from kvserver.raft.messages import Entry, EntryType, InitialState, Snapshot
 
 ENTRY_OVERHEAD_BYTES = 16
-"""Counted for an entry besides its data, when messages are bounded: about what a message takes for it."""
+"""The approximate per-entry encoding overhead, counted towards the message size limit."""
 
 
 class RaftLog:
-    """The log in memory: its entries, and the marks that say how far each step has come.
+    """The in-memory log: its entries and their stable, commit and applied indexes.
 
-    ``entries`` and ``bytes_total`` are written by the leader's hot path (``Raft.propose``) directly.
+    The leader's hot path (``Raft.propose``) writes ``entries`` and ``bytes_total`` directly.
     """
 
     __slots__ = (
@@ -62,8 +62,8 @@ class RaftLog:
         term = snapshot.term
         for entry in self.entries:
             expected += 1
-            check(entry.index == expected, "the initial entries do not follow the snapshot without a gap")
-            check(entry.term >= term, "the terms of the initial entries go back")
+            check(entry.index == expected, "the initial entries are not contiguous with the snapshot")
+            check(entry.term >= term, "the terms of the initial entries decrease")
             term = entry.term
         self.commit = max(initial.hard_state.commit, snapshot.index)
         check(self.commit <= expected, "the initial commit index is beyond the last entry: entries are missing")
@@ -77,13 +77,13 @@ class RaftLog:
         self._mark_bytes = list(accumulate([len(entry.data) for entry in self.entries], initial=0))
         self.bytes_total = self._mark_bytes[-1]
         self.conf_change_index = max((e.index for e in self.entries if e.type == EntryType.CONF_CHANGE), default=0)
-        """At or above the last membership change in the log; 0 if there can be none."""
+        """An upper bound on the index of the last membership change in the log, or 0 if there is none."""
 
     # -- reading --------------------------------------------------------------------------------------------------
 
     @property
     def first(self) -> int:
-        """Index of the first entry in memory, were there one."""
+        """Index of the first entry in memory, or of the next entry if the log is empty."""
         return self.offset + 1
 
     @property
@@ -104,7 +104,7 @@ class RaftLog:
         return self.offset_term if position == 0 else 0
 
     def matches(self, index: int, term: int) -> bool:
-        """Return whether the entry at ``index`` is there and of ``term`` (the log matching test, paper 5.3)."""
+        """Return whether the log has an entry at ``index`` with ``term`` (the log matching check, paper 5.3)."""
         return self.offset <= index <= self.last and self.term(index) == term
 
     def is_up_to_date(self, index: int, term: int) -> bool:
@@ -118,9 +118,9 @@ class RaftLog:
         return self.entries[start - self.offset - 1 : stop - self.offset - 1]
 
     def slice_bounded(self, start: int, stop: int, bytes_max: int, overhead: int = 0) -> tuple[list[Entry], int]:
-        """Return entries from ``start`` on, before ``stop``, within ``bytes_max``, but at least one; and their bytes.
+        """Return the longest prefix of [start, stop) that fits ``bytes_max`` (at least one entry), and its size.
 
-        The bytes may be overstated, never understated.
+        The size is an upper bound.
         """
         entries = self.slice(start, stop)
         size = self.bytes_bound(start - 1, stop - 1) + overhead * len(entries)
@@ -135,7 +135,7 @@ class RaftLog:
         return entries, size
 
     def bytes_bound(self, after: int, upto: int) -> int:
-        """Return an upper bound of the data bytes of the entries in (after, upto]."""
+        """Return an upper bound on the data bytes of the entries in (after, upto]."""
         at = bisect_left(self._mark_index, upto)
         above = self._mark_bytes[at] if at < len(self._mark_index) else self.bytes_total
         return above - self.bytes_until(after)
@@ -146,14 +146,14 @@ class RaftLog:
         return self._mark_bytes[at] if at >= 0 else 0
 
     def index_before(self, bytes_max: int) -> int:
-        """Return the lowest marked index that has no more than ``bytes_max`` data bytes behind it."""
+        """Return the lowest marked index that is followed by at most ``bytes_max`` data bytes."""
         at = bisect_left(self._mark_bytes, self.bytes_total - bytes_max)
         return self._mark_index[at] if at < len(self._mark_index) else self.last
 
     def conflict_by_term(self, index: int, term: int) -> tuple[int, int]:
-        """Return the largest (index', term') with index' <= index and term' <= term (or unknown: 0).
+        """Return the largest (index', term') with index' <= index and term' <= term. term' is 0 if unknown.
 
-        Both sides of a refused append use it to skip whole terms (end of paper 5.3).
+        After a rejected append, both leader and follower use this to skip whole terms (end of paper 5.3).
         """
         while index > self.offset:
             own = self.term(index)
@@ -177,14 +177,14 @@ class RaftLog:
         self.mark()
 
     def mark(self) -> None:
-        """Remember ``bytes_total`` at the end of a batch."""
+        """Record ``bytes_total`` at the end of a batch."""
         last = self.offset + len(self.entries)
         if last > self._mark_index[-1]:
             self._mark_index.append(last)
             self._mark_bytes.append(self.bytes_total)
 
     def maybe_append(self, index: int, term: int, entries: list[Entry]) -> int | None:
-        """Append what a leader sent after (index, term); drop own entries that contradict it (paper 5.3).
+        """Append a leader's entries after (index, term), truncating any conflicting entries (paper 5.3).
 
         Returns:
             The index of the last entry sent, or None if the log has no entry (index, term).
@@ -209,9 +209,9 @@ class RaftLog:
         return last_new
 
     def truncate(self, index: int) -> None:
-        """Drop the entries from ``index`` on; a write of them that is under way no longer counts."""
+        """Remove the entries from ``index`` on. An in-flight write of those entries no longer counts."""
         if index <= self.commit:
-            raise InvariantError(f"entry {index} is committed (commit index {self.commit}), a leader overwrites it")
+            raise InvariantError(f"a leader tried to overwrite committed entry {index} (commit index {self.commit})")
         del self.entries[index - self.offset - 1 :]
         self.stable = min(self.stable, index - 1)
         self.handed_stable = min(self.handed_stable, index - 1)
@@ -220,10 +220,10 @@ class RaftLog:
         del self._mark_bytes[keep:]
         self.mark()
 
-    # -- marks ----------------------------------------------------------------------------------------------------
+    # -- indexes --------------------------------------------------------------------------------------------------
 
     def commit_to(self, index: int) -> bool:
-        """Move the commit index forward; a lower one is ignored. Tell whether it moved."""
+        """Advance the commit index, ignoring a lower value. Return whether it advanced."""
         if index <= self.commit:
             return False
         if index > self.last:
@@ -234,23 +234,23 @@ class RaftLog:
         return True
 
     def take_unstable(self) -> list[Entry]:
-        """Return the entries to write next; they count as handed out."""
+        """Return the next entries to write, and mark them as handed out."""
         entries = self.entries[self.handed_stable - self.offset :]
         self.handed_stable = self.offset + len(self.entries)
         return entries
 
     def persisted(self) -> None:
-        """Note that what was handed out to be written is durable, as far as it was not overwritten since."""
+        """Mark the entries handed out for writing as durable, except any that have since been overwritten."""
         self.stable = self.handed_stable
 
     def committed_limit(self) -> int:
-        """Return the index up to which entries could be handed out to be applied."""
+        """Return the highest index that can be handed out to be applied."""
         if self.snapshot is not None or self.applied < self.offset:
             return self.handed_committed
         return min(self.commit, self.stable)
 
     def take_committed(self, limit: int, entries_max: int, bytes_max: int) -> list[Entry]:
-        """Return the entries to apply next, up to index ``limit``; they count as handed out."""
+        """Return the next entries to apply, up to index ``limit``, and mark them as handed out."""
         start = self.handed_committed + 1
         if start == limit:
             self.handed_committed = limit
@@ -263,18 +263,18 @@ class RaftLog:
         return entries
 
     def applied_to(self, index: int) -> None:
-        """Note that the state includes all entries up to ``index``."""
+        """Record that all entries up to ``index`` have been applied."""
         if not self.applied <= index <= self.handed_committed:
             raise InvariantError(
-                f"applied index {index} is not within [{self.applied}, {self.handed_committed}], what was handed out"
+                f"applied index {index} is outside the handed-out range [{self.applied}, {self.handed_committed}]"
             )
         self.applied = index
 
     def compact(self, index: int) -> None:
-        """Drop the entries up to ``index``; nothing if they are dropped already."""
+        """Discard the entries up to ``index``. Does nothing if they are already compacted."""
         if index <= self.offset:
             return
-        check(index <= self.applied, "entries that are not applied cannot be dropped")
+        check(index <= self.applied, "cannot compact unapplied entries")
         self.offset_term = self.term(index)
         del self.entries[: index - self.offset]
         self.offset = index
@@ -284,7 +284,7 @@ class RaftLog:
             del self._mark_bytes[:drop]
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Replace everything by a snapshot that is to be written and loaded."""
+        """Replace the log with a snapshot that has yet to be persisted and loaded."""
         check(snapshot.index > self.commit, "a snapshot would undo committed entries")
         self.entries.clear()
         self.offset = self.commit = self.handed_committed = self.stable = self.handed_stable = snapshot.index

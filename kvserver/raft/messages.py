@@ -1,8 +1,7 @@
-"""The values that go into and come out of the core: entries, messages, states, and ``Ready``.
+"""The input and output types of the Raft core: entries, messages, states and ``Ready``.
 
-Everything here is immutable by agreement. Entries and messages are shared between the log, several readies and the
-network without copies, so nobody may change one after it was made. Ids are positive 64-bit numbers, 0 means nobody;
-indexes and terms start at 1, 0 means none.
+Treat all values as immutable. Entries and messages are shared between the log, readies and the network without copying.
+IDs are positive 64-bit integers, and indexes and terms start at 1. In all three, 0 means none.
 """
 
 from __future__ import annotations
@@ -13,18 +12,18 @@ from typing import NamedTuple
 
 
 class EntryType(IntEnum):
-    """What an entry's data is; stands on disk, never renumber."""
+    """The type of an entry's data. The values are persisted: never renumber them."""
 
     NORMAL = 0
     CONF_CHANGE = 1
 
 
 class Entry:
-    """One log entry. Hot: one is made for every client write (benchmark ``put``).
+    """A log entry. Hot path: created for every client write (benchmark ``put``).
 
-    A plain ``__slots__`` class, by measurement (Python 3.11, ns to make one and to read three fields): tuple 95 and 22,
-    NamedTuple 650 and 80 (235 and 80 through ``tuple.__new__``), slots class 375 and 29. An entry is made once and read
-    in at least three places (record, apply, append), and ``entry[3]`` reads badly: the slots class wins.
+    Measured on Python 3.11, in ns to create one and to read three fields: tuple 95 and 22, NamedTuple 650 and 80 (235
+    and 80 through ``tuple.__new__``), slots class 375 and 29. An entry is created once and read in at least three
+    places (record, apply, append), and ``entry[3]`` is hard to read, so this is a slots class.
     """
 
     __slots__ = ("data", "index", "term", "type")
@@ -53,9 +52,9 @@ class Entry:
 
 
 class HardState(NamedTuple):
-    """What must survive a crash besides entries (Raft paper, figure 2).
+    """The state that must survive a crash, in addition to the entries (Raft paper, figure 2).
 
-    ``commit`` is a hint that saves time after a restart; term and vote are promises.
+    Term and vote are required for safety. ``commit`` is a hint that speeds up restarts.
     """
 
     term: int = 0
@@ -64,15 +63,15 @@ class HardState(NamedTuple):
 
 
 class Acknowledged(NamedTuple):
-    """A lower bound of what is on one member's disk, as another member has witnessed it.
+    """A lower bound on a member's durable state, as observed by another member (the witness).
 
-    It stays true forever, so it can arrive late or twice: a member that is below it has been rolled back.
+    The bound holds forever, so it can be delivered late or twice. A member below it has been rolled back.
 
     Attributes:
-        term: a term that the member had made durable.
-        has_voted: whether it had also voted in that term.
-        log_index: a committed entry that it had made durable. Uncommitted ones may be overwritten, and do not count.
-        committed: term and index of the last entry that the witness knows to be committed. The member need not have
+        term: A term that the member persisted.
+        has_voted: Whether the member also voted in that term.
+        log_index: A committed entry that the member persisted. Uncommitted entries can be overwritten and do not count.
+        committed: The term and index of the last entry that the witness knows is committed. The member need not have
             it, but every future leader must.
     """
 
@@ -82,13 +81,13 @@ class Acknowledged(NamedTuple):
     committed: tuple[int, int] = (0, 0)
 
     def merged(self, other: Acknowledged) -> Acknowledged:
-        """Return the bound that follows from both."""
+        """Return the combination of both bounds."""
         term, has_voted = max(self[:2], other[:2])
         return Acknowledged(term, has_voted, max(self.log_index, other.log_index), max(self.committed, other.committed))
 
 
 class Role(IntEnum):
-    """What a member is at the moment."""
+    """A member's current Raft role."""
 
     FOLLOWER = 0
     PRE_CANDIDATE = 1
@@ -97,7 +96,7 @@ class Role(IntEnum):
 
 
 class SoftState(NamedTuple):
-    """What is worth knowing but need not be kept."""
+    """Volatile state that is useful to the application but is not persisted."""
 
     leader_id: int = 0
     role: Role = Role.FOLLOWER
@@ -105,14 +104,14 @@ class SoftState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ConfState:
-    """A configuration as it goes into snapshots; all ids sorted.
+    """A cluster configuration, as stored in snapshots. All IDs are sorted.
 
     Attributes:
-        voters: the (incoming) voters.
-        learners: receive the log but do not count.
-        voters_outgoing: the voters being left, while the configuration is joint; else empty.
-        learners_next: outgoing voters that become learners when the joint configuration is left.
-        auto_leave: the leader proposes to leave the joint configuration by itself.
+        voters: The (incoming) voters.
+        learners: Non-voting members that receive the log.
+        voters_outgoing: The old voters of a joint configuration. Otherwise empty.
+        learners_next: Outgoing voters that become learners when the joint configuration is left.
+        auto_leave: Whether the leader automatically proposes leaving the joint configuration.
     """
 
     voters: tuple[int, ...] = ()
@@ -122,7 +121,7 @@ class ConfState:
     auto_leave: bool = False
 
     def __str__(self) -> str:
-        """Name the members as logs do: ``voters 1 2 3, learners 4``."""
+        """Format the members for logging: ``voters 1 2 3, learners 4``."""
         parts = {
             "voters": self.voters,
             "leaving": self.voters_outgoing,
@@ -134,10 +133,10 @@ class ConfState:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The state after ``index``, by name.
+    """The metadata of a snapshot of the state at ``index``.
 
-    ``data`` is opaque: small states and tests carry the state itself, everybody else sends it beside the messages and
-    leaves ``data`` empty.
+    ``data`` is opaque. Tests and small state machines put the state in it. Other applications leave it empty and send
+    the state out of band.
     """
 
     index: int = 0
@@ -147,22 +146,22 @@ class Snapshot:
 
 
 class MessageType(IntEnum):
-    """What a message says. The numbers stand on the wire: never change one, nor use 10 and 13 again.
+    """Raft message types. The values are part of the wire format: never change them, and never reuse 10 or 13.
 
     The fields that each type uses, besides ``to_id``, ``from_id`` and ``term``:
 
     ======================= =======================================================================================
     APPEND                  entries after (index, log_term), commit
-    APPEND_RESPONSE         index = last matching index; or reject, index = the refused one, reject_hint and log_term
-    HEARTBEAT               commit (never beyond what the follower is known to have) and log_term = its entry's term,
+    APPEND_RESPONSE         index = last matching index; or reject, index = rejected index, reject_hint and log_term
+    HEARTBEAT               commit (never beyond the follower's match index) and log_term = its entry's term,
                             index = the last committed entry on the leader's disk, context = read round
     HEARTBEAT_RESPONSE      context as received
-    VOTE, PRE_VOTE          index and log_term of the last entry, force = leadership is being handed over
-    (PRE_)VOTE_RESPONSE     reject; then also index = commit index and log_term = its entry's term
+    VOTE, PRE_VOTE          index and log_term of the last entry, force = leadership transfer
+    (PRE_)VOTE_RESPONSE     reject; if set, index = commit index and log_term = its entry's term
     SNAPSHOT                snapshot
-    READ_INDEX              context (asked by a follower; term 0)
+    READ_INDEX              context (sent by a follower; term 0)
     READ_INDEX_RESPONSE     index, context
-    TIMEOUT_NOW             campaign at once
+    TIMEOUT_NOW             none; the recipient campaigns immediately
     ======================= =======================================================================================
     """
 
@@ -182,9 +181,9 @@ class MessageType(IntEnum):
 
 @dataclass(slots=True)
 class Message:
-    """What one member says to another; :class:`MessageType` tells which fields count.
+    """A message between members. :class:`MessageType` lists the fields that each type uses.
 
-    Not frozen, because that more than doubles what it costs to make one, and a write on three members takes eight.
+    Not frozen, because that more than doubles the construction cost, and a write on three members takes eight messages.
     """
 
     type: MessageType
@@ -211,16 +210,16 @@ class ReadState:
 
 
 class InitialState(NamedTuple):
-    """What a member has on disk when it starts.
+    """A member's persisted state at startup.
 
     Attributes:
-        hard_state: the last one written.
-        snapshot: index, term and configuration of the state that the application starts from; index 0 for none. A new
-            cluster may be given its voters by ``Snapshot(0, 0, ConfState(voters=...))``; then every member that ever
-            joins has to begin with the same, since it is not in the log. (``RawNode.bootstrap`` puts it there.)
-        entries: those after the snapshot, without gaps.
-        applied: the application has applied the entries up to this index already; they are kept for members that lag.
-            The snapshot's configuration includes their changes.
+        hard_state: The last hard state written.
+        snapshot: The index, term and configuration of the application's initial state, with index 0 for none. A new
+            cluster can get its voters from ``Snapshot(0, 0, ConfState(voters=...))``. That is not in the log, so every
+            future member must start with the same value. ``RawNode.bootstrap`` logs the voters instead.
+        entries: The contiguous entries after the snapshot.
+        applied: The index up to which the application has already applied the entries, which are kept for lagging
+            members. The snapshot's configuration includes their changes.
     """
 
     hard_state: HardState = HardState()
@@ -230,31 +229,30 @@ class InitialState(NamedTuple):
 
 
 class Ready:
-    """What the caller has to do now. Hot: one for every batch (benchmark ``put``).
+    """The work that the caller must do next. Hot path: created for every batch (benchmark ``put``).
 
-    Order, after etcd-io/raft with asynchronous storage:
+    The order follows etcd-io/raft with asynchronous storage writes:
 
-    1. ``messages`` may leave at once, before anything is durable.
-    2. ``snapshot``, ``hard_state`` and ``entries`` are written, in one batch in this order. (If a crash can leave part
-       of a batch, then a first part: a commit index beyond the last entry found is lowered to it.) Entries replace
-       those of the same and higher indexes.
-    3. When all of it is durable: ``messages_after_persist`` leave, and ``RawNode.persisted(ready)`` is called; not
-       necessarily in this order. This holds for every ready for which ``needs_persist`` is true, even if it has
-       nothing to write.
-    4. ``committed_entries`` can be applied at any time after they were handed out (they are durable here), in order;
-       then ``RawNode.applied_to`` is called. A snapshot is loaded first, once durable, and reported by
-       ``applied_to(snapshot.index)``: no committed entries are handed out between it and that call.
+    1. ``messages`` can be sent immediately, before anything is durable.
+    2. Write ``snapshot``, ``hard_state`` and ``entries`` in one batch, in this order. If a crash can leave a partial
+       batch, it must be a prefix, and a commit index beyond the last entry found must be lowered to that entry. Entries
+       replace those with the same or higher indexes.
+    3. Once the batch is durable, send ``messages_after_persist`` and call ``RawNode.persisted(ready)``, in either
+       order. Do this whenever ``needs_persist`` is true, even if there is nothing to write.
+    4. Apply ``committed_entries`` in order at any time (they are already durable locally), then call
+       ``RawNode.applied_to``. A snapshot is loaded first, once durable, and reported with
+       ``applied_to(snapshot.index)``. No committed entries are handed out between the snapshot and that call.
 
     Attributes:
-        hard_state: to write, or None if it did not change.
-        entries: to write.
-        snapshot: to write and to load, or None.
-        committed_entries: to apply, bounded by count and bytes.
-        messages: to send now.
-        messages_after_persist: to send once this ready is durable: votes and acknowledgements.
-        read_states: reads that became linearizable at an index.
-        soft_state: role and leader, or None if they did not change.
-        needs_persist: whether ``RawNode.persisted`` has to be called with this ready.
+        hard_state: The hard state to write, or None if unchanged.
+        entries: The entries to write.
+        snapshot: The snapshot to write and load, or None.
+        committed_entries: The entries to apply, bounded by count and size.
+        messages: The messages to send now.
+        messages_after_persist: The votes and acknowledgements to send once this ready is durable.
+        read_states: The confirmed read indexes.
+        soft_state: The role and leader, or None if unchanged.
+        needs_persist: Whether ``RawNode.persisted`` must be called with this ready.
     """
 
     __slots__ = (

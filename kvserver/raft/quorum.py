@@ -1,8 +1,8 @@
-"""Arithmetic of majorities and of joint majorities (thesis 4.3): what a quorum has acknowledged, and how a vote stands.
+"""Quorum arithmetic for simple and joint majorities (thesis 4.3): committed indexes and vote results.
 
-Plain tuples and dicts. Measured with five voters: counting votes takes 450 ns like this, 180 ns with a bitarray kept
-from vote to vote, 1,430 ns with one made from the votes. A vote is counted a few times an election, so the kept bits
-would save nothing that shows, and match indexes are no bits at all.
+Uses plain tuples and dicts. With five voters, a tally takes 450 ns this way, 180 ns with a persistent bitarray, and
+1,430 ns with a bitarray built from the votes. Votes are tallied only a few times per election, so a bitarray would
+bring no measurable gain, and it cannot represent match indexes.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from collections.abc import Mapping
 from enum import IntEnum
 
 INDEX_MAX = 2**64 - 1
-"""What an empty majority has acknowledged: it never holds a joint one back."""
+"""The index acknowledged by an empty majority, so that it never limits a joint quorum."""
 
 
 class VoteResult(IntEnum):
-    """How a vote stands."""
+    """The outcome of a vote so far."""
 
     PENDING = 0
     LOST = 1
@@ -26,8 +26,8 @@ def majority_index(voters: tuple[int, ...], match: Mapping[int, int]) -> int:
     """Return the highest index that a majority of ``voters`` has acknowledged.
 
     Args:
-        voters: ids; empty gives :data:`INDEX_MAX`.
-        match: the highest acknowledged index by id; missing means 0.
+        voters: The voter IDs. If empty, the result is :data:`INDEX_MAX`.
+        match: The highest acknowledged index by ID. Missing IDs count as 0.
     """
     count = len(voters)
     if count == 1:
@@ -39,7 +39,7 @@ def majority_index(voters: tuple[int, ...], match: Mapping[int, int]) -> int:
 
 
 def majority_vote(voters: tuple[int, ...], votes: Mapping[int, bool]) -> VoteResult:
-    """Return how a vote stands among ``voters``; an empty majority has always agreed."""
+    """Return the result of a vote among ``voters``. With no voters, the vote is won."""
     count = len(voters)
     if not count:
         return VoteResult.WON
@@ -65,7 +65,7 @@ def joint_index(incoming: tuple[int, ...], outgoing: tuple[int, ...], match: Map
 
 
 def joint_vote(incoming: tuple[int, ...], outgoing: tuple[int, ...], votes: Mapping[int, bool]) -> VoteResult:
-    """Return how a vote stands that both majorities must win."""
+    """Return the result of a vote that must be won in both majorities."""
     result = majority_vote(incoming, votes)
     if not outgoing:
         return result

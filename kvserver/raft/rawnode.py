@@ -1,6 +1,6 @@
-"""The surface of the core: the algorithm, and the contract with whoever does the writing, sending and applying.
+"""The Raft API: the algorithm plus its contract with the caller, which writes, sends and applies.
 
-A turn of the caller::
+One iteration of the caller's loop::
 
     ready = node.ready()
     if ready is not None:
@@ -8,14 +8,13 @@ A turn of the caller::
         node.applied_to(index of the last applied)
     ... once the write is durable: send ready.messages_after_persist; node.persisted(ready)
 
-At most one ready waits to be persisted. While one does, ``ready`` may be called again: what it returns then has nothing
-to persist, only messages that may leave at once, committed entries and read states; what has to be written collects for
-the next one (group commit).
+At most one ready is being persisted at a time. ``ready`` can still be called during that write, but returns only
+immediate messages, committed entries and read states. New writes accumulate for the next batch (group commit).
 
-Two rules about the hard state. Its commit index is a hint: a change of it alone is written once a tick, along with
-entries if there are any. But a committed membership change is handed out only when a hard state
-that says it is committed is durable: a member that restarts never falls back behind a configuration it has acted on,
-else it could win an election by a majority that is one no longer.
+Two rules apply to the hard state. Its commit index is a hint, so a change to that alone is written once per tick,
+together with any entries. However, a committed membership change is handed out only after a hard state that commits it
+is durable. Otherwise a restarted member could revert to an older configuration and win an election with a majority that
+is no longer valid.
 """
 
 from __future__ import annotations
@@ -31,11 +30,11 @@ from kvserver.raft.messages import ConfState, Entry, EntryType, HardState, Initi
 from kvserver.raft.tracker import ProgressStatus
 
 ENTRY_MEMORY_BYTES = 140
-"""What an entry takes besides its data: the object, its index, the header of the data, its place in the list."""
+"""Per-entry memory overhead: the object, its index, the bytes header and the list slot."""
 
 
 class Status(NamedTuple):
-    """What a member knows of itself and, leading, of the others (``progress``; else empty)."""
+    """A member's Raft status. ``progress`` describes all members on the leader and is empty elsewhere."""
 
     id: int
     term: int
@@ -53,11 +52,11 @@ class Status(NamedTuple):
 
 
 class RawNode(Raft):
-    """One member's core. Not safe for use from several threads; every call returns at once.
+    """A member's Raft node. Not thread-safe. No method blocks.
 
     Args:
-        config: its settings.
-        initial: what it has on disk; nothing for a member that starts for the first time.
+        config: The node's settings.
+        initial: The persisted state, or None on a member's first start.
     """
 
     def __init__(self, config: Config, initial: InitialState | None = None) -> None:
@@ -74,18 +73,18 @@ class RawNode(Raft):
     # -- inputs ---------------------------------------------------------------------------------------------------
 
     def bootstrap(self, peers: Sequence[tuple[int, bytes]]) -> None:
-        """Found a new cluster: begin the log with one committed membership change for each founding member.
+        """Bootstrap a new cluster by starting the log with one committed membership change per initial member.
 
-        Every founding member does this with the same ``peers`` in the same order, once, on an empty log. The changes
-        are in force at once, and come out as committed entries as well. They are all in the first ready: if a crash
-        leaves only some of them on disk, nothing was promised yet, and the member has to be founded again on an empty
-        log. (A member that went on with some would take those for the whole cluster.)
+        Every initial member must call this once, on an empty log, with the same ``peers`` in the same order. The
+        changes take effect immediately and are also returned as committed entries. They are all in the first ready. If
+        a crash persists only some, nothing has been promised yet, and the member must be bootstrapped again on an empty
+        log. Otherwise it would mistake the partial list for the whole cluster.
 
         Args:
-            peers: id and context (see ``ConfChange.context``) of each founding member.
+            peers: The ID and context (see ``ConfChange.context``) of each initial member.
         """
         check(self.log.last == 0 and self.term == 0, "only an empty log can be bootstrapped")
-        check(peers, "a cluster has at least one founding member")
+        check(peers, "bootstrap requires at least one member")
         self._become_follower(1, 0)
         changes = [
             ConfChange((ConfChangeSingle(ConfChangeType.ADD_NODE, peer),), context=context) for peer, context in peers
@@ -98,25 +97,25 @@ class RawNode(Raft):
     def campaign(self) -> None:
         """Start an election without waiting for a timeout, as soon as known membership changes are applied.
 
-        The only voter of a cluster is elected two readies later: the first makes its term and vote durable, the second
-        holds its first entry as leader.
+        A sole voter becomes leader in two readies: the first persists its term and vote, and the second holds its first
+        entry as leader.
         """
         self._campaign_wanted = True
         self._handover_ticks = 0
 
     def tick(self) -> None:
-        """Let one tick pass: the unit of the election timeout and the heartbeat interval."""
+        """Advance the logical clock by one tick, the unit of the election timeout and the heartbeat interval."""
         super().tick()
         if self.log.commit > self._recorded.commit:
             self._commit_due = True
 
     def persisted(self, ready: Ready) -> None:
-        """Note that all that ``ready`` asked to persist is durable.
+        """Report that the writes of ``ready`` are durable.
 
-        Entries that were overwritten since they were handed out do not count, neither for this member's own
-        acknowledgement nor for what can be applied.
+        Entries overwritten since they were handed out count neither as acknowledged by this member nor as ready to
+        apply.
         """
-        check(ready is self._outstanding, "the persisted ready is not the one that waits to be persisted")
+        check(ready is self._outstanding, "the persisted ready is not the outstanding one")
         self._outstanding = None
         log = self.log
         if ready.snapshot is not None and ready.snapshot is log.snapshot:
@@ -130,29 +129,29 @@ class RawNode(Raft):
         self._own_entries_are_durable()
 
     def applied_to(self, index: int) -> None:
-        """Note that the state includes all entries up to ``index``, or the snapshot of that index."""
+        """Report that all entries up to ``index``, or the snapshot at that index, have been applied."""
         self.log.applied_to(index)
 
     def compact(self, index: int) -> None:
-        """Drop log entries up to ``index``, which must be applied. Members that still need them get a snapshot."""
+        """Discard log entries up to ``index``, which must be applied. Members that still need them get a snapshot."""
         self.log.compact(index)
 
     def bytes_after(self, index: int) -> int:
-        """Return about how much memory the entries after ``index`` take, or those of them that are not dropped."""
+        """Estimate the memory used by the uncompacted entries after ``index``."""
         log = self.log
         after = max(index, log.offset)
         return log.bytes_bound(after, log.last) + ENTRY_MEMORY_BYTES * (log.last - after)
 
     def index_before(self, bytes_max: int) -> int:
-        """Return the lowest index known to have no more than ``bytes_max`` bytes of data behind it."""
+        """Return the lowest index known to be followed by at most ``bytes_max`` bytes of data."""
         return self.log.index_before(bytes_max)
 
     # -- output ---------------------------------------------------------------------------------------------------
 
     def ready(self) -> Ready | None:
-        """Return what the caller has to do now, or None; see :class:`~kvserver.raft.messages.Ready`.
+        """Return the caller's pending work, or None. See :class:`~kvserver.raft.messages.Ready`.
 
-        Hot: one call a batch, no work per entry (benchmark ``put``).
+        Hot path: called once per batch, with no per-entry work (benchmark ``put``).
         """
         if self._campaign_wanted and not self._has_unapplied_conf_change():
             self._campaign_wanted = False
@@ -170,7 +169,7 @@ class RawNode(Raft):
         ready = Ready()
         limit = log.committed_limit()
         if log.handed_committed < limit:
-            # Before the hard state: a membership change that is held back makes a write of it due.
+            # Must precede the hard state, because holding back a membership change schedules a hard state write.
             limit = self._apply_limit(limit)
             if log.handed_committed < limit:
                 config = self.config
@@ -193,7 +192,7 @@ class RawNode(Raft):
         return None
 
     def _fill_persistent(self, ready: Ready) -> None:
-        """Put in what is to be made durable, and what may leave only after it."""
+        """Add the state to persist, and the messages that must wait for it."""
         log = self.log
         recorded = self._recorded
         if log.snapshot is not None:
@@ -202,7 +201,7 @@ class RawNode(Raft):
         if entries:
             ready.entries = entries
         promised = recorded.term != self.term or recorded.vote != self.vote
-        # With a snapshot too: the log before it is deleted, and may hold the last hard state.
+        # Also with a snapshot, because the log before it is deleted and may hold the last hard state.
         if promised or ready.snapshot is not None or (self._commit_due and recorded.commit != log.commit):
             ready.hard_state = self._recorded = HardState(self.term, self.vote, log.commit)
         self._commit_due = False
@@ -214,10 +213,10 @@ class RawNode(Raft):
             self._outstanding = ready
 
     def _apply_limit(self, limit: int) -> int:
-        """Return up to where entries may be handed out, given that log and snapshot allow it up to ``limit``.
+        """Return the highest index up to ``limit`` that can be handed out to be applied.
 
-        A membership change only once its commit is durable (see the module's text); if one is held back, its hard state
-        is written with the next ready.
+        A membership change is held back until its commit is durable (see the module docstring). In that case the next
+        ready includes the hard state.
         """
         log = self.log
         if log.conf_change_index <= self._durable_commit or log.conf_change_index <= log.handed_committed:
@@ -233,7 +232,7 @@ class RawNode(Raft):
         return limit
 
     def status(self) -> Status:
-        """Return a copy of what this member knows."""
+        """Return a copy of this member's status."""
         log = self.log
         progress = {}
         if self.role is Role.LEADER:

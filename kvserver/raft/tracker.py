@@ -1,12 +1,12 @@
-"""What a leader knows about each member: how far its log matches, what is under way to it, and how to send.
+"""The leader's replication progress for each member: match index, in-flight appends and flow control state.
 
 A member's progress is in one of three states::
 
-    PROBE      where its log matches is not known: one append at a time, the next after an answer or a heartbeat's
-    REPLICATE  it is known: appends are sent ahead of the answers, up to a window
-    SNAPSHOT   it needs entries that are dropped: nothing is sent until the snapshot is reported done
+    PROBE      the match index is unknown: send one append, then wait for an append or heartbeat response
+    REPLICATE  the match index is known: pipeline appends up to the inflight window
+    SNAPSHOT   the member needs compacted entries: send nothing until the snapshot is reported done
 
-``match < next`` always; ``match`` never goes back while its member stays in the configuration.
+``match < next`` always holds, and ``match`` never decreases while the member is in the configuration.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvserver.raft._invariant import check
 
 
 class ProgressState(IntEnum):
-    """How a leader sends to one member."""
+    """How the leader replicates to a member."""
 
     PROBE = 0
     REPLICATE = 1
@@ -27,19 +27,19 @@ class ProgressState(IntEnum):
 
 
 class FollowerProgress:
-    """One member, as its leader sees it.
+    """The leader's view of one member.
 
     Attributes:
-        match: its log is known to equal the leader's up to here, durably.
-        next: the index of the next entry to send.
-        state: how to send.
-        pending_snapshot: in SNAPSHOT, the index of the one sent.
-        sent_commit: the highest commit index sent along since it last probed.
-        recent_active: heard of since the last check of the quorum.
-        heartbeats: how many it has answered.
-        is_doubtful: in REPLICATE, it answered a heartbeat and lacks entries: what was sent may be lost.
-        probe_sent: in PROBE, an append is under way.
-        is_learner: does not vote.
+        match: The highest index known to be durably replicated on the member.
+        next: The index of the next entry to send.
+        state: The replication state.
+        pending_snapshot: In SNAPSHOT, the index of the snapshot sent.
+        sent_commit: The highest commit index sent since the last probe.
+        recent_active: Whether the member has responded since the last quorum check.
+        heartbeats: The number of heartbeat responses received.
+        maybe_lost: In REPLICATE, whether a heartbeat response arrived while entries were unacknowledged.
+        probe_sent: In PROBE, whether an append is in flight.
+        is_learner: Whether the member is non-voting.
     """
 
     __slots__ = (
@@ -73,7 +73,7 @@ class FollowerProgress:
 
     @property
     def inflight_count(self) -> int:
-        """Appends under way."""
+        """The number of in-flight appends."""
         return len(self._inflights)
 
     def _reset(self, state: ProgressState) -> None:
@@ -85,32 +85,32 @@ class FollowerProgress:
         self._inflight_bytes = 0
 
     def become_probe(self) -> None:
-        """Look for the matching point again; after a snapshot, behind it."""
+        """Switch to probing for the match index, starting after the snapshot if one was sent."""
         pending = self.pending_snapshot if self.state is ProgressState.SNAPSHOT else 0
         self._reset(ProgressState.PROBE)
         self.next = max(self.match, pending) + 1
         self.sent_commit = min(self.sent_commit, self.next - 1)
 
     def become_replicate(self) -> None:
-        """Send ahead from the matching point."""
+        """Switch to pipelining appends from the match index."""
         self._reset(ProgressState.REPLICATE)
         self.next = self.match + 1
 
     def become_snapshot(self, index: int) -> None:
-        """Wait for a snapshot of ``index`` to arrive."""
+        """Switch to waiting for the snapshot at ``index`` to be delivered."""
         self._reset(ProgressState.SNAPSHOT)
         self.pending_snapshot = index
         self.next = index + 1
         self.sent_commit = index
 
     def is_paused(self, messages_max: int, bytes_max: int) -> bool:
-        """Return whether nothing may be sent now."""
+        """Return whether sending to this member is paused."""
         if self.state is ProgressState.REPLICATE:
             return len(self._inflights) >= messages_max or self._inflight_bytes >= bytes_max
         return self.probe_sent or self.state is ProgressState.SNAPSHOT
 
     def sent(self, last_index: int, count: int, size: int) -> None:
-        """Note that an append with ``count`` entries up to ``last_index`` is under way."""
+        """Record that an append with ``count`` entries up to ``last_index`` was sent."""
         self.is_doubtful = False
         if self.state is ProgressState.REPLICATE:
             if count:
@@ -118,22 +118,22 @@ class FollowerProgress:
                 self._inflights.append((last_index, size))
                 self._inflight_bytes += size
         else:
-            check(self.state is ProgressState.PROBE, "an append is sent to a member that waits for a snapshot")
+            check(self.state is ProgressState.PROBE, "cannot send an append to a member that is waiting for a snapshot")
             self.probe_sent = True
 
     def free_to(self, index: int) -> None:
-        """Note that appends up to ``index`` were answered."""
+        """Free the in-flight appends up to ``index``."""
         inflights = self._inflights
         while inflights and inflights[0][0] <= index:
             self._inflight_bytes -= inflights.popleft()[1]
 
     def free_first(self) -> None:
-        """Give the oldest append up for lost, so that one can be sent."""
+        """Treat the oldest in-flight append as lost, making room for another."""
         if self._inflights:
             self._inflight_bytes -= self._inflights.popleft()[1]
 
     def maybe_update(self, index: int) -> bool:
-        """Take an acknowledgement of ``index``; tell whether it was new."""
+        """Process an acknowledgement of ``index``. Return whether the match index advanced."""
         if self.next <= index:
             self.next = index + 1
         if index <= self.match:
@@ -143,11 +143,11 @@ class FollowerProgress:
         return True
 
     def maybe_decrease(self, rejected: int, hint: int) -> bool:
-        """Take a refusal of an append after ``rejected``; tell whether it was not stale.
+        """Process a rejected append. Return False if the rejection is stale.
 
         Args:
-            rejected: the index before the refused append's entries.
-            hint: where the logs might match at best.
+            rejected: The index that precedes the rejected entries.
+            hint: The highest index at which the logs can match.
         """
         if self.state is ProgressState.REPLICATE:
             if rejected <= self.match:
@@ -163,7 +163,7 @@ class FollowerProgress:
 
 
 class ProgressStatus(NamedTuple):
-    """A copy of a member's progress, for whoever asks."""
+    """A read-only copy of a member's progress."""
 
     match: int
     next: int

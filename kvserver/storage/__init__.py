@@ -1,6 +1,6 @@
-"""Bytes on disk: the write-ahead log, snapshot files, and the file-system seam below them.
+"""On-disk storage: the write-ahead log, snapshot files and the file system abstraction under them.
 
-Knows neither Raft nor the store: records and chunks are opaque bytes.
+Records and chunks are opaque bytes. This package does not depend on Raft or the store.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""``python -m kvserver.storage.dump DIR``: what lies in a data directory, for operators.
+"""``python -m kvserver.storage.dump DIR``: inspect a data directory.
 
-Prints the segments of every log and the snapshots below DIR, each record with type, sizes and offset, and where a log
-ends. Only reads; a node may be running, whose last frame may then look torn. Exit code 0 if all is sound (a torn tail
-is: the next start cuts it off), 1 on damage, 2 if there is nothing to read.
+Prints the WAL segments and snapshots under DIR, each record's type, sizes and offset, and where each log ends. It is
+read-only and safe on a running node, whose last frame may appear torn. Exits with 0 if everything is intact (including
+a torn tail, which the next start truncates), 1 on corruption, and 2 if there is nothing to read.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ from kvserver.storage.wal import SEGMENT_SUFFIX
 
 
 def dump(fs: FileSystem, directory: str, out: TextIO, *, records: bool = True) -> int:
-    """Prints a directory and those below it.
+    """Print the logs and snapshots in a directory tree.
 
     Args:
-        fs: the file system.
-        directory: where to begin.
-        out: where to print.
-        records: every record, not only the segments.
+        fs: The file system.
+        directory: The root of the tree.
+        out: The output stream.
+        records: Whether to list every record in addition to the segments.
 
     Returns:
         The exit code.
     """
     found, damaged = _dump_tree(fs, directory.rstrip("/") or "/", out, records=records)
     if not found:
-        print(f"{directory}: no WAL segments (*{SEGMENT_SUFFIX}) or snapshots (*{SNAPSHOT_SUFFIX}) here", file=out)
+        print(f"{directory}: no WAL segments (*{SEGMENT_SUFFIX}) or snapshots (*{SNAPSHOT_SUFFIX}) found", file=out)
         return 2
     return 1 if damaged else 0
 
@@ -64,14 +64,14 @@ def _dump_tree(fs: FileSystem, directory: str, out: TextIO, *, records: bool) ->
 
 def _dump_log(fs: FileSystem, directory: str, names: list[str], out: TextIO, *, records: bool) -> int:
     damaged = 0
-    previous: tuple[int, int] | None = None  # sequence and chain CRC at the end of the segment before, if it was sound
+    previous: tuple[int, int] | None = None  # sequence and final chain CRC of the previous segment, if it was intact
     print(f"log {directory}: {len(names)} segments", file=out)
     for name in names:
         path = join(directory, name)
         try:
             sequence = int(name.removesuffix(SEGMENT_SUFFIX), 16)
         except ValueError:
-            print(f"  {name}: DAMAGED: not the name of a WAL segment", file=out)
+            print(f"  {name}: DAMAGED: invalid WAL segment name", file=out)
             damaged += 1
             continue
         file = fs.open(path)
@@ -94,8 +94,8 @@ def _dump_log(fs: FileSystem, directory: str, names: list[str], out: TextIO, *, 
             count = _dump_frames(reader, path, out, records=records)
             if reader.torn is not None:
                 print(
-                    f"    torn tail at byte {reader.end}: {reader.torn}; the next start cuts it off "
-                    "(or a node is writing just now)",
+                    f"    torn tail at byte {reader.end}: {reader.torn}; the next start will truncate it (or "
+                    "a running node is still writing it)",
                     file=out,
                 )
             print(f"    {count} records, end at byte {reader.end}, chain CRC {reader.chain:08x}", file=out)
@@ -143,15 +143,17 @@ def _dump_snapshots(fs: FileSystem, directory: str, names: list[str], out: TextI
         print(f"  {info.name}: index {info.index}, term {info.term}, {info.size_bytes} bytes, {state}", file=out)
     for name in names:
         if name.endswith(BROKEN_SUFFIX):
-            print(f"  {name}: set aside earlier", file=out)
+            print(f"  {name}: previously marked as broken", file=out)
     return damaged
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The command."""
-    parser = argparse.ArgumentParser(prog="python -m kvserver.storage.dump", description="Print a data directory.")
-    parser.add_argument("directory", metavar="DIR", help="a data directory, or a log's or the snapshots' directory")
-    parser.add_argument("-q", "--quiet", action="store_true", help="segments and snapshots only, not each record")
+    """Run the command and return its exit code."""
+    parser = argparse.ArgumentParser(
+        prog="python -m kvserver.storage.dump", description="Print the WAL segments and snapshots in a data directory."
+    )
+    parser.add_argument("directory", metavar="DIR", help="a data, WAL or snapshot directory")
+    parser.add_argument("-q", "--quiet", action="store_true", help="list segments and snapshots, but not records")
     options = parser.parse_args(arguments)
     try:
         return dump(OsFileSystem(), options.directory, sys.stdout, records=not options.quiet)

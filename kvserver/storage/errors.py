@@ -1,9 +1,9 @@
-"""What can go wrong on disk, told apart by what has to happen next.
+"""Storage errors, classified by the action they require.
 
-``WalError`` and ``SnapshotError``: the files are not what they should be (foreign, of another format, missing).
-``CorruptionError``: bytes that were durable have changed; the node must not start from them. ``StorageFailedError``:
-the disk refused a write or a sync; nothing may be acknowledged from then on, the process has to end. All of them are
-``StartupError``: their text names the file and says what to do.
+``WalError`` and ``SnapshotError``: files are missing, foreign or in an unsupported format. ``CorruptionError``: durable
+data has changed, and the node must not start from it. ``StorageFailedError``: a write or sync failed, so nothing more
+may be acknowledged and the process must exit. All are subclasses of ``StartupError``, and their messages name the file
+and the fix.
 """
 
 from __future__ import annotations
@@ -12,26 +12,26 @@ from kvserver.errors import DataDirError
 
 REFUSED_HINT = (
     "nothing was changed on disk. Restore this member from a snapshot or backup; in a cluster, remove it, "
-    "delete its data directory and add it anew"
+    "delete its data directory and add it again"
 )
-"""What an operator does about a damaged log."""
+"""The recovery advice for a corrupt log."""
 
 
 class WalError(DataDirError):
-    """The log cannot be used as it lies there: missing, foreign, of another format, or asked for what it lacks."""
+    """The log is missing, foreign or in an unsupported format, or does not contain the requested position."""
 
 
 class CorruptionError(DataDirError):
-    """Durable bytes of a log or a snapshot have changed, or are missing in the middle.
+    """Durable data in a log or snapshot has changed, or is missing from the middle.
 
     Attributes:
-        path: the file.
-        offset: byte offset in it.
-        expected: what should have been there.
+        path: The corrupt file.
+        offset: The byte offset of the corruption.
+        expected: A description of the expected data.
     """
 
     def __init__(self, path: str, offset: int, expected: str, found: str, hint: str = REFUSED_HINT) -> None:
-        super().__init__(f"{path}: damaged at byte {offset}: expected {expected}, found {found}; {hint}")
+        super().__init__(f"{path}: corrupt at byte {offset}: expected {expected}, found {found}; {hint}")
         self.path = path
         self.offset = offset
         self.expected = expected
@@ -39,11 +39,11 @@ class CorruptionError(DataDirError):
 
 
 class StorageFailedError(DataDirError):
-    """The disk refused. Final for the log or the snapshot that raised it.
+    """A disk operation failed. The log or snapshot that raised the error is permanently unusable.
 
-    What the kernel did with the pages of a failed sync is unknown, so a retry would prove nothing.
+    After a failed sync the state of the kernel's dirty pages is unknown, so a successful retry would prove nothing.
     """
 
 
 class SnapshotError(DataDirError):
-    """A snapshot cannot be used as it lies there: missing, or of another format."""
+    """A snapshot is missing or in an unsupported format."""

@@ -1,4 +1,4 @@
-"""The frame: how one batch of records lies in a WAL segment. Layout and checksums only; no files here.
+"""The WAL frame format, which stores one batch of records. Layout and checksums only, no file I/O.
 
 ::
 
@@ -8,26 +8,26 @@
          5     1  record type (1..255), 0 if the payload is a list of records or a segment header
          6     1  flags: 1 payload is a zstd frame, 2 payload is a list of records, 4 segment header
          7     1  reserved, 0
-         8     4  stored length: bytes of payload as they lie here
+         8     4  stored length: bytes of payload on disk
         12     4  raw length: bytes of payload after decompression
         16     4  header CRC32-C of bytes 0..15, seeded with segment and offset
-        20     4  chain CRC32-C of bytes 0..15 and the stored payload, seeded with the chain CRC of the frame before
+        20     4  chain CRC32-C of bytes 0..15 and the stored payload, seeded with the previous frame's chain CRC
         24     n  stored payload
       24+n   1-8  trailer: 0xff up to the next multiple of 8
 
-All integers are little-endian. Why two checksums and a trailer:
+All integers are little-endian. The two checksums and the trailer have different purposes:
 
-- The *header CRC* makes the lengths trustworthy when the payload is not, and its seed ties a frame to its place: bytes
-  of a frame that turn up elsewhere (a misdirected write, a log stored as a value) are not taken for one.
-- The *chain CRC* proves that nothing before the frame is missing or was exchanged, over segment boundaries too.
-- The *trailer* is never zero, so a frame whose last byte is zero was not written to its end.
+- The *header CRC* validates the lengths even if the payload is corrupt. Its seed binds a frame to its position, so
+  frame bytes that appear elsewhere (a misdirected write, a log stored as a value) are not mistaken for a frame.
+- The *chain CRC* proves that no earlier frame is missing or replaced, even across segment boundaries.
+- The *trailer* is never zero, so a frame whose last byte is zero was not completely written.
 
-A list of records is ``(type: u8, length: u32, payload)`` one behind the other. One frame is written and synced at a
-time, so a batch that fits one frame is durable as a whole or not at all.
+A list of records is a sequence of ``(type: u8, length: u32, payload)``. Frames are written and synced one at a time, so
+a batch that fits in one frame is atomic.
 
-CRC: ``google_crc32c.extend``. Both it and the ``crc32c`` package use the CPU's instruction and take 2.8 us for 60 KB;
-for a header of 16 bytes this one takes 0.19 us against 0.27 us, and two of those are on the path of every write. (At
-1 MiB ``crc32c`` is 2.5 times faster; frames are hardly ever so large.)
+The CRC is ``google_crc32c.extend``. Like the ``crc32c`` package, it uses the CPU instruction and takes 2.8 us for 60
+KB. For a 16-byte header it takes 0.19 us instead of 0.27 us, and every write computes two of those. ``crc32c`` is 2.5
+times faster at 1 MiB, but frames are rarely that large.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ FLAG_SEGMENT_HEADER = 4
 KNOWN_FLAGS = FLAG_ZSTD | FLAG_LIST | FLAG_SEGMENT_HEADER
 
 HEAD = struct.Struct("<IBBBBII")
-"""magic, version, record type, flags, reserved, stored length, raw length: what the header CRC covers."""
+"""The fields covered by the header CRC: magic, version, record type, flags, reserved, stored length, raw length."""
 HEAD_BYTES = HEAD.size
 CRCS = struct.Struct("<II")
 HEADER_BYTES = HEAD_BYTES + CRCS.size
@@ -57,7 +57,7 @@ TRAILERS = tuple(b"\xff" * count for count in range(FRAME_ALIGN + 1))
 RECORD_HEAD = struct.Struct("<BI")
 RECORD_HEAD_BYTES = RECORD_HEAD.size
 SEGMENT_HEAD = struct.Struct("<QI")
-"""Sequence number of the segment, chain CRC at the end of the segment before it; the WAL's metadata follows."""
+"""The segment's sequence number and the previous segment's final chain CRC. The WAL metadata follows."""
 
 crc32c_extend = google_crc32c.extend
 
@@ -66,10 +66,10 @@ assert HEADER_BYTES % FRAME_ALIGN == 0
 
 
 def place_seed(segment: int, offset: int) -> int:
-    """The seed of a header CRC: different for each offset of a segment, and for each segment at one offset.
+    """Return the header CRC seed, which differs between offsets in a segment and between segments at an offset.
 
-    The frame at offset 0, the segment header, has one seed in all segments, so that a renamed file can be told by the
-    number inside it.
+    The segment header at offset 0 has the same seed in all segments, so a renamed file can be identified by the
+    sequence number inside it.
     """
     if offset == 0:
         return 0
@@ -77,7 +77,7 @@ def place_seed(segment: int, offset: int) -> int:
 
 
 def frame_bytes(stored_bytes: int) -> int:
-    """Length of a frame with a payload of so many stored bytes; a multiple of 8.
+    """Return the frame length, a multiple of 8, for a stored payload size.
 
     >>> frame_bytes(0), frame_bytes(7), frame_bytes(8)
     (32, 32, 40)
@@ -88,16 +88,16 @@ def frame_bytes(stored_bytes: int) -> int:
 def encode_frame(
     segment: int, offset: int, chain: int, record_type: int, flags: int, stored: bytes, raw_bytes: int
 ) -> tuple[bytes, int]:
-    """Builds one frame. Hot: once for every WAL write.
+    """Encode one frame. Hot path: called for every WAL write.
 
     Args:
-        segment: sequence number of the segment it goes to.
-        offset: byte offset it goes to.
-        chain: chain CRC of the frame before.
-        record_type: see the layout.
-        flags: see the layout.
-        stored: the payload as it will lie on disk.
-        raw_bytes: its length after decompression.
+        segment: The sequence number of the target segment.
+        offset: The byte offset in that segment.
+        chain: The chain CRC of the previous frame.
+        record_type: See the module docstring.
+        flags: See the module docstring.
+        stored: The payload as stored on disk.
+        raw_bytes: The uncompressed payload length.
 
     Returns:
         The frame and its chain CRC.
@@ -111,13 +111,13 @@ def encode_frame(
 
 
 def encode_segment_header(segment: int, chain: int, metadata: bytes) -> tuple[bytes, int]:
-    """The frame a segment starts with, and its chain CRC."""
+    """Return a segment's header frame and its chain CRC."""
     payload = SEGMENT_HEAD.pack(segment, chain) + metadata
     return encode_frame(segment, 0, chain, 0, FLAG_SEGMENT_HEADER, payload, len(payload))
 
 
 def pack_records(records: Sequence[tuple[int, bytes]]) -> bytes:
-    """The payload of a frame that holds several records.
+    """Encode several records as one frame payload.
 
     >>> list(unpack_records(pack_records([(1, b"entry"), (2, b"")])))
     [(1, b'entry'), (2, b'')]
@@ -131,15 +131,15 @@ def pack_records(records: Sequence[tuple[int, bytes]]) -> bytes:
 
 
 def unpack_records(payload: bytes) -> Iterator[tuple[int, bytes]]:
-    """The records of a list payload.
+    """Yield the records of a list payload.
 
     Raises:
-        ValueError: the lengths do not fit.
+        ValueError: A record extends past the end of the payload.
     """
     offset, end = 0, len(payload)
     while offset < end:
         if offset + RECORD_HEAD.size > end:
-            raise ValueError(f"a record head at byte {offset} of {end}")
+            raise ValueError(f"a truncated record header at byte {offset} of {end}")
         record_type, length = RECORD_HEAD.unpack_from(payload, offset)
         offset += RECORD_HEAD.size
         if offset + length > end:

@@ -1,14 +1,14 @@
-"""The file-system seam: every file access of this package goes through :class:`FileSystem`.
+"""The file system abstraction. All file access in this package goes through :class:`FileSystem`.
 
-Production uses :class:`OsFileSystem`; tests and the simulator bring their own, which loses, tears, flips and fails at
-any call. The seam therefore has few calls, each with one stated durability effect:
+Production uses :class:`OsFileSystem`. Tests and the simulator inject implementations that can lose, tear or corrupt
+writes and fail any call. The interface is therefore small, with explicit durability guarantees:
 
-- ``File.pwritev(durable=True)`` returns only when these bytes survive a power loss; other writes are not covered.
-- ``File.fdatasync`` covers all earlier writes, truncations and preallocations of that file.
-- ``FileSystem.fsync_dir`` covers creations, renames and removals in that directory; nothing else does.
+- ``File.pwritev(durable=True)`` returns once those bytes would survive a power loss. It does not cover other writes.
+- ``File.fdatasync`` covers all earlier writes, truncations and preallocations of the file.
+- Only ``FileSystem.fsync_dir`` covers creations, renames and removals in a directory.
 
-Errors are ``OSError`` as the system gives them. Text for operators, retries and policy do not belong here; the one
-exception is the lock, whose failure is an answer rather than an error of the device.
+Failures are raised as plain ``OSError``. Operator messages, retries and policy belong in higher layers. The exception
+is a lock held by another process, which is an expected result rather than a device error.
 """
 
 from __future__ import annotations
@@ -27,85 +27,85 @@ FILE_MODE = 0o600
 
 
 class File(Protocol):
-    """An open file, addressed by offset: no cursor, so nothing to lose track of after an error."""
+    """An open file with positional I/O. There is no cursor to become inconsistent after an error."""
 
     def pread(self, size: int, offset: int) -> bytes:
-        """At most ``size`` bytes from ``offset``; fewer only at the end of the file."""
+        """Read ``size`` bytes at ``offset``, or fewer at the end of the file."""
 
     def written(self, offset: int) -> list[tuple[int, int]]:
-        """The ranges from ``offset`` on in which something may have been written; all other bytes there are zero."""
+        """Return the ranges from ``offset`` on that may contain data. All other bytes are zero."""
 
     def pwritev(self, buffers: Sequence[bytes | memoryview], offset: int, *, durable: bool = False) -> int:
-        """Writes the buffers one behind the other; returns how many bytes were taken (may be fewer than given).
+        """Write the buffers consecutively and return the number of bytes written, which may be short.
 
         Args:
-            buffers: what to write.
-            offset: where, in bytes from the start.
-            durable: return only when the bytes taken would survive a power loss.
+            buffers: The data to write.
+            offset: The byte offset in the file.
+            durable: Whether to wait until the written bytes would survive a power loss.
         """
 
     def start_writeback(self, offset: int, size: int) -> None:
-        """Lets the device begin with what was written there, so that :meth:`fdatasync` has less to wait for."""
+        """Start asynchronous writeback of a range, to shorten a later :meth:`fdatasync`."""
 
     def fdatasync(self) -> None:
-        """Makes all earlier changes of this file durable: data and size, not the directory entry."""
+        """Make all earlier changes to the file's data and size durable. Does not cover the directory entry."""
 
     def preallocate(self, size: int) -> None:
-        """Reserves blocks up to ``size`` bytes, reading as zeros; never shortens. ENOSPC comes here, not later."""
+        """Reserve zero-filled blocks up to ``size`` bytes, so that ENOSPC is raised now. Never shrinks the file."""
 
     def truncate(self, size: int) -> None:
-        """Cuts the file to ``size`` bytes."""
+        """Truncate the file to ``size`` bytes."""
 
     def size(self) -> int:
-        """Length in bytes."""
+        """Return the file size in bytes."""
 
     def close(self) -> None:
-        """Closes; idempotent."""
+        """Close the file. Idempotent."""
 
 
 class Lock(Protocol):
     """A held lock."""
 
     def release(self) -> None:
-        """Gives it up; idempotent."""
+        """Release the lock. Idempotent."""
 
 
 class FileSystem(Protocol):
-    """What storage needs of a file system. Paths are absolute or relative strings, ``/``-joined by :func:`join`."""
+    """The file system operations that storage needs. Paths are absolute or relative, and built with :func:`join`."""
 
     def open(self, path: str, *, create: bool = False, write: bool = False) -> File:
-        """Opens a file.
+        """Open a file.
 
         Args:
-            path: the file.
-            create: make it; an existing one is an error (``FileExistsError``). Implies ``write``.
-            write: open for writing too.
+            path: The file path.
+            create: Create the file, raising ``FileExistsError`` if it exists. Implies ``write``.
+            write: Open for writing as well as reading.
         """
 
     def mkdir(self, path: str) -> None:
-        """Makes a directory and its parents (mode 0700) and makes the new entries durable; an existing one is fine."""
+        """Durably create a directory and its parents with mode 0700. Does nothing if the directory exists."""
 
     def listdir(self, path: str) -> list[str]:
-        """Names in the directory, sorted. ``FileNotFoundError`` if there is none."""
+        """Return the sorted names in a directory. Raises ``FileNotFoundError`` if it does not exist."""
 
     def is_dir(self, path: str) -> bool:
-        """Whether the path is a directory."""
+        """Return whether the path is a directory."""
 
     def rename(self, source: str, target: str) -> None:
-        """Renames within one directory, replacing the target atomically; durable after :meth:`fsync_dir`."""
+        """Rename within one directory, atomically replacing the target. Durable after :meth:`fsync_dir`."""
 
     def unlink(self, path: str) -> None:
-        """Removes a file; durable after :meth:`fsync_dir`."""
+        """Remove a file. Durable after :meth:`fsync_dir`."""
 
     def fsync_dir(self, path: str) -> None:
-        """Makes earlier creations, renames and removals in this directory durable."""
+        """Make earlier creations, renames and removals in the directory durable."""
 
     def lock(self, path: str) -> Lock:
-        """Takes the exclusive lock behind this path or raises ``DataDirError`` at once if somebody holds it."""
+        """Acquire an exclusive file lock without blocking. Raises ``DataDirError`` if it is already held."""
 
 
 def join(directory: str, name: str) -> str:
-    """The path of ``name`` in ``directory``.
+    """Return the path of ``name`` in ``directory``.
 
     >>> join("data/wal", "1.wal")
     'data/wal/1.wal'
@@ -114,7 +114,7 @@ def join(directory: str, name: str) -> str:
 
 
 def write_all(file: File, data: bytes, offset: int) -> None:
-    """Writes all of ``data`` (not durably): a short write is continued, and an error of the rest is raised."""
+    """Write all of ``data`` without syncing, continuing after short writes."""
     written = file.pwritev((data,), offset)
     while written < len(data):
         taken = file.pwritev((memoryview(data)[written:],), offset + written)
@@ -124,7 +124,7 @@ def write_all(file: File, data: bytes, offset: int) -> None:
 
 
 class _WriteFlags:
-    """Whether this system has a durable write in one call; found out at the first one."""
+    """Whether the system supports a durable write in one call. Detected on the first such write."""
 
     dsync: int = getattr(os, "RWF_DSYNC", 0)
 
@@ -133,7 +133,7 @@ _write_flags = _WriteFlags()
 
 
 class OsFile:
-    """A file of the operating system."""
+    """A :class:`File` backed by an OS file descriptor."""
 
     __slots__ = ("_fd",)
 
@@ -155,7 +155,7 @@ class OsFile:
         return b"".join(parts)
 
     def written(self, offset: int) -> list[tuple[int, int]]:
-        # All ranges before anything is read there: what was read, or read ahead, counts as written.
+        # Collect all ranges before reading any, because pages that were read or read ahead are reported as data.
         size = self.size()
         if not hasattr(os, "SEEK_DATA"):
             return [(offset, size)] if offset < size else []
@@ -165,41 +165,41 @@ class OsFile:
                 start = os.lseek(self._fd, offset, os.SEEK_DATA)
                 offset = os.lseek(self._fd, start, os.SEEK_HOLE)
             except OSError as error:
-                if error.errno == errno.ENXIO:  # nothing follows
+                if error.errno == errno.ENXIO:  # no more data
                     break
                 if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):
                     raise
-                start, offset = offset, size  # the file system cannot tell
+                start, offset = offset, size  # the file system does not report holes
             ranges.append((start, offset))
         return ranges
 
     def pwritev(self, buffers: Sequence[bytes | memoryview], offset: int, *, durable: bool = False) -> int:
-        # Hot: one call a WAL batch. RWF_DSYNC makes it one system call instead of write + fdatasync: the disk thread
-        # gives up and has to win back the interpreter lock once, not twice.
+        # Hot path: one call per WAL batch. RWF_DSYNC replaces write + fdatasync with one system call, so the disk
+        # thread releases and reacquires the GIL once instead of twice.
         if durable and _write_flags.dsync:
             try:
                 return os.pwritev(self._fd, buffers, offset, _write_flags.dsync)
             except OSError as error:
                 if error.errno not in (errno.EOPNOTSUPP, errno.ENOSYS):
                     raise
-                _write_flags.dsync = 0  # nothing was written; this system does not know the flag
+                _write_flags.dsync = 0  # nothing was written; the flag is unsupported
         taken = os.pwritev(self._fd, buffers, offset)
         if durable:
             self.fdatasync()
         return taken
 
     def start_writeback(self, offset: int, size: int) -> None:
-        # To drop pages from the cache the system writes the changed ones first, and does not wait for them. (What the
-        # call is for does no harm: nobody reads the log again soon.)
+        # POSIX_FADV_DONTNEED starts writeback of dirty pages without waiting. Evicting the pages is harmless, because
+        # the log is not read again soon.
         if hasattr(os, "posix_fadvise"):
-            with contextlib.suppress(OSError):  # not every file system takes the hint; of errors fdatasync tells
+            with contextlib.suppress(OSError):  # the hint is optional; fdatasync reports real errors
                 os.posix_fadvise(self._fd, offset, size, os.POSIX_FADV_DONTNEED)
 
     def fdatasync(self) -> None:
         if sys.platform == "darwin":
             import fcntl
 
-            fcntl.fcntl(self._fd, fcntl.F_FULLFSYNC)  # fsync there leaves the data in the drive's cache
+            fcntl.fcntl(self._fd, fcntl.F_FULLFSYNC)  # on macOS, fsync leaves the data in the drive's cache
         else:
             os.fdatasync(self._fd)
 
@@ -213,7 +213,7 @@ class OsFile:
             except OSError as error:
                 if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS):
                     raise
-                self.truncate(size)  # file systems without it: a sparse file still reads as zeros
+                self.truncate(size)  # no fallocate support: a sparse file also reads as zeros
         else:
             self.truncate(size)
 
@@ -224,7 +224,7 @@ class OsFile:
         return os.fstat(self._fd).st_size
 
     def try_lock(self) -> bool:
-        """Locks the file until it is closed; returns False if somebody else has."""
+        """Lock the file until it is closed. Return False if it is already locked."""
         import fcntl
 
         try:
@@ -240,7 +240,7 @@ class OsFile:
 
 
 class OsLock:
-    """A lock held on an open file: the system gives it up when the process ends, however it ends."""
+    """A lock on an open file. The OS releases it when the process exits, even after a crash."""
 
     __slots__ = ("_file",)
 
@@ -252,7 +252,7 @@ class OsLock:
 
 
 class OsFileSystem:
-    """The operating system's file system. Directories are made 0700, files 0600."""
+    """The real file system. Creates directories with mode 0700 and files with mode 0600."""
 
     def open(self, path: str, *, create: bool = False, write: bool = False) -> OsFile:
         flags = os.O_RDWR if create or write else os.O_RDONLY
@@ -273,7 +273,7 @@ class OsFileSystem:
             try:
                 os.mkdir(directory, DIRECTORY_MODE)
             except FileExistsError:
-                if not os.path.isdir(directory):  # otherwise another member was quicker: several may share a parent
+                if not os.path.isdir(directory):  # members that share a parent may race to create it
                     raise
             self.fsync_dir(os.path.dirname(directory) or ".")
 
@@ -313,7 +313,7 @@ class OsFileSystem:
 
 
 def _holder(lock_file: OsFile) -> str:
-    """Who holds a lock, for people."""
+    """Describe the lock holder for an error message."""
     pid = b""
     with contextlib.suppress(OSError):
         pid = lock_file.pread(32, 0).strip()

@@ -1,28 +1,27 @@
-"""Reading one WAL segment: its frames in order, and the verdict on the place where they end.
+"""Reads the frames of one WAL segment and classifies how they end.
 
-A segment file is a header frame, frames, and zeros up to its preallocated size. The reader yields every frame that
-verifies (header CRC, chain CRC, trailer) and stops at the first that does not. That place is one of
+A segment file is a header frame, data frames, and zeros up to its preallocated size. The reader yields every valid
+frame (header CRC, chain CRC, trailer) and stops at the first invalid one. That position is one of:
 
-- the *clean end*: everything from there on is zero, or the file ends;
-- a *torn tail*: what a power loss leaves of the one write that was in flight. It was never acknowledged and is cut off;
-- *damage*: anything else. Raises :class:`CorruptionError`; nothing is cut, nothing behind it is served.
+- a *clean end*: only zeros follow, or the file ends;
+- a *torn tail*: the remains of the write in flight at a power loss. It was never acknowledged and is truncated;
+- *corruption*: anything else. :class:`CorruptionError` is raised, nothing is truncated, and no later data is served.
 
-How torn and damaged are told apart. The writer has one frame in flight: it starts a frame only after the one before is
-durable, and a segment gets its name only after its header is durable. So only the last frame of the last segment can
-be torn, and a valid frame anywhere behind a bad one proves that the bad one had been durable: damage. For the last
-frame, the assumption is the usual one about disks: a sector (512 bytes) is written whole or not at all, or the write
-stops at some byte and nothing behind it is written. The file was all zeros there. The writer sees to it that no part of
-a frame that lies in one sector is ever all zero (it starts with a magic, ends with a non-zero trailer, and a raw
-payload is shorter than a sector or does not compress), hence:
+Distinguishing a torn write from corruption relies on the writer having one frame in flight. It starts a frame only
+after the previous one is durable, and renames a segment only after its header is durable. Only the last frame of the
+last segment can therefore be torn, and a valid frame after a bad one proves corruption. For the last frame, the usual
+disk model applies: a 512-byte sector is written atomically, or the write stops at some byte and nothing after it is
+written. The file was previously all zeros there. The writer ensures that a frame's part of any sector is never all
+zeros: a frame starts with a magic number and ends with a non-zero trailer, and a raw payload is either shorter than a
+sector or incompressible. Therefore:
 
-- header valid, checksum wrong: torn if the file ends inside the frame, or the frame's last byte is zero, or some
-  sector's part of it is all zero. Else every sector of it provably reached the disk: damage, although nothing follows.
-- header not valid: torn if nothing behind the header's place is written, or one sector's part of the header is all
-  zero. Else damage.
+- Valid header, bad checksum: torn if the file ends inside the frame, the frame's last byte is zero, or its part of some
+  sector is all zeros. Otherwise every sector reached the disk, so it is corrupt even if nothing follows.
+- Invalid header: torn if nothing after the header was written, or its part of some sector is all zeros. Otherwise it is
+  corrupt.
 
-What this cannot see, and the layers above may (members compare hashes, and the commit index outlives the log): whole
-frames at the very end zeroed exactly, the last segment file removed, or damage of the last frame that happens to look
-like an unwritten sector.
+This cannot detect whole trailing frames being zeroed, removal of the last segment file, or corruption of the last frame
+that looks like an unwritten sector. Higher layers may: members compare hashes, and the commit index outlives the log.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ _ZEROS = bytes(limits.WAL_READ_BYTES)
 
 
 class Frame(NamedTuple):
-    """A frame that verified."""
+    """A verified frame."""
 
     offset: int
     end: int
@@ -72,7 +71,7 @@ class Frame(NamedTuple):
 
 
 class SegmentHeader(NamedTuple):
-    """The header of a segment file: which log it belongs to and where in the log it begins."""
+    """A segment header, which identifies the log and the segment's position in it."""
 
     sequence: int
     previous_chain: int
@@ -82,10 +81,10 @@ class SegmentHeader(NamedTuple):
 
 
 class SegmentReader:
-    """Reads one segment from its start.
+    """Reads one segment from the start.
 
-    After :meth:`frames` is exhausted, ``end`` is the offset behind the last good frame, ``chain`` the CRC there,
-    and ``torn`` says why the rest is to be cut off, or is None.
+    Once :meth:`frames` is exhausted, ``end`` is the offset after the last valid frame and ``chain`` is the CRC there.
+    ``torn`` describes the torn tail to truncate, or is None.
     """
 
     def __init__(self, file: File, path: str, sequence: int, *, last: bool) -> None:
@@ -97,17 +96,17 @@ class SegmentReader:
         self.end = 0
         self.chain = 0
         self.last_start = 0
-        """Offset of the last good frame; 0 is the header."""
+        """The offset of the last valid frame, or 0 for the header."""
         self.torn: str | None = None
         self.torn_end = 0
-        """Behind the last byte of the torn tail that is not zero."""
+        """The offset after the last non-zero byte of the torn tail."""
 
     def header(self) -> SegmentHeader:
-        """Reads the header frame.
+        """Read the header frame.
 
         Raises:
-            WalError: not a WAL segment, or of another format.
-            CorruptionError: damaged, or the file has another segment's name.
+            WalError: The file is not a WAL segment or has an unsupported format.
+            CorruptionError: The header is corrupt or does not match the file name.
         """
         start = self._file.pread(HEADER_BYTES, 0)
         expected = f"the header of WAL segment {self._sequence}"
@@ -121,7 +120,8 @@ class SegmentReader:
                 raise CorruptionError(self._path, 0, expected, "zeros")
             raise WalError(
                 f"{self._path}: not a WAL segment: expected magic {MAGIC_BYTES.hex()} at byte 0, found "
-                f"{start[:4].hex()}; if this is the right data directory the file is damaged or foreign"
+                f"{start[:4].hex()}; if this is the right data directory, the file is corrupt or from another "
+                "program"
             )
         if version != FORMAT_VERSION and intact:
             raise WalError(
@@ -150,11 +150,11 @@ class SegmentReader:
         return SegmentHeader(sequence, previous_chain, stored[SEGMENT_HEAD.size :], chain, end)
 
     def frames(self) -> Iterator[Frame]:
-        """The frames behind the header, each verified before it is yielded; then sets the verdict.
+        """Yield the verified frames after the header, then set ``torn``.
 
         Raises:
-            WalError: not a WAL segment, or of another format.
-            CorruptionError: damage, see the module's rules.
+            WalError: The file is not a WAL segment or has an unsupported format.
+            CorruptionError: The segment is corrupt. See the module docstring.
         """
         header = self.header()
         offset, chain = header.end, header.chain
@@ -188,7 +188,7 @@ class SegmentReader:
                 break
             frame = Frame(offset, end, record_type, flags, stored, raw_bytes, chain)
             offset = end
-            # Set before the yield: who stops here knows how far the log is good.
+            # Set before yielding, so that a caller that stops early knows how much of the log is valid.
             self.end, self.chain, self.last_start = offset, chain, frame.offset
             yield frame
         self.torn = self._judge(offset)
@@ -196,7 +196,7 @@ class SegmentReader:
     def _check_head(
         self, offset: int, version: int, flags: int, reserved: int, stored_bytes: int, raw_bytes: int
     ) -> None:
-        """Refuses what an intact header of this program cannot say."""
+        """Reject header values that this version never writes."""
         if version != FORMAT_VERSION or flags & ~KNOWN_FLAGS or reserved:
             raise WalError(
                 f"{self._path}: frame at byte {offset} has format version {version}, flags {flags:#x}; this program "
@@ -204,20 +204,20 @@ class SegmentReader:
             )
         if raw_bytes > limits.WAL_FRAME_BYTES_MAX or stored_bytes > limits.WAL_FRAME_BYTES_MAX:
             raise WalError(
-                f"{self._path}: frame at byte {offset} has {raw_bytes} bytes, at most {limits.WAL_FRAME_BYTES_MAX} are "
-                "read; start the version that wrote it"
+                f"{self._path}: frame at byte {offset} has {raw_bytes} bytes, over the limit of "
+                f"{limits.WAL_FRAME_BYTES_MAX}; start the version that wrote it"
             )
         if flags & FLAG_SEGMENT_HEADER:
             raise CorruptionError(self._path, offset, "a frame of records", "a segment header")
 
     def _judge(self, offset: int) -> str | None:
-        """Why the log ends at ``offset``: None for a clean end, a text for a torn tail; raises on damage."""
+        """Return None for a clean end at ``offset``, or a description of the torn tail. Raise on corruption."""
         nonzero_end = self._nonzero_end(offset)
         if nonzero_end == offset:
             return None
         header_end = offset + HEADER_BYTES
         header = self._file.pread(HEADER_BYTES, offset)
-        end = None  # of the bad frame, where its header tells
+        end = None  # of the bad frame, if its header is valid
         if (
             len(header) == HEADER_BYTES
             and header[:4] == MAGIC_BYTES
@@ -226,31 +226,31 @@ class SegmentReader:
         ):
             end = offset + frame_bytes(HEAD.unpack_from(header)[5])
         what = "a valid frame or zeros to the end of the file"
-        found = "a frame whose checksum does not fit" if end is not None else f"bytes {header.hex()}"
+        found = "a frame with a checksum mismatch" if end is not None else f"bytes {header.hex()}"
         if not self._last:
-            raise CorruptionError(self._path, offset, what, f"{found}, in a segment that others follow")
+            raise CorruptionError(self._path, offset, what, f"{found}, in a segment that is not the last")
         valid = self._find_valid_frame(offset + FRAME_ALIGN if end is None else end)
         if valid is not None:
-            raise CorruptionError(self._path, offset, what, f"{found}, with a valid frame behind it at byte {valid}")
+            raise CorruptionError(self._path, offset, what, f"{found}, followed by a valid frame at byte {valid}")
         self.torn_end = nonzero_end
         if end is None:
             if self._size < header_end or nonzero_end <= header_end:
-                return "a frame header that was not written to its end"
+                return "a partially written frame header"
             if self._zero_sector(offset, header_end, whole=True):
-                return "a frame header of which a sector was not written"
+                return "a frame header with an unwritten sector"
             raise CorruptionError(self._path, offset, what, found)
         if end > self._size:
-            return f"a frame that needs bytes up to {end} of a file of {self._size}"
+            return f"a frame that extends to byte {end} in a file of {self._size} bytes"
         if nonzero_end > end:
-            raise CorruptionError(self._path, end, "zeros to the end of the file", f"other bytes, behind {found}")
+            raise CorruptionError(self._path, end, "zeros to the end of the file", f"other bytes after {found}")
         if nonzero_end < end:
-            return "a frame that was not written to its end"
+            return "a partially written frame"
         if self._zero_sector(offset, end):
-            return "a frame of which a sector was not written"
+            return "a frame with an unwritten sector"
         raise CorruptionError(self._path, offset, what, f"{found}, although all its sectors were written")
 
     def _belongs(self, header: bytes, offset: int) -> bool:
-        """Whether these bytes are the header of a frame written at this offset of this segment."""
+        """Return whether the bytes are the header of a frame written at this offset of this segment."""
         return (
             len(header) == HEADER_BYTES
             and header.startswith(MAGIC_BYTES)
@@ -259,12 +259,12 @@ class SegmentReader:
         )
 
     def _zero_sector(self, start: int, end: int, *, whole: bool = False) -> bool:
-        """Whether some sector's part of ``[start, end)`` is all zero.
+        """Return whether the part of ``[start, end)`` in any one sector is all zeros.
 
         Args:
-            start: first byte.
-            end: behind the last byte.
-            whole: the end is not known: judge the last sector by all its bytes.
+            start: The first byte.
+            end: The exclusive end.
+            whole: Check all of the last sector, because the frame's end is unknown.
         """
         while start < end:
             boundary = (start // SECTOR_BYTES + 1) * SECTOR_BYTES
@@ -276,9 +276,9 @@ class SegmentReader:
         return False
 
     def _nonzero_end(self, start: int) -> int:
-        """Behind the last non-zero byte from ``start`` on; ``start`` if all is zero."""
+        """Return the offset after the last non-zero byte from ``start`` on, or ``start`` if there is none."""
         result = start
-        for begin, end in self._file.written(start):  # most of a segment is reserved, and was never written
+        for begin, end in self._file.written(start):  # most of a segment is preallocated and unwritten
             for offset in range(begin, end, limits.WAL_READ_BYTES):
                 window = self._file.pread(min(limits.WAL_READ_BYTES, end - offset), offset)
                 if window != _ZEROS[: len(window)]:
@@ -286,7 +286,7 @@ class SegmentReader:
         return result
 
     def _find_valid_frame(self, start: int) -> int | None:
-        """Offset of the first frame header from ``start`` on that belongs where it lies."""
+        """Return the offset of the first frame header from ``start`` on that is valid for its position."""
         while start < self._size:
             window = self._file.pread(limits.WAL_READ_BYTES, start)
             at = window.find(MAGIC_BYTES)
@@ -297,15 +297,15 @@ class SegmentReader:
                 at = window.find(MAGIC_BYTES, at + 1)
             if len(window) <= HEADER_BYTES:
                 break
-            start += len(window) - HEADER_BYTES  # overlap: a header may lie across two windows
+            start += len(window) - HEADER_BYTES  # overlap, because a header may span two windows
         return None
 
 
 def raw_payload(frame: Frame, path: str, decompressor: zstandard.ZstdDecompressor) -> bytes:
-    """The frame's payload, decompressed if it was compressed; bounded by its raw length.
+    """Return the frame's uncompressed payload. Decompression is bounded by the raw length.
 
     Raises:
-        CorruptionError: the checksum fits but the content does not (a writer's fault, or a forged file).
+        CorruptionError: The checksum matches but the content is invalid (a writer bug or a forged file).
     """
     stored = frame.stored
     if frame.flags & FLAG_ZSTD:

@@ -1,4 +1,4 @@
-"""Snapshot files: a state as a stream of chunks, compressed, each chunk checked on its own.
+"""Snapshot files: a stream of individually compressed and checksummed chunks.
 
 A file ``<term, 16 hex digits>-<index, 16 hex digits>.snap`` is a header, chunk frames and one footer::
 
@@ -6,17 +6,16 @@ A file ``<term, 16 hex digits>-<index, 16 hex digits>.snap`` is a header, chunk 
     frame    kind u8 (1 chunk, 2 footer), 3 zero bytes, stored length u32, raw length u32, chain CRC32-C u32, payload
     footer   a frame whose payload is: chunks u64, their raw bytes u64, their stored bytes u64; then the file ends
 
-A chunk's payload is one independent zstd frame, so a chunk is verified, then decompressed, within bounds and on its
-own; memory is that of one chunk however large the snapshot. The chain CRC starts with the header's and runs through
-all frames, the footer counts: nothing can be lost, exchanged or cut off unseen.
+Each chunk is an independent zstd frame that is verified and then decompressed with a size bound, so memory use is one
+chunk regardless of the snapshot size. The chain CRC runs from the header through all frames, and the footer holds the
+totals, so lost, replaced or truncated data is always detected.
 
-States of a file: being written it is ``<name>.tmp``; :meth:`SnapshotWriter.commit` makes it durable, then gives it its
-name, then makes the name durable. A file with a name is therefore complete, unless the disk damaged it; such a one is
-renamed to ``<name>.broken`` by :meth:`Snapshotter.newest_valid` and left for the operator. Temporary files of a
-process that died are removed by the next one.
+A snapshot is written as ``<name>.tmp``. :meth:`SnapshotWriter.commit` syncs it, renames it and syncs the directory, so
+a file with its final name is complete unless the disk corrupted it. :meth:`Snapshotter.newest_valid` renames corrupt
+files to ``<name>.broken`` for the operator. Temporary files left by a crash are removed on the next start.
 
-A snapshot counts only once the log says so: that record is the caller's, written after ``commit`` returned.
-What must not live here: what chunks mean, and which snapshot the log knows of.
+A snapshot is valid only once the log refers to it. The caller writes that record after ``commit`` returns. This module
+must not interpret chunks or know which snapshots the log refers to.
 """
 
 from __future__ import annotations
@@ -54,25 +53,25 @@ _HEADER_BYTES = _HEADER.size + _CRC.size
 _FRAME_BYTES = _FRAME.size + _CRC.size
 _NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.snap")
 _STORED_BYTES_MAX = limits.SNAPSHOT_CHUNK_BYTES_MAX + limits.SNAPSHOT_CHUNK_BYTES_MAX // 128 + 1024
-"""What zstd may make of the largest chunk when it does not compress."""
+"""The worst-case zstd output size for the largest chunk."""
 
 COMPRESSION_LEVEL = 1
-"""A snapshot competes with the serving path for the processor."""
+"""Low, because snapshots compete with request handling for CPU."""
 
 HASTY_COMPRESSION_LEVEL = -100
-"""Where somebody waits for the file: a quarter of the time, and twice the size until the next snapshot."""
+"""Used when a caller is waiting: four times faster, but twice the file size until the next snapshot."""
 
-_HINT = "it is not used; an older snapshot or another member has the state"
+_HINT = "this snapshot is not used; an older snapshot or another member has the state"
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class SnapshotInfo:
-    """A snapshot file. Ordered by what it covers."""
+    """The metadata of a snapshot file, ordered by index."""
 
     index: int
     term: int
     size_bytes: int
-    """Length of the file."""
+    """The file size."""
 
     @property
     def name(self) -> str:
@@ -85,10 +84,10 @@ class SnapshotInfo:
 
 
 class SnapshotWriter:
-    """A snapshot being written. One caller at a time, any thread; ends with :meth:`commit` or :meth:`abort`."""
+    """Writes one snapshot. Use from one thread at a time, and finish with :meth:`commit` or :meth:`abort`."""
 
     def __init__(self, fs: FileSystem, directory: str, index: int, term: int, *, in_haste: bool) -> None:
-        """Not for callers: use :meth:`Snapshotter.create`."""
+        """Internal. Use :meth:`Snapshotter.create` instead."""
         self._fs = fs
         self._directory = directory
         self._index = index
@@ -118,17 +117,17 @@ class SnapshotWriter:
             raise self._failed(error) from error
 
     def write(self, chunk: bytes) -> None:
-        """Adds a chunk; it comes back from :meth:`Snapshotter.open` with these very borders.
+        """Append a chunk. :meth:`Snapshotter.open` preserves chunk boundaries.
 
         Args:
-            chunk: at most ``limits.SNAPSHOT_CHUNK_BYTES_MAX`` bytes. An empty one is none, and is left out.
+            chunk: At most ``limits.SNAPSHOT_CHUNK_BYTES_MAX`` bytes. Empty chunks are skipped.
 
         Raises:
-            ValueError: the chunk is too large.
-            StorageFailedError: the disk refused; the snapshot is gone, the log is not affected.
+            ValueError: The chunk is too large.
+            StorageFailedError: An I/O error occurred. The snapshot is discarded, and the log is unaffected.
         """
         if len(chunk) > limits.SNAPSHOT_CHUNK_BYTES_MAX:
-            raise ValueError(f"a snapshot chunk of {len(chunk)} bytes, at most {limits.SNAPSHOT_CHUNK_BYTES_MAX}")
+            raise ValueError(f"snapshot chunk too large: {len(chunk)} bytes, at most {limits.SNAPSHOT_CHUNK_BYTES_MAX}")
         file = self._open_file()
         if not chunk:
             return
@@ -148,10 +147,10 @@ class SnapshotWriter:
             raise self._failed(error) from error
 
     def commit(self) -> SnapshotInfo:
-        """Ends the file, makes it durable and gives it its name.
+        """Write the footer, sync the file and rename it to its final name.
 
         Raises:
-            StorageFailedError: the disk refused; the snapshot must be taken for not written.
+            StorageFailedError: An I/O error occurred. Treat the snapshot as not written.
         """
         file = self._open_file()
         footer = _FOOTER.pack(self._chunks, self._raw_bytes, self._stored_bytes)
@@ -167,17 +166,17 @@ class SnapshotWriter:
         return SnapshotInfo(self._index, self._term, self._offset)
 
     def abort(self) -> None:
-        """Gives the snapshot up and removes what was written; does nothing after an end or a failure."""
+        """Discard the snapshot and remove its file. Does nothing after a commit, abort or failure."""
         file, self._file = self._file, None
         if file is None:
             return
         file.close()
-        with contextlib.suppress(OSError):  # the next process removes it
+        with contextlib.suppress(OSError):  # removed on the next start
             self._fs.unlink(self._temporary)
 
     def _open_file(self) -> File:
         if self._file is None:
-            raise SnapshotError(f"{self._temporary}: the snapshot was ended before")
+            raise SnapshotError(f"{self._temporary}: the snapshot was already committed or aborted")
         return self._file
 
     def _put_frame(self, kind: int, stored: bytes, raw_bytes: int) -> None:
@@ -197,18 +196,18 @@ class SnapshotWriter:
 
 
 class Snapshotter:
-    """The snapshots of one directory. Calls may come from any thread, one at a time."""
+    """Manages the snapshots in one directory. Use from one thread at a time."""
 
     def __init__(self, fs: FileSystem, directory: str, *, read_only: bool = False) -> None:
-        """Makes the directory if missing and removes temporary files that a process left behind.
+        """Create the directory if needed and remove leftover temporary files.
 
         Args:
-            fs: the file system.
-            directory: where the snapshots lie.
-            read_only: change nothing; for tools that look at the files of a running node.
+            fs: The file system.
+            directory: The snapshot directory.
+            read_only: Skip both steps. For tools that inspect the files of a running node.
 
         Raises:
-            StorageFailedError: the disk refused.
+            StorageFailedError: An I/O error occurred.
         """
         self._fs = fs
         self.directory = directory
@@ -223,23 +222,23 @@ class Snapshotter:
             raise StorageFailedError(f"{directory}: cannot use the snapshot directory: {error}") from error
 
     def create(self, index: int, term: int, *, in_haste: bool = False) -> SnapshotWriter:
-        """Begins the snapshot of the state at an index.
+        """Start writing a snapshot.
 
         Args:
-            index: the index.
-            term: its term.
-            in_haste: somebody waits for it, and no log is written meanwhile.
+            index: The Raft index of the state.
+            term: The term at that index.
+            fast: Favour speed over size. Use when a caller is waiting and the log is not being written.
 
         Raises:
-            StorageFailedError: the disk refused.
+            StorageFailedError: An I/O error occurred.
         """
         return SnapshotWriter(self._fs, self.directory, index, term, in_haste=in_haste)
 
     def list(self) -> list[SnapshotInfo]:
-        """The snapshots by name, newest first; their content is not looked at.
+        """List the snapshots by file name, newest first, without verifying their contents.
 
         Raises:
-            StorageFailedError: the disk refused.
+            StorageFailedError: An I/O error occurred.
         """
         try:
             infos = []
@@ -255,14 +254,14 @@ class Snapshotter:
         return sorted(infos, reverse=True)
 
     def open(self, info: SnapshotInfo) -> Iterator[bytes]:
-        """The chunks as they were written, each verified before it is yielded.
+        """Yield a snapshot's chunks, verifying each one first.
 
-        What was yielded is the whole snapshot only if the iterator ends without an error.
+        The snapshot is complete only if the iterator finishes without an error.
 
         Raises:
-            SnapshotError: no such file, or another format.
-            CorruptionError: damaged; says where.
-            StorageFailedError: the disk refused to read.
+            SnapshotError: The file is missing or has an unsupported format.
+            CorruptionError: The file is corrupt.
+            StorageFailedError: An I/O error occurred.
         """
         path = join(self.directory, info.name)
         decompressor = zstandard.ZstdDecompressor()
@@ -276,23 +275,23 @@ class Snapshotter:
             yield chunk
 
     def verify(self, info: SnapshotInfo) -> None:
-        """Reads a snapshot through, checking every checksum and the counts of the footer.
+        """Read a whole snapshot and verify all checksums and the footer's totals.
 
         Raises:
-            SnapshotError, CorruptionError, StorageFailedError: as :meth:`open`.
+            SnapshotError, CorruptionError, StorageFailedError: As for :meth:`open`.
         """
         for _ in self._frames(info, join(self.directory, info.name)):
             pass
 
     def newest_valid(self, accept: Callable[[SnapshotInfo], bool] | None = None) -> SnapshotInfo | None:
-        """The newest snapshot that is accepted and whole; damaged ones met on the way are set aside.
+        """Return the newest accepted and intact snapshot, marking corrupt ones as broken along the way.
 
         Args:
-            accept: whether the log knows of this snapshot; None accepts all.
+            accept: Returns whether the log refers to a snapshot. Defaults to accepting all.
 
         Raises:
-            SnapshotError: of another format.
-            StorageFailedError: the disk refused.
+            SnapshotError: A snapshot has an unsupported format.
+            StorageFailedError: An I/O error occurred.
         """
         for info in self.list():
             if accept is not None and not accept(info):
@@ -306,38 +305,38 @@ class Snapshotter:
         return None
 
     def set_aside(self, info: SnapshotInfo, reason: str) -> None:
-        """Renames a bad snapshot to ``<name>.broken``, so that it is not used and not lost.
+        """Rename a bad snapshot to ``<name>.broken``, so that it is kept but not used.
 
         Raises:
-            StorageFailedError: the disk refused.
+            StorageFailedError: An I/O error occurred.
         """
         self.rename(info, BROKEN_SUFFIX)
-        log.error("set aside a damaged snapshot as %s%s: %s", info.name, BROKEN_SUFFIX, reason)
+        log.error("renamed a corrupt snapshot to %s%s: %s", info.name, BROKEN_SUFFIX, reason)
 
     def rename(self, info: SnapshotInfo, suffix: str) -> None:
-        """Adds a suffix to a snapshot's name, durably; it is not listed from then on.
+        """Durably add a suffix to a snapshot's name, which hides it from :meth:`list`.
 
         Raises:
-            StorageFailedError: the disk refused.
+            StorageFailedError: An I/O error occurred.
         """
         path = join(self.directory, info.name)
         try:
             self._fs.rename(path, path + suffix)
             self._fs.fsync_dir(self.directory)
         except OSError as error:
-            raise StorageFailedError(f"{path}: cannot set the snapshot aside: {error}") from error
+            raise StorageFailedError(f"{path}: cannot rename the snapshot: {error}") from error
 
     def prune(self, needed: Callable[[SnapshotInfo], bool]) -> Sequence[SnapshotInfo]:
-        """Removes snapshots. Errors of the disk are logged: an old file too many does no harm.
+        """Remove snapshots that are no longer needed. I/O errors are only logged, because a leftover file is harmless.
 
-        Only the log knows which snapshots count, so the caller says which stay: the newest by name may never count, and
-        must not push out one that does.
+        The caller decides which to keep, because only the log knows which snapshots are valid. The newest file may
+        never become valid and must not displace one that is.
 
         Args:
-            needed: whether a snapshot stays.
+            needed: Returns whether to keep a snapshot.
 
         Returns:
-            What was removed.
+            The removed snapshots.
         """
         removed = []
         try:
@@ -352,7 +351,7 @@ class Snapshotter:
         return removed
 
     def _frames(self, info: SnapshotInfo, path: str) -> Iterator[tuple[int, bytes, int]]:
-        """(offset, stored payload, raw length) of each chunk, verified; ends after a footer that agrees."""
+        """Yield (offset, stored payload, raw length) for each verified chunk, then check the footer."""
         try:
             file = self._fs.open(path)
         except FileNotFoundError as error:
@@ -394,7 +393,7 @@ def _read_frames(file: File, path: str, info: SnapshotInfo) -> Iterator[tuple[in
         stored = file.pread(stored_bytes, offset + _FRAME_BYTES)
         chain = crc32c_extend(crc32c_extend(chain, head[: _FRAME.size]), stored)
         if len(stored) < stored_bytes or chain != _CRC.unpack_from(head, _FRAME.size)[0]:
-            raise CorruptionError(path, offset, "a chunk or the footer", "a checksum that does not fit", _HINT)
+            raise CorruptionError(path, offset, "a chunk or the footer", "a checksum mismatch", _HINT)
         end = offset + _FRAME_BYTES + stored_bytes
         if kind == KIND_FOOTER:
             break

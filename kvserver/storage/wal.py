@@ -1,27 +1,27 @@
-"""The write-ahead log: records in, durable in order; records out, verified.
+"""The write-ahead log: appends records durably and in order, and verifies them on replay.
 
-Life of a log: :meth:`Wal.create` or :meth:`Wal.open`, then :meth:`Wal.replay` to its end (which finds the tail and cuts
-off a torn one), then any number of ``write``.
+Call :meth:`Wal.create` or :meth:`Wal.open`, exhaust :meth:`Wal.replay` (which finds the tail and truncates it if torn),
+and then call ``write`` any number of times.
 
-- One writer at a time, on any thread: a disk thread or the loop itself.
-- When ``write`` returns, the batch is durable. A batch is one frame, so it survives as a whole or not at all (a batch
-  above ``limits.WAL_FRAME_BYTES_MAX`` is several frames, which survive as a prefix).
-- ``begin`` and ``finish`` are the two halves of a ``write``, for a writer that has something else to do while the disk
-  works. The batch is durable when ``finish`` returns, or the next ``write`` or ``begin``.
-- The first error of a write or sync is final: :class:`StorageFailedError` from that call and from every later one. What
-  the kernel kept of the pages is unknown; only a restart, which reads the disk, can tell.
-- What a replay has yielded is durable when the replay ends: the process before may have been killed, or have failed,
-  between writing a frame and its sync, and what is read back then is the page cache. So the last frame is written once
-  more, byte for byte, and synced. Nothing that depends on the log (a vote, an acknowledgement) may leave before that.
+- There is one writer at a time, either a disk thread or the event loop.
+- A batch is durable when ``write`` returns. It is one frame and therefore atomic. A batch larger than
+  ``limits.WAL_FRAME_BYTES_MAX`` spans several frames, of which a prefix survives a crash.
+- ``begin`` and ``finish`` split a ``write`` in two, so the writer can do other work during the I/O. The batch is
+  durable when ``finish``, or the next ``write`` or ``begin``, returns.
+- The first write or sync error is permanent: that call and all later ones raise :class:`StorageFailedError`. The state
+  of the kernel's pages is unknown, and only a restart that reads the disk can determine it.
+- Replayed records are durable once the replay ends. The previous process may have died between writing a frame and
+  syncing it, in which case the frame is read from the page cache. The last frame is therefore rewritten and synced.
+  Nothing that depends on the log (a vote, an acknowledgement) may be sent before then.
 
-A position names a frame: (segment, byte offset). Replaying from the position that ``write`` returned yields that batch
-first. Records are opaque; their types are the caller's, 1..255.
+A position identifies a frame by (segment, byte offset). Replaying from the position returned by ``write`` yields that
+batch first. Records are opaque, with caller-defined types in 1..255.
 
-Segments are files ``<sequence, 16 hex digits>.wal``, preallocated. The next one is prepared as ``next.tmp`` when the
-current one is half full, and gets its name only after its header and its first batch are durable: a segment with a name
-always has a sound beginning. The layout of a frame is in ``frame``, the rules for a torn end in ``segment``.
+Segments are preallocated files named ``<sequence, 16 hex digits>.wal``. The next one is prepared as ``next.tmp`` when
+the current one is half full. It is renamed only after its header and first batch are durable, so a named segment always
+has a valid start. See ``frame`` for the frame layout and ``segment`` for torn tail detection.
 
-What must not live here: what records mean, which of them are obsolete, threads, and retries.
+This module must not interpret records, decide which are obsolete, manage threads or retry.
 """
 
 from __future__ import annotations
@@ -62,19 +62,20 @@ FENCED_NAME = "fenced"
 _SEGMENT_NAME = re.compile(r"[0-9a-f]{16}\.wal")
 
 COMPRESSION_LEVEL = 1
-"""60 KB of text: level 1 stores 21 % in 171 us; -1 stores 22 % in 160 us, 3 stores 22 % in 212 us. What does not
-compress costs 11 us."""
+"""On 60 KB of text, level 1 compresses to 21 % in 171 us, level -1 to 22 % in 160 us, and level 3 to 22 % in 212 us.
+Incompressible data costs 11 us.
+"""
 
 
 class Position(NamedTuple):
-    """Where a frame begins. Ordered as the log is."""
+    """The start of a frame. Positions compare in log order."""
 
     segment: int
     offset: int
 
 
 class Record(NamedTuple):
-    """A record as replayed. ``position`` is that of its frame, which records of one batch share."""
+    """A replayed record. ``position`` is that of its frame, shared by all records of the batch."""
 
     type: int
     payload: bytes
@@ -83,7 +84,7 @@ class Record(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class WalOptions:
-    """Sizes; the defaults are in ``kvserver.limits``, tests take tiny ones."""
+    """WAL size settings. The defaults are in ``kvserver.limits``, and tests use tiny values."""
 
     segment_bytes: int = limits.WAL_SEGMENT_BYTES
     zero_ahead_bytes: int = limits.WAL_ZERO_AHEAD_BYTES
@@ -101,14 +102,14 @@ _DEFAULTS = WalOptions()
 
 
 class Wal:
-    """A write-ahead log in one directory: appended to in frames, read once at the start, cut at both ends."""
+    """A write-ahead log in one directory: replayed once at startup, appended to in frames, truncated at both ends."""
 
     def __init__(
         self, fs: FileSystem, directory: str, metadata: bytes, headers: list[SegmentHeader], options: WalOptions
     ) -> None:
-        """Not for callers: use :meth:`create` or :meth:`open`."""
+        """Internal. Use :meth:`create` or :meth:`open` instead."""
         self.metadata = metadata
-        """What :meth:`create` was given."""
+        """The metadata passed to :meth:`create`."""
         self.directory = directory
         self._fs = fs
         self._options = options
@@ -121,9 +122,9 @@ class Wal:
         self._file: File | None = None
         self._next_file: File | None = None
         self._prepare_after = 0
-        """Where a next segment may be prepared again after it failed: on a nearly full disk that takes long."""
+        """After a failed preallocation, the offset from which to retry. Attempts are slow on a nearly full disk."""
         self._begun: File | None = None
-        """The file with a batch that was begun and is not finished."""
+        """The file with a batch that :meth:`begin` wrote and :meth:`finish` has not synced yet."""
         self._sequence = headers[-1].sequence
         self._offset = headers[-1].end
         self._chain = headers[-1].chain
@@ -135,11 +136,11 @@ class Wal:
 
     @property
     def is_fenced(self) -> bool:
-        """Whether the log is marked as one that must not be used again: by an empty file, which moves with it."""
+        """Whether the log is fenced and must not be used again. The marker is an empty file that moves with the log."""
         return FENCED_NAME in self._fs.listdir(self.directory)
 
     def set_fenced(self, is_fenced: bool) -> None:
-        """Set or clear that mark, durably; also while another thread writes. Raises ``OSError``."""
+        """Durably set or clear the fence marker. Safe while another thread writes. Raises ``OSError``."""
         path = join(self.directory, FENCED_NAME)
         if is_fenced and not self.is_fenced:
             self._fs.open(path, create=True).close()
@@ -147,31 +148,31 @@ class Wal:
             self._fs.unlink(path)
         self._fs.fsync_dir(self.directory)
 
-    # -- making and opening ---------------------------------------------------------------------------------------
+    # -- creating and opening -------------------------------------------------------------------------------------
 
     @staticmethod
     def exists(fs: FileSystem, directory: str) -> bool:
-        """Whether a log lies in this directory (sound or not)."""
+        """Return whether the directory contains a log, valid or not."""
         return fs.is_dir(directory) and any(name.endswith(SEGMENT_SUFFIX) for name in fs.listdir(directory))
 
     @staticmethod
     def create(fs: FileSystem, directory: str, metadata: bytes, options: WalOptions = _DEFAULTS) -> Wal:
-        """Makes a new log; durable when it returns.
+        """Create a new log, which is durable on return.
 
         Args:
-            fs: the file system.
-            directory: where; made if missing. Must hold no log.
-            metadata: opaque bytes, at the head of every segment (whose log it is).
-            options: sizes.
+            fs: The file system.
+            directory: The log directory, created if missing. Must not contain a log.
+            metadata: Opaque bytes that identify the log's owner, stored in every segment header.
+            options: The size settings.
 
         Raises:
-            WalError: there is a log already.
-            StorageFailedError: the disk refused.
+            WalError: The directory already contains a log.
+            StorageFailedError: An I/O error occurred.
         """
         try:
             fs.mkdir(directory)
             if Wal.exists(fs, directory):
-                raise WalError(f"{directory}: there is a write-ahead log already; open it or choose another directory")
+                raise WalError(f"{directory}: a write-ahead log already exists; open it or choose another directory")
             frame, chain = encode_segment_header(1, 0, metadata)
             header = SegmentHeader(1, 0, metadata, chain, len(frame))
             wal = Wal(fs, directory, metadata, [header], options)
@@ -180,32 +181,34 @@ class Wal:
             wal._activate_next(1, frame)
             return wal
         except OSError as error:
-            raise StorageFailedError(f"{directory}: cannot make the write-ahead log: {error}") from error
+            raise StorageFailedError(f"{directory}: cannot create the write-ahead log: {error}") from error
 
     @staticmethod
     def open(fs: FileSystem, directory: str, options: WalOptions = _DEFAULTS) -> Wal:
-        """Opens a log and checks that its segments belong together; their frames are checked by :meth:`replay`.
+        """Open a log and check that its segments belong together. :meth:`replay` verifies the frames.
 
         Raises:
-            WalError: there is no log, or it is foreign or of another format.
-            CorruptionError: a segment is missing, renamed, or its header damaged.
-            StorageFailedError: the disk refused to read.
+            WalError: The log is missing, foreign or in an unsupported format.
+            CorruptionError: A segment is missing, was renamed, or has a corrupt header.
+            StorageFailedError: An I/O error occurred.
         """
         try:
             names = [name for name in fs.listdir(directory) if name.endswith(SEGMENT_SUFFIX)]
             sequences = []
             for name in names:
                 if not _SEGMENT_NAME.fullmatch(name):
-                    raise WalError(f"{join(directory, name)}: not the name of a WAL segment; move the file away")
+                    raise WalError(
+                        f"{join(directory, name)}: invalid WAL segment name; move the file out of the directory"
+                    )
                 sequences.append(int(name[:16], 16))
             if not sequences:
-                raise WalError(f"{directory}: there is no write-ahead log here (no file *{SEGMENT_SUFFIX})")
+                raise WalError(f"{directory}: no write-ahead log found (no *{SEGMENT_SUFFIX} files)")
             headers: list[SegmentHeader] = []
             for sequence in sequences:
                 path = segment_path(directory, sequence)
                 if headers and sequence != headers[-1].sequence + 1:
                     missing = segment_path(directory, headers[-1].sequence + 1)
-                    raise CorruptionError(missing, 0, "this WAL segment", f"no such file, but {path}")
+                    raise CorruptionError(missing, 0, "this WAL segment", f"no such file; the next segment is {path}")
                 file = fs.open(path)
                 try:
                     header = SegmentReader(file, path, sequence, last=False).header()
@@ -218,12 +221,12 @@ class Wal:
                 headers.append(header)
             return Wal(fs, directory, headers[0].metadata, headers, options)
         except FileNotFoundError as error:
-            raise WalError(f"{directory}: there is no write-ahead log here: {error}") from error
+            raise WalError(f"{directory}: no write-ahead log found: {error}") from error
         except OSError as error:
             raise StorageFailedError(f"{directory}: cannot read the write-ahead log: {error}") from error
 
     def close(self) -> None:
-        """Closes the files. What was begun and not finished may be lost."""
+        """Close the files. A batch that was begun but not finished may be lost."""
         self._closed = True
         for file in (self._file, self._next_file):
             if file is not None:
@@ -234,32 +237,32 @@ class Wal:
 
     @property
     def first_segment(self) -> int:
-        """Sequence number of the oldest segment held."""
+        """The sequence number of the oldest retained segment."""
         return self._headers[0].sequence
 
     @property
     def position(self) -> Position:
-        """Where the next frame goes, unless it has to begin a new segment. Valid once replayed."""
+        """The position of the next frame, unless it starts a new segment. Valid after replay."""
         return Position(self._sequence, self._offset)
 
     @property
     def segment_count(self) -> int:
-        """Segments held."""
+        """The number of retained segments."""
         return len(self._headers)
 
     def replay(self, from_position: Position | None = None) -> Iterator[Record]:
-        """The records in order, each verified before it is yielded.
+        """Yield the records in order, verifying each one first.
 
-        At its end a torn tail is cut off (with a warning), after which the log can be written. Must be run to its end
-        before the first write; a writer that did not is served by a silent replay. Not while a write runs.
+        At the end, a torn tail is truncated with a warning and the log becomes writable. If the iterator was not
+        exhausted, the first write replays the log itself. Must not run concurrently with a write.
 
         Args:
-            from_position: begin at this frame; None for the oldest record held. Segments before it are not read.
+            from_position: The frame to start at. Defaults to the oldest record. Earlier segments are not read.
 
         Raises:
-            WalError: the position is not in the log.
-            CorruptionError: durable bytes have changed; says where.
-            StorageFailedError: the disk refused to read.
+            WalError: The position is not in the log.
+            CorruptionError: The log is corrupt.
+            StorageFailedError: An I/O error occurred.
         """
         self._check()
         decompressor = zstandard.ZstdDecompressor()
@@ -281,7 +284,7 @@ class Wal:
                 raise CorruptionError(
                     segment_path(self.directory, header.sequence - 1),
                     ending[1],
-                    f"frames up to chain CRC {header.previous_chain:08x}, with which {path} goes on",
+                    f"frames up to chain CRC {header.previous_chain:08x}, where {path} continues",
                     f"the end at chain CRC {chain:08x}",
                 )
             last = header is headers[-1]
@@ -320,20 +323,20 @@ class Wal:
                 file.close()
 
     def _adopt_tail(self, path: str, reader: SegmentReader) -> None:
-        """Cuts off what a power loss left of an unacknowledged write; makes what was read durable, the log writable."""
+        """Truncate any torn tail, make the replayed frames durable, and open the log for writing."""
         try:
             file = self._fs.open(path, write=True)
             try:
                 if reader.torn is not None:
                     log.warning(
-                        "%s: cut back to byte %d: found %s, as a power loss leaves the write that was in flight "
-                        "(%d bytes dropped, never acknowledged)",
+                        "%s: truncated a torn write at byte %d: found %s, consistent with a power loss (%d "
+                        "bytes dropped, never acknowledged)",
                         path,
                         reader.end,
                         reader.torn,
                         reader.torn_end - reader.end,
                     )
-                    # As one metadata change, which a second power loss cannot tear.
+                    # Truncation is a single metadata change, which a second power loss cannot tear.
                     file.truncate(reader.end)
                     file.fdatasync()
                 if file.size() < self._options.segment_bytes:
@@ -356,36 +359,36 @@ class Wal:
     # -- writing --------------------------------------------------------------------------------------------------
 
     def write(self, records: Sequence[tuple[int, bytes]]) -> Position:
-        """Writes a batch; durable when it returns. One writer at a time, any thread. Hot.
+        """Write a batch and wait until it is durable. Use from one thread at a time. Hot path.
 
         Args:
-            records: type (1..255) and payload of each, at least one; a payload has at most
-                ``limits.WAL_FRAME_BYTES_MAX`` less 5 bytes.
+            records: One or more (type, payload) pairs. The type is in 1..255, and the payload is at most
+                ``limits.WAL_FRAME_BYTES_MAX`` minus 5 bytes.
 
         Returns:
-            The position of the batch's first frame: ``replay`` from there begins with this batch.
+            The position of the batch's first frame. Replaying from there yields this batch first.
 
         Raises:
-            ValueError: a type or length is out of range; nothing was written.
-            StorageFailedError: the disk refused; final.
+            ValueError: A type or length is out of range. Nothing was written.
+            StorageFailedError: An I/O error occurred. The log is permanently unusable.
         """
         return self._write(records, durable=True)
 
     def begin(self, records: Sequence[tuple[int, bytes]]) -> Position:
-        """Begins to write a batch and does not wait for the disk; durable when :meth:`finish` returns.
+        """Start writing a batch without waiting for the disk. The batch is durable when :meth:`finish` returns.
 
-        Arguments, answer and errors are those of :meth:`write`.
+        The arguments, return value and errors are as for :meth:`write`.
         """
         return self._write(records, durable=False)
 
     def finish(self) -> None:
-        """Waits until the batch that was begun is durable; returns at once if there is none.
+        """Wait until the batch from :meth:`begin` is durable. Returns immediately if there is none.
 
         Raises:
-            StorageFailedError: the disk refused; final. Whether the batch survives is unknown.
+            StorageFailedError: An I/O error made the log permanently unusable. The batch may or may not survive.
         """
         if self._begun is not None:
-            self._check()  # the system tells of a lost page once: a second sync would succeed
+            self._check()  # the kernel reports a lost page only once, so a second sync would succeed
             try:
                 self._begun.fdatasync()
             except OSError as error:
@@ -397,7 +400,7 @@ class Wal:
             self._check()
             self._find_tail()
         if self._begun is not None:
-            self.finish()  # a frame must never be durable before the one it follows
+            self.finish()  # a frame must never become durable before its predecessor
         frame_bytes_max = self._options.frame_bytes_max
         size = 0
         for record_type, payload in records:
@@ -406,7 +409,7 @@ class Wal:
                 raise ValueError(f"record type {record_type} is not in 1..255")
             if record_bytes > frame_bytes_max:
                 most = frame_bytes_max - RECORD_HEAD_BYTES
-                raise ValueError(f"a record of {len(payload)} bytes, at most {most}")
+                raise ValueError(f"record too large: {len(payload)} bytes, at most {most}")
             size += record_bytes
         try:
             if len(records) == 1:
@@ -422,12 +425,12 @@ class Wal:
             return first
         except OSError as error:
             raise self._fail(error) from error
-        except BaseException as error:  # out of memory, an interrupt: a later batch must not go out without this one
+        except BaseException as error:  # e.g. out of memory or an interrupt: no later batch may be written
             self._fail(OSError(errno.ECANCELED, f"interrupted by {type(error).__name__}"))
             raise
 
     def _split(self, records: Sequence[tuple[int, bytes]]) -> Iterator[list[tuple[int, bytes]]]:
-        """Runs of records that fit a frame each."""
+        """Split records into batches that each fit in one frame."""
         part: list[tuple[int, bytes]] = []
         part_bytes = 0
         for record in records:
@@ -440,9 +443,9 @@ class Wal:
         yield part
 
     def _write_frame(self, record_type: int, flags: int, payload: bytes, *, durable: bool) -> Position:
-        """Encodes and writes one frame, beginning a new segment where it has to.
+        """Encode and write one frame, starting a new segment if necessary.
 
-        Not ``durable`` is a permission: what happens once in many frames is done at one go.
+        Even if ``durable`` is false, the rare slow paths write synchronously.
         """
         raw_bytes = len(payload)
         if raw_bytes >= self._options.compress_bytes_min:
@@ -451,7 +454,7 @@ class Wal:
                 payload = compressed
                 flags |= FLAG_ZSTD
         offset = self._offset
-        # The last frame of a segment leaves nothing behind it; one larger than a whole segment makes its file longer.
+        # Start a new segment if the frame does not fit. A frame larger than a whole segment extends its file.
         if offset + frame_bytes(len(payload)) > self._segment_size and offset > self._headers[-1].end:
             return self._write_in_new_segment(record_type, flags, payload, raw_bytes)
         sequence = self._sequence
@@ -477,7 +480,7 @@ class Wal:
         return Position(sequence, offset)
 
     def _write_zeroing(self, file: File, frame: bytes, offset: int, end: int) -> None:
-        """Writes a frame together with the zeros of the next stretch of the file."""
+        """Write a frame and zero-fill the next part of the file in the same call."""
         zeroed_end = min(end + self._options.zero_ahead_bytes, self._segment_size)
         buffers = (frame, memoryview(_zeros(self._options.zero_ahead_bytes))[: max(zeroed_end - end, 0)])
         written = file.pwritev(buffers, offset, durable=True)
@@ -488,7 +491,7 @@ class Wal:
 
     @staticmethod
     def _write_rest(file: File, frame: bytes, offset: int, written: int) -> None:
-        """Writes what is still missing of a frame, durably; what stopped a short write is raised by the next call."""
+        """Durably write the rest of a frame. After a short write, the next system call raises the cause."""
         while written < len(frame):
             taken = file.pwritev((memoryview(frame)[written:],), offset + written, durable=True)
             if taken <= 0:
@@ -496,28 +499,28 @@ class Wal:
             written += taken
 
     def _find_tail(self) -> None:
-        """Replays silently: the caller writes without having read."""
+        """Replay and discard all records, for a caller that writes without replaying first."""
         for _ in self.replay(None):
             pass
 
     # -- segments -------------------------------------------------------------------------------------------------
 
     def release_before(self, position: Position) -> int:
-        """Removes the segments that lie wholly before a position; the one it is in stays.
+        """Remove the segments before the one that contains ``position``.
 
-        The caller has made sure that nothing before the position is needed: records that must outlive a snapshot (hard
-        state, members) were written again behind it. One caller at a time; may run while another thread writes.
+        The caller must ensure that no earlier record is needed, by rewriting those that must outlive a snapshot (hard
+        state, members) after the position. Use from one thread at a time. Safe while another thread writes.
 
         Returns:
-            How many segments were removed. Errors of the disk are logged and leave the rest for the next time: an old
-            segment too many does no harm.
+            The number of segments removed. I/O errors are only logged, because a leftover segment is harmless and the
+            next call removes it.
         """
         removed = 0
         while len(self._headers) > 1 and self._headers[0].sequence < position.segment:
             path = segment_path(self.directory, self._headers[0].sequence)
             try:
                 self._fs.unlink(path)
-                # One by one: were several removals in flight, a power loss might keep an older one and lose a newer.
+                # Sync each removal. Otherwise a power loss could keep an older segment and lose a newer one.
                 self._fs.fsync_dir(self.directory)
             except FileNotFoundError:
                 pass
@@ -529,7 +532,7 @@ class Wal:
         return removed
 
     def _write_in_new_segment(self, record_type: int, flags: int, payload: bytes, raw_bytes: int) -> Position:
-        """Begins a segment with its header and this frame, both durable before the file gets its name."""
+        """Start a segment with its header and this frame, both durable before the file is renamed."""
         sequence = self._sequence + 1
         header_frame, header_chain = encode_segment_header(sequence, self._chain, self.metadata)
         offset = len(header_frame)
@@ -544,7 +547,7 @@ class Wal:
         return Position(sequence, offset)
 
     def _prepare_next_early(self) -> None:
-        """Prepares the next segment while there is time; when it is needed, an error is final, now it is not."""
+        """Prepare the next segment ahead of time, when an error is not yet fatal."""
         try:
             self._prepare_next()
         except OSError as error:
@@ -554,7 +557,7 @@ class Wal:
                 self._remove_next()
 
     def _prepare_next(self) -> None:
-        """Makes the next segment's file and reserves its blocks."""
+        """Create and preallocate the next segment file."""
         path = join(self.directory, NEXT_NAME)
         try:
             file = self._fs.open(path, create=True)
@@ -569,7 +572,7 @@ class Wal:
         self._next_file = file
 
     def _remove_next(self) -> None:
-        """Removes a prepared segment that no log goes on in."""
+        """Remove an unused prepared segment."""
         if self._next_file is not None:
             self._next_file.close()
             self._next_file = None
@@ -577,13 +580,13 @@ class Wal:
             self._fs.unlink(join(self.directory, NEXT_NAME))
 
     def _activate_next(self, sequence: int, beginning: bytes) -> None:
-        """Writes the beginning of the prepared segment and goes on in it."""
+        """Write the start of the prepared segment and switch to it."""
         file = self._next_file
         assert file is not None
         written = file.pwritev((beginning,), 0)
         if written != len(beginning):
             self._write_rest(file, beginning, 0, written)
-        file.fdatasync()  # of all: the size too
+        file.fdatasync()  # also syncs the file size
         self._fs.rename(join(self.directory, NEXT_NAME), segment_path(self.directory, sequence))
         self._fs.fsync_dir(self.directory)
         old, self._file, self._next_file = self._file, file, None
@@ -597,12 +600,12 @@ class Wal:
     # -- failure --------------------------------------------------------------------------------------------------
 
     def _fail(self, error: OSError) -> StorageFailedError:
-        """Makes the failure final."""
+        """Put the log into the permanently failed state and return the error."""
         path = segment_path(self.directory, self._sequence)
         if error.errno == errno.ENOSPC:
-            advice = "no space left: free some, then restart the node; nothing acknowledged is lost"
+            advice = "no space left: free some disk space, then restart the node; no acknowledged write is lost"
         else:
-            advice = "the disk refused; nothing is acknowledged from now on. Check the device, then restart the node"
+            advice = "no further writes will be acknowledged. Check the device, then restart the node"
         self._failure = StorageFailedError(f"{path}: cannot write the write-ahead log: {error}; {advice}")
         log.critical("%s", self._failure)
         return self._failure
@@ -615,7 +618,7 @@ class Wal:
 
 
 def segment_path(directory: str, sequence: int) -> str:
-    """The file of a segment.
+    """Return the path of a segment file.
 
     >>> segment_path("data/wal", 255)
     'data/wal/00000000000000ff.wal'
@@ -627,12 +630,12 @@ _zeros_cache = b""
 
 
 def _zeros(count: int) -> bytes:
-    """At least ``count`` zero bytes, kept between calls."""
+    """Return a cached buffer of at least ``count`` zero bytes."""
     global _zeros_cache
     if len(_zeros_cache) < count:
         _zeros_cache = bytes(count)
     return _zeros_cache
 
 
-# A frame must fit behind a header in the smallest segment a test may ask for.
+# A frame must fit after the header in the smallest segment that a test may use.
 assert HEADER_BYTES + SEGMENT_HEAD.size + FRAME_ALIGN < 512

@@ -1,7 +1,7 @@
-"""The file system on Windows, for development and tests.
+"""The Windows file system implementation, for development and tests.
 
-Files are flushed as elsewhere, but directories are not: what was acknowledged survives the end of the process, and
-nothing is promised for a power loss. Files have the access rights of their directory.
+Files are flushed but directories are not, so acknowledged writes survive a process crash but not necessarily a power
+loss. Files inherit the permissions of their directory.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from kvserver.storage.fs import OsFile, OsFileSystem
 from kvserver.system import windows
 
 _LOCKED_BYTE = 1024
-"""Behind the holder's id in a lock file, since nobody else can read what is locked."""
+"""The byte to lock. It is past the holder's PID, because other processes cannot read locked bytes."""
 
 
 class WindowsFile(OsFile):
-    """A file whose reads and writes move its cursor first, one thread at a time."""
+    """A file that emulates positional I/O by seeking under a lock."""
 
     __slots__ = ("_cursor",)
 
@@ -56,10 +56,10 @@ class WindowsFile(OsFile):
 
 
 class WindowsFileSystem(OsFileSystem):
-    """Opens files so that they can be renamed and removed meanwhile, as the log does with its segments."""
+    """Opens files so that they can be renamed and removed while open, as the WAL requires."""
 
     def _open(self, path: str, flags: int) -> WindowsFile:
         return WindowsFile(windows.open_shared(path, flags))
 
     def fsync_dir(self, path: str) -> None:
-        """Does nothing: Windows documents no way to do it."""
+        """Do nothing. Windows has no documented way to sync a directory."""
