@@ -24,11 +24,11 @@ Check = Callable[[RequestChecks, Identity | None, Any], None]
 """Raises the error to return if the caller is not authorized to make the request."""
 
 
-def _nothing(request: object) -> bool:
+def _never(request: object) -> bool:
     return False
 
 
-def _everything(request: object) -> bool:
+def _always(request: object) -> bool:
     return True
 
 
@@ -36,7 +36,7 @@ class Policy(NamedTuple):
     """The access policy of one RPC."""
 
     check: Check
-    reveals: Callable[[Any], bool] = _nothing
+    reveals: Callable[[Any], bool] = _never
     """Whether the response contains data that the caller could lose access to before it is sent. Never true for a
     write, which is authorized at apply time.
     """
@@ -50,7 +50,7 @@ class Policy(NamedTuple):
     """
 
 
-def _anybody(checks: RequestChecks, who: Identity | None, request: object) -> None:
+def _allow_all(checks: RequestChecks, who: Identity | None, request: object) -> None:
     """Allow any caller."""
 
 
@@ -63,14 +63,14 @@ def _root(checks: RequestChecks, who: Identity | None, request: object) -> None:
     checks.store.check_root(who)
 
 
-def _nobody(checks: RequestChecks, who: Identity | None, request: object) -> None:
+def _deny_all(checks: RequestChecks, who: Identity | None, request: object) -> None:
     raise errors.PermissionDeniedError
 
 
-DENIED = Policy(_nobody)
+DENIED = Policy(_deny_all)
 """The default for RPCs that have no policy."""
 
-FOR_USERS = Policy(_user)
+ANY_USER = Policy(_user)
 """Allows any authenticated user. Writes are authorized at apply time."""
 
 
@@ -159,48 +159,48 @@ def _lead(checks: RequestChecks, who: Identity | None, request: Any) -> None:
 
 
 POLICIES: dict[bytes, Policy] = {
-    b"/etcdserverpb.KV/Range": Policy(_range, reveals=_everything),
-    b"/etcdserverpb.KV/RangeStream": Policy(_range, reveals=_everything, parse=pb.RangeRequest.FromString),
-    b"/etcdserverpb.KV/Put": FOR_USERS,
-    b"/etcdserverpb.KV/DeleteRange": FOR_USERS,
+    b"/etcdserverpb.KV/Range": Policy(_range, reveals=_always),
+    b"/etcdserverpb.KV/RangeStream": Policy(_range, reveals=_always, parse=pb.RangeRequest.FromString),
+    b"/etcdserverpb.KV/Put": ANY_USER,
+    b"/etcdserverpb.KV/DeleteRange": ANY_USER,
     b"/etcdserverpb.KV/Txn": Policy(_txn, reveals=_is_short_read),
     b"/etcdserverpb.KV/Compact": Policy(_root),
     b"/etcdserverpb.Watch/Watch": Policy(_watch, parse=pb.WatchRequest.FromString),
-    b"/etcdserverpb.Lease/LeaseGrant": FOR_USERS,
-    b"/etcdserverpb.Lease/LeaseRevoke": FOR_USERS,
+    b"/etcdserverpb.Lease/LeaseGrant": ANY_USER,
+    b"/etcdserverpb.Lease/LeaseRevoke": ANY_USER,
     b"/etcdserverpb.Lease/LeaseKeepAlive": Policy(_renewal, parse=pb.LeaseKeepAliveRequest.FromString),
-    b"/etcdserverpb.Lease/LeaseTimeToLive": Policy(_time_to_live, reveals=_everything),
-    b"/etcdserverpb.Lease/LeaseLeases": Policy(_leases, reveals=_everything),
-    b"/etcdserverpb.Cluster/MemberList": Policy(_user, reveals=_everything),
+    b"/etcdserverpb.Lease/LeaseTimeToLive": Policy(_time_to_live, reveals=_always),
+    b"/etcdserverpb.Lease/LeaseLeases": Policy(_leases, reveals=_always),
+    b"/etcdserverpb.Cluster/MemberList": Policy(_user, reveals=_always),
     b"/etcdserverpb.Cluster/MemberAdd": Policy(_root, after_catching_up=True),
     b"/etcdserverpb.Cluster/MemberRemove": Policy(_root, after_catching_up=True),
     b"/etcdserverpb.Cluster/MemberUpdate": Policy(_root, after_catching_up=True),
     b"/etcdserverpb.Cluster/MemberPromote": Policy(_root, after_catching_up=True),
-    b"/kvserverpb.Healing/Report": Policy(_user, reveals=_everything),
+    b"/kvserverpb.Healing/Report": Policy(_user, reveals=_always),
     b"/kvserverpb.Healing/Resize": Policy(_root, after_catching_up=True),
-    b"/kvserverpb.Times/Locate": Policy(_user, reveals=_everything),
+    b"/kvserverpb.Times/Locate": Policy(_user, reveals=_always),
     b"/etcdserverpb.Maintenance/Alarm": Policy(_alarm, reveals=_is_get),
-    b"/etcdserverpb.Maintenance/Status": Policy(_user, reveals=_everything),
+    b"/etcdserverpb.Maintenance/Status": Policy(_user, reveals=_always),
     b"/etcdserverpb.Maintenance/Defragment": Policy(_root),
-    b"/etcdserverpb.Maintenance/Hash": Policy(_root, reveals=_everything),
-    b"/etcdserverpb.Maintenance/HashKV": Policy(_root, reveals=_everything),
+    b"/etcdserverpb.Maintenance/Hash": Policy(_root, reveals=_always),
+    b"/etcdserverpb.Maintenance/HashKV": Policy(_root, reveals=_always),
     b"/etcdserverpb.Maintenance/MoveLeader": Policy(_root, after_catching_up=True),
     b"/etcdserverpb.Maintenance/Downgrade": Policy(_root),
     b"/etcdserverpb.Maintenance/Snapshot": Policy(_root, parse=pb.SnapshotRequest.FromString),
     b"/etcdserverpb.Auth/AuthEnable": Policy(_root),
     b"/etcdserverpb.Auth/AuthDisable": Policy(_root),
-    b"/etcdserverpb.Auth/AuthStatus": Policy(_anybody),
-    b"/etcdserverpb.Auth/Authenticate": Policy(_anybody, is_anonymous=True),
+    b"/etcdserverpb.Auth/AuthStatus": Policy(_allow_all),
+    b"/etcdserverpb.Auth/Authenticate": Policy(_allow_all, is_anonymous=True),
     b"/etcdserverpb.Auth/UserAdd": Policy(_root),
-    b"/etcdserverpb.Auth/UserGet": Policy(_user_get, reveals=_everything),
-    b"/etcdserverpb.Auth/UserList": Policy(_root, reveals=_everything),
+    b"/etcdserverpb.Auth/UserGet": Policy(_user_get, reveals=_always),
+    b"/etcdserverpb.Auth/UserList": Policy(_root, reveals=_always),
     b"/etcdserverpb.Auth/UserDelete": Policy(_root),
     b"/etcdserverpb.Auth/UserChangePassword": Policy(_root),
     b"/etcdserverpb.Auth/UserGrantRole": Policy(_root),
     b"/etcdserverpb.Auth/UserRevokeRole": Policy(_root),
     b"/etcdserverpb.Auth/RoleAdd": Policy(_root),
-    b"/etcdserverpb.Auth/RoleGet": Policy(_role_get, reveals=_everything),
-    b"/etcdserverpb.Auth/RoleList": Policy(_root, reveals=_everything),
+    b"/etcdserverpb.Auth/RoleGet": Policy(_role_get, reveals=_always),
+    b"/etcdserverpb.Auth/RoleList": Policy(_root, reveals=_always),
     b"/etcdserverpb.Auth/RoleDelete": Policy(_root),
     b"/etcdserverpb.Auth/RoleGrantPermission": Policy(_root),
     b"/etcdserverpb.Auth/RoleRevokePermission": Policy(_root),
@@ -211,6 +211,6 @@ POLICIES: dict[bytes, Policy] = {
     b"/v3electionpb.Election/Leader": Policy(_observe, parse=election_pb2.LeaderRequest.FromString),
     b"/v3electionpb.Election/Observe": Policy(_observe, parse=election_pb2.LeaderRequest.FromString),
     b"/v3electionpb.Election/Resign": Policy(_lead, parse=election_pb2.ResignRequest.FromString),
-    b"/grpc.health.v1.Health/Check": Policy(_anybody, is_anonymous=True),
-    b"/grpc.health.v1.Health/Watch": Policy(_anybody, is_anonymous=True),
+    b"/grpc.health.v1.Health/Check": Policy(_allow_all, is_anonymous=True),
+    b"/grpc.health.v1.Health/Watch": Policy(_allow_all, is_anonymous=True),
 }

@@ -63,7 +63,7 @@ class AuthState(NamedTuple):
     roles: list[RoleMessage]
 
 
-class Rights(NamedTuple):
+class UserPermissions(NamedTuple):
     """A user's effective permissions."""
 
     is_root: bool
@@ -86,7 +86,7 @@ class AuthStore:
         self.tokens = Tokens(token_ttl_seconds)
         self._users: dict[str, User] = {}
         self._roles: dict[str, Role] = {}
-        self._rights: dict[str, Rights] = {}
+        self._permission_cache: dict[str, UserPermissions] = {}
         """Lazily filled cache of effective permissions at the current revision."""
 
     # -- checks ---------------------------------------------------------------------------------------------------
@@ -108,7 +108,7 @@ class AuthStore:
         user, revision = who
         if revision < self.revision:
             raise errors.AuthOldRevisionError
-        rights = self._rights.get(user) or self._find_rights(user)
+        rights = self._permission_cache.get(user) or self._cache_permissions(user)
         if rights.is_root or (rights.writes if write else rights.reads).covers(key, range_end):
             return
         raise errors.PermissionDeniedError
@@ -118,7 +118,7 @@ class AuthStore:
 
         False is inconclusive: fall back to :meth:`check_range`. Hot path: runs once per authenticated read.
         """
-        rights = self._rights.get(user)
+        rights = self._permission_cache.get(user)
         return rights is not None and (rights.is_root or rights.reads.holds(key))
 
     def may_write(self, who: Identity, key: bytes) -> bool:
@@ -126,7 +126,7 @@ class AuthStore:
 
         False is inconclusive, as in :meth:`may_read`. Hot path: runs once per authenticated write.
         """
-        rights = self._rights.get(who.user)
+        rights = self._permission_cache.get(who.user)
         return rights is not None and who.revision == self.revision and (rights.is_root or rights.writes.holds(key))
 
     def check_root(self, who: Identity | None) -> None:
@@ -148,18 +148,18 @@ class AuthStore:
 
     def is_root(self, who: Identity | None) -> bool:
         """Return whether the caller has all permissions."""
-        return not self.enabled or (who is not None and ROOT in self._users.get(who.user, _NOBODY).roles)
+        return not self.enabled or (who is not None and ROOT in self._users.get(who.user, _UNKNOWN_USER).roles)
 
     def has_role(self, who: Identity | None, role: str) -> bool:
         """Return whether the caller has a role."""
-        return who is not None and role in self._users.get(who.user, _NOBODY).roles
+        return who is not None and role in self._users.get(who.user, _UNKNOWN_USER).roles
 
-    def _find_rights(self, name: str) -> Rights:
+    def _cache_permissions(self, name: str) -> UserPermissions:
         user = self._users.get(name)
         if user is None:
             raise errors.PermissionDeniedError
         granted = [item for role in user.roles for item in self._roles.get(role, {}).items()]
-        rights = self._rights[name] = Rights(
+        rights = self._permission_cache[name] = UserPermissions(
             ROOT in user.roles,
             KeyRanges(span for span, kind in granted if kind in (READ, READWRITE)),
             KeyRanges(span for span, kind in granted if kind in (WRITE, READWRITE)),
@@ -168,7 +168,7 @@ class AuthStore:
 
     def _changed(self) -> None:
         self.revision += 1
-        self._rights.clear()
+        self._permission_cache.clear()
 
     # -- enabling -------------------------------------------------------------------------------------------------
 
@@ -370,7 +370,7 @@ class AuthStore:
     # -- serialization --------------------------------------------------------------------------------------------
 
     @property
-    def is_untouched(self) -> bool:
+    def is_pristine(self) -> bool:
         """Whether the store is still in its initial state."""
         return self.revision == 1
 
@@ -404,7 +404,7 @@ class AuthStore:
         }
         self._users, self._roles = users, roles
         self.revision, self.enabled = state.revision, state.enabled
-        self._rights.clear()
+        self._permission_cache.clear()
 
     def snapshot(self) -> dict[str, object]:
         """Return users, roles and tokens as JSON-serializable values."""
@@ -442,7 +442,7 @@ class AuthStore:
         self.tokens.restore(tokens, now)
 
 
-_NOBODY = User()
+_UNKNOWN_USER = User()
 
 
 def _without(user: User, role: str) -> User:

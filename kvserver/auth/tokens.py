@@ -29,12 +29,12 @@ def digest_of(token: bytes) -> bytes:
 class Token:
     """A login session. ``reported_at`` is the last use known to all members."""
 
-    __slots__ = ("told_at", "used_at", "user")
+    __slots__ = ("reported_at", "used_at", "user")
 
     def __init__(self, user: str, now: float) -> None:
         self.user = user
         self.used_at = now
-        self.told_at = now
+        self.reported_at = now
 
 
 class Tokens:
@@ -50,8 +50,8 @@ class Tokens:
         self.ttl_seconds = ttl_seconds
         self._tokens: dict[bytes, Token] = {}
         """Ordered by last replicated use."""
-        self._untold: list[bytes] = []
-        self._untold_since = 0.0
+        self._unreported: list[bytes] = []
+        self._unreported_since = 0.0
 
     def __len__(self) -> int:
         return len(self._tokens)
@@ -69,7 +69,7 @@ class Tokens:
         token = self._tokens.pop(digest, None)
         if token is not None:
             token.used_at = max(token.used_at, used_at)
-            token.told_at = max(token.told_at, used_at)
+            token.reported_at = max(token.reported_at, used_at)
             self._tokens[digest] = token
 
     def end(self, digest: bytes) -> None:
@@ -83,12 +83,12 @@ class Tokens:
     def clear(self) -> None:
         """Remove all tokens."""
         self._tokens.clear()
-        self._untold.clear()
+        self._unreported.clear()
 
     # -- local operations ---------------------------------------------------------------------------------------------
 
     @property
-    def telling_seconds(self) -> float:
+    def report_interval_seconds(self) -> float:
         """The minimum interval between usage reports for a token."""
         return self.ttl_seconds / 3
 
@@ -98,22 +98,22 @@ class Tokens:
         if token is None or now - token.used_at > self.ttl_seconds:
             return None
         token.used_at = now
-        if now - token.told_at > self.telling_seconds:
-            token.told_at = now
-            if not self._untold:
-                self._untold_since = now
-            self._untold.append(digest)
+        if now - token.reported_at > self.report_interval_seconds:
+            token.reported_at = now
+            if not self._unreported:
+                self._unreported_since = now
+            self._unreported.append(digest)
         return token
 
-    def take_untold(self, now: float, limit: int) -> list[tuple[bytes, float]]:
+    def take_unreported(self, now: float, limit: int) -> list[tuple[bytes, float]]:
         """Remove and return up to ``limit`` usage reports that are due, as (digest, seconds since last use).
 
         Safe to call on every tick: reports are batched to keep the number of log entries low.
         """
-        if not self._untold or now - self._untold_since < self.ttl_seconds / 30:
+        if not self._unreported or now - self._unreported_since < self.ttl_seconds / 30:
             return []
-        untold, self._untold = self._untold[:limit], self._untold[limit:]
-        return [(digest, now - self._tokens[digest].used_at) for digest in untold if digest in self._tokens]
+        unreported, self._unreported = self._unreported[:limit], self._unreported[limit:]
+        return [(digest, now - self._tokens[digest].used_at) for digest in unreported if digest in self._tokens]
 
     def idle(self, now: float, limit: int) -> list[bytes]:
         """Return the digests of up to ``limit`` tokens that, as far as the leader knows, have expired on all members."""
@@ -127,7 +127,7 @@ class Tokens:
     def begin(self, now: float) -> None:
         """Restart the idle timers of all tokens when this member starts."""
         for token in self._tokens.values():
-            token.used_at = token.told_at = now
+            token.used_at = token.reported_at = now
 
     # -- serialization ------------------------------------------------------------------------------------------------
 

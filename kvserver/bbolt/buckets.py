@@ -52,7 +52,7 @@ NO_USERS = AuthState(False, 1, [], [])
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class DatabaseMetadata:
     """The contents of a database other than the key history.
 
     Attributes:
@@ -78,7 +78,7 @@ class Surroundings:
     users: AuthState = NO_USERS
 
 
-def buckets_of(state: Surroundings, history: Bucket) -> list[Bucket]:
+def buckets_of(state: DatabaseMetadata, history: Bucket) -> list[Bucket]:
     """Return all buckets of a database, sorted by name.
 
     Args:
@@ -134,7 +134,7 @@ def _member(member: Member) -> bytes:
     return orjson.dumps({name: value for name, value in fields.items() if value})
 
 
-def _meta(state: Surroundings) -> list[tuple[bytes, bytes]]:
+def _meta(state: DatabaseMetadata) -> list[tuple[bytes, bytes]]:
     voters = sorted(member.ID for member in state.members if not member.isLearner)
     learners = sorted(member.ID for member in state.members if member.isLearner)
     configuration = {"voters": voters, **({"learners": learners} if learners else {}), "auto_leave": False}
@@ -146,7 +146,7 @@ def _meta(state: Surroundings) -> list[tuple[bytes, bytes]]:
     return [*items, (b"storageVersion", STORAGE_VERSION.encode()), (b"term", _number(state.term))]
 
 
-def read_surroundings(items: Callable[[bytes], Iterable[tuple[bytes, bytes]]], name: str) -> Surroundings:
+def read_metadata(items: Callable[[bytes], Iterable[tuple[bytes, bytes]]], name: str) -> DatabaseMetadata:
     """Read the metadata buckets.
 
     Args:
@@ -168,7 +168,7 @@ def read_surroundings(items: Callable[[bytes], Iterable[tuple[bytes, bytes]]], n
         _check_version(meta.get(b"storageVersion", b"").decode(), name)
         removed = _read_revision(meta, b"finishedCompactRev")
         auth = dict(read("auth"))
-        return Surroundings(
+        return DatabaseMetadata(
             index=_read_number(meta.get(b"consistent_index", bytes(8))),
             term=_read_number(meta.get(b"term", bytes(8))),
             compact_revision=max(removed, _read_revision(meta, b"scheduledCompactRev")),

@@ -16,12 +16,12 @@ from typing import BinaryIO, NamedTuple
 
 from google_crc32c import extend
 
-from kvserver.bbolt.buckets import read_surroundings
+from kvserver.bbolt.buckets import read_metadata
 from kvserver.bbolt.history import changed_keys, check_elements, check_values
 from kvserver.bbolt.pages import DatabaseError
 from kvserver.bbolt.reader import Database
 from kvserver.mvcc.elements import REVISION
-from kvserver.mvcc.records import raised
+from kvserver.mvcc.records import bump_record
 from kvserver.mvcc.snapshot import encode_block, encode_elements, encode_end, encode_header
 
 
@@ -49,7 +49,7 @@ class Contents:
     Args:
         file: The file, opened in binary mode.
         name: The file name, for error messages.
-        raise_by: The number of revisions to bump the store by.
+        bump_by: The number of revisions to bump the store by.
 
     Attributes:
         metadata: Everything except the key history.
@@ -61,17 +61,17 @@ class Contents:
         OSError: The file cannot be read.
     """
 
-    def __init__(self, file: BinaryIO, name: str, raise_by: int = 0) -> None:
+    def __init__(self, file: BinaryIO, name: str, bump_by: int = 0) -> None:
         self.database = Database(file, name)
         self._name = name
-        self.surroundings = read_surroundings(self.database.items, name)
+        self.metadata = read_metadata(self.database.items, name)
         last = self.database.last_key(b"key")
         if last is not None and len(last) < REVISION.size:
             raise DatabaseError(f"{name}: not an etcd database: bucket 'key' does not contain revisions")
         newest = 1 if last is None else REVISION.unpack_from(last)[0]
-        self._raised = raise_by > 0
-        self.revision = max(newest, self.surroundings.compact_revision) + raise_by
-        self.compact_revision = self.revision if self._raised else self.surroundings.compact_revision
+        self._bumped = bump_by > 0
+        self.revision = max(newest, self.metadata.compact_revision) + bump_by
+        self.compact_revision = self.revision if self._bumped else self.metadata.compact_revision
 
     def store_chunks(self, *, thorough: bool = False) -> Iterator[bytes]:
         """Yield the history in the format that ``Store.restore`` accepts.
@@ -82,7 +82,7 @@ class Contents:
         Raises:
             DatabaseError: The file is corrupt.
         """
-        yield encode_header(self.revision, self.compact_revision, self.surroundings.removed_revision, has_elements=True)
+        yield encode_header(self.revision, self.compact_revision, self.metadata.removed_revision, has_elements=True)
         blocks = 0
         for batch in self.database.batches(b"key"):
             if batch.data:
@@ -91,8 +91,8 @@ class Contents:
                     check_values(batch)
                 yield encode_elements(batch.key_sizes, batch.value_sizes, batch.data)
                 blocks += 1
-        if self._raised:
-            record = raised(self.revision)
+        if self._bumped:
+            record = bump_record(self.revision)
             yield encode_block([self.revision], [0], [len(record)], [record])
             blocks += 1
         yield encode_end(blocks)

@@ -38,7 +38,7 @@ class Run(NamedTuple):
     records: Sequence[bytes]
     size: int
     """An upper bound on the leaf size in bytes, because record lengths include framing."""
-    raised_revisions: Sequence[int]
+    bumped_revisions: Sequence[int]
     """The revisions that restores bumped the store to."""
 
     @property
@@ -69,7 +69,7 @@ class Run(NamedTuple):
             rests[place] += DELETED
             values[place] = key_field(values[place])
             place = kinds.find(TOMBSTONE, place + 1)
-        for revision in self.raised_revisions:
+        for revision in self.bumped_revisions:
             if self.mains[0] <= revision <= self.mains[-1]:
                 values[bisect_left(self.mains, revision)] = b""
         key_sizes = [8 + size for size in map(len, rests)] if TOMBSTONE in kinds else [PUT_KEY_BYTES] * count
@@ -95,7 +95,7 @@ class KeyBucket:
     def __init__(self, store: Versions) -> None:
         self._revision = store.revision
         self._chunks = store.log.view(0, store.revision + 1)
-        self._raised_revisions = store.raised_revisions
+        self._bumped_revisions = store.bumped_revisions
 
     def leaves(self) -> Iterator[Leaf | None]:
         """Yield the leaves in order, with None in between to keep each step short."""
@@ -125,7 +125,7 @@ class KeyBucket:
     def _run(self, mains: list[int], subs: list[int], records: list[bytes], record_bytes: int) -> Run:
         # A record has at least two bytes of framing, and a tombstone includes a revision that the leaf omits.
         size = PAGE_HEADER.size + record_bytes + len(records) * (LEAF_ELEMENT.size + PUT_KEY_BYTES - 2)
-        return Run(mains, subs if any(subs) else None, records, size, self._raised_revisions)
+        return Run(mains, subs if any(subs) else None, records, size, self._bumped_revisions)
 
     def _parts(self) -> Iterator[tuple[Sequence[int], Sequence[int] | None, Sequence[bytes]]]:
         """Yield batches of (main revisions, sub revisions or None if all are 0, records)."""

@@ -67,7 +67,7 @@ class Lessor:
         self.checkpoints: dict[int, int] = {}
         """The remaining seconds of the leases that have a checkpoint."""
         self._promoted = False
-        self._judged_at = -inf  # the latest time passed to ``expired``
+        self._checked_at = -inf  # the latest time passed to ``expired``
         # (check time, ID). A renewal does not touch the heap: the item is requeued when it comes due. A renewal is
         # therefore a single assignment, and the heap holds one item per lease.
         self._heap: list[tuple[float, int]] = []
@@ -240,7 +240,7 @@ class Lessor:
     def promote(self, now: float, extend: float = 0.0) -> None:
         """Start tracking expiry. Every lease gets its full TTL plus ``extend`` seconds."""
         self._promoted = True
-        self._judged_at = -inf
+        self._checked_at = -inf
         self._heap.clear()
         for lease in self._leases.values():
             lease.expiry = lease.queued = now + lease.ttl + extend
@@ -281,7 +281,7 @@ class Lessor:
             raise errors.LeaseNotFoundError
         if lease.expiry is None:
             raise errors.NotLeaderError
-        if lease.expiry <= self._judged_at:
+        if lease.expiry <= self._checked_at:
             # The revocation is already in flight and would undo a successful renewal.
             raise errors.LeaseNotFoundError
         lease.expiry = now + lease.ttl
@@ -295,7 +295,7 @@ class Lessor:
     def expired(self, now: float, limit: int) -> list[int]:
         """Return up to ``limit`` expired leases, most overdue first. A lease is reported until it is revoked."""
         heap = self._heap
-        self._judged_at = max(self._judged_at, now)
+        self._checked_at = max(self._checked_at, now)
         overdue: list[Lease] = []
         while heap and heap[0][0] <= now and len(overdue) < limit:
             time, lease_id = heapq.heappop(heap)

@@ -22,12 +22,12 @@ from kvserver.mvcc.records import is_tombstone, key_of
 from kvserver.mvcc.revision_log import find_last
 from kvserver.mvcc.versions import Versions
 
-DEAD_AT_ONCE = 8192
+REMOVAL_BATCH_RECORDS = 8192
 """The number of obsolete records to collect before removing them. They can be anywhere in the log, and a removal copies
 every chunk it touches. With random writes, batches of 1,000 took most of the compaction time.
 """
 
-PLACES_AT_ONCE = 40_000
+TRIM_BATCH_KEYS = 40_000
 """The number of keys whose histories are trimmed together. Resizing a much larger dict takes milliseconds."""
 
 
@@ -84,11 +84,11 @@ class CompactionJob:
                     dead.append((main, entry))
                 seen += 1
             if seen >= SLICE_RECORDS:
-                if len(dead) >= DEAD_AT_ONCE:
+                if len(dead) >= REMOVAL_BATCH_RECORDS:
                     yield from log.remove_slices(dead)
-                if len(places) >= PLACES_AT_ONCE:
+                if len(places) >= TRIM_BATCH_KEYS:
                     yield from log.remove_slices(dead)
-                    yield from self._cut_all(places, revision)
+                    yield from self._trim_all(places, revision)
                     places = {}  # an emptied dict keeps its capacity
                 seen = 0
                 yield
@@ -96,15 +96,15 @@ class CompactionJob:
         while released:
             del released[-SLICE_RECORDS:]
             yield
-        yield from self._cut_all(places, revision)
+        yield from self._trim_all(places, revision)
         self.done_revision = revision
 
-    def _cut_all(self, places: dict[bytes, int], target: int) -> Generator[None, None, None]:
+    def _trim_all(self, places: dict[bytes, int], target: int) -> Generator[None, None, None]:
         """Incrementally trim the histories of the keys in ``places``. Their records must already be out of the log."""
         while places:
             for _ in range(min(SLICE_RECORDS, len(places))):
                 key, place = places.popitem()
-                self._cut(key, (place >> 1) + (place & 1), target)
+                self._trim(key, (place >> 1) + (place & 1), target)
             yield
 
     def _visit_txn(
@@ -208,7 +208,7 @@ class CompactionJob:
         store.history_bytes -= size
         store.history_records -= 1
 
-    def _cut(self, key: bytes, place: int, target: int) -> None:
+    def _trim(self, key: bytes, place: int, target: int) -> None:
         """Trim a history before ``place``, the position of the version current at the target or of its successor."""
         store = self._store
         history = store._history[key]

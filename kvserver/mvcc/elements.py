@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from kvserver.mvcc.records import PREFIXES, parse_key_value, raised, tombstone
+from kvserver.mvcc.records import PREFIXES, bump_record, parse_key_value, tombstone
 from kvserver.proto.conventions import varint
 
 REVISION = struct.Struct(">qsq")
@@ -30,7 +30,7 @@ DELETION_KEY_BYTES = REVISION.size + len(DELETED)
 SUB_REVISION_MAX = (1 << 32) - 1
 
 
-class Cuts(dict[int, str]):
+class StructFormats(dict[int, str]):
     """Maps a value size to its ``struct`` format, with an optional key format as a prefix."""
 
     def __init__(self, key: str = "") -> None:
@@ -48,7 +48,7 @@ class _Frames(dict[int, bytes]):
         return b"\x12" + varint(size)
 
 
-_PUTS, _DELETIONS = Cuts("qcq"), Cuts("qcqx")
+_PUTS, _DELETIONS = StructFormats("qcq"), StructFormats("qcqx")
 _FRAMES = _Frames(enumerate(PREFIXES[:1024]))
 
 
@@ -76,7 +76,7 @@ def records_of(key_sizes: Sequence[int], value_sizes: Sequence[int], data: bytes
     """
     count = len(value_sizes)
     # Avoid ``struct.unpack``, which would cache the formats.
-    items = struct.Struct("".join([">", *_cuts(key_sizes, value_sizes)])).unpack(data)
+    items = struct.Struct("".join([">", *_formats(key_sizes, value_sizes)])).unpack(data)
     mains, subs = array("q", items[::4]), items[2::4]
     has_subs = any(subs)
     revisions: Sequence[Any] = list(zip(mains, subs, strict=True)) if has_subs else mains
@@ -93,11 +93,11 @@ def records_of(key_sizes: Sequence[int], value_sizes: Sequence[int], data: bytes
             if key_size == DELETION_KEY_BYTES:
                 records[place] = _tombstone(items[4 * place + 3], mains[place])
             elif not value_sizes[place]:
-                records[place] = raised(mains[place])
+                records[place] = bump_record(mains[place])
     return Records(mains, subs if has_subs else None, records)
 
 
-def _cuts(key_sizes: Sequence[int], value_sizes: Sequence[int]) -> Iterator[str]:
+def _formats(key_sizes: Sequence[int], value_sizes: Sequence[int]) -> Iterator[str]:
     """Return the formats that split each element into main revision, ``_``, sub revision and value."""
     if DELETION_KEY_BYTES not in key_sizes:
         return map(_PUTS.__getitem__, value_sizes)

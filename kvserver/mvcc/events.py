@@ -40,7 +40,7 @@ class Budget:
         self.left = 0
 
 
-class Portion:
+class EventBatch:
     """The events of consecutive revisions, shared by all watchers with the same key range and variant.
 
     Attributes:
@@ -70,17 +70,17 @@ class Portion:
         return self._since[1]
 
 
-def append(portions: list[Portion], portion: Portion) -> None:
+def append(batches: list[EventBatch], batch: EventBatch) -> None:
     """Append a batch, merging it into the previous batch if both fit in one response."""
-    if portions and portions[-1].size + portion.size <= RESPONSE_BYTES_MAX:
-        last = portions[-1]
-        revisions, events = last._revisions + portion._revisions, last.events + portion.events
-        portions[-1] = Portion(revisions, events, last.size + portion.size)
+    if batches and batches[-1].size + batch.size <= RESPONSE_BYTES_MAX:
+        last = batches[-1]
+        revisions, events = last._revisions + batch._revisions, last.events + batch.events
+        batches[-1] = EventBatch(revisions, events, last.size + batch.size)
     else:
-        portions.append(portion)
+        batches.append(batch)
 
 
-class Composer:
+class EventEncoder:
     """Encodes a store's records as watch events."""
 
     def __init__(self, store: Store, budget: Budget) -> None:
@@ -89,7 +89,7 @@ class Composer:
         self.pinned_revision: int | None = None
         """Previous versions are readable from this revision on, even if the compact revision is higher."""
 
-    def portions(self, revisions: list[int], records: list[bytes], variant: int) -> Iterable[Portion | None]:
+    def batches(self, revisions: list[int], records: list[bytes], variant: int) -> Iterable[EventBatch | None]:
         """Encode records as events, in order, for the watchers of one variant.
 
         Hot path: called once per watcher group and flush.
@@ -104,20 +104,20 @@ class Composer:
         """
         if not variant and len(records) == 1:
             composed = event(records[0])
-            return (Portion(revisions, [composed], len(composed)),)
+            return (EventBatch(revisions, [composed], len(composed)),)
         if not variant and len(records) <= FEW_RECORDS and sum(map(len, records)) <= RESPONSE_BYTES_MAX:
             events = [event(record) for record in records]
             size = sum(map(len, events))
             if size <= RESPONSE_BYTES_MAX:
                 self._budget.left -= len(records)
-                return (Portion(revisions, events, size),)
+                return (EventBatch(revisions, events, size),)
         if revisions[0] == revisions[-1] and not variant & PREVIOUS:
-            return self._portion_of_one(revisions[0], records, variant)
-        return self._portions(revisions, records, variant)
+            return self._batch_of_one(revisions[0], records, variant)
+        return self._batches(revisions, records, variant)
 
-    def _portion_of_one(
+    def _batch_of_one(
         self, revision: int, records: list[bytes], variant: int
-    ) -> Generator[Portion | None, None, None]:
+    ) -> Generator[EventBatch | None, None, None]:
         """Encode the events of one large revision as a single batch, regardless of its size."""
         budget = self._budget
         pieces: list[bytes] = []
@@ -135,11 +135,11 @@ class Composer:
                 pieces.append(piece)
                 size += len(piece)
         if pieces:
-            yield (yield from self._portion([revision] * len(pieces), pieces, size))
+            yield (yield from self._batch([revision] * len(pieces), pieces, size))
 
-    def _portions(
+    def _batches(
         self, revisions: list[int], records: list[bytes], variant: int
-    ) -> Generator[Portion | None, None, None]:
+    ) -> Generator[EventBatch | None, None, None]:
         budget = self._budget
         wanted = (not variant & NO_PUT, not variant & NO_DELETE)  # puts, deletes
         numbers: list[int] = []
@@ -166,18 +166,18 @@ class Composer:
             size += len(composed)
             budget.left -= len(composed) >> COPIED_SHIFT
             if size > RESPONSE_BYTES_MAX and whole:
-                yield (yield from self._portion(numbers[:whole], events[:whole], whole_size))
+                yield (yield from self._batch(numbers[:whole], events[:whole], whole_size))
                 del numbers[:whole], events[:whole]
                 size -= whole_size
                 whole = 0
         if events:
-            yield (yield from self._portion(numbers, events, size))
+            yield (yield from self._batch(numbers, events, size))
 
     @staticmethod
-    def _portion(revisions: list[int], events: list[bytes], size: int) -> Generator[None, None, Portion]:
+    def _batch(revisions: list[int], events: list[bytes], size: int) -> Generator[None, None, EventBatch]:
         if size > RESPONSE_BYTES_MAX:
             events = yield from joined(events)
-        return Portion(revisions, events, size)
+        return EventBatch(revisions, events, size)
 
     def _with_previous(self, revision: int, record: bytes) -> bytes:
         if not is_tombstone(record) and decode(record).version == 1:

@@ -19,11 +19,11 @@ from kvserver import errors
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.records import decode, decode_all
 from kvserver.mvcc.requests import (
-    Answer,
     Header,
+    SerializedResponse,
     delete_range_body,
     delete_range_slices,
-    in_one,
+    join_if_small,
     joined,
     options_of,
     put_keeping,
@@ -42,7 +42,7 @@ _NOTHING = KeyValue()
 # -- the path ---------------------------------------------------------------------------------------------------------
 
 
-def _judge(store: Store, txn: Txn, outcomes: list[bool]) -> None:
+def _evaluate(store: Store, txn: Txn, outcomes: list[bool]) -> None:
     """Evaluate the compares of a txn and its nested txns to determine the path.
 
     Args:
@@ -59,7 +59,7 @@ def _judge(store: Store, txn: Txn, outcomes: list[bool]) -> None:
     if txn.is_nested:
         for request in txn.success if succeeded else txn.failure:
             if isinstance(request, Txn):
-                _judge(store, request, outcomes)
+                _evaluate(store, request, outcomes)
 
 
 def _check_path(store: Store, requests: Iterable[Operation], unbounded: list[bytes], revisions: list[int]) -> None:
@@ -162,7 +162,7 @@ def _compare(compare: Compare, current: KeyValue) -> bool:
 # -- running ----------------------------------------------------------------------------------------------------------
 
 
-def execute(store: Store, txn: Txn, header: Header) -> Answer:
+def execute(store: Store, txn: Txn, header: Header) -> SerializedResponse:
     """Run a txn that passed ``txn.check_txn`` and return the serialized response. Hot path (benchmark ``txn``).
 
     Raises:
@@ -171,7 +171,7 @@ def execute(store: Store, txn: Txn, header: Header) -> Answer:
     """
     revision = store.revision
     outcomes: list[bool] = []
-    _judge(store, txn, outcomes)
+    _evaluate(store, txn, outcomes)
     succeeded = outcomes[0]
     requests = txn.success if succeeded else txn.failure
     if len(requests) == 1:
@@ -181,7 +181,7 @@ def execute(store: Store, txn: Txn, header: Header) -> Answer:
         ):
             # Fast path for most locks, elections and updates: a plain put cannot fail and needs no write txn.
             store.put(request.key, request.value)
-            return header(revision + 1) + (_SUCCEEDED if succeeded else b"") + _put_answer(revision + 1)
+            return header(revision + 1) + (_SUCCEEDED if succeeded else b"") + _put_response(revision + 1)
     revisions: list[int] = []
     _check_path(store, _path(txn, outcomes), [], revisions)
     if revisions:
@@ -191,7 +191,7 @@ def execute(store: Store, txn: Txn, header: Header) -> Answer:
         parts = _run(store, requests, iter(outcomes[1:]), revision)
     finally:
         store.end()
-    return in_one([header(store.revision), _SUCCEEDED if succeeded else b"", *parts])
+    return join_if_small([header(store.revision), _SUCCEEDED if succeeded else b"", *parts])
 
 
 _SUCCEEDED = b"\x10\x01"
@@ -207,7 +207,7 @@ def _run(store: Store, requests: Iterable[Operation], outcomes: Iterator[bool], 
         revision: The store revision before the txn.
     """
     parts: list[bytes] = []
-    put_answer = b""
+    put_response = b""
     for request in requests:
         if isinstance(request, PutRequest):
             replaced: bytes | None
@@ -217,31 +217,31 @@ def _run(store: Store, requests: Iterable[Operation], outcomes: Iterator[bool], 
                 replaced = store.put(request.key, request.value, request.lease)
             if replaced is None or not request.prev_kv:
                 # All these responses are identical.
-                put_answer = put_answer or _put_answer(revision + 1)
-                parts.append(put_answer)
+                put_response = put_response or _put_response(revision + 1)
+                parts.append(put_response)
                 continue
-            answer = _header(revision + 1) + replaced
+            response = _header(revision + 1) + replaced
             field = 0x12
         elif isinstance(request, RangeRequest):
             result = store.range(request.key, request.range_end, options_of(request))
             head = _header(revision + 1 if store.txn_changes else revision)
-            answer = b"".join([head, *result.kvs, range_tail(result)])
+            response = b"".join([head, *result.kvs, range_tail(result)])
             field = 0x0A
         elif isinstance(request, DeleteRangeRequest):
             body = delete_range_body(store.delete_range(request.key, request.range_end), request.prev_kv)
-            answer = b"".join([_header(revision + 1 if store.txn_changes else revision), *body])
+            response = b"".join([_header(revision + 1 if store.txn_changes else revision), *body])
             field = 0x1A
         else:
             assert request is not None
             succeeded = next(outcomes)
             inner = _run(store, _branch(request, succeeded), outcomes, revision)
-            answer = b"".join([_EMPTY_HEADER, _SUCCEEDED if succeeded else b"", *inner])
+            response = b"".join([_EMPTY_HEADER, _SUCCEEDED if succeeded else b"", *inner])
             field = 0x22
-        size = len(answer)
+        size = len(response)
         if size < 0x7E:
-            parts.append(b"\x1a%c%c%c%b" % (size + 2, field, size, answer))
+            parts.append(b"\x1a%c%c%c%b" % (size + 2, field, size, response))
         else:
-            parts += (_frame(field, size), answer)
+            parts += (_frame(field, size), response)
     return parts
 
 
@@ -261,7 +261,7 @@ def _header(revision: int) -> bytes:
     return b"\x0a%c\x18%b" % (1 + len(number), number)
 
 
-def _put_answer(revision: int) -> bytes:
+def _put_response(revision: int) -> bytes:
     """Encode the inner response to a put without ``prev_kv``."""
     if 0x4000 <= revision < 0x200000:
         low, middle, high = revision & 0x7F | 0x80, revision >> 7 & 0x7F | 0x80, revision >> 14
@@ -289,7 +289,7 @@ def touches_more(store: Store, txn: Txn, limit: int) -> bool:
     return keys > limit
 
 
-def execute_slices(store: Store, txn: Txn, header: Header) -> Generator[None, None, Answer]:
+def execute_slices(store: Store, txn: Txn, header: Header) -> Generator[None, None, SerializedResponse]:
     """Incremental version of :func:`execute`, with the same errors.
 
     A writing txn has the restrictions of ``Store.txn_slices``. A read-only txn sees the state as of the first step,
@@ -300,7 +300,7 @@ def execute_slices(store: Store, txn: Txn, header: Header) -> Generator[None, No
     pin = store.pin(revision)
     try:
         outcomes: list[bool] = []
-        yield from _judge_slices(store, txn, outcomes, revision)
+        yield from _evaluate_slices(store, txn, outcomes, revision)
         yield from _check_path_slices(store, _path(txn, outcomes), revision)
         succeeded = outcomes[0]
         steps = _run_slices(store, _branch(txn, succeeded), iter(outcomes[1:]), revision, txn.is_read_only)
@@ -323,11 +323,11 @@ def execute_slices(store: Store, txn: Txn, header: Header) -> Generator[None, No
 def path_slices(store: Store, txn: Txn) -> Generator[None, None, Iterable[Operation]]:
     """Incrementally compute the operations that a txn would run now. No writes are allowed between steps."""
     outcomes: list[bool] = []
-    yield from _judge_slices(store, txn, outcomes, store.revision)
+    yield from _evaluate_slices(store, txn, outcomes, store.revision)
     return _path(txn, outcomes)
 
 
-def _judge_slices(store: Store, txn: Txn, outcomes: list[bool], revision: int) -> Generator[None, None, None]:
+def _evaluate_slices(store: Store, txn: Txn, outcomes: list[bool], revision: int) -> Generator[None, None, None]:
     """Incremental version of :func:`_evaluate`, at a pinned revision."""
     succeeded = True
     for number, compare in enumerate(txn.compares, 1):
@@ -340,7 +340,7 @@ def _judge_slices(store: Store, txn: Txn, outcomes: list[bool], revision: int) -
     for request in _branch(txn, succeeded):
         if isinstance(request, Txn):
             yield
-            yield from _judge_slices(store, request, outcomes, revision)
+            yield from _evaluate_slices(store, request, outcomes, revision)
 
 
 def _holds_slices(store: Store, compare: Compare, revision: int) -> Generator[None, None, bool]:
@@ -381,11 +381,11 @@ def _run_slices(
             yield
         puts = [request for request in some if isinstance(request, PutRequest)]
         if len(puts) == len(some):
-            answers = _put_many(store, puts, revision)
+            responses = _put_many(store, puts, revision)
         else:
-            answers = yield from _run_one_by_one(store, some, outcomes, revision, reads_only)
+            responses = yield from _run_one_by_one(store, some, outcomes, revision, reads_only)
         # Single-key responses are small. Join them, because many parts are slow to send.
-        whole = in_one(answers)
+        whole = join_if_small(responses)
         parts += [whole] if isinstance(whole, bytes) else whole
     return parts
 
@@ -394,7 +394,7 @@ def _put_many(store: Store, requests: Sequence[PutRequest], revision: int) -> li
     """A version of :func:`_run` for puts only, which is twice as fast."""
     keys = [request.key for request in requests]
     head = _header(revision + 1)
-    usual = _put_answer(revision + 1)
+    usual = _put_response(revision + 1)
     parts: list[bytes] = []
     for request, key, current in zip(requests, keys, store.decode_current(keys), strict=True):
         replaced: bytes | None
@@ -427,20 +427,20 @@ def _run_one_by_one(
             else:
                 result = run(reader)
                 kvs = result.kvs
-            answer = [_header(revision + 1 if store.txn_changes else revision), *kvs, range_tail(result)]
+            response = [_header(revision + 1 if store.txn_changes else revision), *kvs, range_tail(result)]
             field = 0x0A
         elif isinstance(request, DeleteRangeRequest) and request.range_end:
             body = yield from delete_range_slices(store, request)
-            answer = [_header(revision + 1 if store.txn_changes else revision), *body]
+            response = [_header(revision + 1 if store.txn_changes else revision), *body]
             field = 0x1A
         elif isinstance(request, Txn):
             succeeded = next(outcomes)
             yield
             inner = yield from _run_slices(store, _branch(request, succeeded), outcomes, revision, reads_only)
-            answer = [_EMPTY_HEADER, _SUCCEEDED if succeeded else b"", *inner]
+            response = [_EMPTY_HEADER, _SUCCEEDED if succeeded else b"", *inner]
             field = 0x22
         else:
             parts += _run(store, (request,), outcomes, revision)
             continue
-        parts += (_frame(field, sum(map(len, answer))), *answer)
+        parts += (_frame(field, sum(map(len, response))), *response)
     return parts

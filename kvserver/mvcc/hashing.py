@@ -58,11 +58,11 @@ def hash_slices(store: Versions, revision: int) -> Generator[None, None, tuple[i
         crc = extend(0, b"key")
         parts: list[bytes] = []
         visible_at = revision if any_key else compacted
-        raised = frozenset(store.raised_revisions)
+        bumped = frozenset(store.bumped_revisions)
         seen = 0
         for main, sub, record in _records(chunks, revision):
             if main > compacted or _kept(store, record, main, visible_at):
-                if main in raised:
+                if main in bumped:
                     parts += (main.to_bytes(8, "big"), _SUB_ZERO)
                 else:
                     _write(parts, record, main, b"_" + sub.to_bytes(8, "big") if sub else _SUB_ZERO)

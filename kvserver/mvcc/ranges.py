@@ -95,7 +95,7 @@ _SORT_FIELDS: dict[int, Callable[[KeyValue], int | bytes]] = {
 }
 
 
-class Shape:
+class RangeBuilder:
     """Filters, sorts and limits records that arrive in slices, in key order or reversed for ``options.backwards``."""
 
     def __init__(self, options: RangeOptions) -> None:
@@ -160,7 +160,7 @@ class Shape:
         elif len(self._runs) == 1:
             records = [item[2] for item in reversed(self._runs[0])]
         else:
-            merged = heapq.merge(*map(_emptied, self._runs), reverse=self._descending)
+            merged = heapq.merge(*map(_drain, self._runs), reverse=self._descending)
             while (not limit or len(records) < limit) and (part := list(islice(merged, SLICE_RECORDS))):
                 records += [item[2] for item in part]
                 yield
@@ -174,7 +174,7 @@ class Shape:
         return RangeResult(records, count, more)
 
 
-def _emptied(run: list[_Item]) -> Iterator[_Item]:
+def _drain(run: list[_Item]) -> Iterator[_Item]:
     """Pop and yield a run's items from the end. Freeing all runs at once would block the event loop."""
     while run:
         yield run.pop()

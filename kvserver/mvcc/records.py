@@ -127,7 +127,7 @@ def key_field(body: bytes) -> bytes:
     return b"\x0a" + varint(len(key)) + key
 
 
-def raised(revision: int) -> bytes:
+def bump_record(revision: int) -> bytes:
     """Encode the placeholder record at the revision that a restore bumped the store to.
 
     ``etcdutl snapshot restore --bump-revision`` writes an empty value there, which etcd treats as a version of the key

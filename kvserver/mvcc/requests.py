@@ -73,16 +73,16 @@ def options_of(request: RangeRequest) -> RangeOptions:
     return tuple.__new__(RangeOptions, _read_options(request))
 
 
-Answer = bytes | list[bytes]
+SerializedResponse = bytes | list[bytes]
 """A serialized response, split into parts if copying it whole would block the event loop."""
 
 
-def in_one(parts: list[bytes]) -> Answer:
+def join_if_small(parts: list[bytes]) -> SerializedResponse:
     """Join the parts of a response if it is small."""
     return b"".join(parts) if sum(map(len, parts)) <= RESPONSE_PART_BYTES else parts
 
 
-def portions(records: list[bytes]) -> Iterator[list[bytes]]:
+def batches(records: list[bytes]) -> Iterator[list[bytes]]:
     """Split records into batches bounded by count and size, so that each takes a similar time to copy.
 
     The list is emptied along the way, because freeing many records at once would also block the event loop.
@@ -105,7 +105,7 @@ def portions(records: list[bytes]) -> Iterator[list[bytes]]:
 def joined(records: list[bytes]) -> Generator[None, None, list[bytes]]:
     """Incrementally join many records into a few parts. A single large record is not copied."""
     parts: list[bytes] = []
-    for some in portions(records):
+    for some in batches(records):
         parts.append(b"".join(some))
         yield
     return parts
@@ -117,17 +117,19 @@ def range_tail(result: RangeResult) -> bytes:
     return tail + b"\x20" + varint(result.count) if result.count else tail
 
 
-def apply_range(store: Store, request: RangeRequest, header: Header) -> Answer:
+def apply_range(store: Store, request: RangeRequest, header: Header) -> SerializedResponse:
     """Execute a range request in one step and return the serialized response.
 
     Raises:
         CompactedError, FutureRevisionError: The revision is outside the retained history.
     """
     result = store.range(request.key, request.range_end, options_of(request))
-    return in_one([header(store.revision), *result.kvs, range_tail(result)])
+    return join_if_small([header(store.revision), *result.kvs, range_tail(result)])
 
 
-def apply_range_slices(store: Store, request: RangeRequest, header: Header) -> Generator[None, None, Answer]:
+def apply_range_slices(
+    store: Store, request: RangeRequest, header: Header
+) -> Generator[None, None, SerializedResponse]:
     """Execute a large range request incrementally and return the serialized response.
 
     The response header carries the revision at which the range was pinned.
@@ -177,16 +179,16 @@ def apply_put(store: Store, request: PutRequest, header: Header) -> bytes:
     return header(store.revision)
 
 
-def apply_delete_range(store: Store, request: DeleteRangeRequest, header: Header) -> Answer:
+def apply_delete_range(store: Store, request: DeleteRangeRequest, header: Header) -> SerializedResponse:
     """Execute a delete and return the serialized response."""
     deleted = store.delete_range(request.key, request.range_end)
     parts = [header(store.revision), *delete_range_body(deleted, request.prev_kv)]
-    return in_one(parts)
+    return join_if_small(parts)
 
 
 def apply_delete_range_slices(
     store: Store, request: DeleteRangeRequest, header: Header
-) -> Generator[None, None, Answer]:
+) -> Generator[None, None, SerializedResponse]:
     """Execute a large delete incrementally, with the restrictions of ``Store.txn_slices``."""
     parts = yield from store.txn_slices(delete_range_slices(store, request))
     return [header(store.revision), *parts]
@@ -209,7 +211,7 @@ def delete_range_slices(store: Store, request: DeleteRangeRequest) -> Generator[
     for deleted in store.delete_range_slices(request.key, request.range_end):
         count += len(deleted)
         if request.prev_kv:
-            for some in portions(deleted):
+            for some in batches(deleted):
                 previous.append(b"".join(delete_range_body(some, with_previous=True)[1:]))
                 yield
         else:

@@ -117,7 +117,7 @@ class RevisionLog:
             self.chunks.append(Chunk(part[-1] + 1, self.tail))
             self.firsts.append(part[-1] + 1)
 
-    def take_back(self) -> tuple[bytes | None, ...]:
+    def pop_last(self) -> tuple[bytes | None, ...]:
         """Remove the last loaded entry and return its records, when a restore finds more records of that revision."""
         chunk = self.chunks[-2]
         revision = self.next_revision - 1

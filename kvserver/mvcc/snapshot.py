@@ -29,7 +29,7 @@ from operator import is_not, itemgetter
 from kvserver.limits import MVCC_SLICE_RECORDS as SLICE_KEYS
 from kvserver.limits import MVCC_SNAPSHOT_BLOCK_BYTES as BLOCK_BYTES
 from kvserver.limits import SNAPSHOT_CHUNK_BYTES_MAX as CHUNK_BYTES_MAX
-from kvserver.mvcc.elements import Cuts, Records, records_of
+from kvserver.mvcc.elements import Records, StructFormats, records_of
 from kvserver.mvcc.history import extended
 from kvserver.mvcc.ordered import OrderedKeys
 from kvserver.mvcc.records import TOMBSTONE, decode, key_of, mod_revision
@@ -227,7 +227,7 @@ def load(store: Versions, chunks: Iterable[bytes], slice_keys: int = SLICE_KEYS)
     return removed_revision
 
 
-_CUTS = Cuts()
+_RECORD_FORMATS = StructFormats()
 _first_byte = itemgetter(0)
 
 
@@ -241,7 +241,7 @@ def _read_block(chunk: bytes, count: int, flags: int) -> Records:
     if start + size != len(chunk):
         raise SnapshotFormatError(f"a block has {len(chunk)} bytes, but its record lengths imply {start + size}")
     # Avoid ``struct.unpack``, which would cache the formats.
-    records = struct.Struct("".join(map(_CUTS.__getitem__, lengths))).unpack_from(chunk, start)
+    records = struct.Struct("".join(map(_RECORD_FORMATS.__getitem__, lengths))).unpack_from(chunk, start)
     return Records(mains, subs, records)
 
 
@@ -278,7 +278,7 @@ def _add_entries(log: RevisionLog, block: Records, *, is_first: bool) -> None:
     mains, subs, records = block
     earlier: tuple[bytes | None, ...] = ()
     if not is_first and mains[0] < log.next_revision:
-        earlier = log.take_back()
+        earlier = log.pop_last()
         if mains[0] != log.next_revision or subs is None or subs[0] < len(earlier):
             raise SnapshotFormatError(f"records out of order: revision {mains[0]} follows revision {log.next_revision}")
     if subs is None:

@@ -22,15 +22,15 @@ from kvserver.mvcc import snapshot
 from kvserver.mvcc.compaction import CompactionJob
 from kvserver.mvcc.hashing import hash_slices
 from kvserver.mvcc.history import MEMBER_BYTES, NATIVE, extended
-from kvserver.mvcc.ranges import RangeOptions, RangeResult, Shape, run
+from kvserver.mvcc.ranges import RangeBuilder, RangeOptions, RangeResult, run
 from kvserver.mvcc.reader import RangeReader
 from kvserver.mvcc.records import (
     PREFIXES,
     body_offset,
+    bump_record,
     decode_all,
     first_version,
     parse_key_value,
-    raised,
     tombstones,
 )
 from kvserver.mvcc.revision_log import CHUNK_ENTRIES, Entry
@@ -172,16 +172,16 @@ class Store(Versions):
             slices = yield from reader.written_from(written_from, options.backwards)
         else:
             slices = reader.slices(wanted, options.backwards)
-        shape = Shape(options)
+        builder = RangeBuilder(options)
         seen = 0
         for records in slices:
             seen += len(records)
-            if not shape.full:
-                shape.take(records)
-            if count is not None and shape.full:
+            if not builder.full:
+                builder.take(records)
+            if count is not None and builder.full:
                 break
             yield
-        return (yield from shape.result(seen if count is None else count))
+        return (yield from builder.result(seen if count is None else count))
 
     def record_slices(self, key: bytes, end: bytes | None, revision: int) -> Generator[list[bytes], None, None]:
         """Yield the records of [key, end) at ``revision``, in key order and about SLICE_KEYS at a time.
@@ -205,9 +205,9 @@ class Store(Versions):
         """Filter, sort and limit fetched records."""
         if options is _ALL:
             return RangeResult(records, count, False)
-        shape = Shape(options)
-        shape.take(records)
-        return run(shape.result(count))
+        builder = RangeBuilder(options)
+        builder.take(records)
+        return run(builder.result(count))
 
     # -- writing ----------------------------------------------------------------------------------------------------
 
@@ -446,8 +446,8 @@ class Store(Versions):
 
     def bump(self, revision: int) -> Generator[None, None, None]:
         """Bump a restored store to a later revision and :meth:`compact` there, as the original restore did."""
-        assert self.raised_revisions
-        record = raised(revision)
+        assert self.bumped_revisions
+        record = bump_record(revision)
         snapshot.add_version(self, b"", record, revision)
         self.size_bytes += len(record)
         self._log.skip_to(revision)

@@ -222,7 +222,7 @@ class _Intervals:
         starts[low:high] = [start]
         ends[low:high] = [end]
 
-    def hold_any(self, keys: Iterable[bytes]) -> bool:
+    def contains_any(self, keys: Iterable[bytes]) -> bool:
         starts = self._starts
         if starts:
             for key in keys:
@@ -264,13 +264,13 @@ def _written(operations: list[Operation]) -> tuple[set[bytes], _Intervals]:
             failure_puts, failure_deletes = _written(txn.failure)
             their_puts |= failure_puts
             their_deletes.update(failure_deletes)
-        if not puts.isdisjoint(their_puts) or deletes.hold_any(their_puts):
+        if not puts.isdisjoint(their_puts) or deletes.contains_any(their_puts):
             raise errors.DuplicateKeyError
         puts |= their_puts
         deletes.update(their_deletes)
     count = len(puts) + len(own)
     puts.update(own)
-    if len(puts) < count or deletes.hold_any(own):
+    if len(puts) < count or deletes.contains_any(own):
         raise errors.DuplicateKeyError
     return puts, deletes
 

@@ -102,7 +102,7 @@ class Versions:
         return None if record is None or is_tombstone(record) else record
 
     @property
-    def raised_revisions(self) -> tuple[int, ...]:
+    def bumped_revisions(self) -> tuple[int, ...]:
         """The retained revisions that restores bumped the store to."""
         record = self._live.get(b"")
         if record is None:

@@ -52,8 +52,8 @@ from kvserver.mvcc.events import (
     NO_PUT,
     PREVIOUS,
     Budget,
-    Composer,
-    Portion,
+    EventBatch,
+    EventEncoder,
     append,
 )
 from kvserver.mvcc.records import key_of
@@ -153,7 +153,7 @@ class WatchStream:
         self.deliver = sink.deliver
         self.number = number
         self.watchers: dict[int, StoreWatcher] = {}
-        self.held = False
+        self.blocked = False
         self.ticking = False
         self._next_id = 0
 
@@ -208,7 +208,7 @@ class WatchStream:
         watcher = StoreWatcher(self, watch_id, start, end, next_revision, variant)
         watcher.progress = progress_notify
         self.watchers[watch_id] = watcher
-        if next_revision > watchable.announced:
+        if next_revision > watchable.dispatched:
             watchable.make_synced(watcher)
         else:
             watchable.make_unsynced(watcher)
@@ -234,7 +234,7 @@ class WatchStream:
         self._watchable.flush()
         if not self._watchable.settled:
             return False
-        revision = self._watchable.announced
+        revision = self._watchable.dispatched
         for watcher in self.watchers.values():
             if not watcher.synced or watcher.next_revision > revision + 1:
                 return False
@@ -243,14 +243,14 @@ class WatchStream:
 
     def resume(self) -> None:
         """Resume deliveries after the sink has drained."""
-        if self.held:
-            self.held = False
+        if self.blocked:
+            self.blocked = False
             self._watchable.resumed(self)
 
     def close(self) -> None:
         """Cancel all watchers of the stream."""
         watchers, self.watchers = self.watchers, {}
-        self.held = True  # stop all deliveries
+        self.blocked = True  # stop all deliveries
         self._watchable.closed(self, watchers)
 
 
@@ -265,46 +265,46 @@ class WatchableStore:
             progress_interval_ticks: Ticks between a stream's progress notifications. Defaults to 10 minutes at 100 ms.
         """
         self.store = store
-        self.announced = store.revision
+        self.dispatched = store.revision
         """The last revision dispatched to synced watchers. Still being dispatched while ``_dispatching`` is set."""
-        self._announced_before = store.revision
+        self._dispatched_before = store.revision
         """The last revision that was fully dispatched before the current dispatch began."""
-        self._announcing: Generator[None, None, None] | None = None
+        self._dispatching: Generator[None, None, None] | None = None
         self._round: Generator[None, None, None] | None = None
         """The current catch-up round of unsynced watchers."""
-        self._chores: deque[Generator[None, None, None]] = deque()
+        self._tasks: deque[Generator[None, None, None]] = deque()
         """Unfinished incremental tasks for streams with many watchers."""
         self._budget = Budget()
-        self._composer = Composer(store, self._budget)
+        self._encoder = EventEncoder(store, self._budget)
         self.streams: dict[int, WatchStream] = {}
         self.progress_interval_ticks = progress_interval_ticks
         self.wake: Callable[[], None] = _no_wake
         """Called when work for :meth:`sync_unsynced` arises outside a flush or sync."""
         self._synced: WatcherIndex[StoreWatcher] = WatcherIndex()
         self._unsynced: dict[StoreWatcher, None] = {}
-        self._held: dict[StoreWatcher, None] = {}
+        self._blocked: dict[StoreWatcher, None] = {}
         self._next_stream = 0
         self._ticks = 0
         self._due: list[tuple[int, int]] = []
         self._cancelled_below = store.compact_revision
         self._pin: int | None = None
-        store.before_compaction.append(self._keep_unannounced)
+        store.before_compaction.append(self._pin_undispatched)
 
     @property
     def watcher_count(self) -> int:
         """The number of watchers on all streams."""
-        return self._synced.count + len(self._unsynced) + len(self._held)
+        return self._synced.count + len(self._unsynced) + len(self._blocked)
 
     @property
     def unsynced_count(self) -> int:
         """The number of watchers that are behind."""
-        return len(self._unsynced) + len(self._held)
+        return len(self._unsynced) + len(self._blocked)
 
     @property
     def has_work(self) -> bool:
         """Whether :meth:`sync_unsynced` has work to do."""
         return (
-            bool(self._unsynced or self._chores)
+            bool(self._unsynced or self._tasks)
             or not self.settled
             or self._pin is not None
             or self._cancelled_below != self.store.compact_revision
@@ -329,7 +329,7 @@ class WatchableStore:
         if watcher.synced:
             watcher.synced = False
             self._synced.remove(watcher)
-        (self._held if watcher.stream.held else self._unsynced)[watcher] = None
+        (self._blocked if watcher.stream.blocked else self._unsynced)[watcher] = None
 
     def forget(self, watcher: StoreWatcher) -> None:
         """Remove a watcher."""
@@ -338,28 +338,28 @@ class WatchableStore:
             self._synced.remove(watcher)
         else:
             self._unsynced.pop(watcher, None)
-            self._held.pop(watcher, None)
+            self._blocked.pop(watcher, None)
 
     def resumed(self, stream: WatchStream) -> None:
         """Let the watchers of a resumed stream catch up."""
-        self._begin(self._return(stream))
+        self._start_task(self._unblock(stream))
         self.wake()
 
-    def _return(self, stream: WatchStream) -> Generator[None, None, None]:
+    def _unblock(self, stream: WatchStream) -> Generator[None, None, None]:
         for watcher in list(stream.watchers.values()):
             if self._budget.left <= 0:
                 yield
-            if stream.held:
+            if stream.blocked:
                 return  # blocked again; the next resume handles the rest
             self._budget.left -= 1
-            if watcher in self._held:
-                del self._held[watcher]
+            if watcher in self._blocked:
+                del self._blocked[watcher]
                 self._unsynced[watcher] = None
 
     def closed(self, stream: WatchStream, watchers: dict[int, StoreWatcher]) -> None:
         """Remove a closed stream and its watchers."""
         self.streams.pop(stream.number, None)
-        self._begin(self._forget_all(watchers))
+        self._start_task(self._forget_all(watchers))
         self.wake()
 
     def _forget_all(self, watchers: dict[int, StoreWatcher]) -> Generator[None, None, None]:
@@ -369,31 +369,33 @@ class WatchableStore:
             self._budget.left -= WATCHER_COST
             self.forget(watchers.popitem()[1])
 
-    def _begin(self, chore: Generator[None, None, None]) -> None:
+    def _start_task(self, task: Generator[None, None, None]) -> None:
         """Run the first step of a task, which usually completes it. :meth:`sync_unsynced` runs any further steps."""
         left, self._budget.left = self._budget.left, STEP_COST // 4
-        if next(chore, _DONE) is not _DONE:
-            self._chores.append(chore)
+        if next(task, _DONE) is not _DONE:
+            self._tasks.append(task)
         self._budget.left = left  # a sink may close its stream during a step
 
     def adopted(self) -> None:
         """Handle a snapshot replacing the store's state: all watchers catch up from the new log."""
         self._round = None
         self._pin = None  # discarded with the old state
-        self._composer.pinned_revision = None
-        told, self.announced = self.announced, self.store.revision
-        self._announced_before = told
-        self._announcing = self._fall_behind(self._announcing, told)
+        self._encoder.pinned_revision = None
+        delivered, self.dispatched = self.dispatched, self.store.revision
+        self._dispatched_before = delivered
+        self._dispatching = self._unsync_all(self._dispatching, delivered)
         self.flush()
 
-    def _fall_behind(self, announcing: Generator[None, None, None] | None, told: int) -> Generator[None, None, None]:
+    def _unsync_all(
+        self, dispatching: Generator[None, None, None] | None, delivered: int
+    ) -> Generator[None, None, None]:
         """Finish the current dispatch, then make the synced watchers catch up from their last delivered revision.
 
         Watchers that become synced in the meantime are skipped, because their next revision is after the snapshot.
         """
-        if announcing is not None:
-            yield from announcing
-        adopted = self.announced
+        if dispatching is not None:
+            yield from dispatching
+        adopted = self.dispatched
         for stream in list(self.streams.values()):
             for watcher in list(stream.watchers.values()):
                 if self._budget.left <= 0:
@@ -401,7 +403,7 @@ class WatchableStore:
                 self._budget.left -= 1
                 if watcher.synced and watcher.next_revision <= adopted:
                     self._budget.left -= WATCHER_COST
-                    watcher.next_revision = max(watcher.next_revision, told + 1)
+                    watcher.next_revision = max(watcher.next_revision, delivered + 1)
                     self.make_unsynced(watcher)
 
     # -- dispatching --------------------------------------------------------------------------------------------------
@@ -409,54 +411,54 @@ class WatchableStore:
     @property
     def settled(self) -> bool:
         """Whether all revisions have been dispatched to the synced watchers."""
-        return self._announcing is None and self.announced == self.store.revision
+        return self._dispatching is None and self.dispatched == self.store.revision
 
-    def _keep_unannounced(self) -> None:
+    def _pin_undispatched(self) -> None:
         """Dispatch pending revisions before a compaction. If that takes more than a few steps, pin them instead."""
         for _ in range(3):
             self.flush()
         if not self.settled and self._pin is None:
-            kept = self.announced if self._announcing is None else self._announced_before
+            kept = self.dispatched if self._dispatching is None else self._dispatched_before
             kept = max(kept, self.store.compact_revision)
             self._pin = self.store.pin(kept)
-            self._composer.pinned_revision = kept
+            self._encoder.pinned_revision = kept
 
-    def _let_compaction_go_on(self) -> None:
+    def _maybe_unpin(self) -> None:
         """Release the pin once the pinned revisions have been dispatched."""
-        if self._pin is not None and self._announcing is None and self.announced >= self.store.compact_revision:
+        if self._pin is not None and self._dispatching is None and self.dispatched >= self.store.compact_revision:
             self.store.unpin(self._pin)
             self._pin = None
-            self._composer.pinned_revision = None
+            self._encoder.pinned_revision = None
 
     def flush(self) -> None:
         """Run one step of dispatching new writes to the synced watchers.
 
         Hot path: called once per client write (benchmark ``put``).
         """
-        if self._announcing is not None:
+        if self._dispatching is not None:
             self._budget.left = STEP_COST
-            self._announce_more()
+            self._continue_dispatch()
             return
         store = self.store
         last = store.revision
-        if self.announced == last:
+        if self.dispatched == last:
             return
         index = self._synced
         if not index.count:
-            self.announced = last
+            self.dispatched = last
             return
         self._budget.left = STEP_COST
-        self._announced_before = self.announced
-        first = self.announced + 1
+        self._dispatched_before = self.dispatched
+        first = self.dispatched + 1
         touched: dict[Group[StoreWatcher], None] = {}
         find = index.find
         budget = FLUSH_MATCHES_MAX
         for revision, entry in store.log.items(first, last + 1):
             if isinstance(entry, tuple) and len(entry) > FLUSH_MATCHES_MAX:
                 if revision == first:
-                    self.announced = revision
-                    self._announcing = self._announce_large(revision, entry)
-                    self._announce_more()
+                    self.dispatched = revision
+                    self._dispatching = self._dispatch_large(revision, entry)
+                    self._continue_dispatch()
                     return
                 last = revision - 1  # the large revision gets its own flush
                 break
@@ -471,17 +473,17 @@ class WatchableStore:
             if budget <= 0:
                 last = revision
                 break
-        self.announced = last
+        self.dispatched = last
         if touched:
             self._budget.left -= FLUSH_MATCHES_MAX - budget
-            self._announcing = self._announce(touched)
-            self._announce_more()
+            self._dispatching = self._dispatch(touched)
+            self._continue_dispatch()
 
-    def _announce_more(self) -> None:
-        if self._announcing is not None and next(self._announcing, _DONE) is _DONE:
-            self._announcing = None
+    def _continue_dispatch(self) -> None:
+        if self._dispatching is not None and next(self._dispatching, _DONE) is _DONE:
+            self._dispatching = None
 
-    def _announce_large(self, revision: int, entry: tuple[bytes | None, ...]) -> Generator[None, None, None]:
+    def _dispatch_large(self, revision: int, entry: tuple[bytes | None, ...]) -> Generator[None, None, None]:
         """Dispatch a revision with many changes, matching them to watchers incrementally."""
         touched: dict[Group[StoreWatcher], None] = {}
         budget = self._budget
@@ -497,9 +499,9 @@ class WatchableStore:
                 group.records += theirs
                 group.revisions += [revision] * len(theirs)
                 touched[group] = None
-        yield from self._announce(touched)
+        yield from self._dispatch(touched)
 
-    def _announce(self, touched: dict[Group[StoreWatcher], None]) -> Generator[None, None, None]:
+    def _dispatch(self, touched: dict[Group[StoreWatcher], None]) -> Generator[None, None, None]:
         """Deliver the records collected for each group.
 
         Watchers can be added and removed between steps. A new watcher needs none of these events, because its next
@@ -512,15 +514,15 @@ class WatchableStore:
             for variant, members in list(group.watchers.items()):
                 budget.left -= GROUP_COST
                 watchers: list[StoreWatcher] = []
-                for portion in self._composer.portions(revisions, records, variant):
-                    if portion is None:
+                for batch in self._encoder.batches(revisions, records, variant):
+                    if batch is None:
                         yield
                         continue
                     watchers = watchers or list(members)
-                    each = DELIVERY_COST + (portion.size >> COPIED_SHIFT)
+                    each = DELIVERY_COST + (batch.size >> COPIED_SHIFT)
                     if len(watchers) * each < budget.left:  # the common case
                         budget.left -= len(watchers) * each
-                        self._announce_to(watchers, portion)
+                        self._dispatch_to(watchers, batch)
                         continue
                     start = 0
                     while start < len(watchers):
@@ -528,30 +530,30 @@ class WatchableStore:
                             yield
                         end = start + max(1, budget.left // each)
                         budget.left -= each * (min(end, len(watchers)) - start)
-                        self._announce_to(watchers[start:end], portion)
+                        self._dispatch_to(watchers[start:end], batch)
                         start = end
             if len(records) > LONG:
-                yield from self._let_go(revisions, records)
+                yield from self._free(revisions, records)
 
     @staticmethod
-    def _let_go(revisions: list[int], records: list[bytes]) -> Generator[None, None, None]:
+    def _free(revisions: list[int], records: list[bytes]) -> Generator[None, None, None]:
         """Clear long lists incrementally. Freeing many records at once would block the event loop."""
         while records:
             del revisions[-LONG:], records[-LONG:]
             yield
 
-    def _announce_to(self, watchers: list[StoreWatcher], portion: Portion) -> None:
+    def _dispatch_to(self, watchers: list[StoreWatcher], batch: EventBatch) -> None:
         """Deliver to the watchers of one group and variant, batched by stream.
 
         Hot path: one loop iteration per watcher (benchmark ``watch fan-out``).
         """
-        first = portion.first
+        first = batch.first
         stream: WatchStream | None = None
         together: list[int] = []
         for watcher in watchers:
             if watcher.stream is not stream:
                 if stream is not None and together:
-                    self._announce_together(stream, together, portion)
+                    self._dispatch_to_stream(stream, together, batch)
                     together = []
                 stream = watcher.stream
             if not watcher.synced:
@@ -559,34 +561,34 @@ class WatchableStore:
             if watcher.next_revision <= first:
                 watcher.idle = False
                 together.append(watcher.watch_id)
-            elif watcher.next_revision <= portion.last and not self._deliver(
-                watcher, portion.last, portion.since(watcher.next_revision)
+            elif watcher.next_revision <= batch.last and not self._deliver(
+                watcher, batch.last, batch.since(watcher.next_revision)
             ):
                 self.make_unsynced(watcher)
         if stream is not None and together:
-            self._announce_together(stream, together, portion)
+            self._dispatch_to_stream(stream, together, batch)
 
-    def _announce_together(self, stream: WatchStream, watch_ids: list[int], portion: Portion) -> None:
+    def _dispatch_to_stream(self, stream: WatchStream, watch_ids: list[int], batch: EventBatch) -> None:
         """Deliver to watchers of one stream. If the stream is slow, they catch up later."""
-        if not stream.held:
-            if stream.deliver(watch_ids, portion.last, portion.events):
+        if not stream.blocked:
+            if stream.deliver(watch_ids, batch.last, batch.events):
                 return
-            stream.held = True
+            stream.blocked = True
         for watch_id in watch_ids:
             watcher = stream.watchers.get(watch_id)
             if watcher is not None and watcher.synced:
-                watcher.next_revision = portion.first
+                watcher.next_revision = batch.first
                 self.make_unsynced(watcher)
 
     @staticmethod
     def _deliver(watcher: StoreWatcher, revision: int, events: list[bytes]) -> bool:
         stream = watcher.stream
-        if stream.held:
+        if stream.blocked:
             return False
         if stream.deliver((watcher.watch_id,), revision, events):
             watcher.idle = False
             return True
-        stream.held = True
+        stream.blocked = True
         return False
 
     # -- catching up --------------------------------------------------------------------------------------------------
@@ -599,18 +601,18 @@ class WatchableStore:
         """
         self._budget.left = STEP_COST
         self.flush()
-        self._let_compaction_go_on()
+        self._maybe_unpin()
         self._budget.left = max(self._budget.left, STEP_COST // 4)
-        if self._chores:
-            chore = self._chores.popleft()
-            if next(chore, _DONE) is not _DONE:
-                self._chores.append(chore)
+        if self._tasks:
+            task = self._tasks.popleft()
+            if next(task, _DONE) is not _DONE:
+                self._tasks.append(task)
         elif self._round is not None or self._unsynced or self._cancelled_below != self.store.compact_revision:
             if self._round is None:
                 self._round = self._catch_up()
             if next(self._round, _DONE) is _DONE:
                 self._round = None
-        return bool(self._unsynced or self._chores) or self._round is not None or not self.settled
+        return bool(self._unsynced or self._tasks) or self._round is not None or not self.settled
 
     def _catch_up(self) -> Generator[None, None, None]:
         """Catch up a batch of unsynced watchers: scan one span of the log for all of them and deliver the events.
@@ -627,7 +629,7 @@ class WatchableStore:
         - Revisions dispatched in the meantime are read before the next watcher's turn. Otherwise watchers could never
           become synced under continuous writes.
         """
-        yield from self._cancel_held()
+        yield from self._cancel_compacted_blocked()
         chosen = yield from self._choose()
         if not chosen:
             return
@@ -638,39 +640,39 @@ class WatchableStore:
             budget.left -= WATCHER_COST
             if budget.left <= 0:
                 yield
-        stretch = _Stretch(index, chosen[0].next_revision)
+        scan = _LogScan(index, chosen[0].next_revision)
         for group in index.groups():
             for variant, members in group.watchers.items():
-                portions: list[Portion] = []
+                batches: list[EventBatch] = []
                 composed = 0
                 for watcher in sorted(members, key=_next_revision):
                     while True:
                         if budget.left <= 0:
                             yield
-                        if stretch.reached < self.announced:
-                            yield from self._read_on(stretch)
+                        if scan.reached < self.dispatched:
+                            yield from self._continue_scan(scan)
                         if composed < len(group.records):
                             revisions, records = group.revisions[composed:], group.records[composed:]
                             composed += len(records)
-                            for portion in self._composer.portions(revisions, records, variant):
-                                if portion is None:
+                            for batch in self._encoder.batches(revisions, records, variant):
+                                if batch is None:
                                     yield
                                 else:
-                                    append(portions, portion)
-                        elif watcher not in self._unsynced or self._bring_to(watcher, stretch.reached, portions):
+                                    append(batches, batch)
+                        elif watcher not in self._unsynced or self._advance_watcher(watcher, scan.reached, batches):
                             break
             if len(group.records) > LONG:
-                yield from self._let_go(group.revisions, group.records)
+                yield from self._free(group.revisions, group.records)
 
-    def _read_on(self, stretch: _Stretch) -> Generator[None, None, None]:
+    def _continue_scan(self, scan: _LogScan) -> Generator[None, None, None]:
         """Collect dispatched but unread records for the scan's groups, up to the scan's limit."""
         budget = self._budget
-        find = stretch.index.find
-        lookup_cost = stretch.index.lookup_cost
+        find = scan.index.find
+        lookup_cost = scan.index.lookup_cost
         store = self.store
-        while stretch.reached < self.announced and stretch.room > 0 and store.compact_revision <= stretch.reached + 1:
-            until = self.announced
-            for revision, entry in store.log.items(stretch.reached + 1, until + 1):
+        while scan.reached < self.dispatched and scan.room > 0 and store.compact_revision <= scan.reached + 1:
+            until = self.dispatched
+            for revision, entry in store.log.items(scan.reached + 1, until + 1):
                 for record in entry if isinstance(entry, tuple) else (entry,):
                     if record is None:
                         continue
@@ -678,42 +680,42 @@ class WatchableStore:
                     for group in groups:
                         group.records.append(record)
                         group.revisions.append(revision)
-                    stretch.room -= (1 + len(groups)) * (1 + (len(record) >> 10))
+                    scan.room -= (1 + len(groups)) * (1 + (len(record) >> 10))
                     budget.left -= lookup_cost + len(groups)
                     if budget.left <= 0:
                         yield
-                stretch.reached = revision
-                if stretch.room <= 0:
+                scan.reached = revision
+                if scan.room <= 0:
                     break
             else:
-                stretch.reached = until
+                scan.reached = until
 
-    def _bring_to(self, watcher: StoreWatcher, reached: int, portions: list[Portion]) -> bool:
+    def _advance_watcher(self, watcher: StoreWatcher, reached: int, batches: list[EventBatch]) -> bool:
         """Deliver an unsynced watcher's missing events up to ``reached``, and update its next revision.
 
         Returns:
             True if the watcher's turn is over, or False if the step's budget ran out first.
         """
-        for portion in portions:
-            if watcher.next_revision > portion.last:
+        for batch in batches:
+            if watcher.next_revision > batch.last:
                 continue
             if self._budget.left <= 0:
                 return False
-            revision = reached if portion is portions[-1] else portion.last
-            self._budget.left -= 2 * DELIVERY_COST + (portion.size >> COPIED_SHIFT)
-            taken = self._deliver(watcher, revision, portion.since(watcher.next_revision))
+            revision = reached if batch is batches[-1] else batch.last
+            self._budget.left -= 2 * DELIVERY_COST + (batch.size >> COPIED_SHIFT)
+            taken = self._deliver(watcher, revision, batch.since(watcher.next_revision))
             if watcher not in self._unsynced:
                 return True  # cancelled by its sink
             if not taken:
                 break
             watcher.next_revision = revision + 1
         del self._unsynced[watcher]
-        if watcher.stream.held and watcher.next_revision <= reached:
-            self._held[watcher] = None
+        if watcher.stream.blocked and watcher.next_revision <= reached:
+            self._blocked[watcher] = None
             return True
         watcher.next_revision = max(watcher.next_revision, reached + 1)
         self._budget.left -= WATCHER_COST
-        if watcher.next_revision > self.announced:
+        if watcher.next_revision > self.dispatched:
             self.make_synced(watcher)
         else:
             self._unsynced[watcher] = None  # requeue at the back, for fairness
@@ -731,11 +733,11 @@ class WatchableStore:
             if budget.left <= 0:
                 yield
             budget.left -= 1
-            if watcher not in self._unsynced or self._cancel_overtaken(watcher):
+            if watcher not in self._unsynced or self._cancel_if_compacted(watcher):
                 continue
-            if watcher.stream.held:
+            if watcher.stream.blocked:
                 del self._unsynced[watcher]
-                self._held[watcher] = None
+                self._blocked[watcher] = None
             elif not chosen:
                 chosen.append(watcher)
                 low = watcher.next_revision
@@ -743,19 +745,19 @@ class WatchableStore:
                 chosen.append(watcher)
         return chosen
 
-    def _cancel_held(self) -> Generator[None, None, None]:
+    def _cancel_compacted_blocked(self) -> Generator[None, None, None]:
         """Cancel blocked watchers whose next revision was compacted since the last check."""
         if self._cancelled_below == self.store.compact_revision:
             return
         self._cancelled_below = self.store.compact_revision
-        for watcher in list(self._held):
+        for watcher in list(self._blocked):
             if self._budget.left <= 0:
                 yield
             self._budget.left -= 1
-            if watcher in self._held:
-                self._cancel_overtaken(watcher)
+            if watcher in self._blocked:
+                self._cancel_if_compacted(watcher)
 
-    def _cancel_overtaken(self, watcher: StoreWatcher) -> bool:
+    def _cancel_if_compacted(self, watcher: StoreWatcher) -> bool:
         """Cancel an unsynced watcher if its next revision is compacted. Return whether it was cancelled."""
         compacted = self.store.compact_revision
         if watcher.next_revision >= compacted:
@@ -786,9 +788,9 @@ class WatchableStore:
             if not watcher.progress or stream.watchers.get(watcher.watch_id) is not watcher:
                 continue
             # During a dispatch it is unknown which watchers are up to date, so wait for the next interval.
-            if watcher.idle and watcher.synced and self.settled and watcher.next_revision <= self.announced + 1:
+            if watcher.idle and watcher.synced and self.settled and watcher.next_revision <= self.dispatched + 1:
                 self._budget.left -= CONTROL_COST
-                watcher.stream.sink.progress(watcher.watch_id, self.announced)
+                watcher.stream.sink.progress(watcher.watch_id, self.dispatched)
             watcher.idle = True
 
     def tick(self, ticks: int) -> None:
@@ -804,11 +806,11 @@ class WatchableStore:
             stream = self.streams.get(number)
             if stream is None:
                 continue
-            self._begin(self._report_progress(stream))
+            self._start_task(self._report_progress(stream))
             heapq.heappush(due, (ticks + self.progress_interval_ticks, number))
 
 
-class _Stretch:
+class _LogScan:
     """A scan of the log, shared by watchers that catch up together.
 
     Attributes:

@@ -18,11 +18,11 @@ from functools import partial
 from typing import Protocol
 
 from kvserver import errors, limits
-from kvserver.auth.policies import DENIED, FOR_USERS, POLICIES, Policy
+from kvserver.auth.policies import ANY_USER, DENIED, POLICIES, Policy
 from kvserver.auth.store import Identity
 from kvserver.auth.tokens import Token, digest_of
 from kvserver.errors import Code, KvError
-from kvserver.mvcc.requests import Answer
+from kvserver.mvcc.requests import SerializedResponse
 from kvserver.mvcc.txn import Txn
 from kvserver.node.core import log_records
 from kvserver.node.core.engine import Engine
@@ -181,7 +181,9 @@ class Users:
             if login is None or user is None:
                 raise errors.InvalidAuthTokenError
             who = Identity(login.user, auth.revision)
-            return Caller(who, user.password, token=login, until=login.told_at + auth.tokens.telling_seconds)
+            return Caller(
+                who, user.password, token=login, until=login.reported_at + auth.tokens.report_interval_seconds
+            )
         read = self.signed.read(token)
         if read is None:
             raise errors.InvalidAuthTokenError
@@ -223,8 +225,8 @@ class Users:
         return Identity(caller.user, self._auth.revision)
 
     def judged_slices(
-        self, caller: Caller | None, txn: Txn, steps: Generator[None, None, Answer]
-    ) -> Generator[None, None, Answer]:
+        self, caller: Caller | None, txn: Txn, steps: Generator[None, None, SerializedResponse]
+    ) -> Generator[None, None, SerializedResponse]:
         """Run a long read-only txn in slices, checking permissions before and, if they changed, after."""
         revision = yield from self._check_slices(caller, txn)
         answer = yield from steps
@@ -252,7 +254,7 @@ class Users:
         policy = POLICIES.get(head.path, DENIED)
         if caller is None or policy.after_catching_up or policy.is_anonymous:
             return None
-        if policy is FOR_USERS:
+        if policy is ANY_USER:
             return caller, done
         try:
             policy.check(self._machine.checks, caller.who, request)

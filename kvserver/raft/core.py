@@ -103,7 +103,7 @@ class Raft:
         """Leader only: whether there may be entries or a commit index that have not been sent yet."""
         self._campaign_wanted = False
         """Whether to start an election as soon as all membership changes known to be committed are applied."""
-        self._handover_ticks = 0
+        self._transfer_ticks = 0
         """For a campaign requested by a leadership transfer, the ticks until it is abandoned. Otherwise 0."""
         self._bytes_allowed = 0
         """Leader only: the value of ``log.bytes_total`` above which proposals are rejected."""
@@ -217,7 +217,7 @@ class Raft:
         log = self.log
         total = log.bytes_total + len(data)
         if total > self._bytes_ceiling:
-            return self._propose_slowly([data])
+            return self._propose_slow_path([data])
         log.bytes_total = total
         entries = log.entries
         index = log.offset + len(entries) + 1
@@ -238,7 +238,7 @@ class Raft:
         log = self.log
         total = log.bytes_total + sum(map(len, datas))
         if total > self._bytes_ceiling:
-            return self._propose_slowly(datas)
+            return self._propose_slow_path(datas)
         log.bytes_total = total
         index = log.last + 1
         log.entries.extend(map(Entry, repeat(self.term), range(index, index + len(datas)), repeat(0), datas))
@@ -263,7 +263,7 @@ class Raft:
         self._pending_conf_index = self.log.last
         return self.log.last
 
-    def _propose_slowly(self, datas: Sequence[bytes]) -> int:
+    def _propose_slow_path(self, datas: Sequence[bytes]) -> int:
         """Slow path: accept or reject a proposal that failed the hot path's check.
 
         The allowance freed by commits is recomputed here, so that happens only once in many proposals.
@@ -310,7 +310,7 @@ class Raft:
             if not self._take_higher_term(message):
                 return
         elif term < self.term:
-            self._answer_lower_term(message)
+            self._respond_to_lower_term(message)
             return
         self._handlers[message.type](message)
 
@@ -342,7 +342,7 @@ class Raft:
             self._become_follower(message.term, 0)
         return True
 
-    def _answer_lower_term(self, message: Message) -> None:
+    def _respond_to_lower_term(self, message: Message) -> None:
         """Respond to a message from an earlier term if ignoring it would leave the sender stuck."""
         kind = message.type
         if kind is MessageType.APPEND or kind is MessageType.HEARTBEAT:
@@ -351,9 +351,9 @@ class Raft:
             # leader. That leader steps down on seeing the higher term, and an election follows.
             self._promise(MessageType.APPEND_RESPONSE, message.from_id)
         elif kind is MessageType.PRE_VOTE:
-            self._refuse_vote(MessageType.PRE_VOTE_RESPONSE, message.from_id)
+            self._reject_vote(MessageType.PRE_VOTE_RESPONSE, message.from_id)
         elif kind is MessageType.VOTE:
-            self._refuse_vote(MessageType.VOTE_RESPONSE, message.from_id)
+            self._reject_vote(MessageType.VOTE_RESPONSE, message.from_id)
 
     def _promise(
         self,
@@ -466,9 +466,9 @@ class Raft:
         """Advance the logical clock by one tick."""
         self._election_elapsed += 1
         if self.role is not Role.LEADER:
-            if self._campaign_wanted and self._handover_ticks:
-                self._handover_ticks -= 1
-                self._campaign_wanted = self._handover_ticks > 0
+            if self._campaign_wanted and self._transfer_ticks:
+                self._transfer_ticks -= 1
+                self._campaign_wanted = self._transfer_ticks > 0
             if self._election_elapsed < self._election_timeout:
                 return
             if self._is_promotable():
@@ -531,7 +531,7 @@ class Raft:
             self._logger.info("%x does not campaign before the membership change it knows of is applied", self.id)
             self._campaign_wanted = transfer
             # The leader aborts the transfer after an election timeout. A later campaign would depose it needlessly.
-            self._handover_ticks = self.config.election_ticks // 2 if transfer else 0
+            self._transfer_ticks = self.config.election_ticks // 2 if transfer else 0
             return
         if self.config.pre_vote and not transfer:
             self._become_pre_candidate()
@@ -580,7 +580,7 @@ class Raft:
     def _on_vote(self, message: Message) -> None:
         candidate = message.from_id
         pre_vote = message.type is MessageType.PRE_VOTE
-        answer = MessageType.PRE_VOTE_RESPONSE if pre_vote else MessageType.VOTE_RESPONSE
+        response_type = MessageType.PRE_VOTE_RESPONSE if pre_vote else MessageType.VOTE_RESPONSE
         if not pre_vote:
             self._witness(candidate, Acknowledged(message.term, has_voted=True))
         can_vote = (
@@ -589,15 +589,15 @@ class Raft:
         has_committed = (message.log_term, message.index) >= self._committed_elsewhere
         # A learner grants votes as well: it may have been promoted, and not have applied its promotion yet.
         if can_vote and has_committed and self.log.is_up_to_date(message.index, message.log_term):
-            self._promise(answer, candidate, term=message.term)
+            self._promise(response_type, candidate, term=message.term)
             if not pre_vote:
                 self._election_elapsed = 0
                 self.vote = candidate
             self._logger.debug("%x granted %x its %s for term %d", self.id, candidate, message.type.name, message.term)
         else:
-            self._refuse_vote(answer, candidate)
+            self._reject_vote(response_type, candidate)
 
-    def _refuse_vote(self, answer: MessageType, candidate: int) -> None:
+    def _reject_vote(self, response_type: MessageType, candidate: int) -> None:
         """Reject a vote request, including the commit index in the response.
 
         A candidate that does not know that a membership change is committed asks the removed members for votes. If
@@ -605,7 +605,7 @@ class Raft:
         commit index lets the candidate apply the change and ask the right members.
         """
         commit = self.log.commit
-        self._promise(answer, candidate, reject=True, index=commit, log_term=self.log.term(commit))
+        self._promise(response_type, candidate, reject=True, index=commit, log_term=self.log.term(commit))
 
     def _on_vote_response(self, message: Message) -> None:
         if message.type is MessageType.VOTE_RESPONSE and not message.reject:
@@ -732,7 +732,7 @@ class Raft:
             while (
                 progress.next <= last
                 or progress.sent_commit < commit
-                or progress.is_doubtful
+                or progress.maybe_lost
                 or progress.state is not ProgressState.REPLICATE
             ) and self._send_append(member, progress):
                 pass
@@ -782,7 +782,7 @@ class Raft:
         return False
 
     def _on_append_response(self, message: Message) -> None:
-        progress = self._leaders_view(message)
+        progress = self._sender_progress(message)
         if progress is None:
             return
         progress.recent_active = True
@@ -817,7 +817,7 @@ class Raft:
         if message.from_id == self.lead_transferee and progress.match == log.last:
             self._send_timeout_now(message.from_id)
 
-    def _leaders_view(self, message: Message) -> FollowerProgress | None:
+    def _sender_progress(self, message: Message) -> FollowerProgress | None:
         """Return the sender's progress, or None if this member is not the leader or the sender is not a member."""
         if self.role is not Role.LEADER:
             return None
@@ -884,7 +884,7 @@ class Raft:
             progress.sent_commit = max(progress.sent_commit, known)
 
     def _on_heartbeat_response(self, message: Message) -> None:
-        progress = self._leaders_view(message)
+        progress = self._sender_progress(message)
         if progress is None:
             return
         progress.recent_active = True
@@ -897,7 +897,7 @@ class Raft:
                 # The member is alive but the window is stuck, so let one message through.
                 progress.free_first()
             # Appends may have been lost. If there is nothing new to send, an empty append detects that.
-            progress.is_doubtful = True
+            progress.maybe_lost = True
             self._appends_due = True
         if message.context:
             acks = self._reads.acknowledge(message.from_id, message.context)

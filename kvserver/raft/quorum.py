@@ -43,7 +43,7 @@ def majority_vote(voters: tuple[int, ...], votes: Mapping[int, bool]) -> VoteRes
     count = len(voters)
     if not count:
         return VoteResult.WON
-    granted = refused = 0
+    granted = rejected = 0
     for voter in voters:
         vote = votes.get(voter)
         if vote is None:
@@ -51,11 +51,11 @@ def majority_vote(voters: tuple[int, ...], votes: Mapping[int, bool]) -> VoteRes
         if vote:
             granted += 1
         else:
-            refused += 1
+            rejected += 1
     needed = count // 2 + 1
     if granted >= needed:
         return VoteResult.WON
-    return VoteResult.LOST if count - refused < needed else VoteResult.PENDING
+    return VoteResult.LOST if count - rejected < needed else VoteResult.PENDING
 
 
 def joint_index(incoming: tuple[int, ...], outgoing: tuple[int, ...], match: Mapping[int, int]) -> int:

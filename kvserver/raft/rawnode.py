@@ -101,7 +101,7 @@ class RawNode(Raft):
         entry as leader.
         """
         self._campaign_wanted = True
-        self._handover_ticks = 0
+        self._transfer_ticks = 0
 
     def tick(self) -> None:
         """Advance the logical clock by one tick, the unit of the election timeout and the heartbeat interval."""
@@ -156,7 +156,7 @@ class RawNode(Raft):
         if self._campaign_wanted and not self._has_unapplied_conf_change():
             self._campaign_wanted = False
             if self.role is not Role.LEADER and self._is_promotable():
-                self._campaign(transfer=self._handover_ticks > 0)
+                self._campaign(transfer=self._transfer_ticks > 0)
         log = self.log
         if self.role is Role.LEADER:
             if self.conf_state.auto_leave:

@@ -46,9 +46,9 @@ class FollowerProgress:
         "_inflight_bytes",
         "_inflights",
         "heartbeats",
-        "is_doubtful",
         "is_learner",
         "match",
+        "maybe_lost",
         "next",
         "pending_snapshot",
         "probe_sent",
@@ -67,7 +67,7 @@ class FollowerProgress:
         self.recent_active = False
         self.heartbeats = 0
         self.probe_sent = False
-        self.is_doubtful = False
+        self.maybe_lost = False
         self._inflights: deque[tuple[int, int]] = deque()
         self._inflight_bytes = 0
 
@@ -80,7 +80,7 @@ class FollowerProgress:
         self.state = state
         self.pending_snapshot = 0
         self.probe_sent = False
-        self.is_doubtful = False
+        self.maybe_lost = False
         self._inflights.clear()
         self._inflight_bytes = 0
 
@@ -111,7 +111,7 @@ class FollowerProgress:
 
     def sent(self, last_index: int, count: int, size: int) -> None:
         """Record that an append with ``count`` entries up to ``last_index`` was sent."""
-        self.is_doubtful = False
+        self.maybe_lost = False
         if self.state is ProgressState.REPLICATE:
             if count:
                 self.next = last_index + 1

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from kvserver.errors import DataDirError
 
-REFUSED_HINT = (
+RECOVERY_HINT = (
     "nothing was changed on disk. Restore this member from a snapshot or backup; in a cluster, remove it, "
     "delete its data directory and add it again"
 )
@@ -30,7 +30,7 @@ class CorruptionError(DataDirError):
         expected: A description of the expected data.
     """
 
-    def __init__(self, path: str, offset: int, expected: str, found: str, hint: str = REFUSED_HINT) -> None:
+    def __init__(self, path: str, offset: int, expected: str, found: str, hint: str = RECOVERY_HINT) -> None:
         super().__init__(f"{path}: corrupt at byte {offset}: expected {expected}, found {found}; {hint}")
         self.path = path
         self.offset = offset

@@ -191,7 +191,7 @@ class SegmentReader:
             # Set before yielding, so that a caller that stops early knows how much of the log is valid.
             self.end, self.chain, self.last_start = offset, chain, frame.offset
             yield frame
-        self.torn = self._judge(offset)
+        self.torn = self._classify_end(offset)
 
     def _check_head(
         self, offset: int, version: int, flags: int, reserved: int, stored_bytes: int, raw_bytes: int
@@ -210,7 +210,7 @@ class SegmentReader:
         if flags & FLAG_SEGMENT_HEADER:
             raise CorruptionError(self._path, offset, "a frame of records", "a segment header")
 
-    def _judge(self, offset: int) -> str | None:
+    def _classify_end(self, offset: int) -> str | None:
         """Return None for a clean end at ``offset``, or a description of the torn tail. Raise on corruption."""
         nonzero_end = self._nonzero_end(offset)
         if nonzero_end == offset:

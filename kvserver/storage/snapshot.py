@@ -58,7 +58,7 @@ _STORED_BYTES_MAX = limits.SNAPSHOT_CHUNK_BYTES_MAX + limits.SNAPSHOT_CHUNK_BYTE
 COMPRESSION_LEVEL = 1
 """Low, because snapshots compete with request handling for CPU."""
 
-HASTY_COMPRESSION_LEVEL = -100
+FAST_COMPRESSION_LEVEL = -100
 """Used when a caller is waiting: four times faster, but twice the file size until the next snapshot."""
 
 _HINT = "this snapshot is not used; an older snapshot or another member has the state"
@@ -86,7 +86,7 @@ class SnapshotInfo:
 class SnapshotWriter:
     """Writes one snapshot. Use from one thread at a time, and finish with :meth:`commit` or :meth:`abort`."""
 
-    def __init__(self, fs: FileSystem, directory: str, index: int, term: int, *, in_haste: bool) -> None:
+    def __init__(self, fs: FileSystem, directory: str, index: int, term: int, *, fast: bool) -> None:
         """Internal. Use :meth:`Snapshotter.create` instead."""
         self._fs = fs
         self._directory = directory
@@ -94,8 +94,8 @@ class SnapshotWriter:
         self._term = term
         self._path = join(directory, SnapshotInfo(index, term, 0).name)
         self._temporary = self._path.removesuffix(SUFFIX) + TEMPORARY_SUFFIX
-        self._in_haste = in_haste
-        level = HASTY_COMPRESSION_LEVEL if in_haste else COMPRESSION_LEVEL
+        self._fast = fast
+        level = FAST_COMPRESSION_LEVEL if fast else COMPRESSION_LEVEL
         self._compress = zstandard.ZstdCompressor(level=level).compress
         self._chunks = 0
         self._raw_bytes = 0
@@ -138,7 +138,7 @@ class SnapshotWriter:
             self._raw_bytes += len(chunk)
             self._stored_bytes += len(stored)
             if self._unsynced >= limits.SNAPSHOT_SYNC_BYTES:
-                if self._in_haste:
+                if self._fast:
                     file.start_writeback(self._offset - self._unsynced, self._unsynced)
                 else:
                     file.fdatasync()
@@ -221,7 +221,7 @@ class Snapshotter:
         except OSError as error:
             raise StorageFailedError(f"{directory}: cannot use the snapshot directory: {error}") from error
 
-    def create(self, index: int, term: int, *, in_haste: bool = False) -> SnapshotWriter:
+    def create(self, index: int, term: int, *, fast: bool = False) -> SnapshotWriter:
         """Start writing a snapshot.
 
         Args:
@@ -232,7 +232,7 @@ class Snapshotter:
         Raises:
             StorageFailedError: An I/O error occurred.
         """
-        return SnapshotWriter(self._fs, self.directory, index, term, in_haste=in_haste)
+        return SnapshotWriter(self._fs, self.directory, index, term, fast=fast)
 
     def list(self) -> list[SnapshotInfo]:
         """List the snapshots by file name, newest first, without verifying their contents.
@@ -299,12 +299,12 @@ class Snapshotter:
             try:
                 self.verify(info)
             except CorruptionError as error:
-                self.set_aside(info, str(error))
+                self.mark_broken(info, str(error))
                 continue
             return info
         return None
 
-    def set_aside(self, info: SnapshotInfo, reason: str) -> None:
+    def mark_broken(self, info: SnapshotInfo, reason: str) -> None:
         """Rename a bad snapshot to ``<name>.broken``, so that it is kept but not used.
 
         Raises:

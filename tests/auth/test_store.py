@@ -193,7 +193,7 @@ def test_a_snapshot_brings_everything_back_whatever_was_done() -> None:
         assert restored.dump() == store.dump()
     assert store.revision > 100
     store.restore(None, 1.0)
-    assert store.is_untouched
+    assert store.is_pristine
     assert not store.users()
     assert not len(store.tokens)
 

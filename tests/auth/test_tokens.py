@@ -26,17 +26,17 @@ def test_uses_are_told_once_in_a_third_of_the_time_and_together() -> None:
     tokens.add(A, "ann", 100)
     tokens.add(B, "bob", 100)
     assert tokens.use(A, 105)
-    assert tokens.take_untold(110, 10) == []  # everybody knows of the login
+    assert tokens.take_unreported(110, 10) == []  # everybody knows of the login
     assert tokens.use(A, 111)
-    assert tokens.take_untold(111, 10) == []
+    assert tokens.take_unreported(111, 10) == []
     assert tokens.use(B, 111.5)
     assert tokens.use(A, 112)
-    assert tokens.take_untold(112, 1) == [(A, 0)]
-    assert tokens.take_untold(112, 1) == [(B, 0.5)]
+    assert tokens.take_unreported(112, 1) == [(A, 0)]
+    assert tokens.take_unreported(112, 1) == [(B, 0.5)]
     assert tokens.use(A, 121)
-    assert tokens.take_untold(125, 10) == []
+    assert tokens.take_unreported(125, 10) == []
     assert tokens.use(A, 121.5)
-    assert tokens.take_untold(125, 10) == [(A, 3.5)]
+    assert tokens.take_unreported(125, 10) == [(A, 3.5)]
 
 
 def test_a_client_that_turns_to_another_member_is_known_there() -> None:
@@ -45,7 +45,7 @@ def test_a_client_that_turns_to_another_member_is_known_there() -> None:
         member.add(A, "ann", 100)
     for second in range(100, 400):
         assert whose(here.use(A, second)) == "ann"
-        for digest, age in here.take_untold(second, 10):
+        for digest, age in here.take_unreported(second, 10):
             for member in (here, there):
                 member.used(digest, second - age)
     assert whose(there.use(A, 401)) == "ann"

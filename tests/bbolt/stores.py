@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from hypothesis import strategies as st
 
-from kvserver.bbolt.buckets import Surroundings, buckets_of
+from kvserver.bbolt.buckets import DatabaseMetadata, buckets_of
 from kvserver.bbolt.contents import Contents
 from kvserver.bbolt.history import KeyBucket
 from kvserver.bbolt.writer import DatabaseWriter
@@ -52,9 +52,9 @@ def store_of(steps: Sequence[Operation]) -> Store:
     return store
 
 
-def file_of(store: Store, surroundings: Surroundings | None = None) -> bytes:
+def file_of(store: Store, metadata: DatabaseMetadata | None = None) -> bytes:
     """Return the store as a snapshot file."""
-    state = surroundings or Surroundings(
+    state = metadata or DatabaseMetadata(
         1, 1, compact_revision=store.compact_revision, removed_revision=store.removed_revision
     )
     writer = DatabaseWriter(buckets_of(state, KeyBucket(store)))
@@ -65,9 +65,9 @@ def file_of(store: Store, surroundings: Surroundings | None = None) -> bytes:
     return pages + hashlib.sha256(pages).digest()
 
 
-def read_back(data: bytes, raise_by: int = 0) -> Store:
+def read_back(data: bytes, bump_by: int = 0) -> Store:
     """Return the store that a file holds."""
-    return Store.restore(Contents(io.BytesIO(data), "test.db", raise_by).store_chunks())
+    return Store.restore(Contents(io.BytesIO(data), "test.db", bump_by).store_chunks())
 
 
 def records(store: Store) -> list[tuple[int, int, bytes]]:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from kvserver.auth.store import AuthState
 from kvserver.bbolt import history, reader, writer
-from kvserver.bbolt.buckets import Surroundings, read_surroundings
+from kvserver.bbolt.buckets import DatabaseMetadata, read_metadata
 from kvserver.bbolt.contents import Contents
 from kvserver.bbolt.pages import PAGE_BYTES, DatabaseError
 from kvserver.bbolt.reader import Database
@@ -78,12 +78,12 @@ def test_a_file_is_of_the_moment_when_it_was_begun() -> None:
     assert before[2] == 4
 
 
-@pytest.mark.parametrize("raise_by", [0, 1, 1_000_000_000])
-def test_a_raised_store_is_compacted_there_and_goes_on(raise_by: int) -> None:
+@pytest.mark.parametrize("bump_by", [0, 1, 1_000_000_000])
+def test_a_raised_store_is_compacted_there_and_goes_on(bump_by: int) -> None:
     store = store_of([("put", b"a", b"1"), ("put", b"a", b"2"), ("put", b"b", b"3")])
-    restored = read_back(file_of(store), raise_by)
-    assert restored.revision == store.revision + raise_by
-    assert restored.compact_revision == (restored.revision if raise_by else -1)
+    restored = read_back(file_of(store), bump_by)
+    assert restored.revision == store.revision + bump_by
+    assert restored.compact_revision == (restored.revision if bump_by else -1)
     removal = restored.resume_compaction()
     if removal is not None:
         run(removal)
@@ -92,15 +92,15 @@ def test_a_raised_store_is_compacted_there_and_goes_on(raise_by: int) -> None:
     again = read_back(file_of(restored))
     assert same(restored, again)
     twice = read_back(file_of(again), 7)
-    assert len(twice.raised_revisions) == (2 if raise_by else 1)
+    assert len(twice.bumped_revisions) == (2 if bump_by else 1)
     removal = twice.resume_compaction()
     assert removal is not None
     run(removal)
-    assert twice.raised_revisions == (twice.revision,)
+    assert twice.bumped_revisions == (twice.revision,)
 
 
 def test_everything_beside_the_history_comes_back(leaf_size: str) -> None:
-    state = Surroundings(
+    state = DatabaseMetadata(
         index=12,
         term=3,
         compact_revision=9,
@@ -122,7 +122,7 @@ def test_everything_beside_the_history_comes_back(leaf_size: str) -> None:
             [Role(name=b"reader", keyPermission=[Permission(permType=Permission.READ, key=b"a", range_end=b"b")])],
         ),
     )
-    read = read_surroundings(Database(io.BytesIO(file_of(Store(), state)), "x").items, "x")
+    read = read_metadata(Database(io.BytesIO(file_of(Store(), state)), "x").items, "x")
     assert sorted(read.members, key=lambda member: member.ID) == sorted(state.members, key=lambda member: member.ID)
     for name in (
         "index",

@@ -117,7 +117,7 @@ def test_work_is_in_proportion_to_a_txn_that_deleted_very_many_keys() -> None:
 
 
 def test_histories_are_cut_before_very_many_keys_wait_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compaction, "PLACES_AT_ONCE", 20)
+    monkeypatch.setattr(compaction, "TRIM_BATCH_KEYS", 20)
     monkeypatch.setattr(compaction, "SLICE_RECORDS", 10)
     store = Store()
     for value in (b"1", b"2", b"3"):

@@ -30,7 +30,7 @@ from kvserver.mvcc import watch as watch_module
 from kvserver.mvcc.execution import execute, execute_slices
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.records import decode
-from kvserver.mvcc.requests import Answer
+from kvserver.mvcc.requests import SerializedResponse
 from kvserver.mvcc.txn import Txn, check_txn
 from kvserver.node.core.transport import whole
 from kvserver.proto.kv_pb2 import Event, KeyValue
@@ -83,7 +83,7 @@ def _small_slices() -> Iterator[None]:
     """Make every slice, chunk and bucket so small that a handful of keys takes many."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(compaction, "SLICE_RECORDS", 2)
-        patch.setattr(compaction, "PLACES_AT_ONCE", 3)
+        patch.setattr(compaction, "TRIM_BATCH_KEYS", 3)
         patch.setattr(execution, "SLICE_OPERATIONS", 1)
         patch.setattr(hashing, "SLICE_RECORDS", 2)
         patch.setattr(revision_log, "LONG_ENTRY", 1)
@@ -187,7 +187,7 @@ class StoreMachine(RuleBasedStateMachine):
         for _ in self.answering(execute_slices(self.b, txn, framed_header), expected):
             self.reads_as_before(before)
 
-    def answering(self, steps: Generator[None, None, Answer], expected: TxnResponse) -> Iterator[None]:
+    def answering(self, steps: Generator[None, None, SerializedResponse], expected: TxnResponse) -> Iterator[None]:
         """Take the steps of a txn, and check the answer."""
         answer = yield from steps
         assert TxnResponse.FromString(whole(answer)) == expected

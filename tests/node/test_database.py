@@ -57,6 +57,6 @@ def test_the_pieces_make_a_file_of_the_moment_when_it_was_begun() -> None:
     assert pieces[-1] == hashlib.sha256(data[:-32]).digest()
     contents = Contents(io.BytesIO(data), "test.db")
     assert Store.restore(contents.store_chunks()).hash_kv() == hashed
-    assert contents.surroundings.leases == leases
-    assert contents.surroundings.index == index
-    assert [alarm.memberID for alarm in contents.surroundings.alarms] == [3]
+    assert contents.metadata.leases == leases
+    assert contents.metadata.index == index
+    assert [alarm.memberID for alarm in contents.metadata.alarms] == [3]

@@ -12,7 +12,7 @@ from typing import cast
 import pytest
 
 from kvserver.auth.store import AuthState
-from kvserver.bbolt.buckets import Surroundings
+from kvserver.bbolt.buckets import DatabaseMetadata
 from kvserver.config import Config
 from kvserver.errors import DataDirError
 from kvserver.mvcc import Store
@@ -27,7 +27,7 @@ from kvserver.system.runtime import system_rng
 from tests.bbolt.stores import file_of, store_of
 
 STORE = store_of([("put", b"%d" % number, b"v" * 300) for number in range(500)])
-STATE = Surroundings(
+STATE = DatabaseMetadata(
     index=70,
     term=5,
     leases=[(7, 600), (8, 600, 90)],
@@ -41,7 +41,7 @@ MEMBERS = "a=http://localhost:1,b=http://localhost:2,c=http://localhost:3"
 def snapshot(tmp_path: Path) -> InitialSnapshot:
     path = tmp_path / "saved.db"
     path.write_bytes(file_of(STORE, STATE))
-    return InitialSnapshot(str(path), raise_by=10)
+    return InitialSnapshot(str(path), bump_by=10)
 
 
 def config(tmp_path: Path, name: str = "a") -> Config:
@@ -96,7 +96,7 @@ def test_other_data_makes_another_cluster(tmp_path: Path, snapshot: InitialSnaps
     other.write_bytes(file_of(store_of([("put", b"a", b"")]), STATE))
     cluster_ids = {
         make(tmp_path / str(number), one).cluster_id
-        for number, one in enumerate((snapshot, replace(snapshot, raise_by=11), replace(snapshot, path=str(other))))
+        for number, one in enumerate((snapshot, replace(snapshot, bump_by=11), replace(snapshot, path=str(other))))
     }
     assert len(cluster_ids) == 3
 

@@ -115,7 +115,7 @@ def test_a_member_that_lags_gets_users_with_the_state() -> None:
     for name, request in PREPARED.items():
         cluster.see_through(change(leader, name, request))
     write(cluster, leader, 400)
-    assert late.machine.auth.is_untouched
+    assert late.machine.auth.is_pristine
     cluster.heal()
     cluster.until(lambda: late.machine.applied_index == leader.machine.applied_index)
     assert cluster.snapshots_sent
@@ -126,7 +126,7 @@ def test_no_users_before_all_members_know_them() -> None:
     shell = Shell()  # agreed on 3.5.0
     ticket = change(shell, "RoleAdd", PREPARED["RoleAdd"])
     assert "until all members run this release" in str(ticket.result)
-    assert shell.machine.auth.is_untouched
+    assert shell.machine.auth.is_pristine
 
 
 def test_a_snapshot_with_users_has_a_format_that_the_release_before_refuses() -> None:

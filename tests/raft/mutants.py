@@ -139,7 +139,7 @@ class CommitsBeyondMatch(RawNode):
 
 @mutant("accepts appends of an earlier term")
 class AcceptsOldTerm(RawNode):
-    def _answer_lower_term(self, message: Message) -> None:
+    def _respond_to_lower_term(self, message: Message) -> None:
         if message.type is MessageType.APPEND and self.role is Role.FOLLOWER and message.index >= self.log.commit:
             last = self.log.maybe_append(message.index, message.log_term, message.entries)
             if last is not None:
@@ -212,8 +212,8 @@ MUTANTS["appends without comparing the entry before"] = with_log(SkipsMatching)
 
 @mutant("takes a stale refusal for a new one, so that match goes back")
 class MatchGoesBack(RawNode):
-    def _leaders_view(self, message: Message) -> FollowerProgress | None:
-        progress = super()._leaders_view(message)
+    def _sender_progress(self, message: Message) -> FollowerProgress | None:
+        progress = super()._sender_progress(message)
         if progress is not None and message.reject and progress.match:
             progress.match = min(progress.match, message.reject_hint)
         return progress

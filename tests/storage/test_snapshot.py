@@ -113,15 +113,15 @@ def test_a_chunk_above_the_bound_is_refused() -> None:
     writer.commit()
 
 
-@pytest.mark.parametrize("in_haste", [False, True])
+@pytest.mark.parametrize("fast", [False, True])
 def test_every_crash_point_leaves_the_old_snapshot_and_the_new_one_whole_or_not_there(
-    monkeypatch: pytest.MonkeyPatch, in_haste: bool
+    monkeypatch: pytest.MonkeyPatch, fast: bool
 ) -> None:
     monkeypatch.setattr(limits, "SNAPSHOT_SYNC_BYTES", 600)
     fs = SimFileSystem(record=True)
     save(fs, 1, chunks=[b"old"])
     fs.mark("old")
-    new = Snapshotter(fs, DIRECTORY).create(2, 1, in_haste=in_haste)
+    new = Snapshotter(fs, DIRECTORY).create(2, 1, fast=fast)
     for chunk in CHUNKS:
         new.write(chunk)
     new.commit()

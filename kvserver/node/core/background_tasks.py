@@ -196,7 +196,7 @@ class BackgroundTasks:
     def _keep_tokens(self, *, leads: bool) -> None:
         """Replicate the tokens used on this member. On the leader, also expire idle tokens."""
         tokens, now = self._machine.auth.tokens, self._machine.now
-        uses = tokens.take_untold(now, limits.TOKENS_PER_ENTRY_MAX)
+        uses = tokens.take_unreported(now, limits.TOKENS_PER_ENTRY_MAX)
         if uses:
             self._propose(log_records.TOKENS_USED, log_records.encode_uses(uses), None, None)
         if not leads or self._ending_tokens:

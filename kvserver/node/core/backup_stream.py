@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Generator, Iterator
 from heapq import merge
 
-from kvserver.bbolt.buckets import Surroundings, buckets_of
+from kvserver.bbolt.buckets import DatabaseMetadata, buckets_of
 from kvserver.bbolt.history import KeyBucket
 from kvserver.bbolt.writer import DatabaseWriter
 from kvserver.lease import LeaseRow
@@ -32,7 +32,7 @@ class DatabaseStream:
     def __init__(self, machine: StateMachine, piece_bytes: int) -> None:
         store = machine.store
         self._leases = _Leases(machine.lessor.snapshot_slices())
-        state = Surroundings(
+        state = DatabaseMetadata(
             index=machine.applied_index,
             term=machine.applied_term,
             compact_revision=store.compact_revision,

@@ -16,7 +16,7 @@ from collections.abc import Generator, Iterable
 from kvserver import errors, limits
 from kvserver.errors import KvError
 from kvserver.limits import APPLY_ENTRIES_AT_ONCE, APPLY_OPERATIONS_AT_ONCE
-from kvserver.mvcc.requests import Answer
+from kvserver.mvcc.requests import SerializedResponse
 from kvserver.node.core.proposals import PendingProposals
 from kvserver.node.core.state_machine import Job, LongEntry, StateMachine
 from kvserver.node.core.transport import Done, Result
@@ -127,7 +127,7 @@ class JobQueue:
         """Queue jobs that change the state. If one fails, the member must stop."""
         self._waiting.extend(jobs)
 
-    def add_read(self, steps: Generator[None, None, Answer], done: Done) -> None:
+    def add_read(self, steps: Generator[None, None, SerializedResponse], done: Done) -> None:
         """Queue a read. A failure is reported only to ``done``."""
         if len(self._waiting) >= limits.PENDING_JOBS_MAX:
             done(errors.TooManyRequestsError())
@@ -167,7 +167,7 @@ class JobQueue:
                 job.done(error)
 
 
-def _isolated(steps: Generator[None, None, Answer]) -> Generator[None, None, Answer]:
+def _isolated(steps: Generator[None, None, SerializedResponse]) -> Generator[None, None, SerializedResponse]:
     """Convert any exception in a read to an error for its client, so that a read cannot stop the member."""
     try:
         return (yield from steps)

@@ -31,7 +31,7 @@ from kvserver.mvcc.ordered import sorted_slices
 from kvserver.mvcc.range_stream import RangeCursor
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.requests import (
-    Answer,
+    SerializedResponse,
     apply_delete_range,
     apply_delete_range_slices,
     apply_put,
@@ -108,7 +108,7 @@ class Job:
 
     __slots__ = ("done", "steps")
 
-    def __init__(self, steps: Generator[None, None, Answer], done: Done | None = None) -> None:
+    def __init__(self, steps: Generator[None, None, SerializedResponse], done: Done | None = None) -> None:
         self.steps = steps
         self.done = done
 
@@ -443,7 +443,7 @@ class StateMachine:
 
     def _txn_slices(
         self, who: Identity | None, data: bytes, request: TxnRequest | Txn, applier: Applier
-    ) -> Generator[None, None, Answer]:
+    ) -> Generator[None, None, SerializedResponse]:
         txn = request if isinstance(request, Txn) else (yield from Txn.slices(request))
         if who is not None:
             yield from self.checks.txn_slices(who, txn)
@@ -539,7 +539,7 @@ class StateMachine:
         steps = self._reserve_txn_slices(data, request)
         return LongEntry(steps) if touches_more(self.store, request, APPLY_KEYS_AT_ONCE) else run(steps)
 
-    def _reserve_txn_slices(self, data: bytes, txn: Txn) -> Generator[None, None, Answer]:
+    def _reserve_txn_slices(self, data: bytes, txn: Txn) -> Generator[None, None, SerializedResponse]:
         yield from self._check_reserve((yield from path_slices(self.store, txn)))
         return (yield from self._txn_slices(None, data, txn, self._trusted_appliers[log_records.TXN[0]]))
 
@@ -687,7 +687,7 @@ class StateMachine:
 
     # -- reading --------------------------------------------------------------------------------------------------
 
-    def range(self, request: RangeRequest) -> Answer:
+    def range(self, request: RangeRequest) -> SerializedResponse:
         """Read a small range in one step.
 
         Raises:
@@ -698,7 +698,7 @@ class StateMachine:
             raise errors.CorruptError
         return apply_range(self.store, request, self.headers.framed)
 
-    def range_slices(self, request: RangeRequest) -> Generator[None, None, Answer]:
+    def range_slices(self, request: RangeRequest) -> Generator[None, None, SerializedResponse]:
         """Read a large range in slices. Raises the same errors as :meth:`range`."""
         if self.corrupt:
             raise errors.CorruptError
@@ -710,13 +710,13 @@ class StateMachine:
             raise errors.CorruptError
         return RangeCursor(self.store, request, self.headers.framed, chunk_bytes)
 
-    def read_txn(self, txn: Txn) -> Answer:
+    def read_txn(self, txn: Txn) -> SerializedResponse:
         """Run a small read-only txn in one step. Raises the same errors as :meth:`range`."""
         if self.corrupt:
             raise errors.CorruptError
         return execute(self.store, txn, self.headers.framed)
 
-    def read_txn_slices(self, txn: Txn) -> Generator[None, None, Answer]:
+    def read_txn_slices(self, txn: Txn) -> Generator[None, None, SerializedResponse]:
         """Run a large read-only txn in slices. Raises the same errors as :meth:`range`, before the first step."""
         if self.corrupt:
             raise errors.CorruptError
@@ -788,7 +788,7 @@ class StateMachine:
             self.conf_state,
             [],
             sorted(self._alarms),
-            None if self.auth.is_untouched else self.auth.snapshot(),
+            None if self.auth.is_pristine else self.auth.snapshot(),
             self.space,
             self.is_bump_pending,
         )

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from kvserver.auth.store import AuthStore
-from kvserver.bbolt.buckets import Surroundings
+from kvserver.bbolt.buckets import DatabaseMetadata
 from kvserver.bbolt.contents import Contents
 from kvserver.bbolt.etcd_log import entries_after, first_missing_write
 from kvserver.bbolt.pages import DatabaseError
@@ -56,7 +56,7 @@ class InitialSnapshot:
 
     Attributes:
         path: the file's path.
-        raise_by: the revision bump; see ``bbolt.contents``. By default the revision is bumped by one now, and to the
+        bump_by: the revision bump; see ``bbolt.contents``. By default the revision is bumped by one now, and to the
             clock at the first start; see ``revision_bump``.
         needs_digest: whether to reject a file without a trailing checksum. In such a file, every value is validated.
         progress: the progress callback.
@@ -64,7 +64,7 @@ class InitialSnapshot:
     """
 
     path: str
-    raise_by: int | None = None
+    bump_by: int | None = None
     needs_digest: bool = True
     progress: ProgressCallback = lambda done, total: None
     identity: Identity | None = None
@@ -93,18 +93,18 @@ class InitialSnapshot:
         database = contents.database
         with ThreadPoolExecutor(1) as thread:
             digest = thread.submit(self._digest)
-            bump = b"clock" if self.raise_by is None else self.raise_by.to_bytes(8, "big")
+            bump = b"clock" if self.bump_by is None else self.bump_by.to_bytes(8, "big")
             content = (database.stored_digest() or digest.result()) + bump
             identity = self.identity or bootstrap.found(config, view, content)
             index = len(identity.founders)
 
             def state() -> Iterator[bytes]:
-                yield _header(contents, identity, index, is_bump_pending=self.raise_by is None).encode()
+                yield _header(contents, identity, index, is_bump_pending=self.bump_by is None).encode()
                 chunks = contents.store_chunks(thorough=not database.has_digest)
                 yield from counted(chunks, database.used_bytes, self.progress)
                 digest.result()  # raises for a damaged file, before the snapshot is committed
 
-            _save(snapshotter.create(index, FOUNDING_TERM, in_haste=True), state())
+            _save(snapshotter.create(index, FOUNDING_TERM, fast=True), state())
         log.info("restored %s at revision %d as cluster %x", self.path, contents.revision, identity.cluster_id)
         return replace(identity, founders=(), snapshot=(index, FOUNDING_TERM))
 
@@ -119,17 +119,17 @@ class InitialSnapshot:
                 f"{self.path}: in use by a running etcd: stop that etcd, or take a snapshot of it with 'kvctl "
                 "snapshot save'"
             )
-        contents = Contents(file, self.path, 1 if self.raise_by is None else self.raise_by)
+        contents = Contents(file, self.path, 1 if self.bump_by is None else self.bump_by)
         if self.needs_digest and not contents.database.has_digest:
             raise DatabaseError(
                 f"{self.path}: snapshot missing hash: the file is truncated, or is the database of a stopped "
                 "etcd, which needs 'kvctl snapshot restore --skip-hash-check'"
             )
         if not self.needs_digest:
-            self._check_log(contents.surroundings)
+            self._check_log(contents.metadata)
         return contents
 
-    def _check_log(self, state: Surroundings) -> None:
+    def _check_log(self, state: DatabaseMetadata) -> None:
         """Reject a database whose etcd log contains later writes, because they may have been acknowledged."""
         if Path(self.path).name != "db":
             return
@@ -237,7 +237,7 @@ def _is_locked(file: BinaryIO) -> bool:
 
 def _header(contents: Contents, identity: Identity, index: int, *, is_bump_pending: bool) -> StateHeader:
     """Return the header of the restored state: everything except the key-value history."""
-    kept = contents.surroundings
+    kept = contents.metadata
     users = AuthStore(token_ttl_seconds=1.0)
     users.load(kept.users)
     members = [Member(member.member_id, member.peer_urls, member.name) for member in identity.founders]
@@ -251,7 +251,7 @@ def _header(contents: Contents, identity: Identity, index: int, *, is_bump_pendi
         conf_state=ConfState(tuple(sorted(member.member_id for member in members))),
         leases=list(kept.leases),
         alarms=[(alarm.memberID, alarm.alarm) for alarm in kept.alarms],
-        auth=None if users.is_untouched else users.snapshot(),
+        auth=None if users.is_pristine else users.snapshot(),
         is_bump_pending=is_bump_pending,
     )
 

@@ -117,9 +117,9 @@ def restore(invocation: Invocation) -> None:
     """Create a member's data directory from a snapshot file."""
     path = _only_file(invocation, "restore")
     flags = invocation.flags
-    raise_by = flags.number("bump-revision")
-    is_marked = flags.on("mark-compacted") if "mark-compacted" in flags.given else raise_by > 0
-    if raise_by < 0 or is_marked != (raise_by > 0):
+    bump_by = flags.number("bump-revision")
+    is_marked = flags.on("mark-compacted") if "mark-compacted" in flags.given else bump_by > 0
+    if bump_by < 0 or is_marked != (bump_by > 0):
         raise bad_args("--mark-compacted required if --revision-bump > 0")
     try:
         config = Config(
@@ -137,7 +137,7 @@ def restore(invocation: Invocation) -> None:
     if config.wal_dir and config.wal_path.exists():
         raise CommandError(EXIT_ERROR, f'wal-dir "{config.wal_path}" exists')
     progress = ProgressLine(invocation, "restored")
-    exact = raise_by if "bump-revision" in flags.given else None
+    exact = bump_by if "bump-revision" in flags.given else None
     snapshot = InitialSnapshot(path, exact, needs_digest=not flags.on("skip-hash-check"), progress=progress)
     try:
         identity = make_data_dir(OsFileSystem(), config, snapshot)
