@@ -116,7 +116,7 @@ class Tokens:
         return [(digest, now - self._tokens[digest].used_at) for digest in unreported if digest in self._tokens]
 
     def idle(self, now: float, limit: int) -> list[bytes]:
-        """Return the digests of up to ``limit`` tokens that, as far as the leader knows, have expired on all members."""
+        """Return the digests of up to ``limit`` tokens that the leader considers expired on all members."""
         idle: list[bytes] = []
         for digest, token in self._tokens.items():
             if now - token.used_at <= 1.5 * self.ttl_seconds or len(idle) == limit:

@@ -171,20 +171,20 @@ def test_without_a_checksum_a_damaged_page_is_an_error_or_another_value(page: in
 @settings(max_examples=30)
 @given(st.integers(0, len(WHOLE) - 1).filter(lambda size: size != len(WHOLE) - 32))
 def test_a_file_cut_short_is_refused(size: int) -> None:
-    with pytest.raises(DatabaseError, match=r"test\.db: (cut short|damaged|not a database of etcd: )"):
+    with pytest.raises(DatabaseError, match=r"test\.db: (truncated|corrupt|not an etcd database: )"):
         check(WHOLE[:size])
 
 
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (b"", "it is empty"),
-        (b"x" * 100_000, "neither of its first two pages has a valid header"),
-        (gzip.compress(WHOLE), "it is compressed by gzip: unpack it first"),
+        (b"", "the file is empty"),
+        (b"x" * 100_000, "neither of the first two pages has a valid header"),
+        (gzip.compress(WHOLE), "the file is compressed with gzip: decompress it first"),
     ],
 )
 def test_what_is_something_else_is_named(data: bytes, reason: str) -> None:
-    with pytest.raises(DatabaseError, match=f"not a database of etcd: {reason}"):
+    with pytest.raises(DatabaseError, match=f"not an etcd database: {reason}"):
         check(data)
 
 

@@ -54,5 +54,5 @@ def test_revisions_out_of_order_are_refused(blocks: list[list[Element]]) -> None
 
 
 def test_what_is_no_revision_is_refused() -> None:
-    with pytest.raises(SnapshotFormatError, match="elements of a backup cannot be read"):
+    with pytest.raises(SnapshotFormatError, match="cannot decode the elements of a backup"):
         restored([put(b"a", 2)], separator=b"-")

@@ -125,7 +125,7 @@ def test_a_compaction_that_was_under_way_is_resumed() -> None:
         (lambda chunks: [], "wrong header"),
         (lambda chunks: [b"x" * len(chunks[0]), *chunks[1:]], "wrong header"),
         (lambda chunks: [chunks[0][:8] + b"\x09" + chunks[0][9:], *chunks[1:]], "format 9"),
-        (lambda chunks: chunks[:-1], "ends early"),
+        (lambda chunks: chunks[:-1], "is truncated"),
         (lambda chunks: chunks[:2] + chunks[3:], "blocks, but"),
         (lambda chunks: [chunks[0], chunks[1][:-1], *chunks[2:]], "bytes"),
         (lambda chunks: [chunks[0], chunks[1][:20], *chunks[2:]], "shorter"),

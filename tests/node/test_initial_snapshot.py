@@ -106,7 +106,7 @@ def test_a_damaged_file_leaves_nothing_behind(tmp_path: Path, snapshot: InitialS
     data = bytearray(path.read_bytes())
     data[100_000] ^= 1
     path.write_bytes(data)
-    with pytest.raises(DataDirError, match=rf"{path}: damaged: "):
+    with pytest.raises(DataDirError, match=rf"{path}: corrupt: "):
         make(tmp_path, snapshot)
     assert not any((tmp_path / "made").iterdir())
 

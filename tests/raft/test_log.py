@@ -110,7 +110,7 @@ def test_compaction_keeps_the_term_of_the_last_dropped_entry() -> None:
     log = log_of(1, 2, 2, 3, commit=3)
     log.take_committed(3, 9, 100)
     log.applied_to(3)
-    with pytest.raises(InvariantError, match="not applied"):
+    with pytest.raises(InvariantError, match="unapplied"):
         log.compact(4)
     log.compact(2)
     log.compact(1)
@@ -138,9 +138,9 @@ def test_a_snapshot_replaces_everything_and_holds_back_entries_until_it_is_appli
 
 
 def test_initial_entries_must_follow_the_snapshot() -> None:
-    with pytest.raises(InvariantError, match="gap"):
+    with pytest.raises(InvariantError, match="not contiguous"):
         RaftLog(InitialState(HardState(1), Snapshot(3, 1, ConfState()), entries(5, 1)))
-    with pytest.raises(InvariantError, match="go back"):
+    with pytest.raises(InvariantError, match="decrease"):
         RaftLog(InitialState(HardState(2), Snapshot(), entries(1, 2, 1)))
     with pytest.raises(InvariantError, match="missing"):
         RaftLog(InitialState(HardState(1, 0, 3), Snapshot(), entries(1, 1)))

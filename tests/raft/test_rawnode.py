@@ -260,7 +260,7 @@ def test_messages_that_make_no_sense_are_ignored() -> None:
 
 def test_two_leaders_of_one_term_stop_the_member() -> None:
     node = leader()
-    with pytest.raises(InvariantError, match="both lead"):
+    with pytest.raises(InvariantError, match="both leaders"):
         node.step(Message(MessageType.APPEND, 1, 2, node.term))
 
 

@@ -49,7 +49,7 @@ def test_damage_is_printed_with_its_place_and_exit_code_1() -> None:
     fs.flip(segment_path(DIRECTORY, 2), 90, 1)
     code, text = dumped(fs)
     assert code == 1
-    assert f"DAMAGED: {segment_path(DIRECTORY, 2)}: damaged at byte" in text
+    assert f"DAMAGED: {segment_path(DIRECTORY, 2)}: corrupt at byte" in text
     assert "segment 3" in text  # the rest is printed all the same
     fs.flip(segment_path(DIRECTORY, 2), 90, 1)
     fs.unlink(segment_path(DIRECTORY, 2))
@@ -82,7 +82,7 @@ def test_a_damaged_snapshot_and_one_set_aside_are_printed() -> None:
     snapshotter.newest_valid()
     code, text = dumped(fs)
     assert code == 0
-    assert "set aside earlier" in text
+    assert "previously marked as broken" in text
 
 
 def test_the_command_runs_on_a_directory(tmp_path: Path) -> None:

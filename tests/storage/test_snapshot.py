@@ -86,7 +86,7 @@ def test_a_snapshot_is_invisible_until_committed_and_gone_when_aborted() -> None
     writer.abort()
     writer.abort()
     assert fs.listdir(DIRECTORY) == []
-    with pytest.raises(SnapshotError, match="ended before"):
+    with pytest.raises(SnapshotError, match="already committed or aborted"):
         writer.write(b"more")
     writer = snapshotter.create(9, 1)
     writer.commit()
@@ -154,7 +154,7 @@ def test_any_flipped_byte_is_noticed_before_its_chunk_is_used() -> None:
         damaged[byte] ^= rng.randrange(1, 256)
         again = SimFileSystem(fs.image().with_file(path_of(info), bytes(damaged)))
         got = []
-        with pytest.raises(CorruptionError, match="damaged at byte") as caught:
+        with pytest.raises(CorruptionError, match="corrupt at byte") as caught:
             for chunk in Snapshotter(again, DIRECTORY).open(info):
                 got.append(chunk)
         assert got == CHUNKS[: len(got)]
@@ -185,7 +185,7 @@ def test_a_damaged_snapshot_is_set_aside_and_the_older_one_used(caplog: pytest.L
     fs.flip(path_of(new), 60, 3)
     snapshotter = Snapshotter(fs, DIRECTORY)
     assert snapshotter.newest_valid() == old
-    assert "set aside a damaged snapshot" in caplog.text
+    assert "renamed a corrupt snapshot" in caplog.text
     assert path_of(new) in caplog.text
     fs.power_loss(Loss.ALL, Random(0))
     assert fs.listdir(DIRECTORY) == [old.name, new.name + ".broken"]

@@ -241,13 +241,13 @@ def test_a_next_segment_that_cannot_be_prepared_is_not_tried_again_at_every_writ
 
 def test_creating_over_a_log_and_opening_none_are_refused() -> None:
     fs = SimFileSystem()
-    with pytest.raises(WalError, match="no write-ahead log here"):
+    with pytest.raises(WalError, match="no write-ahead log found"):
         Wal.open(fs, DIRECTORY)
     fs.mkdir(DIRECTORY)
-    with pytest.raises(WalError, match="no write-ahead log here"):
+    with pytest.raises(WalError, match="no write-ahead log found"):
         Wal.open(fs, DIRECTORY)
     create(fs)
-    with pytest.raises(WalError, match="there is a write-ahead log already"):
+    with pytest.raises(WalError, match="a write-ahead log already exists"):
         create(fs)
 
 

@@ -69,7 +69,7 @@ def test_a_flipped_bit_anywhere_is_refused_or_lies_in_the_unwritten_tail() -> No
             if isinstance(outcome, CorruptionError):
                 assert outcome.path == FIRST
                 assert 0 <= outcome.offset <= max(byte, 24)
-                assert f"{FIRST}: damaged at byte {outcome.offset}" in str(outcome)
+                assert f"{FIRST}: corrupt at byte {outcome.offset}" in str(outcome)
                 assert "Restore this member" in str(outcome)
             elif isinstance(outcome, WalError):
                 assert FIRST in str(outcome)
@@ -234,7 +234,7 @@ def test_bytes_behind_the_end_of_a_segment_that_others_follow_are_refused() -> N
     content = image.files[path]
     used = len(content.rstrip(b"\0"))
     assert used < len(content)
-    with pytest.raises(CorruptionError, match="in a segment that others follow") as caught:
+    with pytest.raises(CorruptionError, match="in a segment that is not the last") as caught:
         recover(image.with_file(path, flipped(content, len(content) - 1, 1)))
     assert (caught.value.path, caught.value.offset) == (path, used)
 
@@ -254,7 +254,7 @@ def test_foreign_files_are_told_apart_from_damage() -> None:
     image, _, _ = segments_log()
     with pytest.raises(WalError, match="not a WAL segment: expected magic 4b56574c at byte 0"):
         recover(image.with_file(FIRST, b"SQLite format 3\0" * 100))
-    with pytest.raises(WalError, match="not the name of a WAL segment"):
+    with pytest.raises(WalError, match="invalid WAL segment name"):
         recover(image.with_file(f"{DIRECTORY}/0000000000000000-0000000000000000.wal", b"etcd"))
     assert recover(image.with_file(f"{DIRECTORY}/notes.txt", b"ignored")) == recover(image)
 

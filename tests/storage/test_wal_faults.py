@@ -110,7 +110,7 @@ def test_a_failed_sync_is_never_tried_again() -> None:
     wal = create(fs)
     write(wal, (1, b"acknowledged"))
     fs.inject(Fault(nth=2))
-    with pytest.raises(StorageFailedError, match="nothing is acknowledged from now on"):
+    with pytest.raises(StorageFailedError, match="no further writes will be acknowledged"):
         write(wal, (1, b"not"))
     assert fs.journal is not None
     operations = len(fs.journal)

@@ -120,7 +120,7 @@ def test_a_torn_tail_is_cut_with_a_warning_that_names_file_and_byte(caplog: pyte
     recovered = SimFileSystem(image)
     with caplog.at_level(logging.WARNING):
         assert read(recovered) == [(1, b"kept")]
-    assert f"{DIRECTORY}/0000000000000001.wal: cut back to byte {end}" in caplog.text
+    assert f"{DIRECTORY}/0000000000000001.wal: truncated a torn write at byte {end}" in caplog.text
     caplog.clear()
     assert read(recovered) == [(1, b"kept")]
     assert not [record for record in caplog.records if record.name.startswith("kvserver.storage")]

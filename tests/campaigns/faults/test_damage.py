@@ -112,7 +112,7 @@ def test_a_flipped_bit_in_the_middle_of_the_log_is_refused_with_file_and_byte(no
         file.write(bytes([content[at] ^ 0x10]))
     before = fingerprint(node.data_dir)
     reason = refused(node)
-    found = re.search(r"damaged at byte (\d+)", reason)
+    found = re.search(r"corrupt at byte (\d+)", reason)
     assert str(path) in reason, reason
     assert found, reason
     assert at - 2048 < int(found[1]) <= at, "names the frame that the byte is in"
@@ -146,14 +146,14 @@ def test_a_torn_tail_is_cut_back_with_a_warning_and_nothing_acknowledged_is_lost
             file.write(bytes(written_bytes(path) - value_at - 100))
     node.log_path.unlink()
     node.start()
-    assert any(str(path) in line and "cut back" in line for line in warnings_of(node)), node.log_tail()
+    assert any(str(path) in line and "truncated a torn write" in line for line in warnings_of(node)), node.log_tail()
     assert contents(node) == dict(sample(40))
     put(node, (b"after", b"x"))
     node.kill()
     node.log_path.unlink()
     node.start()
     assert contents(node) == {**dict(sample(40)), b"after": b"x"}
-    assert not any("cut back" in line for line in warnings_of(node))
+    assert not any("truncated a torn write" in line for line in warnings_of(node))
 
 
 def test_a_damaged_newest_snapshot_is_set_aside_and_the_older_one_serves(node: NodeProcess) -> None:
