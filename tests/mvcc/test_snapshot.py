@@ -128,7 +128,7 @@ def test_a_compaction_that_was_under_way_is_resumed() -> None:
         (lambda chunks: chunks[:-1], "is truncated"),
         (lambda chunks: chunks[:2] + chunks[3:], "blocks, but"),
         (lambda chunks: [chunks[0], chunks[1][:-1], *chunks[2:]], "bytes"),
-        (lambda chunks: [chunks[0], chunks[1][:20], *chunks[2:]], "shorter"),
+        (lambda chunks: [chunks[0], chunks[1][:20], *chunks[2:]], "too short"),
         (lambda chunks: [chunks[0], b"abc"], "shorter"),
     ],
 )
