@@ -16,7 +16,7 @@ from recipes import errors
 from tests.docs.pages import ROOT
 
 LOGGED = re.compile(
-    r"(self\.)?_?log(ger)?\.(warning|error|critical|exception|log)|self\._note|.*\b_?(warn(_once)?|eprint)"
+    r"(self\.)?_?log(ger)?\.(warning|error|critical|exception|log)|self\._(note|log_rejection)|.*\b_?(warn(_once)?|eprint)"
 )
 SHOWN = re.compile(
     r"(errors\.)?(Kv|Grpc|Startup|Listen|MemberRemoved|DataDir|Database|Wal|Snapshot|StorageFailed|Refused"
