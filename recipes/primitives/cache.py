@@ -195,9 +195,7 @@ class Cache(Openable):
         """
         self._mirror.wake()
         await self._condition.wait_for(
-            lambda: call_inline(condition, self),
-            timeout,
-            lambda time: f"{self!r}: the condition did not come true in {time}",
+            lambda: call_inline(condition, self), timeout, lambda time: f"{self!r}: condition not met in {time}"
         )
         return self
 

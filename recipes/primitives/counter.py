@@ -35,7 +35,7 @@ OPERATION_BYTES = 8
 STARVATION_FRACTION = 0.1
 """The fraction of its timeout after which a starving client takes the head start."""
 
-CONFLICTS_PER_BACKOFF = 2
+CONFLICTS = 2
 """Consecutive conflicts after which a client backs off."""
 
 CONFLICT_SECONDS = 0.016
@@ -217,10 +217,8 @@ class Counter:
             self._take(result.range(0))
             conflicts += 1
             insists = False
-            if conflicts % CONFLICTS_PER_BACKOFF == 0:
-                longest = min(
-                    CONFLICT_SECONDS * 4 ** min(conflicts // CONFLICTS_PER_BACKOFF - 1, 3), (deadline - now()) / 4
-                )
+            if conflicts % CONFLICTS == 0:
+                longest = min(CONFLICT_SECONDS * 4 ** min(conflicts // CONFLICTS - 1, 3), (deadline - now()) / 4)
                 await asyncio.sleep(random.random() * longest)
                 insists = now() >= insists_from
 

@@ -5,8 +5,7 @@ The isolation levels, those of etcd's Go package, define a conflict:
 
 - ``"serializable-snapshot"``: all reads use one revision; conflicts if a key that was read *or* written has changed;
 - ``"serializable"``: all reads use one revision; conflicts if a key that was read has changed;
-- ``"repeatable-reads"``: the first read of each key is current, and later reads repeat it; conflicts if a key that was
-  read has changed;
+- ``"repeatable-reads"``: each key is read once, at the latest revision; conflicts if a key that was read has changed;
 - ``"read-committed"``: the same reads, but never conflicts: the last writer wins.
 
 By default servers allow 128 operations per txn, which limits both the keys read and the keys written.

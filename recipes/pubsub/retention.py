@@ -152,9 +152,7 @@ class Retention:
     async def _trim_bytes(self, keep: int) -> int:
         """Add the new messages to the size index, and trim the segments that are not needed to hold ``keep`` bytes."""
         stored, seen = await self._read_policy()
-        segments = [
-            segment for segment in stored.segments if segment[0] < seen
-        ]  # the rest are offsets from before a store reset
+        segments = [segment for segment in stored.segments if segment[0] < seen]  # the rest predate a store reset
         async for message in Subscriber(self._client, self._keys, after=segments[-1][0] if segments else 0)._stored():
             size = len(message.value)
             if segments and (segments[-1][1] < self._check_bytes or segments[-1][0] == message.offset):

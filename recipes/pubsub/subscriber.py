@@ -4,8 +4,7 @@ A subscriber first replays the stored messages, then watches from the next revis
 replays again from its last offset. If unread messages were deleted by then, a :class:`Resync` reports the gap.
 
 Offsets are store revisions. After a store reset (data loss, or a restore of an older backup), revisions are lower than
-those that the subscriber has seen. This is also a gap, and the subscriber restarts from the oldest message of the new
-store.
+those that the subscriber has seen. This is also a gap, and delivery restarts from the new store's oldest message.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ async def test_waiting_in_vain_ends_with_a_sentence(node: EmbeddedNode) -> None:
         for waiting, text in (
             (cache.wait_for(lambda cache: False, timeout=SOON), "Cache('app/', 0 keys"),
             (cache_changes.next(timeout=SOON), "nothing changed under 'app/' in 0.05 s"),
-            (group.wait_for(lambda view: False, timeout=SOON), "the condition did not come true in 0.05 s"),
+            (group.wait_for(lambda view: False, timeout=SOON), "condition not met in 0.05 s"),
             (group_changes.next(timeout=SOON), "nothing changed under 'groups/workers/' in 0.05 s"),
             (payments.wait_for(timeout=SOON), "Discovery('payments'"),
             (config.wait_for(lambda settings: False, timeout=SOON), "configuration config"),

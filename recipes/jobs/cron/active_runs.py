@@ -44,9 +44,7 @@ ENDED = "ended"
 FAILED = "failed"
 SKIPPED = "skipped"
 GIVEN_UP = "given-up"
-"""Informational states that follow the owner in a history record. ``ended`` and ``failed`` are followed by the duration
-in seconds and, for a program, its report.
-"""
+"""States in a history record, after the owner. The duration and any report follow ``ended`` and ``failed``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,9 +209,7 @@ class ActiveRuns:
         if self.retry:
             logger.error("job %r at %s is abandoned after %d unfinished attempts", self._job, time, tries)
         else:
-            logger.error(
-                "job %r at %s is abandoned: %s died or was disconnected", self._job, time, owner.partition(" ")[0]
-            )
+            logger.error("job %r at %s is abandoned: %s died or disconnected", self._job, time, owner.partition(" ")[0])
 
     @property
     def watchable(self) -> bool:

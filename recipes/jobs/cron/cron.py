@@ -1,7 +1,6 @@
 """Distributed cron: many processes share a schedule, and one of them runs the job at each scheduled time.
 
-Keys: ``fires/<job>/<time>`` holds the process that claimed a time (in UTC); ``fires.last/<job>`` holds the latest
-claimed time.
+Keys: ``fires/<job>/<time>`` holds the owner of a time (in UTC); ``fires.last/<job>`` the latest claimed time.
 
 At each scheduled time, every process checks whether it is claimed and claims it if not. One txn creates the time's key
 and advances the latest time, so neither a slow clock nor a delayed request can repeat an old time. There is no leader
@@ -70,8 +69,7 @@ UNIQUE_BYTES = 6
 LATE_SECONDS_MAX = 31 * 86_400.0
 
 AHEAD_MAX = timedelta(seconds=5)
-"""A time claimed more than this in advance indicates a wrong clock. Accepted clocks are within 2 s of the server time,
-and so within 4 s of each other.
+"""A claim further ahead indicates a wrong clock: accepted clocks are within 2 s of the server, so up to 4 s apart.
 """
 
 PRECHECK_SECONDS = (10.0, 20.0)
@@ -434,9 +432,7 @@ class Cron(Reader):
                 await retry.after(error)
                 if self._closed.is_set():
                     return None
-        logger.warning(
-            "job %r at %s was not started: the cluster was unreachable until the grace period ended", self.name, text
-        )
+        logger.warning("job %r at %s was not started: the cluster was unreachable for too long", self.name, text)
         return None
 
     def _record(self, text: str, record: str, seen: TxnResult) -> tuple[list[Compare], list[Operation]]:

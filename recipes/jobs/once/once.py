@@ -128,8 +128,7 @@ class Once:
 
     @property
     def held(self) -> HeldLock | None:
-        """The lock held while the operation runs, which provides ``guard()``. None if another process ran the
-        operation."""
+        """The lock held while the operation runs, which provides ``guard()``. None if another process ran it."""
         return self._lock.held
 
     @property

@@ -31,7 +31,7 @@ REMEMBERED_MAX = 512
 SCAN_TTL_SECONDS = 0.25
 """Lifetime of a cached scan. An item that another consumer released or lost may be skipped for this long."""
 
-CONTENDED_TTL_SECONDS = 0.02
+FRESH_SECONDS = 0.02
 """Lifetime of the last txn's information under contention, or one round trip if that is longer."""
 
 CONTENTION_MIN = 0.05
@@ -80,9 +80,7 @@ class Candidates:
     def suffice(self, wanted: int) -> bool:
         """Return whether ``wanted`` jobs can be claimed without another scan."""
         time = now()
-        if time >= self._until or (
-            self.is_contended and time - self._heard_at > max(CONTENDED_TTL_SECONDS, self._round_trip)
-        ):
+        if time >= self._until or (self.is_contended and time - self._heard_at > max(FRESH_SECONDS, self._round_trip)):
             return False
         return len(self.free) >= (self.width(wanted) if self._more and not self.untried else 1)
 

@@ -13,8 +13,7 @@ For a redelivered item, a second txn counts the attempt before the job is delive
 (:mod:`recipes._core.crash_isolation`) may have to wait for its turn, and its attempt is counted only then.
 
 A txn whose response was lost is not retried: a retry would claim other items, and the original may still arrive. The
-consumer writes ``voided/<lease>``, which fences all txns based on its earlier scans, and then reads which claims it
-has.
+consumer writes ``voided/<lease>``, which fences all txns based on its earlier scans, and then reads back its claims.
 """
 
 from __future__ import annotations
@@ -198,7 +197,7 @@ class Claimer:
             candidates.invalidate()
             return None
         revision = response.header.revision
-        taken, gone = self._parse_contention(near, checks[-1], responses[len(carried) :]) if checks else (set(), set())
+        taken, gone = self._parse(near, checks[-1], responses[len(carried) :]) if checks else (set(), set())
         claimed = self._won(chains, last.response_txn.responses[:], revision, gone)
         candidates.record_txn(near, taken, gone, len(claimed), revision)
         return await self._count(session, claimed)
@@ -286,9 +285,7 @@ class Claimer:
             reads.append(Get(keys[0], range_end=keys[-1] + "\0", keys_only=True, limit=to_check))
         return reads
 
-    def _parse_contention(
-        self, near: list[ItemPosition], listing: Get, responses: list[ResponseOp]
-    ) -> tuple[set[str], set[str]]:
+    def _parse(self, near: list[ItemPosition], listing: Get, responses: list[ResponseOp]) -> tuple[set[str], set[str]]:
         """Return the ids that the contention reads show as claimed, and the candidate ids that they show as deleted."""
         claimed = set(map(id_in, keys_of(self._range(responses[0]))))
         if len(responses) == 1:

@@ -4,8 +4,7 @@
 :mod:`recipes.jobs.queue.claims` claims them.
 
 A consumer that finds no item joins a wait list (:mod:`recipes.jobs.queue.idle_consumers`) until it gets a job. So does
-a consumer that loses all its candidates to competing consumers. This limits contention to about as many consumers as
-can succeed.
+a consumer that loses all its candidates to competing consumers. So only about as many compete as can succeed.
 """
 
 from __future__ import annotations
@@ -240,8 +239,7 @@ class Consumer(Openable):
     async def close(self) -> None:
         """Close the session, which immediately releases unsettled jobs to other consumers. Idempotent.
 
-        If the cluster is unreachable, this returns within the client's timeout, and the jobs are released after the
-        TTL.
+        If the cluster is unreachable, this returns within the client's timeout; the claims expire with the TTL.
         """
         self._closed = True
         if self._origin is not None and not self._origin.is_parent:

@@ -54,8 +54,7 @@ SHARED_KEYS_MAX = 256
 """A bookmark with more keys is too large to be worth sharing."""
 
 LONG_BACKLOG = 2000
-"""etcd visits every key of a range to count it, regardless of the limit. Above this backlog a scan narrows its range.
-"""
+"""etcd visits every key of a range to count it, despite the limit. Above this backlog a scan narrows its range."""
 
 REACH = 4
 """A narrowed range covers this multiple of the revisions spanned by the last scan's items."""

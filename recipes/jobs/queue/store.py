@@ -15,8 +15,7 @@ Keys, under ``queues/<name>/``:
 - ``voided/puts``: the fence of producers that lost a put's response (:mod:`recipes.jobs.queue.producer`).
 
 A claimed item stays in place, so no background process has to requeue it when its consumer dies: consumers scan for
-items that are due and unclaimed. The delivery order is lowest priority number first, then delayed items by due time,
-then FIFO.
+items that are due and unclaimed. Delivery is by lowest priority number, then delayed items by due time, then FIFO.
 """
 
 from __future__ import annotations

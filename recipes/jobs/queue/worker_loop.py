@@ -1,8 +1,7 @@
 """The worker loop behind ``Queue.run`` and ``Work.run``.
 
 One task sends all requests, one *round* at a time. A round acknowledges finished jobs and, in the same txn, claims
-items for every free slot. So a worker never holds more jobs than it has slots, and needs fewer requests per job as load
-rises.
+items for every free slot. So a worker never holds more jobs than slots, and needs fewer requests per job under load.
 
 An acknowledgement that no round picks up soon, or whose round fails, is sent separately, like ``Job.ack``. A queue that
 is empty or heavily contended is skipped until the worker reaches the head of its wait list.

@@ -429,8 +429,7 @@ class Partitioner(Openable):
         """Join the group. Cancellation-safe.
 
         Args:
-            timeout: Seconds to wait, including for an unreachable cluster. By default, requests use the client's
-                timeout.
+            timeout: Seconds to wait, including for an unreachable cluster. By default, the client's timeout applies.
 
         Raises:
             TimeoutError: the group was not joined within the timeout.

@@ -75,7 +75,7 @@ class RateLimiter(Openable):
         self._key = f"{RATE_LIMITS}{self.name}/{unique_owner()}"
         self._mirror: Mirror | None = None
         self._session: Session | None = None
-        self._registration_task: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None
         self._published = ""
         self._demands: dict[bytes, float] = {}
         self._rates: dict[bytes, float] = {}
@@ -90,7 +90,7 @@ class RateLimiter(Openable):
 
     def after_fork(self) -> None:
         """Reset in a forked child, so that it joins as a separate process."""
-        keep((self._mirror, self._session, self._registration_task, self._changed, self._wanting))
+        keep((self._mirror, self._session, self._task, self._changed, self._wanting))
         self._begin()
 
     # calls
@@ -126,14 +126,12 @@ class RateLimiter(Openable):
         return not self._line.locked() and self._take(calls)
 
     def _timeout_message(self, time: str) -> str:
-        return (
-            f"limit {self.name!r}: no call was allowed in {time}; this process's share is {self.share:.3g} per second"
-        )
+        return f"limit {self.name!r}: no call was allowed in {time}; the local share is {self.share:.3g} per second"
 
     async def _ask(self, calls: int) -> None:
         was_idle = self._demand.is_idle
         self._demand.ask(calls)
-        if self._registration_task is None:
+        if self._task is None:
             self._demand.fall_short()  # so that the first published demand shows a waiter
             await self.open()
         elif was_idle:
@@ -215,12 +213,7 @@ class RateLimiter(Openable):
     def _keys_failed(self, error: ClientError) -> None:
         if self._mirror is not None:
             level = self._mirror.end_level
-            logger.log(
-                level,
-                "%r no longer receives updates from other processes, and keeps its current share: %s",
-                self,
-                error,
-            )
+            logger.log(level, "%r stopped watching other processes, and keeps its current share: %s", self, error)
 
     def _read(self, item: kv_pb2.KeyValue) -> tuple[float, float]:
         """Return a process's demand and configured rate."""
@@ -234,7 +227,7 @@ class RateLimiter(Openable):
 
     # membership
 
-    async def _keep_registered(self) -> None:
+    async def _register(self) -> None:
         """Keep this process's key registered and up to date."""
         retry = Retry(logger, self)
         while True:
@@ -286,7 +279,7 @@ class RateLimiter(Openable):
         async with self._joining:
             if self._closed:
                 raise RuntimeError(f"{self!r} is closed")
-            if self._registration_task is None:
+            if self._task is None:
                 self._mirror = Mirror(
                     self._client,
                     f"{RATE_LIMITS}{self.name}/".encode(),
@@ -300,9 +293,7 @@ class RateLimiter(Openable):
                 except BaseException:
                     await shielded(self._leave())
                     raise
-                self._registration_task = asyncio.get_running_loop().create_task(
-                    self._keep_registered(), name=f"recipes-limit {self.name}"
-                )
+                self._task = asyncio.get_running_loop().create_task(self._register(), name=f"recipes-limit {self.name}")
         return self
 
     async def close(self) -> None:
@@ -312,7 +303,7 @@ class RateLimiter(Openable):
         await shielded(self._leave())
 
     async def _leave(self) -> None:
-        staying, self._registration_task = self._registration_task, None
+        staying, self._task = self._task, None
         if staying is not None:
             staying.cancel()
             await asyncio.wait({staying})

@@ -13,8 +13,7 @@ Keys, under ``topics.groups/<topic>/<group>/``:
 
 Messages that fail too often are dead-lettered: :mod:`recipes.pubsub.consumer_group.dead_letters`.
 
-Offsets are committed in the background, in batches. Messages processed in the last 0.1 s before a crash may be
-redelivered.
+Offsets are committed in background batches. Messages processed in the last 0.1 s before a crash may be redelivered.
 """
 
 from __future__ import annotations
@@ -177,8 +176,8 @@ class Delivery:
         elif isinstance(error, Exception):
             try:
                 await self.nack(_text(repr, error))
-            except RecipeError as refused:
-                logger.info("%s", refused)  # the body's exception is more useful
+            except RecipeError as failure:
+                logger.info("%s", failure)  # the body's exception is more useful
         else:  # cancelled: it neither succeeded nor failed
             await self.release()
 

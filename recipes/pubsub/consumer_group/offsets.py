@@ -12,8 +12,7 @@ The record is human-readable JSON:
 
 Set bits mark *pending* revisions, not processed ones. Most revisions belong to other shards or programs, and at most
 :data:`LEFT_MAX` messages are pending, so the field stays below 4 KiB however far apart the messages are. If more are
-pending, or the oldest is :data:`SPAN_MAX` revisions old, the shard pauses: an incomplete record would redeliver or lose
-messages.
+pending, or the oldest is :data:`SPAN_MAX` revisions old, the shard pauses: otherwise it could repeat or lose messages.
 
 Older members that know only ``offset``, ``tries`` and ``owner`` omit ``left`` when they write. All messages after the
 offset are then redelivered, which is allowed; none is lost.
