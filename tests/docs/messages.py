@@ -20,7 +20,7 @@ LOGGED = re.compile(
 )
 SHOWN = re.compile(
     r"(errors\.)?(Kv|Grpc|Startup|Listen|MemberRemoved|DataDir|Database|Wal|Snapshot|StorageFailed|Refused"
-    r"|CertificateRefused|Unreachable|Command|Call|Client|Unavailable|DeadlineExceeded|OutcomeUnknown)Error"
+    r"|CertificateRejected|Unreachable|Command|Call|Client|Unavailable|DeadlineExceeded|OutcomeUnknown)Error"
 )
 NO_TROUBLE = {"EXIT_BAD_ARGS", "EXIT_BAD_FEATURE", "EXIT_INVALID_INPUT", "logging.INFO", "logging.DEBUG"}
 NEWS = ("restored …", "mirrored …", "Unknown help", "Invalid command", "Warning: Keys between", '{"level"')
