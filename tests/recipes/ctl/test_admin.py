@@ -62,7 +62,7 @@ async def test_services(kv: Client, kvctl: Kvctl) -> None:
         assert "10.0.0.5:80" in table
     assert "cannot be listed" in await kvctl("services", "--format", "skydns", code=128)
     assert '"native", "grpc-naming" or "skydns"' in await kvctl("services", "x", "--format", "consul", code=128)
-    assert "one service at most" in await kvctl("services", "a", "b", code=128)
+    assert "at most one service" in await kvctl("services", "a", "b", code=128)
     assert "not supported as output format" in await kvctl("services", "-w", "fields", code=4)
 
 

@@ -101,7 +101,7 @@ def test_the_last_deletion_is_shown_and_undone_after_a_yes(folder: Folder, monke
         '+ @a  "1"',
         "1 key kept, because written since (--overwrite reverts them)",
         "  @b",
-        "Write 1 key? [y/N] Error: nothing was written: answer y, or give --yes",
+        "Write 1 key? [y/N] Error: nothing was written: answer y, or use --yes",
     ]
     folder.kvctl("undelete @ --dry-run --yes")
     assert folder.state() == {"b": "newer", "c": "2"}
@@ -208,7 +208,7 @@ def test_an_undo_shows_progress_and_goes_on_after_ctrl_c(folder: Folder, monkeyp
                 signal.raise_signal(signal.SIGINT)
             return super().write(text)
 
-    monkeypatch.setattr(progress, "PATIENCE_SECONDS", 0)
+    monkeypatch.setattr(progress, "DELAY_SECONDS", 0)
     folder.fill(400)
     folder.put(x="x" * 900_000, y="y" * 900_000)
     whole = folder.state()
