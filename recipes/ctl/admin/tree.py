@@ -224,7 +224,7 @@ def recipe_commands() -> tuple[Command, ...]:
                     "<queue>", "Deletes a work queue with all items and dead letters", "recipes.ctl.admin.queue:delete"
                 ),
             ),
-            long="READY, DELAYED, CLAIMED and DEAD count items. WAITING counts idle consumers, not items.",
+            long="Lists work queues, or a queue's dead letters. WAITING counts idle consumers, not items.",
             group=RECIPES,
         ),
         Command(

@@ -106,9 +106,9 @@ class Acquisition:
         contender = Contender(session.client, name or b"/", session, value, Exclusive(name + b"/"))
         contender.key = b"%b/%x" % (name, session.lease_id)  # scripts parse the lease ID from the key
         if flags.on("try"):
-            if not (immediate := await contender.enter_if_free()):
+            if not (was_free := await contender.enter_if_free()):
                 raise await self._not_free(session.client, name)
-        elif not (immediate := await contender.enter()):
+        elif not (was_free := await contender.enter()):
             try:
                 async with asyncio.timeout_at(deadline):
                     await contender.wait_until_first()
@@ -119,11 +119,7 @@ class Acquisition:
         session.check()
         if not found.kvs:
             raise CommandError(EXIT_ERROR, "lock lost on init")
-        return (
-            Held(contender, session, what=self._what),
-            found,
-            contender.token if immediate else found.header.revision,
-        )
+        return Held(contender, session, what=self._what), found, contender.token if was_free else found.header.revision
 
     async def _not_free(self, client: Client, name: bytes) -> CommandError:
         """Return the error that names the holder."""

@@ -215,14 +215,12 @@ def _interactive(invocation: Invocation, environment: list[str]) -> None:
                 raise line
             if not line.endswith(b"\n"):
                 raise CommandError(EXIT_INVALID_INPUT, "error reading watch request line: EOF")
-            spec = _read_spec(invocation, watcher, line[:-1], environment)
+            spec = _dispatch(invocation, watcher, line[:-1], environment)
             if spec is not None:
                 watches.append((watcher.add(spec.request), spec.program))
 
 
-def _read_spec(
-    invocation: Invocation, watcher: ResumingWatches, line: bytes, environment: list[str]
-) -> WatchSpec | None:
+def _dispatch(invocation: Invocation, watcher: ResumingWatches, line: bytes, defaults: list[str]) -> WatchSpec | None:
     """Parse an interactive command. Return the watch to create, or execute any other command.
 
     Raises:
@@ -239,7 +237,7 @@ def _read_spec(
             raise CommandError(EXIT_ERROR, str(error)) from None
     elif words[0] != "watch":
         invocation.eprint(f"Invalid command {text} (only support watch)")
-    elif len(words) < 2 and not environment:
+    elif len(words) < 2 and not defaults:
         invocation.eprint(f"Invalid command {text} (command type or key is not provided)")
     else:
         flags = watch_command().flag_set()
@@ -247,7 +245,7 @@ def _read_spec(
             rest = flags.parse(words[1:])
         except FlagError as error:
             raise bad_args(str(error)) from None
-        own, program = split_program(words[1:], rest, environment, interactive=True)
+        own, program = split_program(words[1:], rest, defaults, interactive=True)
         try:
             return WatchSpec(watch_request(own, flags), program)
         except ValueError as error:
