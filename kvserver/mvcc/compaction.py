@@ -6,8 +6,7 @@ still start at C.
 
 The cost is proportional to the writes since the last compaction, not to the store size: only a record written in (last,
 C] can make an earlier version obsolete. The job scans those revisions, removes obsolete records from the log in slices,
-and finally trims the per-key histories. Concurrent writes only append to histories, so the positions saved by the job
-stay valid.
+and finally trims the per-key histories. Concurrent writes only append to histories, so saved positions stay valid.
 
 A pin (``Store.pin``) stops the job at the pinned revision until it is released.
 """

@@ -1,8 +1,7 @@
 """HashKV: the hash that members use to compare their histories, computed with etcd's algorithm.
 
 It is the CRC-32C of ``"key"`` followed by all records in revision order. A record contributes its revision key (main
-and sub as 8 big-endian bytes around ``_``, plus ``t`` for a tombstone) and its serialized key-value (only the key for a
-tombstone).
+and sub as 8 big-endian bytes around ``_``, plus ``t`` for a tombstone) and its key-value (a tombstone: only the key).
 
 A hash at revision r of a store compacted at C includes:
 - no records above r;

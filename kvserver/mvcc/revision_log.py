@@ -2,8 +2,7 @@
 
 Each main revision has one entry: the record itself for a single change, or a tuple of records (indexed by sub revision)
 for a txn with several. Entries are stored in chunks. In a dense chunk, the entry of main revision r is at index ``r -
-first``, or None if compacted. Once fewer than half remain, the chunk becomes sparse and keeps a parallel array of main
-revisions.
+first``, or None if compacted. Once fewer than half remain, the chunk becomes sparse and stores its main revisions.
 
 Invariants:
 - Only the last chunk, the tail, grows. All other chunks are immutable, and compaction replaces them. A copy of the

@@ -186,8 +186,7 @@ class Store(Versions):
     def record_slices(self, key: bytes, end: bytes | None, revision: int) -> Generator[list[bytes], None, None]:
         """Yield the records of [key, end) at ``revision``, in key order and about SLICE_KEYS at a time.
 
-        The revision is pinned from the first step until the generator finishes or is closed. The store may keep
-        changing.
+        The revision is pinned from the first step until the generator finishes or is closed. The store may change.
 
         Args:
             key: The first key.

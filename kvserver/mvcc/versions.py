@@ -9,8 +9,7 @@ State:
 - ``_history``: key -> main revisions of its earlier, uncompacted versions, oldest first. A deleted key's history ends
   with the revision of its tombstone. See ``history``.
 - ``_deleted``: the sorted keys that are in ``_history`` but not live, for historical reads.
-- ``_log``: the records of all retained versions in revision order, for historical reads, unsynced watchers, hashes and
-  snapshots.
+- ``_log``: all retained records in revision order, for historical reads, unsynced watchers, hashes and snapshots.
 A key written once costs its key, its record, a dict slot and two pointers: 270 bytes for a 22-byte key and a 64-byte
 value. None of these is a container, so the cyclic garbage collector has nothing to traverse.
 

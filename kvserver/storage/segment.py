@@ -17,8 +17,7 @@ sector or incompressible. Therefore:
 
 - Valid header, bad checksum: torn if the file ends inside the frame, the frame's last byte is zero, or its part of some
   sector is all zeros. Otherwise every sector reached the disk, so it is corrupt even if nothing follows.
-- Invalid header: torn if nothing after the header was written, or its part of some sector is all zeros. Otherwise it is
-  corrupt.
+- Invalid header: torn if nothing after the header was written, or its part of some sector is all zeros. Else corrupt.
 
 This cannot detect whole trailing frames being zeroed, removal of the last segment file, or corruption of the last frame
 that looks like an unwritten sector. Higher layers may: members compare hashes, and the commit index outlives the log.
