@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from types import TracebackType
 from typing import ParamSpec, Self, TypeVar
@@ -150,3 +150,17 @@ class Condition:
         """Raise ``error`` in all current and future waiters."""
         self.error = error
         self.notify_all()
+
+
+async def first_of(*steps: Awaitable[object]) -> None:
+    """Wait for the first step to finish, then cancel and await the others. Re-raise any step's exception."""
+    tasks = [asyncio.ensure_future(step) for step in steps]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        results = await asyncio.gather(*tasks, return_exceptions=True)
+    for result in results:
+        if isinstance(result, Exception):
+            raise result

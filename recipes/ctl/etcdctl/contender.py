@@ -15,6 +15,7 @@ from contextlib import suppress
 from kvserver.errors import PermissionDeniedError
 from kvserver.proto import rpc_pb2
 from recipes._base.arguments import author
+from recipes._base.lifecycle import first_of
 from recipes.client.client import Client
 from recipes.client.core import Core
 from recipes.client.endpoints import Endpoint
@@ -25,7 +26,7 @@ from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_NOT_FREE, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.transport import CANCELLED_TEXT, CallError
 from recipes.ctl.process.child import ProgramStartError
-from recipes.ctl.process.supervisor import TOKEN_VARIABLE, StoppedBySignalError, Supervisor, first_of
+from recipes.ctl.process.supervisor import TOKEN_VARIABLE, StoppedBySignalError, Supervisor
 from recipes.ctl.process.system import WatchdogLink
 from recipes.errors import ClientError, SessionLostError
 from recipes.locks.contender import Contender

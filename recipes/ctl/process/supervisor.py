@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Self, TypedDict, TypeVar, Unpack
 
+from recipes._base.lifecycle import first_of
 from recipes.ctl.core.arguments import stop_signal_of
 from recipes.ctl.core.exit_codes import CommandError
 from recipes.ctl.core.invocation import Invocation
@@ -280,20 +281,6 @@ class Supervisor:
                 self._job.ended(child.pid, 0)
             child.finish(self._failure)
         self.stopping.set()
-
-
-async def first_of(*steps: Awaitable[object]) -> None:
-    """Wait for the first step to finish, then cancel and await the others. Re-raise any step's exception."""
-    tasks = [asyncio.ensure_future(step) for step in steps]
-    try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in tasks:
-            task.cancel()
-        results = await asyncio.gather(*tasks, return_exceptions=True)
-    for result in results:
-        if isinstance(result, Exception):
-            raise result
 
 
 def _encoded(environ: Mapping[str, str]) -> dict[bytes, bytes]:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Literal
 
 from kvserver.system.bounded_input import InputTooLargeError, read_file, read_stream
+from recipes._base.lifecycle import first_of
 from recipes.client.client import Client
 from recipes.ctl.core.application import show
 from recipes.ctl.core.arguments import seconds_of
@@ -18,7 +19,7 @@ from recipes.ctl.core.exit_codes import CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import Child
 from recipes.ctl.process.command import supervised
-from recipes.ctl.process.supervisor import SIGQUIT, Supervisor, first_of
+from recipes.ctl.process.supervisor import SIGQUIT, Supervisor
 from recipes.ctl.process.system import through_shell
 from recipes.ctl.sidecar.crontab import Crontab, CrontabEntry
 from recipes.ctl.sidecar.serving import on_hangup

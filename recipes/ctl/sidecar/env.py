@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import pydantic
 from typing_extensions import TypeAliasType
 
+from recipes._base.lifecycle import first_of
 from recipes.client.client import Client
 from recipes.client.retry import Retry
 from recipes.config.hot_config import HotConfig
@@ -26,7 +27,7 @@ from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import Child, ProgramExit, ProgramStartError
 from recipes.ctl.process.command import supervised
-from recipes.ctl.process.supervisor import Supervisor, first_of
+from recipes.ctl.process.supervisor import Supervisor
 from recipes.ctl.sidecar.health_checks import ExternalCheck
 from recipes.ctl.sidecar.readiness import ReadinessListener
 from recipes.ctl.sidecar.serving import when_reachable

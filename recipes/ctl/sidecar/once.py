@@ -6,13 +6,14 @@ import asyncio
 import shlex
 from contextlib import suppress
 
+from recipes._base.lifecycle import first_of
 from recipes.client.client import Client
 from recipes.ctl.core.arguments import seconds_of, split_program
 from recipes.ctl.core.exit_codes import EXIT_NOT_FREE, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import EXIT_KVCTL_FAILED, ProgramExit, ProgramStartError
 from recipes.ctl.process.command import supervised
-from recipes.ctl.process.supervisor import StoppedBySignalError, Supervisor, first_of
+from recipes.ctl.process.supervisor import StoppedBySignalError, Supervisor
 from recipes.errors import AcquireTimeoutError, AcquireUnavailableError, UnfinishedError
 from recipes.jobs.once.once import NotBegunError, Once
 

@@ -15,6 +15,7 @@ from contextlib import aclosing, suppress
 from functools import partial
 
 from recipes._base.instance import Status
+from recipes._base.lifecycle import first_of
 from recipes.client.client import Client
 from recipes.client.endpoints import Endpoint, parse_endpoints
 from recipes.client.retry import Retry
@@ -23,7 +24,7 @@ from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import ProgramExit
 from recipes.ctl.process.command import supervised
-from recipes.ctl.process.supervisor import Supervisor, first_of
+from recipes.ctl.process.supervisor import Supervisor
 from recipes.ctl.sidecar.health_checks import ExternalCheck
 from recipes.ctl.sidecar.readiness import LOOPBACK, notify
 from recipes.discovery.registration import Registration

@@ -18,6 +18,7 @@ from functools import partial
 from typing import TypeVar
 
 from recipes._base.arguments import plain_name, whole_number
+from recipes._base.lifecycle import first_of
 from recipes._core.crash_isolation import isolation_seconds
 from recipes._core.handler_runner import handle
 from recipes._core.redelivery import retry_seconds
@@ -27,7 +28,7 @@ from recipes.ctl.core.exit_codes import CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, ProgramExit, ProgramStartError
 from recipes.ctl.process.command import supervised
-from recipes.ctl.process.supervisor import SIGHUP, SIGQUIT, Supervisor, first_of
+from recipes.ctl.process.supervisor import SIGHUP, SIGQUIT, Supervisor
 from recipes.errors import ClientError
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.queue import Queue
