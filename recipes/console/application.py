@@ -1,4 +1,4 @@
-"""The web application: which path is answered by what."""
+"""The Tornado application and its routes."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from recipes.console.handlers import (
 from recipes.console.options import Options
 from recipes.console.pages import ROUTES
 from recipes.console.rendering import FOLDER
-from recipes.console.sessions import Visitors
+from recipes.console.sessions import SessionStore
 
 
-def make_application(options: Options, visitors: Visitors, port: int) -> Application:
-    """Return the application.
+def make_application(options: Options, sessions: SessionStore, port: int) -> Application:
+    """Return the Tornado application.
 
     Args:
-        options: What is allowed.
-        visitors: Who is here.
-        port: Where it is served: browsers share cookies between the ports of a machine, so theirs are named after it.
+        options: Access settings.
+        sessions: The session store.
+        port: The listening port. Cookie names include it, because browsers share cookies between a host's ports.
     """
-    shared = {"options": options, "visitors": visitors}
+    shared = {"options": options, "sessions": sessions}
     prefix = f"console-{port}"
     return Application(
         [
@@ -48,5 +48,5 @@ def make_application(options: Options, visitors: Visitors, port: int) -> Applica
         xsrf_cookies=True,
         xsrf_cookie_name=f"{prefix}-token",
         xsrf_cookie_kwargs={"httponly": True, "samesite": "Lax", "secure": bool(options.cert_file)},
-        log_function=lambda handler: None,  # what failed is logged where it fails
+        log_function=lambda handler: None,  # handlers log their own failures
     )

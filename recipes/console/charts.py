@@ -1,4 +1,4 @@
-"""Lines of the last minutes, as SVG. Pure."""
+"""SVG sparklines. No I/O."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ WIDTH, HEIGHT = 300, 48
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A line to draw.
+    """A sparkline.
 
     Attributes:
-        points: Where it goes, in a box of :data:`WIDTH` by :data:`HEIGHT`.
-        most: The value at the upper edge.
+        points: SVG coordinates in a box of :data:`WIDTH` by :data:`HEIGHT`.
+        most: The value at the top edge.
     """
 
     points: str
     most: float
 
     def svg(self, label: str) -> str:
-        """Return the picture.
+        """Return the SVG element.
 
         Args:
-            label: What it shows, for those who do not see it; markup, not text from the store.
+            label: The accessible name. It is not escaped, so never pass text from the store.
         """
         if not self.points:
             return f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" aria-hidden="true"></svg>'
@@ -38,12 +38,12 @@ class Line:
 
 
 def line(samples: Sequence[tuple[float, float]], seconds: float, *, least: float = 0.0) -> Line:
-    """Return the line of some values, the newest at the right edge.
+    """Return a sparkline with the newest sample at the right edge.
 
     Args:
-        samples: When, in seconds, and what.
-        seconds: How much time the box shows.
-        least: The smallest value for the upper edge, so that noise around nothing stays flat.
+        samples: Pairs of time in seconds and value.
+        seconds: The width of the time window.
+        least: The minimum value of the top edge, which keeps noise near zero flat.
 
     >>> line([(0, 0.0), (30, 5.0), (60, 10.0)], 60).points
     '0,47 150,24 300,1'
@@ -61,7 +61,7 @@ def line(samples: Sequence[tuple[float, float]], seconds: float, *, least: float
 
 
 def rates(samples: Sequence[tuple[float, int]]) -> list[tuple[float, float]]:
-    """Return how fast a number grew between each two looks at it.
+    """Return a counter's rate per second between consecutive samples.
 
     >>> rates([(0, 10), (2, 30), (4, 30)])
     [(2, 10.0), (4, 0.0)]

@@ -1,27 +1,27 @@
-"""Asking before something is done that hurts when it was not meant."""
+"""Confirmation pages for destructive actions."""
 
 from __future__ import annotations
 
 from recipes.console.formatting import readable
-from recipes.console.request_context import Page, Visit
+from recipes.console.request_context import Page, RequestContext
 
 SURE = "sure"
-"""The field with the answer."""
+"""The form field that holds the confirmation."""
 
 
-def ask(visit: Visit, question: str, consequence: str, *, button: str, name: str = "") -> Page | None:
-    """Return a page that says what will happen and asks; None when the visitor has agreed.
+def ask(ctx: RequestContext, question: str, consequence: str, *, button: str, name: str = "") -> Page | None:
+    """Return a confirmation page, or None if the user has already confirmed.
 
-    The form comes back with all its fields, and with the answer.
+    The page resubmits the original form with the confirmation added.
 
     Args:
-        visit: The change that was asked for.
-        question: What is about to be done, as a question.
-        consequence: What will happen.
-        button: What is on the button that agrees.
-        name: What has to be typed to agree; without one the button will do.
+        ctx: The request for the action.
+        question: The page's heading.
+        consequence: A description of the action's effect.
+        button: The label of the confirm button.
+        name: Text that the user must type to confirm. By default the button is enough.
     """
-    answer = visit.form.text(SURE)
+    answer = ctx.form.text(SURE)
     if answer and answer == (readable(name) or "yes"):
         return None
     details = {
@@ -29,6 +29,6 @@ def ask(visit: Visit, question: str, consequence: str, *, button: str, name: str
         "button": button,
         "name": readable(name),
         "is_wrong": bool(answer),
-        "fields": [(field, value) for field, value in visit.form.items() if field not in ("_xsrf", SURE)],
+        "fields": [(field, value) for field, value in ctx.form.items() if field not in ("_xsrf", SURE)],
     }
     return Page("confirm.html", question, details)

@@ -1,4 +1,4 @@
-"""How the console reaches the cluster: from one value, clients for whoever signs in and for single members."""
+"""Connection settings, from which the console creates per-user and per-member clients."""
 
 from __future__ import annotations
 
@@ -11,24 +11,25 @@ from recipes.client.client import Client
 from recipes.client.core import Core
 from recipes.client.settings import ChannelConfig
 
-NOBODY = b"nobody"
-"""A token that no cluster has given. Clusters without users do not look at it, but for etcd 3.5; others ask for a
-sign-in, where the name in the client's certificate would count without it."""
+INVALID_TOKEN = b"nobody"
+"""An invalid auth token that stops the client certificate from authenticating the user. Clusters with authentication
+then require a sign-in; other clusters ignore the token, except etcd 3.5.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """Where the cluster is.
+    """Settings for connecting to the cluster.
 
     Attributes:
-        endpoints: Addresses of its members.
-        timeout: Deadline in seconds of a call that names none.
-        dial_timeout: How long connecting to one endpoint may take, in seconds.
-        tls: Context for TLS, None for plain TCP.
-        http_tls: The same for HTTP/1.1, where ``tls`` agrees on nothing but HTTP/2; ``tls`` itself when None.
-        user: Name to authenticate with, None for no authentication.
+        endpoints: The members' addresses.
+        timeout: The default request timeout, in seconds.
+        dial_timeout: The connect timeout per endpoint, in seconds.
+        tls: The TLS context, or None for plain TCP.
+        http_tls: The TLS context for HTTP/1.1, needed if ``tls`` only negotiates HTTP/2. Defaults to ``tls``.
+        user: The user name, or None for no authentication.
         password: The user's password.
-        must_sign_in: Whether the client's certificate makes nobody a user.
+        must_sign_in: Require a sign-in instead of authenticating by client certificate.
     """
 
     endpoints: tuple[str, ...] = ("127.0.0.1:2379",)
@@ -41,14 +42,14 @@ class Connection:
     must_sign_in: bool = False
 
     def as_user(self, user: str, password: str) -> Connection:
-        """Return the same for another user."""
+        """Return a copy with another user's credentials."""
         return replace(self, user=user, password=password, must_sign_in=False)
 
     def client(self, endpoints: str | Sequence[str] | None = None) -> Client:
-        """Return a new client; close it as any other.
+        """Return a new client, which the caller must close.
 
         Args:
-            endpoints: Only these servers; all when None.
+            endpoints: The servers to connect to. Defaults to all.
         """
         config = ChannelConfig.parse(
             self.endpoints if endpoints is None else endpoints,
@@ -59,5 +60,5 @@ class Connection:
             password=self.password,
         )
         if self.must_sign_in:
-            config = replace(config, token=NOBODY)
+            config = replace(config, token=INVALID_TOKEN)
         return Client(_core=Core(config, random.Random()))

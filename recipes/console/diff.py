@@ -1,4 +1,4 @@
-"""How two texts differ, line by line. Pure."""
+"""Line-based diffs. No I/O."""
 
 from __future__ import annotations
 
@@ -6,22 +6,21 @@ import difflib
 from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
-from recipes.console.values import Shown, show
+from recipes.console.values import FormattedValue, show
 
 Sign: TypeAlias = Literal["+", "-", " ", "…"]
 
 CONTEXT_LINES = 3
 LINES_MAX = 5000
-"""Texts with more lines would take too long to compare."""
+"""Longer texts are too slow to diff."""
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A line of a comparison.
+    """A line of a diff.
 
     Attributes:
-        sign: ``+`` for a new one, ``-`` for one that is gone, a space for one that stayed, ``…`` where some are left
-            out.
+        sign: ``+`` for added, ``-`` for removed, a space for unchanged, ``…`` for omitted lines.
         text: The line.
     """
 
@@ -30,7 +29,7 @@ class Line:
 
 
 def compare(old: str, new: str) -> list[Line]:
-    """Return what differs, with a few lines around it; empty when nothing does.
+    r"""Return a diff with context lines, or an empty list if the texts are equal.
 
     >>> [line.sign + line.text for line in compare("a\\nb\\nc", "a\\nB\\nc")]
     [' a', '-b', '+B', ' c']
@@ -50,13 +49,13 @@ def compare(old: str, new: str) -> list[Line]:
                 continue
             found += [Line("-", text) for text in before[first:last]]
             found += [Line("+", text) for text in after[new_first:new_last]]
-    return found or [Line("…", "only the line ends differ")]
+    return found or [Line("…", "only the line endings differ")]
 
 
 def compare_values(old: bytes | None, new: bytes | None, key: bytes = b"") -> list[Line]:
-    """Return how two values of a key differ, as they are shown; None stands for no value."""
-    before, after = (Shown("nothing", "") if value is None else show(value, key) for value in (old, new))
+    """Return the diff of two formatted values of a key. None means that the key did not exist."""
+    before, after = (FormattedValue("nothing", "") if value is None else show(value, key) for value in (old, new))
     lines = compare(before.text, after.text)
     if lines or old == new:
         return lines
-    return [Line("…", "the same, written differently: spaces, line ends, or the order of bytes")]
+    return [Line("…", "only whitespace, line endings or byte order differ")]

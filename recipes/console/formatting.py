@@ -1,4 +1,4 @@
-"""Numbers, times and names as people read them. Pure."""
+"""Human-readable numbers, times and names. No I/O."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _SIZES = ("bytes", "kB", "MB", "GB", "TB")
 
 
 def size(number: int | float) -> str:
-    """Return a number of bytes in the unit that keeps it short.
+    """Format a size in bytes.
 
     >>> size(1), size(999), size(1_440), size(2_100_000_000)
     ('1 byte', '999 bytes', '1.4 kB', '2.1 GB')
@@ -27,7 +27,7 @@ def size(number: int | float) -> str:
 
 
 def count(number: int) -> str:
-    """Return a number with its thousands apart.
+    """Format a number with thousands separators.
 
     >>> count(1234567)
     '1,234,567'
@@ -36,7 +36,7 @@ def count(number: int) -> str:
 
 
 def many(number: int, one: str, several: str = "") -> str:
-    """Return a number with its noun.
+    """Format a count with a singular or plural noun.
 
     >>> many(1, "key"), many(2000, "key"), many(0, "entry", "entries")
     ('1 key', '2,000 keys', '0 entries')
@@ -45,7 +45,7 @@ def many(number: int, one: str, several: str = "") -> str:
 
 
 def length(seconds: float) -> str:
-    """Return a length of time, roughly.
+    """Format an approximate duration.
 
     >>> length(0.0004), length(0.0123), length(8.4), length(200), length(7300), length(400_000)
     ('0.4 ms', '12 ms', '8 s', '3 min', '2 h', '5 days')
@@ -64,7 +64,7 @@ def length(seconds: float) -> str:
 
 
 def left(seconds: int, granted: int) -> str:
-    """Return how much is left of a time that was granted.
+    """Format the remaining and the granted TTL.
 
     >>> left(8, 10), left(466, 600), left(30, 600), left(0, 10)
     ('8 of 10 s', '8 of 10 min', '30 s of 10 min', '0 of 10 s')
@@ -75,7 +75,7 @@ def left(seconds: int, granted: int) -> str:
 
 
 def moment(when: datetime | float) -> str:
-    """Return a date and time in UTC, to the second, in the form that scripts translate to local time.
+    """Format a timestamp in UTC, in the form that the page's script converts to local time.
 
     >>> moment(0.0)
     '1970-01-01 00:00:00 UTC'
@@ -85,11 +85,11 @@ def moment(when: datetime | float) -> str:
 
 
 def when(span: Span | None, now: float) -> str:
-    """Return when something was written, as far as it is known.
+    """Format how long ago something was written, as precisely as is known.
 
     Args:
-        span: Between which moments, in seconds since 1970.
-        now: The present moment.
+        span: The bounds of the write time, in Unix time.
+        now: The current Unix time.
 
     >>> when(Span(100.0, 102.0), 130.0), when(Span(None, 60.0), 190.0), when(Span(0.0, 3600.0), 7200.0), when(None, 0.0)
     ('30 s ago', 'more than 2 min ago', '60 min to 2 h ago', 'just now')

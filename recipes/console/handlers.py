@@ -1,7 +1,7 @@
-"""Between HTTP and pages: who may ask, what a request means, and how the answer goes out.
+"""HTTP handlers: access checks, request parsing and responses.
 
-Two kinds of request matter: :class:`PageHandler` shows a page or makes a change, and :class:`EventsHandler` sends a
-browser what changes on the pages it shows.
+:class:`PageHandler` renders a page or runs its form action. :class:`EventsHandler` pushes updates of open pages to the
+browser.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from recipes.client.types import Json
 from recipes.console.live_updates import follow
 from recipes.console.options import Options, host_name
 from recipes.console.rendering import TOKEN, render
-from recipes.console.request_context import Done, Page, Route, Visit
-from recipes.console.sessions import Visitor, Visitors
+from recipes.console.request_context import Done, Page, RequestContext, Route
+from recipes.console.sessions import SessionStore, UserSession
 from recipes.console.urls import Query, RequestError, base_path
 from recipes.errors import ClientError, RecipeError, UnavailableError
 
@@ -46,7 +46,7 @@ POLICY = "; ".join(
         "frame-ancestors 'none'",
     )
 )
-"""Nothing is loaded from elsewhere, no script stands in a page, and no page of somebody else's shows this one."""
+"""The content security policy: no external resources, no inline scripts and no framing."""
 
 HEADERS = {
     "Content-Security-Policy": POLICY,
@@ -59,28 +59,28 @@ HEADERS = {
 }
 
 PREFIX_HEADER = "X-Forwarded-Prefix"
-"""What a proxy took off the beginning of the path. Every address that goes to the browser begins with it."""
+"""The path prefix that a reverse proxy stripped. It is prepended to every URL sent to the browser."""
 
 HEARTBEAT_SECONDS = 15.0
-"""An idle stream of events says so often that it lives."""
+"""The keep-alive interval of an event stream."""
 
 VIEWS_MAX = 20
-"""Pages that one browser follows at a time."""
+"""The maximum number of live pages per browser."""
 
 
 SIGN_IN_TEXTS = STALE_TOKEN_TEXTS | {"etcdserver: authentication failed, invalid user ID or password"}
-"""What the cluster says to somebody who has to sign in, or to do so again."""
+"""Cluster errors that mean the user must sign in."""
 
 
 class Handler(RequestHandler):
-    """What all requests share: the check of the host, headers, and errors as pages."""
+    """Base handler: host check, security headers and error pages."""
 
     rules: Options
-    visitors: Visitors
+    sessions: SessionStore
 
-    def initialize(self, options: Options, visitors: Visitors) -> None:
+    def initialize(self, options: Options, sessions: SessionStore) -> None:
         self.rules = options
-        self.visitors = visitors
+        self.sessions = sessions
 
     def set_default_headers(self) -> None:
         for name, value in HEADERS.items():
@@ -88,74 +88,78 @@ class Handler(RequestHandler):
         self.clear_header("Server")
 
     def check_xsrf_cookie(self) -> None:
-        """Refuse a form that is not from a page of ours, by its token and by what the browser says of its origin."""
+        """Reject cross-site forms by checking the ``Origin`` header and the XSRF token."""
         origin = self.request.headers.get("Origin")
         if origin is not None and urlsplit(origin).netloc != self.request.host:
             raise RequestError(
-                f"This form came from {origin}, and the console is at {self.request.host}. Nothing was changed. "
-                "A proxy has to pass on the header Host as the browser sent it.",
+                f"This form came from {origin}, but the console is at {self.request.host}. Nothing was "
+                "changed. A proxy must forward the Host header unchanged.",
                 403,
             )
         super().check_xsrf_cookie()
 
     def prepare(self) -> None:
         host = self.request.headers.get("Host", "")
-        if not self.rules.knows_host(host):
+        if not self.rules.allows_host(host):
             name = host_name(host) or "(no name)"
-            raise RequestError(f"This console does not know itself as {name}. Start it with --allow-host {name}.", 421)
+            raise RequestError(f"The host name {name} is not allowed. Start the console with --allow-host {name}.", 421)
         prefix = self.request.headers.get(PREFIX_HEADER, "")
         if base_path(prefix) is None:
-            raise RequestError(f"The proxy says {PREFIX_HEADER}: {prefix}. Let it give a path such as /console.")
+            raise RequestError(
+                f"Invalid {PREFIX_HEADER}: {prefix}. Configure the proxy to send a path such as /console."
+            )
 
     @property
     def base(self) -> str:
-        """The path below which the browser finds the console; "" without a proxy."""
+        """The console's base path behind a proxy, or ""."""
         return base_path(self.request.headers.get(PREFIX_HEADER, "")) or ""
 
-    def own_address(self, text: str) -> str:
-        """Return an address of ours; the first page's for anything that leads elsewhere."""
+    def safe_redirect_url(self, text: str) -> str:
+        """Return the URL if it is within the console, otherwise the home page's URL. Prevents open redirects."""
         first = f"{self.base}/"
         return text if text.startswith(first) and not text.startswith(("//", "/\\")) and text.isprintable() else first
 
-    # who asks
+    # sessions
 
     @property
     def session_cookie(self) -> str:
-        """The name of the cookie with the session."""
+        """The name of the session cookie."""
         return f"{self.settings['cookie_prefix']}-session"
 
     @property
-    def visitor(self) -> Visitor:
-        """Who asks."""
-        return self.visitors.find(self.get_cookie(self.session_cookie))
+    def session(self) -> UserSession:
+        """The current user's session."""
+        return self.sessions.find(self.get_cookie(self.session_cookie))
 
-    def visit(self, form: Query | None = None) -> Visit:
-        """Return the request as pages see it."""
-        visitor = self.visitor
-        return Visit(self.request.path, Query(self.request.query), visitor, visitor.monitor, form, base=self.base)
+    def context(self, form: Query | None = None) -> RequestContext:
+        """Return the context to pass to pages."""
+        session = self.session
+        return RequestContext(
+            self.request.path, Query(self.request.query), session, session.monitor, form, base=self.base
+        )
 
     def keep_cookie(self, name: str, value: str, *, seconds: int | None = None) -> None:
-        """Give the browser a cookie that no script can read, and that other applications behind a proxy do not get."""
+        """Set an HttpOnly cookie, scoped to the base path so that other applications behind a proxy do not get it."""
         secure = "https" in (self.request.protocol, self.request.headers.get("X-Forwarded-Proto"))
         self.set_cookie(
             name, value, path=f"{self.base}/", httponly=True, samesite="Lax", secure=secure, max_age=seconds
         )
 
-    # answers
+    # responses
 
-    def show(self, page: Page, visit: Visit) -> None:
-        """Answer with a page."""
+    def show(self, page: Page, ctx: RequestContext) -> None:
+        """Respond with a page."""
         self.set_status(page.status)
         self.set_header("Content-Type", "text/html; charset=utf-8")
         notice_cookie = f"{self.settings['cookie_prefix']}-notice"
         notice = self.get_signed_cookie(notice_cookie)
         if notice is not None:
             self.clear_cookie(notice_cookie, path=f"{self.base}/")
-        html = render(page, visit, notice=(notice or b"").decode()).html
+        html = render(page, ctx, notice=(notice or b"").decode()).html
         self.finish(html.replace(TOKEN, self.xsrf_token.decode()))
 
-    def go_on(self, done: Done) -> None:
-        """Lead to the next page, which will say what happened."""
+    def redirect_with_notice(self, done: Done) -> None:
+        """Redirect to the next page with a flash message."""
         signed = self.create_signed_value(f"{self.settings['cookie_prefix']}-notice", done.text)
         self.keep_cookie(f"{self.settings['cookie_prefix']}-notice", signed.decode(), seconds=60)
         self.redirect(done.address, status=303)
@@ -168,11 +172,11 @@ class Handler(RequestHandler):
         info = details.get("exc_info")
         error = info[1] if isinstance(info, tuple) else None
         if isinstance(error, ClientError) and error.message in SIGN_IN_TEXTS:
-            address = self.own_address(self.base + (self.request.uri or "/"))
-            page = sign_in_page(address, form=self._form(), again=bool(self.visitor.user))
+            address = self.safe_redirect_url(self.base + (self.request.uri or "/"))
+            page = sign_in_page(address, form=self._form(), again=bool(self.session.user))
         else:
             page = _page_of(error, status_code)
-        self.show(page, self.visit())
+        self.show(page, self.context())
 
     def _form(self) -> Query:
         return Query(self.request.body if self.request.method == "POST" else "")
@@ -190,66 +194,66 @@ class Handler(RequestHandler):
 
 
 class PageHandler(Handler):
-    """Shows a page, and makes the change that its form asks for."""
+    """Renders a page on GET and runs its form action on POST."""
 
     route: Route
 
-    def initialize(self, options: Options, visitors: Visitors, route: Route | None = None) -> None:
-        super().initialize(options, visitors)
+    def initialize(self, options: Options, sessions: SessionStore, route: Route | None = None) -> None:
+        super().initialize(options, sessions)
         assert route is not None
         self.route = route
 
     async def get(self) -> None:
-        visit = self.visit()
-        self.show(await self.route.show(visit), visit)
+        ctx = self.context()
+        self.show(await self.route.show(ctx), ctx)
 
     async def post(self) -> None:
         if self.route.change is None:
             raise HTTPError(405)
-        visit = self.visit(self._form())
-        if visit.visitor.refusal:
-            visit.monitor.check()  # who has to sign in is asked to, and comes back with the form
-            raise RequestError(visit.visitor.refusal, 403)
-        answer = await self.route.change(visit)
+        ctx = self.context(self._form())
+        if ctx.session.read_only_reason:
+            ctx.monitor.check()  # prompts for a sign-in if needed, preserving the form
+            raise RequestError(ctx.session.read_only_reason, 403)
+        answer = await self.route.change(ctx)
         if isinstance(answer, Done):
-            self.go_on(answer)
+            self.redirect_with_notice(answer)
         else:
-            self.show(answer, visit)
+            self.show(answer, ctx)
 
 
 class MissingHandler(Handler):
-    """Answers for addresses that no page has."""
+    """Responds with 404 to unknown paths."""
 
     def prepare(self) -> None:
         super().prepare()
         if self.base and self.request.path.startswith(f"{self.base}/"):
-            advice = "In nginx, end the address of proxy_pass with a slash."
-            raise RequestError(f"The proxy has to take {self.base} off the path. {advice}", 404)
+            advice = "In nginx, end the proxy_pass URL with a slash."
+            raise RequestError(f"The proxy must strip {self.base} from the path. {advice}", 404)
         raise HTTPError(404)
 
 
 class FileHandler(StaticFileHandler):
-    """Our styles, scripts and pictures."""
+    """Serves the static files."""
 
     def set_default_headers(self) -> None:
         for name, value in {
             **HEADERS,
             "Cache-Control": "no-cache",
-        }.items():  # kept for long where the address has a digest
+        }.items():  # URLs with a digest are still cached long-term
             self.set_header(name, value)
 
 
 class SnapshotHandler(Handler):
-    """Sends a member's data as a file."""
+    """Serves a member's snapshot as a download."""
 
     async def get(self) -> None:
         if self.request.headers.get("Sec-Fetch-Site", "same-origin") not in ("same-origin", "none"):
             raise HTTPError(403)
-        monitor = self.visitor.monitor
+        monitor = self.session.monitor
         member = int(Query(self.request.query).text("member") or "0", 16)
         client = monitor.client_of(member)
         async with aclosing(read_snapshot(client.rpc)) as parts:
-            part = await anext(parts)  # what is refused is refused with the first part
+            part = await anext(parts)  # a rejection arrives with the first part
             name = re.sub("[^A-Za-z0-9.-]", "_", monitor.name_of(member))
             self.set_header("Content-Type", "application/octet-stream")
             self.set_header("Content-Disposition", f'attachment; filename="{name}-{date.today()}.db"')
@@ -258,69 +262,69 @@ class SnapshotHandler(Handler):
                 async for part in parts:
                     await self._send(part)
             except StreamClosedError:
-                return  # the browser left
+                return  # the browser disconnected
             except ClientError as error:
-                logger.warning("the snapshot of %s is cut off: %s", name, error)
+                logger.warning("the snapshot of %s was interrupted: %s", name, error)
                 self.request.connection.close()  # type: ignore[union-attr]  # so that the browser sees that it failed
 
 
 class SignInHandler(Handler):
-    """Signing in as a user of the cluster."""
+    """Signs in a user of the cluster."""
 
     async def get(self) -> None:
-        self.show(sign_in_page(self.own_address(Query(self.request.query).text("next"))), self.visit())
+        self.show(sign_in_page(self.safe_redirect_url(Query(self.request.query).text("next"))), self.context())
 
     async def post(self) -> None:
         form = self._form()
-        user, address = form.text("user"), self.own_address(form.text("next"))
+        user, address = form.text("user"), self.safe_redirect_url(form.text("next"))
         kept = Query(form.text("form"))
         try:
-            session = await self.visitors.sign_in(user, form.text("password"))
+            session_id = await self.sessions.sign_in(user, form.text("password"))
         except ClientError as error:
             if error.message == AUTH_DISABLED_TEXT:
-                self.go_on(Done("The cluster has no users: nobody has to sign in.", address))
+                self.redirect_with_notice(Done("Authentication is disabled, so you do not need to sign in.", address))
                 return
             if error.message not in SIGN_IN_TEXTS:
                 raise
-            problem = "The cluster does not know this name with this password."
-            self.show(sign_in_page(address, form=kept, user=user, problem=problem), self.visit())
+            problem = "Invalid user name or password."
+            self.show(sign_in_page(address, form=kept, user=user, problem=problem), self.context())
             return
-        await self.visitors.sign_out(self.get_cookie(self.session_cookie))
-        self.keep_cookie(self.session_cookie, session)
+        await self.sessions.sign_out(self.get_cookie(self.session_cookie))
+        self.keep_cookie(self.session_cookie, session_id)
         if kept.names():
             page = Page("resume.html", "Signed in", {"address": address, "fields": kept.items()})
-            visitor = self.visitors.find(session)
-            self.show(page, Visit("/sign-in", Query(""), visitor, visitor.monitor, base=self.base))
+            session = self.sessions.find(session_id)
+            self.show(page, RequestContext("/sign-in", Query(""), session, session.monitor, base=self.base))
         else:
             self.redirect(address, status=303)
 
 
 class SignOutHandler(Handler):
-    """Signing out."""
+    """Ends the user's session."""
 
     async def post(self) -> None:
-        await self.visitors.sign_out(self.get_cookie(self.session_cookie))
+        await self.sessions.sign_out(self.get_cookie(self.session_cookie))
         self.clear_cookie(self.session_cookie, path=f"{self.base}/")
         self.redirect(f"{self.base}/", status=303)
 
 
 class EventsHandler(Handler):
-    """The one stream of a browser: what changes on the pages that it shows.
+    """Streams server-sent events for all pages that a browser has open.
 
-    Each ``view`` of the address is a page: the digest of what the browser has, a colon, and the page's address.
+    Each ``view`` argument names a page: the digest of the browser's copy, a colon, and the page's URL.
     """
 
-    def initialize(self, options: Options, visitors: Visitors, routes: Mapping[str, Route] | None = None) -> None:
-        super().initialize(options, visitors)
+    def initialize(self, options: Options, sessions: SessionStore, routes: Mapping[str, Route] | None = None) -> None:
+        super().initialize(options, sessions)
         self._routes = routes or {}
         self._tasks: list[asyncio.Task[None]] = []
 
     async def get(self) -> None:
         views = Query(self.request.query).texts("view")[:VIEWS_MAX]
         self.set_header("Content-Type", "text/event-stream")
-        self.set_header("X-Accel-Buffering", "no")  # a proxy in front must not keep the events back
+        self.set_header("X-Accel-Buffering", "no")  # disable buffering in proxies
         self._tasks = [asyncio.create_task(self._follow(*view.partition(":")[::2])) for view in views]
-        self._tasks.append(asyncio.create_task(self._beat()))
+        self._tasks.append(asyncio.create_task(self._heartbeat()))
         await asyncio.wait(self._tasks)
 
     def on_connection_close(self) -> None:
@@ -332,23 +336,23 @@ class EventsHandler(Handler):
         route = self._routes.get(split.path)
         if route is None:
             return
-        visitor = self.visitor
-        visit = Visit(split.path, Query(split.query), visitor, visitor.monitor, base=self.base)
+        session = self.session
+        ctx = RequestContext(split.path, Query(split.query), session, session.monitor, base=self.base)
         try:
-            async with aclosing(follow(route.show, visit, digest, needs_cluster=route.needs_cluster)) as changes:
+            async with aclosing(follow(route.show, ctx, digest, needs_cluster=route.needs_cluster)) as changes:
                 async for change in changes:
-                    await self._tell(address, change)
+                    await self._send_event(address, change)
         except StreamClosedError:
-            pass  # the browser left
+            pass  # the browser disconnected
         except Exception:
-            logger.exception("%s cannot be kept current", address)
-            await self._tell(address, {"problem": "the console has a defect here, and its log says more"})
+            logger.exception("live updates of %s failed", address)
+            await self._send_event(address, {"problem": "internal error; see the console's log"})
 
-    async def _tell(self, address: str, change: Mapping[str, Json]) -> None:
+    async def _send_event(self, address: str, change: Mapping[str, Json]) -> None:
         text = orjson.dumps({"view": address, **change}).replace(TOKEN.encode(), self.xsrf_token)
         await self._send(b"data: " + text + b"\n\n")
 
-    async def _beat(self) -> None:
+    async def _heartbeat(self) -> None:
         try:
             while True:
                 await self._send(b": alive\n\n")
@@ -360,14 +364,14 @@ class EventsHandler(Handler):
 def sign_in_page(
     address: str, *, form: Query | None = None, user: str = "", problem: str = "", again: bool = False
 ) -> Page:
-    """Return the page on which users of the cluster sign in.
+    """Return the sign-in page.
 
     Args:
-        address: Where to go on.
-        form: What was about to be sent there; it is kept.
-        user: The name, if it was given already.
-        problem: Why it did not work.
-        again: Whether the visitor had signed in before.
+        address: The URL to continue to.
+        form: A pending form to resubmit after the sign-in.
+        user: The user name to prefill.
+        problem: The error of the previous attempt.
+        again: Whether the user was signed in before.
     """
     kept = "" if form is None else form.encode()
     values = {"next": address, "form": kept, "user": user, "problem": problem, "again": again}
@@ -375,24 +379,24 @@ def sign_in_page(
 
 
 def _page_of(error: BaseException | None, status: int) -> Page:
-    """Return the page that says what went wrong, and what to do."""
-    heading, text = "This did not work", "The console has a defect here. Its log says more."
+    """Return the error page for an exception or a status code."""
+    heading, text = "Request failed", "Internal error. See the console's log."
     if isinstance(error, RequestError):
         text, status = str(error), error.status
     elif isinstance(error, UnavailableError):
         heading, text, status = "The cluster is unreachable", error.message, 503
     elif isinstance(error, ClientError) and error.code == Code.PERMISSION_DENIED:
         heading, text, status = (
-            "You may not do this",
-            "None of your roles allows it. See Users for what you may do.",
+            "Permission denied",
+            "None of your roles allows this. See Users for your permissions.",
             403,
         )
     elif isinstance(error, ClientError):
-        heading, text, status = "The cluster refused", error.message, 502
+        heading, text, status = "The cluster rejected the request", error.message, 502
     elif isinstance(error, RecipeError):
         text, status = str(error), 409
     elif status == 404:
-        heading, text = "There is no such page", "The address may be mistyped, or the page may have moved."
+        heading, text = "Page not found", "The URL may be mistyped, or the page may have moved."
     elif status == 403:
-        heading, text = "This form is too old", "Load the page again and repeat the step. Nothing was changed."
+        heading, text = "This form has expired", "Reload the page and try again. Nothing was changed."
     return Page("message.html", heading, {"text": text}, status=status)

@@ -1,7 +1,7 @@
-"""JSON documents laid out in lines, and put back into one. Pure.
+"""Lossless pretty-printing and minifying of JSON. No I/O.
 
-Only the spaces between the parts change: numbers keep their digits, names their order, and nothing is lost that a
-parser would drop.
+Only whitespace between tokens changes. Unlike a round trip through a parser, this preserves number formats, key order
+and duplicate keys.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ import re
 _PART = re.compile(r'"(?:[^"\\]|\\.)*"|[{}\[\],:]|[^\s{}\[\],:"]+')
 
 STYLES = {"wide": (", ", ": "), "tight": (",", ":")}
-"""How programs write a document in one line: what stands between values, and between a name and its value."""
+"""Common single-line styles, as item separator and key separator."""
 
 
-def lay_out(text: str) -> str:
-    """Return a document with a line for each value; one that has lines already stays as it is.
+def pretty_print(text: str) -> str:
+    """Pretty-print a single-line document. Multi-line documents are returned unchanged.
 
-    >>> print(lay_out('{"a":[1.50,{}],"b":[]}'))
+    >>> print(pretty_print('{"a":[1.50,{}],"b":[]}'))
     {
       "a": [
         1.50,
@@ -51,20 +51,20 @@ def lay_out(text: str) -> str:
 
 
 def style_of(text: str) -> str:
-    """Return in which of the :data:`STYLES` a document is written in one line, "" if in none of them.
+    """Return which of the single-line :data:`STYLES` a document uses, or "".
 
     >>> style_of('{"a": 1, "b": 2}'), style_of('{"a":1}'), style_of('{ "a": 1}'), style_of("{{ x }}")
     ('wide', 'tight', '', '')
     """
     if text[:1] not in ("{", "[") or not _is_json(text):
         return ""
-    return next((style for style in STYLES if put_together(text, style) == text), "")
+    return next((style for style in STYLES if to_single_line(text, style) == text), "")
 
 
-def put_together(text: str, style: str) -> str:
-    """Return a document in one line; what is no JSON stays as it is.
+def to_single_line(text: str, style: str) -> str:
+    """Format a document as a single line. Invalid JSON is returned unchanged.
 
-    >>> put_together('{\\n  "a": [1.50, 2]\\n}', "tight")
+    >>> to_single_line('{\\n  "a": [1.50, 2]\\n}', "tight")
     '{"a":[1.50,2]}'
     """
     if not _is_json(text):

@@ -1,4 +1,4 @@
-"""What a member reports in its metrics of certificates, backups and space: the protocol has no place for them."""
+"""Certificate, backup and space information from a member's metrics. The etcd API does not expose it."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from recipes.inventory.space import SpaceReport, sample_of, space_report
 
 @dataclass(frozen=True, slots=True)
 class BackupState:
-    """The backups of a kvserver member.
+    """The backup state of a kvserver member.
 
     Attributes:
-        is_scheduled: Whether it is to make them by itself.
-        age_seconds: Since the last good one of those; None without one.
-        has_failed: Whether one of those failed since its start.
-        was_fetched: Whether a client saved a snapshot since its start.
-        uptime_seconds: Since its start; 0 where it does not say.
+        is_scheduled: Whether automatic backups are enabled.
+        age_seconds: The age of the last successful automatic backup, or None.
+        has_failed: Whether an automatic backup has failed since the member started.
+        was_fetched: Whether a client has saved a snapshot since the member started.
+        uptime_seconds: The member's uptime, or 0 if unknown.
     """
 
     is_scheduled: bool = False
@@ -33,13 +33,13 @@ class BackupState:
 
 
 @dataclass(frozen=True, slots=True)
-class Upkeep:
-    """Certificates and backups of a member.
+class MemberMetrics:
+    """The information read from a member's metrics.
 
     Attributes:
-        certificates: Days left of those that end soon, by the flags that name them.
-        backups: None where the member does not tell.
-        space: None where its metrics cannot be read.
+        certificates: Days left for each certificate that expires soon, by flag name.
+        backups: None if the member does not report backups.
+        space: None if the metrics are unavailable.
     """
 
     certificates: Mapping[str, float] = field(default_factory=dict)
@@ -47,18 +47,18 @@ class Upkeep:
     space: SpaceReport | None = None
 
 
-def read_upkeep(
-    endpoint: Endpoint, tls: ssl.SSLContext | None, timeout: float, *, is_kvserver: bool, known: Upkeep
-) -> Upkeep:
-    """Return what a member tells, or what is ``known`` if it is silent. Blocks."""
-    has_news = is_kvserver or known.space is None  # etcd's metrics only give its quota
+def read_member_metrics(
+    endpoint: Endpoint, tls: ssl.SSLContext | None, timeout: float, *, is_kvserver: bool, known: MemberMetrics
+) -> MemberMetrics:
+    """Read a member's metrics, or return ``known`` if it does not respond. Blocking."""
+    has_news = is_kvserver or known.space is None  # etcd's metrics only provide its quota
     if not (has_news or endpoint.tls):
         return known
     shown, metrics = read_metrics(endpoint, tls, timeout, handshake_only=not has_news)
     if not (shown or metrics):
         return known
     backups = _backups(metrics, time.time()) if metrics and is_kvserver else known.backups
-    return Upkeep(days_left(shown, metrics), backups, space_report(metrics) or known.space)
+    return MemberMetrics(days_left(shown, metrics), backups, space_report(metrics) or known.space)
 
 
 def _backups(metrics: str, now: float) -> BackupState:

@@ -1,4 +1,4 @@
-"""The pages as the menu lists them."""
+"""The navigation menu."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Item:
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """Pages that belong together."""
+    """A section of the menu."""
 
     title: str
     items: tuple[Item, ...]
@@ -32,7 +32,7 @@ GROUPS = (
             Item("/queues", "Queues"),
             Item("/work", "Work"),
             Item("/topics", "Topics"),
-            Item("/timetables", "Timetables"),
+            Item("/timetables", "Cron jobs"),
             Item("/partitions", "Partitions"),
         ),
     ),

@@ -1,4 +1,4 @@
-"""Where the console listens and what it allows."""
+"""The console's listen address and access settings."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """Where the console listens and what it allows.
+    """The console's listen address and access settings.
 
     Attributes:
         host: The address to listen on.
-        port: The port, 0 for any free one.
-        read_only: Refuse every change, whoever asks.
-        allow_writes: Allow changes by people who did not sign in, also from other machines.
-        names: Host names by which browsers may ask for the console, besides addresses and this machine's own names.
-        cert_file: The certificate that browsers see, in PEM form; "" for plain HTTP. Files that change count at once.
-        key_file: Its key.
+        port: The port, or 0 for any free port.
+        read_only: Reject all changes.
+        allow_writes: Allow anonymous changes even if other machines can reach the console.
+        names: Allowed host names, in addition to IP addresses and this machine's own names.
+        cert_file: The PEM server certificate, or "" for plain HTTP. Changes to the file apply immediately.
+        key_file: The certificate's private key.
     """
 
     host: str = "127.0.0.1"
@@ -32,7 +32,7 @@ class Options:
 
     @property
     def is_local(self) -> bool:
-        """Whether only this machine can reach it."""
+        """Whether the console listens on loopback only."""
         if self.host == "localhost":
             return True
         try:
@@ -40,14 +40,13 @@ class Options:
         except ValueError:
             return False
 
-    def knows_host(self, header: str) -> bool:
-        """Return whether a request's ``Host`` may be answered.
+    def allows_host(self, header: str) -> bool:
+        """Return whether a request's ``Host`` header is allowed.
 
-        A page of somebody else's, opened in a browser here, can point a name of its own at this machine and then talk
-        to the console as if it were its own server ("DNS rebinding"). It cannot do so with an address, nor with a name
-        that is known here.
+        This prevents DNS rebinding, in which a foreign site points its own host name at this machine to get same-origin
+        access to the console. The attack does not work with IP addresses or known names.
 
-        >>> [Options().knows_host(host) for host in ("127.0.0.1:8379", "[::1]:1", "localhost", "evil.example", "")]
+        >>> [Options().allows_host(host) for host in ("127.0.0.1:8379", "[::1]:1", "localhost", "evil.example", "")]
         [True, True, True, False, False]
         """
         name = host_name(header)
@@ -79,10 +78,10 @@ def own_names() -> set[str]:
 
 
 def parse_listen(text: str) -> tuple[str, int]:
-    """Return host and port of an address to listen on.
+    """Parse a listen address into host and port.
 
     Raises:
-        ValueError: it is none.
+        ValueError: The address is invalid.
 
     >>> parse_listen("127.0.0.1:8379"), parse_listen("[::1]:0"), parse_listen("8379")
     (('127.0.0.1', 8379), ('::1', 0), ('127.0.0.1', 8379))
@@ -95,5 +94,5 @@ def parse_listen(text: str) -> tuple[str, int]:
     elif ":" in host:
         raise ValueError("write an IPv6 address in brackets: [::1]:8379")
     if not port.isascii() or not port.isdecimal() or int(port) > 65535:
-        raise ValueError("give an address and a port, for example 127.0.0.1:8379")
+        raise ValueError("expected an address and a port, such as 127.0.0.1:8379")
     return host or "0.0.0.0", int(port)

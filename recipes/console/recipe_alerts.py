@@ -1,4 +1,4 @@
-"""What applications keep in the store, namespace by namespace, and what of it needs attention."""
+"""Per-namespace summaries of the recipes in use, and alerts about them."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 
 from recipes._base.instance import Status
-from recipes.console.cluster_alerts import Concern
+from recipes.console.cluster_alerts import Alert
 from recipes.console.formatting import length, many
-from recipes.console.request_context import Visit
+from recipes.console.request_context import RequestContext
 from recipes.inventory import growth, statistics
 from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.live_catalog import Survey
+from recipes.inventory.live_catalog import LiveCatalog
 from recipes.jobs.cron.missed_runs import MISSED
 from recipes.pubsub.keys import TopicKeys
 
@@ -24,28 +24,28 @@ PAGES = {
     RecipeKind.QUEUE: "/queues",
     RecipeKind.POOL: "/work",
     RecipeKind.TOPIC: "/topics",
-    RecipeKind.TIMETABLE: "/timetables",
+    RecipeKind.CRON: "/timetables",
     RecipeKind.PARTITIONS: "/partitions",
 }
 
 ANYWHERE = (RecipeKind.LOCK, RecipeKind.CONFIGURATION)
-"""Their keys do not tell where a namespace ends. They count for the longest one that is known otherwise."""
+"""Kinds whose keys do not reveal their namespace. They are attributed to the longest matching known namespace."""
 
 GONE_SECONDS = 3600.0
-"""For how long a service is a concern after its last instance went: it may have been ended on purpose."""
+"""How long the alert lasts after a service loses its last instance, which may have been stopped on purpose."""
 
 RETENTION_WARNING = 0.5
-"""The fraction of a topic's retention from which a consumer group's lag is a concern."""
+"""The fraction of a topic's retention above which a consumer group's lag raises an alert."""
 
 NAMESPACES_MAX = 30
-"""Namespaces that a page names."""
+"""The maximum number of namespaces on a page."""
 
 REASON_CHARS_MAX = 200
-"""What the overview shows of why a configuration was refused."""
+"""The overview truncates the reason for a rejected configuration to this length."""
 
 
 def summary(catalog: Catalog, below: str) -> dict[str, list[tuple[str, str]]]:
-    """Return what each namespace has that begins with ``below``: for each kind its page, and how much there is."""
+    """Return a page path and a count for each kind of recipe, for each namespace that starts with ``below``."""
     found = [one for kind in PAGES for one in _below(catalog, kind, below) if not (one.is_empty or one.is_inner)]
     known = {below, *(one.namespace for one in found if one.kind not in ANYWHERE)}
     lengths = sorted({len(namespace) for namespace in known}, reverse=True)
@@ -66,27 +66,25 @@ def summary(catalog: Catalog, below: str) -> dict[str, list[tuple[str, str]]]:
     return {name: [(PAGES[kind], words(name, kind)) for kind in counts[name]] for name in sorted(counts)}
 
 
-async def elsewhere(visit: Visit, kind: RecipeKind) -> list[tuple[str, str]]:
-    """Return the other namespaces that have things of a kind, each with how many; for a page that has none."""
-    survey = await visit.visitor.survey.current()
-    counts = Counter() if survey.problem else survey.catalog.namespaces(kind)
-    return [(name, kind.counted(count)) for name, count in counts.items() if name != visit.namespace][:NAMESPACES_MAX]
+async def elsewhere(ctx: RequestContext, kind: RecipeKind) -> list[tuple[str, str]]:
+    """Return the other namespaces that use a kind of recipe, with counts. Empty pages link to them."""
+    live = await ctx.session.live.current()
+    counts = Counter() if live.problem else live.catalog.namespaces(kind)
+    return [(name, kind.counted(count)) for name, count in counts.items() if name != ctx.namespace][:NAMESPACES_MAX]
 
 
-def application_concerns(survey: Survey, below: str, now: float) -> list[Concern]:
-    """Return what needs attention in the namespaces that begin with ``below``."""
-    if not survey.tried.is_set():
+def recipe_alerts(live: LiveCatalog, below: str, now: float) -> list[Alert]:
+    """Return the alerts for the namespaces that start with ``below``."""
+    if not live.tried.is_set():
         return []
-    if survey.problem:
-        return [
-            Concern("warn", "How applications are doing is not known", f"Their keys cannot be read: {survey.problem}.")
-        ]
+    if live.problem:
+        return [Alert("warn", "Application status is unknown", f"Cannot read the applications' keys: {live.problem}.")]
     return [
-        *_services(survey.catalog, below, now),
-        *_configurations(survey, below),
-        *_retention(survey.catalog, below, now),
-        *_failures(survey.catalog, below),
-        *_growth(survey.catalog, below, now),
+        *_services(live.catalog, below, now),
+        *_configurations(live, below),
+        *_retention(live.catalog, below, now),
+        *_failures(live.catalog, below),
+        *_growth(live.catalog, below, now),
     ]
 
 
@@ -98,36 +96,38 @@ def _name(resource: Resource) -> str:
     return f"{resource.name} of {resource.namespace}" if resource.namespace else resource.name
 
 
-def _about(resource: Resource, argument: str, what: str, advice: str) -> Concern:
-    return Concern("warn", what, advice, PAGES[resource.kind], {"in": resource.namespace, argument: resource.name})
+def _about(resource: Resource, argument: str, what: str, advice: str) -> Alert:
+    return Alert("warn", what, advice, PAGES[resource.kind], {"in": resource.namespace, argument: resource.name})
 
 
-def _services(catalog: Catalog, below: str, now: float) -> Iterator[Concern]:
+def _services(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:
     for service in _below(catalog, RecipeKind.SERVICE, below):
         counts = statistics.instances_by_status(service)
         if counts and not counts[Status.UP.value]:
             states = ", ".join(f"{count} {status}" for status, count in sorted(counts.items()))
-            advice = f"No instance takes calls ({states}). Mend what fails their check, or bring one back."
+            advice = (
+                f"No instance accepts requests ({states}). Fix the failing health check, or bring an instance back."
+            )
             yield _about(service, "service", f"Service {_name(service)} is not up", advice)
         elif not counts and (left := service.released_at + GONE_SECONDS - now) > 0:
-            advice = f"Start one. If it was ended on purpose, this goes in {length(left)}."
-            yield Concern("warn", f"Service {_name(service)} has no instance left", advice)
+            advice = f"Start one. If it was stopped on purpose, this alert clears in {length(left)}."
+            yield Alert("warn", f"Service {_name(service)} has no instance left", advice)
 
 
-def _configurations(survey: Survey, below: str) -> Iterator[Concern]:
-    for key, refused in sorted(survey.refused.items()):
+def _configurations(live: LiveCatalog, below: str) -> Iterator[Alert]:
+    for key, refused in sorted(live.refused.items()):
         if key.startswith(below):
             reason = refused.refusals[0].reason[:REASON_CHARS_MAX].rstrip(".")
-            yield Concern(
+            yield Alert(
                 "warn",
                 f"{many(len(refused.refusals), 'process', 'processes')} rejected the configuration {key}",
-                f"{reason}. Publish a version that fits, or put an earlier one back.",
+                f"{reason}. Publish a valid version, or roll back.",
                 PAGES[RecipeKind.CONFIGURATION],
                 {"key": key.removeprefix(below), "tree": "yes" if refused.is_tree else ""},
             )
 
 
-def _retention(catalog: Catalog, below: str, now: float) -> Iterator[Concern]:
+def _retention(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:
     for topic in _below(catalog, RecipeKind.TOPIC, below):
         for group in sorted(topic.backlog.lags):
             if lost := statistics.lost_messages(topic, group):
@@ -139,28 +139,28 @@ def _retention(catalog: Catalog, below: str, now: float) -> Iterator[Concern]:
                 yield _about(topic, "topic", f"Group {group} is about to lose messages in {_name(topic)}", advice)
 
 
-def _failures(catalog: Catalog, below: str) -> Iterator[Concern]:
+def _failures(catalog: Catalog, below: str) -> Iterator[Alert]:
     for queue in _below(catalog, RecipeKind.QUEUE, below):
         if (dead := queue.backlog.items.failed) and not queue.backlog.kept.is_unbounded:
-            advice = "See why, then put back or drop what failed."
-            yield _about(queue, "queue", f"{many(dead, 'item')} failed in {_name(queue)}", advice)
+            advice = "Check the errors, then retry or drop the items."
+            yield _about(queue, "queue", f"{many(dead, 'dead letter')} in {_name(queue)}", advice)
     for topic in _below(catalog, RecipeKind.TOPIC, below):
         for group, (dead, is_unbounded) in sorted(topic.backlog.dead.items()):
             if is_unbounded:
                 continue
             words = shlex.join([topic.name, group, *(["--namespace", topic.namespace] if topic.namespace else [])])
-            advice = f"See why with “kvctl topics dead {words}”; “kvctl topics retry” hands them out again."
-            yield _about(topic, "topic", f"Group {group} gave up {many(dead, 'message')} in {_name(topic)}", advice)
-    for job in _below(catalog, RecipeKind.TIMETABLE, below):
+            advice = f"Inspect them with “kvctl topics dead {words}”; “kvctl topics retry” redelivers them."
+            yield _about(topic, "topic", f"Group {group} has {many(dead, 'dead letter')} in {_name(topic)}", advice)
+    for job in _below(catalog, RecipeKind.CRON, below):
         if [run.state for run in statistics.outcomes(job)[-1:]] == [MISSED]:
             advice = "No process was available in time. Run it yourself if needed; this clears with the next run."
             yield _about(job, "job", f"The last run of {_name(job)} was missed", advice)
         elif statistics.last_run_failed(job):
-            advice = "See which process ran it, and read its log. This goes with the next good run."
+            advice = "Check the log of the process that ran it. This clears with the next successful run."
             yield _about(job, "job", f"The last run of {_name(job)} failed", advice)
 
 
-def _growth(catalog: Catalog, below: str, now: float) -> Iterator[Concern]:
+def _growth(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:
     for pool in _below(catalog, RecipeKind.POOL, below):
         for found in growth.of_results(pool.namespace, pool.name, pool.backlog.kept):
             yield _about(pool, "pool", *found)
@@ -173,7 +173,7 @@ def _growth(catalog: Catalog, below: str, now: float) -> Iterator[Concern]:
                 yield _about(topic, "topic", *found)
         for group, lag in sorted(topic.backlog.lags.items()):
             shards = catalog.find(RecipeKind.PARTITIONS, topic.namespace, TopicKeys(topic.name).partitioner(group))
-            if shards is None or not shards.parts["claims"]:  # each member is a candidate for its leader
+            if shards is None or not shards.parts["claims"]:  # every member campaigns for leader
                 seconds = statistics.lag_seconds(topic, group, now)
                 for found in growth.of_memberless_group(topic.namespace, topic.name, group, lag, seconds):
                     yield _about(topic, "topic", *found)

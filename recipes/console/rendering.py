@@ -1,6 +1,6 @@
-"""From a :class:`~recipes.console.request_context.Page` to HTML: whole pages, and the parts of one that stay live.
+"""Renders a :class:`~recipes.console.request_context.Page` to HTML: the whole page and its live regions.
 
-Everything that a template shows is escaped; only what templates themselves say is markup.
+All values are escaped. Only the templates themselves contain markup.
 """
 
 from __future__ import annotations
@@ -19,16 +19,17 @@ from tornado.template import Loader
 
 from recipes.client.key_ranges import to_bytes
 from recipes.console import formatting
-from recipes.console.request_context import Page, Visit
+from recipes.console.request_context import Page, RequestContext
 from recipes.console.urls import BASE64, Argument
 
 FOLDER = Path(__file__).parent
 TOKEN = f"token-{secrets.token_hex(16)}"
-"""Stands in forms where the browser's token belongs. The token itself differs from one answer to the next, which would
-make every part of a page look changed."""
+"""Placeholder for the XSRF token in forms. The real token differs in every response, which would make every region look
+changed.
+"""
 
 DIGEST = f"digest-{secrets.token_hex(8)}"
-"""Stands where a page says its digest."""
+"""Placeholder for the page's digest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +38,8 @@ class Rendered:
 
     Attributes:
         html: The whole page.
-        regions: Its live parts, by name.
-        digest: Changes when one of the live parts does; "" when there is none.
+        regions: The live regions, by name.
+        digest: A hash of the live regions, or "" if there are none.
     """
 
     html: str
@@ -53,13 +54,13 @@ def _loader() -> Loader:
 
 @cache
 def static_address(name: str) -> str:
-    """Return the address of a file of ours, which changes with its content, so that browsers may keep it."""
+    """Return the URL of a static file, with a content hash so that browsers can cache it."""
     digest = hashlib.sha256((FOLDER / "static" / name).read_bytes()).hexdigest()[:12]
     return f"/static/{name}?v={digest}"
 
 
 def time_tag(when: str | int) -> str:
-    """Return an ISO or Unix time as markup that scripts turn into local time; anything else stays text."""
+    """Return a ``<time>`` element for an ISO or Unix time, which the script localizes. Other input is escaped."""
     try:
         moment = datetime.fromisoformat(when) if isinstance(when, str) else datetime.fromtimestamp(when, UTC)
     except (ValueError, OverflowError, OSError):
@@ -68,20 +69,20 @@ def time_tag(when: str | int) -> str:
 
 
 def hidden(**arguments: Argument) -> str:
-    """Return fields of a form that lead to the same address as a link with these arguments."""
+    """Return hidden form fields that are equivalent to these query arguments."""
     fields = []
     for name, value in arguments.items():
         raw = to_bytes(str(value) if isinstance(value, int) else value or b"")
         text = raw.decode(errors="replace")
-        if text.encode() != raw or not text.isprintable():  # no field holds such a key
+        if text.encode() != raw or not text.isprintable():  # a form field cannot hold such a key
             name, text = f"{name}{BASE64}", urlsafe_b64encode(raw).decode()
         if text:
             fields.append(f'<input type="hidden" name="{xhtml_escape(name)}" value="{xhtml_escape(text)}">')
     return "".join(fields)
 
 
-def render(page: Page, visit: Visit, *, notice: str = "") -> Rendered:
-    """Render a page for somebody; ``notice`` says what they have just done."""
+def render(page: Page, ctx: RequestContext, *, notice: str = "") -> Rendered:
+    """Render a page. ``notice`` is the flash message of the previous action."""
     regions: dict[str, str] = {}
 
     def region(name: str) -> Callable[[bytes], str]:
@@ -93,12 +94,12 @@ def render(page: Page, visit: Visit, *, notice: str = "") -> Rendered:
 
     names: dict[str, object] = {
         "page": page,
-        "visit": visit,
-        "visitor": visit.visitor,
-        "link": visit.link,
-        "hidden": partial(hidden, **{"in": visit.namespace}),
+        "ctx": ctx,
+        "session": ctx.session,
+        "link": ctx.link,
+        "hidden": partial(hidden, **{"in": ctx.namespace}),
         "region": region,
-        "static": lambda name: visit.base + static_address(name),
+        "static": lambda name: ctx.base + static_address(name),
         "notice": notice,
         "token": TOKEN,
         "digest": DIGEST,

@@ -1,6 +1,6 @@
-"""What pages are made from and made of: a :class:`Visit` says who asks for what, a :class:`Page` what there is to see.
+"""The input and output of views: :class:`RequestContext` and :class:`Page`.
 
-A page is a function from the one to the other, a change is one too. They know nothing of HTTP.
+Views and form actions are functions from a context to a page. They do not depend on the HTTP layer.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from recipes.console.monitor import Monitor
 from recipes.console.urls import Argument, Query, address
 
 if TYPE_CHECKING:
-    from recipes.console.sessions import Visitor
+    from recipes.console.sessions import UserSession
 
 
 @dataclass(frozen=True, slots=True)
-class Follow:
-    """What to watch for a page that somebody looks at.
+class WatchTarget:
+    """Keys to watch while a page is open.
 
     Attributes:
-        key: A key, with its namespace.
-        prefix: Whether all keys that begin with it count.
+        key: The key, including its namespace.
+        prefix: Whether to treat the key as a prefix.
     """
 
     key: bytes
@@ -34,105 +34,112 @@ class Follow:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """What a page shows.
+    """The result of a view.
 
     Attributes:
-        template: The file that says how.
-        title: The page's name.
-        values: What the template needs.
-        follows: The page is rendered again when one of these changes.
-        every: It is also rendered again after so many seconds, which shows too whether the cluster still answers.
+        template: The template's file name.
+        title: The page title.
+        values: The template's variables.
+        follows: Keys whose changes trigger a render.
+        every: The polling interval in seconds. Polling also detects an unreachable cluster.
         status: The HTTP status.
     """
 
     template: str
     title: str
     values: Mapping[str, object] = field(default_factory=dict)
-    follows: tuple[Follow, ...] = ()
+    follows: tuple[WatchTarget, ...] = ()
     every: float = 10.0
     status: int = 200
 
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """A change that was made.
+    """The result of a successful form action.
 
     Attributes:
-        text: What happened, in a sentence.
-        address: The page to go on with.
+        text: The flash message.
+        address: The URL to redirect to.
     """
 
     text: str
     address: str
 
 
-class Visit:
-    """Somebody asks for a page, or for a change.
+class RequestContext:
+    """A request for a page or a form action.
 
     Attributes:
         path: The page's path.
-        query: The arguments of the address.
-        form: The fields of the form, for a change.
-        visitor: Who asks.
-        monitor: The state of the members.
-        base: The path below which a proxy shows the console, as ``/console``; "" without one.
+        query: The query arguments.
+        form: The submitted form fields.
+        session: The user's session.
+        monitor: The members' state.
+        base: The base path behind a proxy, such as ``/console``, or "".
     """
 
     def __init__(
-        self, path: str, query: Query, visitor: Visitor, monitor: Monitor, form: Query | None = None, *, base: str = ""
+        self,
+        path: str,
+        query: Query,
+        session: UserSession,
+        monitor: Monitor,
+        form: Query | None = None,
+        *,
+        base: str = "",
     ) -> None:
         self.base = base
         self.path = path
         self.query = query
         self.form = form or Query("")
-        self.visitor = visitor
+        self.session = session
         self.monitor = monitor
 
     @cached_property
     def namespace(self) -> str:
-        """What the applications whose recipes are shown put in front of their keys."""
+        """The selected namespace."""
         return self.query.text("in")
 
     @cached_property
     def kv(self) -> Client:
-        """The visitor's client, for the whole store."""
-        return self.visitor.client
+        """The user's client, without a namespace."""
+        return self.session.client
 
     @cached_property
     def recipes(self) -> Client:
-        """The visitor's client in the namespace."""
+        """The user's client in the selected namespace."""
         return self.kv.namespaced(self.namespace) if self.namespace else self.kv
 
-    def below(self, prefix: str) -> Follow:
-        """Return what to watch for keys of the recipes with this prefix."""
-        return Follow(to_bytes(self.namespace + prefix))
+    def below(self, prefix: str) -> WatchTarget:
+        """Return the watch target for a prefix in the selected namespace."""
+        return WatchTarget(to_bytes(self.namespace + prefix))
 
     def link(self, path: str, **arguments: Argument) -> str:
-        """Return the address of a page in the same namespace."""
+        """Return the URL of a page in the same namespace."""
         return address(self.base + path, {"in": self.namespace, **arguments})
 
     @property
     def address(self) -> str:
-        """The address of this page."""
+        """The URL of this page."""
         return address(self.base + self.path, {name: self.query.text(name) for name in self.query.names()})
 
 
-ShowPage: TypeAlias = Callable[[Visit], Awaitable[Page]]
-"""Reads what a page shows."""
+ShowPage: TypeAlias = Callable[[RequestContext], Awaitable[Page]]
+"""A view function."""
 
-MakeChange: TypeAlias = Callable[[Visit], Awaitable[Page | Done]]
-"""Makes a change, or returns a page that says what is missing."""
+MakeChange: TypeAlias = Callable[[RequestContext], Awaitable[Page | Done]]
+"""A form action. It returns a page if it needs more input."""
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """A page and what can be done there.
+    """A path with its view and form action.
 
     Attributes:
-        path: Its path.
-        show: What it shows.
-        change: What its form does, None when it has none.
-        needs_cluster: Whether it can only be shown while the cluster is reachable.
+        path: The URL path.
+        show: The view.
+        change: The form action, or None.
+        needs_cluster: Whether the view requires a reachable cluster.
     """
 
     path: str

@@ -1,7 +1,7 @@
-"""Looking for a text in keys and values, a portion at a time.
+"""Incremental substring search in keys and values.
 
-Each portion takes a fraction of a second and says where the next one begins. So whoever looks sees hits at once, and
-can stop at any moment.
+Each batch takes a fraction of a second and returns a cursor, so the user sees hits immediately and can stop at any
+time.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ from recipes.client.client import Client
 from recipes.client.lease_clock import now
 from recipes.errors import ClientError
 
-PORTION_SECONDS = 0.12
+BATCH_SECONDS = 0.12
 HITS_MAX = 50
-"""When a portion ends."""
+"""A batch ends at whichever limit it reaches first."""
 
 PAGE_KEYS = 500
 
 AROUND_BYTES = 40
-"""What is shown of a value on each side of a hit."""
+"""The context shown on each side of a match."""
 
 
 @dataclass(frozen=True, slots=True)
 class Hit:
-    """A key that has the text in its name or in its value.
+    """A key whose name or value matches.
 
     Attributes:
         key: The key.
-        around: The part of the value with the text, b"" when only the name has it.
+        around: The matching excerpt of the value, or b"" if only the name matches.
     """
 
     key: bytes
@@ -41,13 +41,13 @@ class Hit:
 
 
 @dataclass(frozen=True, slots=True)
-class Portion:
-    """What a part of the search found.
+class SearchBatch:
+    """One batch of search results.
 
     Attributes:
-        hits: The hits.
-        searched: How many keys were looked at.
-        next: Where to go on, b"" at the end.
+        hits: The matches.
+        searched: The number of keys scanned.
+        next: The cursor of the next batch, or b"" at the end.
     """
 
     hits: tuple[Hit, ...]
@@ -57,15 +57,15 @@ class Portion:
 
 async def search(
     client: Client, text: bytes, *, below: bytes = b"", start: bytes = b"", counted: bool = False
-) -> Portion:
-    """Look for a text, whatever the case of its letters.
+) -> SearchBatch:
+    """Run one batch of a case-insensitive search.
 
     Args:
         client: The client.
-        text: The text.
-        below: Only in keys that begin so.
-        start: Where to go on, as an earlier portion said.
-        counted: Whether the servers count keys quickly: then pages are the gentler way to read many.
+        text: The substring to find.
+        below: The key prefix to search.
+        start: The cursor from the previous batch.
+        counted: Whether the servers count keys cheaply, in which case paging costs less than streaming.
     """
     wanted = text.lower()
     began = now()
@@ -80,14 +80,14 @@ async def search(
                     around = kv.value[max(0, place - AROUND_BYTES) : place + len(wanted) + AROUND_BYTES]
                     hits.append(Hit(kv.key, around if place >= 0 else b""))
                 if len(hits) == HITS_MAX:
-                    return Portion(tuple(hits), searched, kv.key + b"\0")
-            if part and now() - began > PORTION_SECONDS:
-                return Portion(tuple(hits), searched, part[-1].key + b"\0")
-    return Portion(tuple(hits), searched, b"")
+                    return SearchBatch(tuple(hits), searched, kv.key + b"\0")
+            if part and now() - began > BATCH_SECONDS:
+                return SearchBatch(tuple(hits), searched, part[-1].key + b"\0")
+    return SearchBatch(tuple(hits), searched, b"")
 
 
 async def _parts(client: Client, start: bytes, end: bytes, counted: bool) -> AsyncGenerator[list[kv_pb2.KeyValue]]:
-    """Yield the key-values of a range, some at a time: by pages, or as a stream where pages would cost much."""
+    """Yield the key-values of a range in chunks, by paging or, where that is expensive, by streaming."""
     if client.rpc.streams_ranges and not counted:
         stream = await client.rpc.range_stream(rpc_pb2.RangeRequest(key=start, range_end=end))
         try:
@@ -109,7 +109,7 @@ async def _parts(client: Client, start: bytes, end: bytes, counted: bool) -> Asy
 
 
 def parts_of(text: str, wanted: str) -> Iterable[tuple[str, bool]]:
-    """Return a text in parts, each with whether it is what was looked for.
+    """Split a string into segments for highlighting, each with whether it is a match.
 
     >>> list(parts_of("To Ada, to Bob", "TO"))
     [('To', True), (' Ada, ', False), ('to', True), (' Bob', False)]

@@ -1,4 +1,4 @@
-"""The console as a server: ``async with Console(connection) as console:``."""
+"""The console's HTTP server: ``async with Console(connection) as console:``."""
 
 from __future__ import annotations
 
@@ -12,58 +12,58 @@ from tornado.netutil import bind_sockets
 from recipes.console.application import make_application
 from recipes.console.connection import Connection
 from recipes.console.options import Options
-from recipes.console.sessions import Visitors
+from recipes.console.sessions import SessionStore
 
 REQUEST_BYTES_MAX = 8 * 1024 * 1024
-"""A form with the largest value that the servers take, encoded."""
+"""Fits a form with the largest value that the servers accept, URL-encoded."""
 
 
 class Console:
-    """Serves the console on the running loop.
+    """Serves the console on the running event loop.
 
     Args:
-        connection: How to reach the cluster.
-        options: Where to listen, and what is allowed.
+        connection: Settings for connecting to the cluster.
+        options: The listen address and access settings.
     """
 
     def __init__(self, connection: Connection, options: Options | None = None) -> None:
         self._connection = connection
         self._options = options or Options()
-        self._visitors: Visitors | None = None
+        self._visitors: SessionStore | None = None
         self._server: HTTPServer | None = None
         self.port = self._options.port
 
     @property
     def url(self) -> str:
-        """Where browsers on this machine find it."""
+        """The console's URL for browsers on this machine."""
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(self._options.host, self._options.host)
         scheme = "https" if self._options.cert_file else "http"
         return f"{scheme}://{f'[{host}]' if ':' in host else host}:{self.port}/"
 
     async def start(self) -> Self:
-        """Listen; :meth:`close` it afterwards, or enter it.
+        """Start listening. Call :meth:`close` afterwards, or use ``async with``.
 
         Raises:
-            OSError: the address cannot be had.
+            OSError: The address cannot be bound.
         """
         if self._server is not None:
             return self
         sockets = bind_sockets(self._options.port, self._options.host)
         self.port = sockets[0].getsockname()[1]
-        self._visitors = Visitors(self._connection, self._options)
+        self._visitors = SessionStore(self._connection, self._options)
         application = make_application(self._options, self._visitors, self.port)
         tls = {"certfile": self._options.cert_file, "keyfile": self._options.key_file}
         self._server = HTTPServer(
             application,
             max_body_size=REQUEST_BYTES_MAX,
-            ssl_options=tls if self._options.cert_file else None,  # read for each connection
+            ssl_options=tls if self._options.cert_file else None,  # reloaded for each connection
         )
         self._server.add_sockets(sockets)
-        await self._visitors.anybody.monitor.start()
+        await self._visitors.anonymous.monitor.start()
         return self
 
     async def close(self) -> None:
-        """Stop listening, and hang up on browsers and cluster."""
+        """Stop listening and close the connections to browsers and the cluster."""
         if self._server is not None:
             self._server.stop()
             await self._server.close_all_connections()

@@ -1,7 +1,7 @@
-"""Who looks at the console: everybody together where the cluster has no users, else each who has signed in.
+"""User sessions: one shared anonymous session, and one for each sign-in.
 
-A visitor who signed in has a client of their own, so the cluster itself decides what they see and do. Their password
-stays in that client, in memory, since tokens end and have to be renewed; the browser has only a random number.
+Each signed-in user has their own client, so the cluster enforces their permissions. That client keeps the password in
+memory to renew expired tokens. The browser only gets a random session ID.
 """
 
 from __future__ import annotations
@@ -15,114 +15,110 @@ from recipes.client.client import Client
 from recipes.client.lease_clock import now
 from recipes.console.connection import Connection
 from recipes.console.monitor import Monitor
-from recipes.console.on_demand_catalog import SurveyOnDemand
+from recipes.console.on_demand_catalog import OnDemandCatalog
 from recipes.console.options import Options
 
 IDLE_SECONDS_MAX = 12 * 3600.0
-"""After so long without a request a visitor has to sign in again."""
+"""Sessions expire after this long without a request."""
 
-VISITORS_MAX = 200
-"""Signed in at a time; each has connections to the cluster. The one who was away longest has to sign in again."""
+SESSIONS_MAX = 200
+"""The maximum number of sessions, as each holds connections to the cluster. The least recently used is evicted."""
 
 
-class Visitor:
-    """Somebody who looks, with a client of their own.
+class UserSession:
+    """A user's session, with its own client.
 
     Attributes:
-        user: Their name in the cluster, "" for those who did not sign in.
-        client: Their client.
-        monitor: The members, as far as they may see them.
-        survey: What applications keep, as far as they may see it.
-        refusal: Why they may change nothing, "" when they may.
+        user: The user name, or "" if anonymous.
+        client: The user's client.
+        monitor: The members' state, as visible to the user.
+        live: The catalog of recipes, as visible to the user.
+        read_only_reason: The reason why the session is read-only, or "".
     """
 
-    def __init__(self, connection: Connection, user: str, refusal: str) -> None:
+    def __init__(self, connection: Connection, user: str, read_only_reason: str) -> None:
         self.user = user
         self.client: Client = connection.client()
         self.monitor = Monitor(connection)
-        self.survey = SurveyOnDemand(self.client, user)
-        self.refusal = refusal
+        self.live = OnDemandCatalog(self.client, user)
+        self.read_only_reason = read_only_reason
         self.seen_at = now()
 
     @property
     def may_write(self) -> bool:
-        """Whether the console lets them change anything; the cluster may still refuse."""
-        return not self.refusal
+        """Whether the console allows changes. The cluster may still reject them."""
+        return not self.read_only_reason
 
     async def close(self) -> None:
-        """Hang up."""
-        await self.survey.close()
+        """Close the session's connections."""
+        await self.live.close()
         await asyncio.gather(self.client.close(), self.monitor.close())
 
 
-class Visitors:
-    """All visitors.
-
-    Args:
-        connection: How to reach the cluster.
-        options: What is allowed.
+class SessionStore:
+    """All user sessions.
 
     Attributes:
-        anybody: Who asks without having signed in.
+        anonymous: The session shared by users who have not signed in.
     """
 
     def __init__(self, connection: Connection, options: Options) -> None:
         self._connection = connection
         self._options = options
-        self._signed_in: dict[str, Visitor] = {}
-        self.anybody = Visitor(connection, connection.user or "", self._refusal(signed_in=False))
+        self._signed_in: dict[str, UserSession] = {}
+        self.anonymous = UserSession(connection, connection.user or "", self._read_only_reason(signed_in=False))
 
-    def _refusal(self, *, signed_in: bool) -> str:
+    def _read_only_reason(self, *, signed_in: bool) -> str:
         options = self._options
         if options.read_only:
             return "This console was started with --read-only."
         if signed_in or options.is_local or options.allow_writes:
             return ""
         return (
-            "Nobody has to sign in here, and other machines can reach this console. So it only shows. "
-            "Start it with --allow-writes to change things, or give the cluster users."
+            "The console is read-only because other machines can reach it without signing in. Start it with "
+            "--allow-writes, or enable authentication in the cluster."
         )
 
-    def find(self, session: str | None) -> Visitor:
-        """Return the visitor with a session; :attr:`anybody` when there is none, or it has ended."""
-        visitor = self._signed_in.get(session or "")
-        if visitor is None:
-            return self.anybody
-        visitor.seen_at = now()
-        return visitor
-
-    async def sign_in(self, user: str, password: str) -> str:
-        """Let a user of the cluster in; return their session.
-
-        Raises:
-            ClientError: the cluster does not know them, or cannot be reached.
-        """
-        visitor = Visitor(self._connection.as_user(user, password), user, self._refusal(signed_in=True))
-        try:
-            await visitor.client.rpc.auth.authenticate(rpc_pb2.AuthenticateRequest(name=user, password=password))
-            await visitor.monitor.start()
-        except BaseException:
-            await visitor.close()
-            raise
-        await self._make_room()
-        session = secrets.token_urlsafe(32)
-        self._signed_in[session] = visitor
+    def find(self, session_id: str | None) -> UserSession:
+        """Return the session with this ID, or :attr:`anonymous` if it is unknown or has ended."""
+        session = self._signed_in.get(session_id or "")
+        if session is None:
+            return self.anonymous
+        session.seen_at = now()
         return session
 
-    async def sign_out(self, session: str | None) -> None:
+    async def sign_in(self, user: str, password: str) -> str:
+        """Authenticate a user and return the new session's ID.
+
+        Raises:
+            ClientError: The credentials are invalid, or the cluster is unreachable.
+        """
+        session = UserSession(self._connection.as_user(user, password), user, self._read_only_reason(signed_in=True))
+        try:
+            await session.client.rpc.auth.authenticate(rpc_pb2.AuthenticateRequest(name=user, password=password))
+            await session.monitor.start()
+        except BaseException:
+            await session.close()
+            raise
+        await self._make_room()
+        session_id = secrets.token_urlsafe(32)
+        self._signed_in[session_id] = session
+        return session_id
+
+    async def sign_out(self, session_id: str | None) -> None:
         """End a session."""
-        visitor = self._signed_in.pop(session or "", None)
-        if visitor is not None:
-            await visitor.close()
+        session = self._signed_in.pop(session_id or "", None)
+        if session is not None:
+            await session.close()
 
     async def _make_room(self) -> None:
-        by_age: Sequence[tuple[str, Visitor]] = sorted(self._signed_in.items(), key=lambda item: item[1].seen_at)
-        surplus = len(by_age) + 1 - VISITORS_MAX
-        for place, (session, visitor) in enumerate(by_age):
-            if place < surplus or now() - visitor.seen_at > IDLE_SECONDS_MAX:
-                await self.sign_out(session)
+        by_age: Sequence[tuple[str, UserSession]] = sorted(self._signed_in.items(), key=lambda item: item[1].seen_at)
+        surplus = len(by_age) + 1 - SESSIONS_MAX
+        for place, (session_id, session) in enumerate(by_age):
+            if place < surplus or now() - session.seen_at > IDLE_SECONDS_MAX:
+                await self.sign_out(session_id)
 
     async def close(self) -> None:
-        """End all."""
-        await asyncio.gather(self.anybody.close(), *(visitor.close() for visitor in self._signed_in.values()))
+        """Close all sessions."""
+        await asyncio.gather(self.anonymous.close(), *(session.close() for session in self._signed_in.values()))
         self._signed_in.clear()

@@ -1,6 +1,6 @@
-"""Addresses of pages: what a link says, and how it is read. Pure.
+"""Building and parsing URLs. No I/O.
 
-Keys may hold any bytes, so they are read as they were written, whether they are UTF-8 or not.
+Keys can contain arbitrary bytes, so arguments round-trip even if they are not valid UTF-8.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from recipes.client.key_ranges import to_bytes
 Argument = str | bytes | int | None
 
 BASE64 = ".base64"
-"""Behind the name of a form's field: its value is encoded so, since it is no text."""
+"""The name suffix of a form field whose binary value is Base64-encoded."""
 
 
 class RequestError(Exception):
-    """A request that cannot be answered as it is; the text says what is wrong, for people.
+    """An invalid request. The message is shown to the user.
 
     Attributes:
         status: The HTTP status.
@@ -31,7 +31,7 @@ class RequestError(Exception):
 
 
 def address(path: str, arguments: Mapping[str, Argument]) -> str:
-    r"""Return the address of a page; arguments that are None or empty are left out.
+    r"""Build a URL, omitting arguments that are None or empty.
 
     >>> address("/keys", {"key": b"app/\xff", "revision": 7, "old": None})
     '/keys?key=app/%FF&revision=7'
@@ -41,7 +41,7 @@ def address(path: str, arguments: Mapping[str, Argument]) -> str:
 
 
 def base_path(header: str) -> str | None:
-    """Return the path below which a proxy says that it shows the console; None if the header holds no plain path.
+    """Return the base path in a proxy's prefix header, or None if it is not a plain path.
 
     >>> base_path("/console/"), base_path(""), base_path("//example.org"), base_path("/a/..")
     ('/console', '', None, None)
@@ -54,14 +54,14 @@ def _raw(value: Argument) -> bytes:
 
 
 class Query:
-    r"""The arguments of a request: of its address, or the fields of its form.
+    r"""Parsed query arguments or form fields.
 
     >>> query = Query("key=app/%FF&revision=7&old=x")
     >>> query.raw("key"), query.number("revision"), query.text("missing")
     (b'app/\xff', 7, '')
     >>> query.number("old")
     Traceback (most recent call last):
-    recipes.console.urls.RequestError: old=x: give a whole number
+    recipes.console.urls.RequestError: old=x: expected an integer
     """
 
     def __init__(self, text: str | bytes) -> None:
@@ -82,7 +82,7 @@ class Query:
         return [(name, value) for name, values in self._values.items() for value in values]
 
     def encode(self) -> str:
-        """Return the arguments as an address has them."""
+        """Return the arguments as a query string."""
         return "&".join(
             f"{quote_from_bytes(to_bytes(name))}={quote_from_bytes(to_bytes(value))}" for name, value in self.items()
         )
@@ -92,7 +92,7 @@ class Query:
         return list(self._values)
 
     def text(self, name: str, default: str = "") -> str:
-        """Return an argument as text, the last one if it was given several times."""
+        """Return an argument as a string. If it is repeated, the last value wins."""
         return self._values.get(name, [default])[-1]
 
     def texts(self, name: str) -> list[str]:
@@ -103,7 +103,7 @@ class Query:
         """Return an argument as bytes.
 
         Raises:
-            RequestError: it is given in Base64, and is none.
+            RequestError: The argument is invalid Base64.
         """
         encoded = self.text(name + BASE64)
         if not encoded:
@@ -111,17 +111,17 @@ class Query:
         try:
             return urlsafe_b64decode(encoded)
         except ValueError:
-            raise RequestError(f"{name}{BASE64}: this is no Base64") from None
+            raise RequestError(f"{name}{BASE64}: invalid Base64") from None
 
     def number(self, name: str, default: int = 0) -> int:
-        """Return an argument as a whole number, the default when it is missing or empty.
+        """Return an argument as a non-negative integer, or the default if it is missing or empty.
 
         Raises:
-            RequestError: it is something else.
+            RequestError: The argument is not such an integer.
         """
         text = self.text(name)
         if not text:
             return default
         if not text.isascii() or not text.isdecimal() or len(text) > 19:
-            raise RequestError(f"{name}={text}: give a whole number")
+            raise RequestError(f"{name}={text}: expected an integer")
         return int(text)

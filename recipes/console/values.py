@@ -1,4 +1,4 @@
-"""Values as what they are: documents laid out, messages of protobuf as fields, other bytes as numbers. Pure."""
+"""Detects a value's format and displays it as a document, as protobuf fields or as a hex dump. No I/O."""
 
 from __future__ import annotations
 
@@ -12,41 +12,41 @@ from tornado.escape import xhtml_escape
 
 from recipes.config.document import DocumentFormat, read_document
 from recipes.console.formatting import readable
-from recipes.console.jsontext import lay_out
+from recipes.console.jsontext import pretty_print
 
 Kind: TypeAlias = Literal["nothing", "JSON", "YAML", "TOML", "text", "protobuf", "bytes"]
 
 GUESS_BYTES_MAX = 200_000
-"""Larger values are not parsed to find out what they are."""
+"""Larger values are not parsed to detect their format."""
 
 SHOWN_CHARS_MAX = 200_000
-"""What a page shows of a value."""
+"""Values are truncated to this length on a page."""
 
 BRIEF_CHARS_MAX = 400
 BRIEF_BYTES_MAX = 32
-"""The same in a list."""
+"""The truncation limits in lists."""
 
 HEX_BYTES_MAX = 4096
 LINE_BYTES = 16
 
 _CONTROL = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
-"""What no text has."""
+"""Control characters, which mark a value as binary."""
 
 KUBERNETES = b"k8s\0"
-"""What Kubernetes puts before the messages that it stores."""
+"""The magic prefix of protobuf messages stored by Kubernetes."""
 
 DEPTH_MAX = 12
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
-    """A value made readable.
+class FormattedValue:
+    """A value formatted for display.
 
     Attributes:
-        kind: What it is.
-        text: How it is shown: a document laid out, fields, or bytes as hexadecimal numbers.
-        is_cut: Whether there is more of it.
-        can_edit: Whether the stored bytes are text that a form can hold.
+        kind: The detected format.
+        text: The pretty-printed document, the protobuf fields or a hex dump.
+        is_cut: Whether the text is truncated.
+        can_edit: Whether the value can be edited as text in a form.
     """
 
     kind: Kind
@@ -56,34 +56,34 @@ class Shown:
 
     @property
     def html(self) -> str:
-        """The text as markup, JSON with its names apart from its values."""
+        """The text as HTML, with syntax highlighting for JSON."""
         return _coloured(self.text) if self.kind == "JSON" else xhtml_escape(self.text)
 
 
-def show(value: bytes, key: bytes = b"") -> Shown:
-    r"""Return a value as people read it.
+def show(value: bytes, key: bytes = b"") -> FormattedValue:
+    r"""Format a value for display.
 
     Args:
         value: The bytes.
-        key: Its key, whose ending may say what it is.
+        key: The key, whose file extension hints at the format.
 
     >>> show(b'{"a":1}').text, show(b"a = 1", b"x.toml").kind, show(b"\x08\x96\x01").text, show(b"\xff").kind
     ('{\n  "a": 1\n}', 'TOML', '1: 150', 'bytes')
     """
     if not value:
-        return Shown("nothing", "", can_edit=True)
+        return FormattedValue("nothing", "", can_edit=True)
     text = _text(value)
     if text is None:
         fields = _fields_of(value)
         if fields:
             return _cut("protobuf", fields)
-        return Shown("bytes", hexadecimal(value), len(value) > HEX_BYTES_MAX)
-    # A form gives back line ends of one kind.
+        return FormattedValue("bytes", hexadecimal(value), len(value) > HEX_BYTES_MAX)
+    # A form cannot preserve mixed line endings.
     windows = text.count("\r\n")
     can_edit = windows in (0, text.count("\n")) and windows == text.count("\r")
     kind = _kind_of(text, key) if len(value) <= GUESS_BYTES_MAX else "text"
     if kind == "JSON":
-        text = lay_out(text)
+        text = pretty_print(text)
     return _cut(kind, text, can_edit=can_edit)
 
 
@@ -98,12 +98,12 @@ def brief(value: bytes) -> str:
     return short + (" …" if len(value) > (BRIEF_CHARS_MAX if text is not None else BRIEF_BYTES_MAX) else "")
 
 
-def _cut(kind: Kind, text: str, *, can_edit: bool = False) -> Shown:
-    return Shown(kind, readable(text[:SHOWN_CHARS_MAX], keep="\n\t"), len(text) > SHOWN_CHARS_MAX, can_edit)
+def _cut(kind: Kind, text: str, *, can_edit: bool = False) -> FormattedValue:
+    return FormattedValue(kind, readable(text[:SHOWN_CHARS_MAX], keep="\n\t"), len(text) > SHOWN_CHARS_MAX, can_edit)
 
 
 def _text(value: bytes) -> str | None:
-    """Return a value as text if it is some, None otherwise."""
+    """Decode a value as text, or return None if it is binary."""
     try:
         text = value.decode()
     except UnicodeDecodeError:
@@ -112,7 +112,7 @@ def _text(value: bytes) -> str | None:
 
 
 def _kind_of(text: str, key: bytes) -> Kind:
-    """Return what a text is: what its key's ending says, if that is true, else what it can be read as."""
+    """Detect a text's format, trying the key's file extension first."""
     ending = key.rpartition(b".")[2].lower()
     if ending in (b"yaml", b"yml") and _is(text, "yaml"):
         return "YAML"
@@ -154,7 +154,7 @@ def _coloured(text: str) -> str:
 
 
 def hexadecimal(value: bytes) -> str:
-    r"""Return the first bytes as numbers, with the letters that they may stand for.
+    r"""Return a hex dump of the start of a value.
 
     >>> hexadecimal(b"\x00ab")
     '0000  00 61 62                                         .ab'
@@ -171,7 +171,7 @@ def hexadecimal(value: bytes) -> str:
 
 
 def _fields_of(value: bytes) -> str:
-    """Return a message's fields as lines, "" if the value does not look like one."""
+    """Format a protobuf message's fields, or return "" if the value is not one."""
     if value.startswith(KUBERNETES):
         value = value[len(KUBERNETES) :]
     try:
@@ -181,11 +181,11 @@ def _fields_of(value: bytes) -> str:
 
 
 class _NoMessageError(Exception):
-    """The bytes are no message."""
+    """The bytes are not a protobuf message."""
 
 
 def _lines(message: bytes, depth: int) -> Iterator[str]:
-    """Yield the lines of a message; what cannot be one raises before anything is taken for true."""
+    """Yield the lines of a protobuf message. Callers discard them all if a later field turns out to be invalid."""
     indent = "  " * depth
     place = 0
     while place < len(message):

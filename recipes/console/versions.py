@@ -1,9 +1,9 @@
-"""The versions of a key, back to the last compaction.
+"""The version history of a key, back to the last compaction.
 
-The store answers "what was there at revision r". Each answer tells when that version was written, so the one before it
-is asked for at the revision before. Where the key did not exist, earlier lives are looked for in growing steps, and the
-revision of the deletion is found by halving: some dozen small reads, while a watch from the oldest revision on would
-make the servers read their whole history. A life that was short and long ago may be missed.
+Each read at a revision returns the mod revision, so the previous version is read just before that. Where the key did
+not exist, an exponential search finds an earlier generation and a binary search finds the deletion. That takes a few
+dozen small reads, whereas a watch from the oldest revision would make the servers scan their whole history. An old,
+short-lived generation may be missed.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from recipes.client.types import KeyValue
 from recipes.errors import CompactedError
 
 VERSIONS = 20
-"""Versions that a page shows."""
+"""Versions per page."""
 
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """What a key held from some revision on.
+    """One version of a key.
 
     Attributes:
-        revision: Since when.
-        item: The key with its value; None where it was deleted.
+        revision: The revision that wrote or deleted the key.
+        item: The key-value, or None for a deletion.
     """
 
     revision: int
@@ -32,18 +32,18 @@ class Version:
 
     @property
     def value(self) -> bytes | None:
-        """The value, None where the key was deleted."""
+        """The value, or None for a deletion."""
         return None if self.item is None else self.item.value
 
 
 @dataclass(frozen=True, slots=True)
 class Versions:
-    """Some versions of a key, newest first.
+    """A page of a key's versions.
 
     Attributes:
-        found: The versions.
-        more: The revision from which the next ones can be read, 0 when there are none.
-        is_compacted: Whether there may have been older ones, which the store has forgotten.
+        found: The versions, newest first.
+        more: The revision at which the next page starts, or 0.
+        is_compacted: Whether older versions may have been compacted.
     """
 
     found: tuple[Version, ...]
@@ -52,14 +52,7 @@ class Versions:
 
 
 async def read_versions(client: Client, key: bytes, *, revision: int, limit: int = VERSIONS) -> Versions:
-    """Return the versions of a key.
-
-    Args:
-        client: The client.
-        key: The key.
-        revision: Begin with the one that was there at this revision.
-        limit: At most so many.
-    """
+    """Return up to ``limit`` versions of a key, starting with the one that was current at ``revision``."""
     found: list[Version] = []
     try:
         while revision > 0:
@@ -70,7 +63,7 @@ async def read_versions(client: Client, key: bytes, *, revision: int, limit: int
                 found.append(Version(item.mod_revision, item))
                 revision = item.mod_revision - 1
                 continue
-            alive = await _last_life(client, key, revision)
+            alive = await _earlier_generation(client, key, revision)
             if alive is None:
                 break
             deleted = await _deletion(client, key, alive, revision)
@@ -81,11 +74,11 @@ async def read_versions(client: Client, key: bytes, *, revision: int, limit: int
     return Versions(tuple(found))
 
 
-async def _last_life(client: Client, key: bytes, revision: int) -> int | None:
-    """Return a revision before this one at which the key existed, None when there seems to be none.
+async def _earlier_generation(client: Client, key: bytes, revision: int) -> int | None:
+    """Return an earlier revision at which the key existed, or None if the search finds none.
 
     Raises:
-        CompactedError: none is found as far as the store remembers.
+        CompactedError: The search reached compacted history.
     """
     step = 1
     while step < revision:
@@ -100,7 +93,7 @@ async def _last_life(client: Client, key: bytes, revision: int) -> int | None:
 
 
 async def _deletion(client: Client, key: bytes, alive: int, gone: int) -> int:
-    """Return the revision of the deletion between one at which the key existed and one at which it did not."""
+    """Find the revision that deleted the key, between ``alive`` and ``gone``."""
     while gone - alive > 1:
         middle = (alive + gone) // 2
         if await client.get(key, revision=middle) is None:

@@ -1,5 +1,5 @@
-"""What applications keep in the store through the recipes, read for people: ``kvctl`` and the console show it.
+"""Read-only views of what the recipes store, for ``kvctl`` and the console.
 
-A module for each recipe; its functions take a client in the application's namespace. What is read is read with the
-recipes' own keys and records.
+There is one module per recipe. Its functions take a client in the application's namespace and use the recipe's own key
+layout and record formats.
 """

@@ -1,4 +1,4 @@
-"""Summaries of what can be arbitrarily many: queue items, messages, results, dead letters. Counted, never listed."""
+"""Summaries of unbounded collections: queue items, messages, results and dead letters. Counted, never listed."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-PILE_KEYS_MIN = 1000
-"""Results or dead letters that are worth a warning if they never expire."""
+RETAINED_KEYS_MIN = 1000
+"""The number of results or dead letters that triggers a warning if they never expire."""
 
 
-class Pile(NamedTuple):
-    """Results or dead letters.
+class Retained(NamedTuple):
+    """A count of retained results or dead letters.
 
     Attributes:
-        size: How many there are.
-        is_unbounded: Whether they are many, and have no expiry.
+        size: The number of keys.
+        is_unbounded: Whether there are many and they never expire.
     """
 
     size: int = 0
@@ -44,18 +44,18 @@ class Pile(NamedTuple):
 
 @dataclass(slots=True)
 class Backlog:
-    """The counted part of a queue, a pool or a topic.
+    """The counts of a queue, a pool or a topic.
 
     Attributes:
         is_empty: Whether none of the counted keys exists.
-        items: How many items of a queue are in which state.
-        oldest_ready: The create revision of its oldest unclaimed item without a delay, 0 for none.
-        first_due: When its first unclaimed delayed item is or was due, in seconds since 1970.
-        valid_until: When the counts change without a write, because an item becomes due.
+        items: A queue's item counts by state.
+        oldest_ready: The create revision of its oldest unclaimed item without a delay, or 0.
+        first_due: The due time of its first unclaimed delayed item, in Unix time.
+        valid_until: The time at which a delayed item becomes due, changing the counts without a write.
         kept: The dead letters of a queue, or the results of a pool.
         dead: The dead letters of a topic, by consumer group.
         lags: The lag of each consumer group.
-        written: When the revisions named here were written, in seconds since 1970.
+        written: The Unix write time of each of :attr:`revisions`.
     """
 
     is_empty: bool = False
@@ -63,8 +63,8 @@ class Backlog:
     oldest_ready: int = 0
     first_due: float = math.inf
     valid_until: float = math.inf
-    kept: Pile = field(default_factory=Pile)
-    dead: dict[str, Pile] = field(default_factory=dict)
+    kept: Retained = field(default_factory=Retained)
+    dead: dict[str, Retained] = field(default_factory=dict)
     lags: dict[str, Lag] = field(default_factory=dict)
     written: dict[int, float] = field(default_factory=dict)
 
@@ -85,14 +85,14 @@ async def if_permitted(read: Awaitable[T], default: T) -> T:
 
 
 async def written_by(client: Client, revisions: Sequence[int]) -> dict[int, float]:
-    """Return by when revisions were written, on this machine's clock; nothing where the servers keep no times."""
+    """Return upper bounds of the write times of revisions, on the local clock. Empty if the servers record no times."""
     found = {}
     for start in range(0, len(revisions), LOCATED_REVISIONS_MAX):
         some = revisions[start : start + LOCATED_REVISIONS_MAX]
         try:
             answer = await client.rpc.locate(LocateRequest(revisions=some))
-        except ClientError as error:  # genuine etcd, or a proxy that passes only its calls
-            logger.debug("ages count from now on: %s", error)
+        except ClientError as error:  # etcd, or a proxy that only forwards etcd's RPCs
+            logger.debug("revision times are unavailable, so ages count from now: %s", error)
             break
         ahead = time.time() - answer.present.unix_ms / 1000
         for revision, bracket in zip(some, answer.of_revisions, strict=True):
@@ -101,20 +101,17 @@ async def written_by(client: Client, revisions: Sequence[int]) -> dict[int, floa
     return found
 
 
-async def read_pile(client: Client, prefix: str, size: int | None = None) -> Pile:
-    """Return the results or dead letters below a prefix. One of them is sampled for its lease.
+async def count_retained(client: Client, prefix: str, size: int | None = None) -> Retained:
+    """Count the results or dead letters under a prefix, and sample one key to see whether they expire.
 
-    Args:
-        client: The client.
-        prefix: The prefix.
-        size: How many there are, if the caller has counted them.
+    Pass ``size`` if the count is already known.
     """
     if size is None:
         size = (await client.range(prefix, prefix=True, count_only=True)).count
-    if size < PILE_KEYS_MIN:
-        return Pile(size)
+    if size < RETAINED_KEYS_MIN:
+        return Retained(size)
     sample = (await client.range(prefix, prefix=True, limit=1)).first
-    return Pile(size, sample is not None and not sample.lease_id)
+    return Retained(size, sample is not None and not sample.lease_id)
 
 
 async def queue_backlog(client: Client, name: str) -> Backlog:
@@ -123,7 +120,7 @@ async def queue_backlog(client: Client, name: str) -> Backlog:
     began_ms = int(time.time() * 1000)
     items = await read_counts(client, name)
     backlog = Backlog(not (items.waiting or items.later or items.in_work or items.failed), items)
-    backlog.kept = await read_pile(client, base + DEAD, items.failed)
+    backlog.kept = await count_retained(client, base + DEAD, items.failed)
     if items.waiting:
         claimed = {id_in(claim.key) for claim in await client.range(base + CLAIMS, prefix=True, keys_only=True)}
         backlog.oldest_ready = await _oldest_ready(client, base, claimed)
@@ -134,7 +131,7 @@ async def queue_backlog(client: Client, name: str) -> Backlog:
 
 
 async def _oldest_ready(client: Client, base: str, claimed: Collection[str]) -> int:
-    """Read the head of each priority: its first unclaimed item is its oldest."""
+    """Return the create revision of the oldest ready item, by reading the head of each priority."""
     start = ready = base + READY
     heads: dict[str, int] = {}
     while True:
@@ -161,8 +158,8 @@ async def _first_due(client: Client, base: str, from_ms: int, claimed: Collectio
 
 
 async def pool_backlog(client: Client, name: str) -> Backlog:
-    """Return the results of a pool."""
-    results = await read_pile(client, results_prefix(name))
+    """Count the results of a pool."""
+    results = await count_retained(client, results_prefix(name))
     return Backlog(not results.size, kept=results)
 
 
@@ -173,8 +170,8 @@ async def topic_backlog(client: Client, name: str, shards: Mapping[Shard, ShardP
     for shard, lag in (await if_permitted(read_lags(client, keys, shards), {})).items():
         backlog.lags.setdefault(shard.group, Lag()).add(lag.messages, lag.oldest)
     for group in {*(shard.group for shard in shards), *await if_permitted(names_below(client, dead), [])}:
-        if (pile := await if_permitted(read_pile(client, f"{dead}{group}/"), Pile())).size:
-            backlog.dead[group] = pile
+        if (retained := await if_permitted(count_retained(client, f"{dead}{group}/"), Retained())).size:
+            backlog.dead[group] = retained
     if not (backlog.dead or shards):
         backlog.is_empty = not (await client.range(keys.messages, prefix=True, count_only=True)).count
     return backlog

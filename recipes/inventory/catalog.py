@@ -1,8 +1,8 @@
-"""The keys of all recipes in all namespaces, sorted by what they belong to. Pure; time arrives as an argument.
+"""An index of the recipe keys in all namespaces, grouped by resource. No I/O; the caller passes the time.
 
-Items, messages, results and dead letters are not kept: a change only marks their resource as stale, and the survey
-counts them again. Recipes write no times, so each kept key has the moment at which it was first seen: here, or by a
-member that keeps times.
+Items, messages, results and dead letters are not indexed: a change only marks their resource as stale, and the live
+catalog recounts them. Recipes store no timestamps, so each indexed key carries the time when it was first seen, either
+here or by a member that records revision times.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from recipes.inventory.key_classifier import BULK_PARTS, KeyRole, RecipeKind, ro
 from recipes.inventory.locks import queue_of
 
 READ_PARTS = frozenset({"instances", "contenders", "shards", "lost", "policy", "count", "runs"})
-"""Keys whose value or lease matters."""
+"""The parts whose value or lease is needed."""
 
 EMPTY_SECONDS = {RecipeKind.SERVICE: 86_400.0, RecipeKind.QUEUE: 3600.0}
-"""For how long these are remembered after their last key: a service whose instances all died leaves none."""
+"""How long empty resources are remembered. A service whose instances have all died leaves no key."""
 
 COUNTED_KINDS = (RecipeKind.QUEUE, RecipeKind.POOL, RecipeKind.TOPIC)
-"""Those that have a backlog."""
+"""The kinds that have a backlog."""
 
 _NO_BACKLOG = Backlog(is_empty=True)
 
 
 class KnownKey(NamedTuple):
-    """A key.
+    """An indexed key.
 
     Attributes:
-        revision: When it was created.
-        at: When it was first seen, in seconds since 1970.
+        revision: The create revision.
+        at: The Unix time when it was first seen.
         text: An instance's status, or the value of a record in :data:`READ_PARTS`.
     """
 
@@ -48,19 +48,19 @@ class KnownKey(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Resource:
-    """One queue, service, lock and so on.
+    """One queue, service, lock or other use of a recipe.
 
     Attributes:
-        kind: Which of them.
-        namespace: Its namespace; "" for locks and configurations.
-        name: Its name.
-        parts: Its keys by part and rest (:class:`~recipes.inventory.key_classifier.KeyRole`), in the order of their
-            creation.
-        released_at: When its latest key went; of a lock, when the latest holder did.
+        kind: The recipe.
+        namespace: The namespace, or "" for locks and configurations.
+        name: The resource's name.
+        parts: Its keys by ``part`` and ``rest`` (:class:`~recipes.inventory.key_classifier.KeyRole`), in creation
+            order.
+        released_at: When a key was last deleted; for a lock, when it was last released.
         backlog: The latest count of its bulk parts.
-        is_stale: Whether that may have changed since.
-        recount_at: Not before this is it counted again, on the monotonic clock.
-        is_inbox: Whether it is a queue that has been seen beside the pool whose name it has before the ``@``.
+        is_stale: Whether the backlog may have changed since that count.
+        recount_at: The earliest monotonic time of the next count.
+        is_inbox: Whether this is a queue named ``<pool>@<worker>`` whose pool has been seen.
     """
 
     kind: RecipeKind
@@ -75,35 +75,35 @@ class Resource:
 
     @property
     def is_empty(self) -> bool:
-        """Whether it has no key any more."""
+        """Whether the resource has no keys left."""
         return self.backlog.is_empty and not self.is_stale and not any(self.parts.values())
 
     @property
     def is_inner(self) -> bool:
-        """Whether it is a part of another: a worker's inbox, or the shards of a consumer group."""
+        """Whether this belongs to another resource: a worker's inbox, or a consumer group's partitioner."""
         return self.is_inbox or ("@" in self.name and self.kind is RecipeKind.PARTITIONS)
 
 
 class Catalog:
-    """All resources."""
+    """All resources, by kind, namespace and name."""
 
     def __init__(self) -> None:
         self._resources: dict[RecipeKind, dict[tuple[str, str], Resource]] = {kind: {} for kind in RecipeKind}
 
     def all(self, kind: RecipeKind) -> list[Resource]:
-        """Return those of a kind, by namespace and name, with the empty ones that are still remembered."""
+        """Return the resources of a kind, sorted by namespace and name, including remembered empty ones."""
         return sorted(self._resources[kind].values(), key=attrgetter("namespace", "name"))
 
     def find(self, kind: RecipeKind, namespace: str, name: str) -> Resource | None:
-        """Return one, None if it is not known."""
+        """Return a resource, or None if it is unknown."""
         return self._resources[kind].get((namespace, name))
 
     def namespaces(self, kind: RecipeKind, name: str | None = None) -> Counter[str]:
-        """Return how many of a kind each namespace has; only those of one name if that is given."""
+        """Count the resources of a kind per namespace, optionally only those with the given name."""
         return Counter(one.namespace for one in self.all(kind) if name in (None, one.name) and not one.is_empty)
 
     def put(self, role: KeyRole, kv: kv_pb2.KeyValue, now: float) -> None:
-        """Take note of a key that was written."""
+        """Record a written key."""
         text = _text_of(role, kv) if role.part in READ_PARTS else ""
         if text is None:
             self.delete(role, now)
@@ -121,7 +121,7 @@ class Catalog:
         keys[role.rest] = KnownKey(kv.create_revision, now if known is None else known.at, text)
 
     def _mark_inboxes(self, new: Resource) -> None:
-        """An inbox stays one after its pool has gone; without a pool, ``mail@eu`` is an ordinary queue."""
+        """An inbox remains an inbox after its pool is gone. Without a pool, ``mail@eu`` is an ordinary queue."""
         if new.kind is RecipeKind.QUEUE and "@" in new.name:
             new.is_inbox = self.find(RecipeKind.POOL, new.namespace, new.name.partition("@")[0]) is not None
         elif new.kind is RecipeKind.POOL:
@@ -129,7 +129,7 @@ class Catalog:
                 queue.is_inbox |= queue.namespace == new.namespace and queue.name.startswith(f"{new.name}@")
 
     def delete(self, role: KeyRole, now: float) -> None:
-        """Take note of a key that went."""
+        """Record a deleted key."""
         resource = self.find(role.kind, role.namespace, role.name)
         if resource is None:
             return
@@ -142,7 +142,7 @@ class Catalog:
         self._drop_if_empty(resource)
 
     def stale(self, now: float) -> list[Resource]:
-        """Return the resources whose backlog has to be counted again."""
+        """Return the resources whose backlog needs a recount."""
         counted = (one for kind in COUNTED_KINDS for one in self._resources[kind].values())
         return [one for one in counted if one.is_stale or one.backlog.valid_until <= now]
 
@@ -157,13 +157,13 @@ class Catalog:
             del self._resources[resource.kind][resource.namespace, resource.name]
 
     def replace(self, listing: Iterable[kv_pb2.KeyValue], now: float, written: Mapping[int, float]) -> None:
-        """Take a listing for all that there is. Keys that were known keep their age.
+        """Replace the contents with a full listing. Known keys keep their age.
 
         Args:
-            listing: The keys; of a backlog one is enough.
-            now: The present moment.
-            written: By when revisions were written, as far as that is known. It tells nothing of a lock: its holder's
-                key is from when that began to wait.
+            listing: The keys. One key per backlog is enough.
+            now: The current time.
+            written: The known write times of revisions. They are ignored for locks, because a holder's key dates from
+                when it started waiting.
         """
         in_order = sorted(listing, key=attrgetter("create_revision"))
         listed = {role: kv for kv in in_order if (role := role_of(to_text(kv.key))) is not None}
@@ -178,7 +178,7 @@ class Catalog:
             self.put(role, kv, now if role.kind is RecipeKind.LOCK else written.get(kv.create_revision, now))
 
     def forget(self, now: float) -> None:
-        """Drop what has been empty for long."""
+        """Drop resources that have been empty for longer than :data:`EMPTY_SECONDS`."""
         for kind, seconds in EMPTY_SECONDS.items():
             for resource in self.all(kind):
                 if resource.is_empty and now - resource.released_at > seconds:
@@ -186,7 +186,7 @@ class Catalog:
 
 
 def _text_of(role: KeyRole, kv: kv_pb2.KeyValue) -> str | None:
-    """Return what is kept of a value, None if the key only looks like a recipe's."""
+    """Return the text to store for a key, or None if the key only resembles a recipe key."""
     if role.kind is RecipeKind.LOCK:
         return None if queue_of(kv.key, kv.lease) is None else ""
     if role.kind is RecipeKind.SERVICE:

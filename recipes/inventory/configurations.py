@@ -1,7 +1,7 @@
-"""Configurations: where they are.
+"""Finds the configurations in a store.
 
-A configuration may have any key. It is recognised by what stands beside it, its history or the schema of a program
-(:mod:`recipes.config`). So the folders of the store are gone through, level by level and not for long.
+A configuration can have any key, so it is recognized by its auxiliary keys, such as its history or schema
+(:mod:`recipes.config`). The search is breadth-first and time-limited.
 """
 
 from __future__ import annotations
@@ -24,26 +24,26 @@ from recipes.primitives.keys import GROUPS, PARTITIONS, RATE_LIMITS
 from recipes.pubsub.keys import TOPICS
 
 SEARCH_SECONDS = 0.15
-"""How long it is searched."""
+"""The time limit of the search."""
 
-LEVELS_AT_ONCE = 16
-"""Folders that are read at the same time, so that it matters less how far away the servers are."""
+LEVELS_CONCURRENT_MAX = 16
+"""Folders read concurrently, to hide network latency."""
 
 MARKS = tuple(map(str.encode, (HISTORY, SCHEMA, STAGED, REFUSED)))
 
 OTHERS = tuple(
     map(str.encode, (SERVICES, QUEUES, PARTITIONS, GROUPS, RATE_LIMITS, ONCE, TOPICS[:-1], RUNS[:-1], POOLS[:-1]))
 )
-"""What other recipes keep: there are no configurations there."""
+"""The roots of other recipes, which the search skips."""
 
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """Where a configuration is.
+    """The location of a configuration.
 
     Attributes:
-        key: Its key.
-        is_tree: Whether it has a key for each field instead of one document.
+        key: The configuration's key.
+        is_tree: Whether it has one key per field instead of a single document.
     """
 
     key: str
@@ -55,7 +55,7 @@ async def configurations(client: Client, *, counted: bool = False) -> tuple[list
 
     Args:
         client: The client.
-        counted: Whether the servers count keys quickly; see :func:`recipes.inventory.tree.read_level`.
+        counted: Whether the servers count keys cheaply; see :func:`recipes.inventory.tree.read_level`.
     """
     began = now()
     found: dict[bytes, bool] = {}
@@ -63,7 +63,7 @@ async def configurations(client: Client, *, counted: bool = False) -> tuple[list
     while waiting:
         if now() - began > SEARCH_SECONDS:
             break
-        some = [waiting.popleft() for _ in range(min(LEVELS_AT_ONCE, len(waiting)))]
+        some = [waiting.popleft() for _ in range(min(LEVELS_CONCURRENT_MAX, len(waiting)))]
         for level in await asyncio.gather(
             *(read_level(client, below, start=start, counted=counted) for below, start in some)
         ):

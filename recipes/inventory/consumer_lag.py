@@ -1,7 +1,7 @@
-"""How far consumer groups are behind, in constant memory.
+"""Measures consumer group lag in constant memory.
 
-Message keys are ordered by hash, and a count ignores revision filters, so the servers cannot count a lag. A small lag
-takes one filtered read; a large one, one scan of the topic's keys for all groups together.
+The servers cannot count the lag, because message keys are ordered by hash and counts ignore revision filters. A small
+lag takes one filtered read. A large lag takes one scan of the topic's keys, shared by all groups.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ class Shard(NamedTuple):
 
 @dataclass(slots=True)
 class Lag:
-    """The unhandled messages of a shard or a group.
+    """The unprocessed messages of a shard or a group.
 
     Attributes:
-        messages: How many there are.
-        oldest: The offset of the oldest, 0 without any.
+        messages: The number of messages.
+        oldest: The offset of the oldest, or 0.
     """
 
     messages: int = 0
     oldest: int = 0
 
     def add(self, messages: int, oldest: int) -> None:
-        """Count further messages."""
+        """Add messages to the lag."""
         if messages:
             self.messages += messages
             self.oldest = min(self.oldest or oldest, oldest)

@@ -1,6 +1,6 @@
-"""Jobs with a timetable, and what became of their last runs.
+"""Cron jobs and the outcomes of their recent runs.
 
-Keys are those of :mod:`recipes.jobs.cron.cron` and :mod:`recipes.jobs.cron.active_runs`.
+See :mod:`recipes.jobs.cron.keys` for the key layout.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from recipes.jobs.cron.missed_runs import is_missed
 from recipes.jobs.cron.run_report import RunReport
 
 RECENT_TIMES = 20
-"""The list of jobs counts the missed runs among so many of each job's last times."""
+"""The job list counts missed runs among this many recent scheduled times."""
 
 _JOBS_PER_READ = 20
 
 
 @dataclass(frozen=True, slots=True)
-class Timetable:
-    """A job with a timetable.
+class CronJob:
+    """The state of a cron job.
 
     Attributes:
-        job: Its name.
-        last: The latest time that was taken.
-        running: How many runs are under way, as far as that is known.
-        waiting: How many failed or lost their process, and wait to be begun again.
-        missed: How many of its last :data:`RECENT_TIMES` times no process started.
+        job: The job's name.
+        last: The latest scheduled time that was claimed.
+        running: The number of runs known to be in progress.
+        waiting: The number of runs that failed or lost their process and await a retry.
+        missed: How many of the last :data:`RECENT_TIMES` runs no process started.
     """
 
     job: str
@@ -42,16 +42,16 @@ class Timetable:
 
 @dataclass(frozen=True, slots=True)
 class CronRun:
-    """One run of a job.
+    """One run of a cron job.
 
     Attributes:
-        time: When it was due, in UTC.
-        process: Who took it.
-        state: ``running``, ``waiting``, ``ended``, ``failed``, ``skipped``, ``missed``, ``given up``,
-            or "" where nobody keeps track.
-        seconds: How long it took, None when that is not known.
-        tries: How often it was begun, None when nobody counts.
-        report: How its program ended, None while it runs or if it has none.
+        time: The scheduled time, in UTC.
+        process: The process that claimed it.
+        state: ``running``, ``waiting``, ``ended``, ``failed``, ``skipped``, ``missed``, ``given up``, or "" if the run
+            is not tracked.
+        seconds: The duration, or None if unknown.
+        tries: The number of attempts, or None if they are not counted.
+        report: The program's exit report, or None if it is still running or the run has no program.
     """
 
     time: str
@@ -62,8 +62,8 @@ class CronRun:
     report: RunReport | None = None
 
 
-async def timetables(client: Client) -> list[Timetable]:
-    """Return all jobs."""
+async def read_cron_jobs(client: Client) -> list[CronJob]:
+    """Return all cron jobs."""
     seen = await client.txn(
         then=[
             Get(LAST_RUN, prefix=True),
@@ -77,7 +77,7 @@ async def timetables(client: Client) -> list[Timetable]:
     found = []
     for job, last in latest.items():
         running = claimed.get(job, set())
-        found.append(Timetable(job, last, len(running), len(begun.get(job, set()) - running), missed[job]))
+        found.append(CronJob(job, last, len(running), len(begun.get(job, set()) - running), missed[job]))
     return found
 
 
@@ -101,7 +101,7 @@ def _runs_by_job(found: RangeResult) -> dict[str, set[str]]:
 
 
 async def runs(client: Client, job: str) -> list[CronRun]:
-    """Return the last runs of a job, the newest first."""
+    """Return the recent runs of a job, newest first."""
     seen = await client.txn(
         then=[
             Get(f"{RUNS}{job}/", prefix=True, descending=True),
@@ -132,7 +132,7 @@ def _time(key: str) -> str:
 
 
 def _number(text: str) -> float | None:
-    """Return a number, None for what somebody else wrote there."""
+    """Parse a number, or return None for a value that another client wrote."""
     try:
         return float(text)
     except ValueError:

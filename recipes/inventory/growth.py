@@ -1,4 +1,4 @@
-"""What grows until an operator acts: results and dead letters without expiry, and abandoned consumer groups."""
+"""Detects unbounded growth: results and dead letters that never expire, and abandoned consumer groups."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import NamedTuple
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.inventory import backlog
-from recipes.inventory.backlog import Pile, read_pile, written_by
+from recipes.inventory.backlog import Retained, count_retained, written_by
 from recipes.inventory.consumer_lag import Lag
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.names import names_below
@@ -21,49 +21,49 @@ from recipes.primitives.keys import MEMBERS
 from recipes.pubsub.keys import CONSUMER_GROUPS, TopicKeys
 
 ABANDONED_SECONDS = 86_400
-"""A consumer group without members counts as abandoned once it is this far behind, or by a thousand messages."""
+"""A consumer group without members is abandoned once it lags by this long, or by a thousand messages."""
 
 
 class Growth(NamedTuple):
-    """Something that grows without bound, and the setting or command that ends it."""
+    """A case of unbounded growth, and the setting or command that stops it."""
 
     what: str
     advice: str
 
 
-def of_results(namespace: str, pool: str, results: Pile) -> Iterator[Growth]:
+def of_results(namespace: str, pool: str, results: Retained) -> Iterator[Growth]:
     """Yield a finding if a pool keeps many results forever."""
     if results.is_unbounded:
         prefix = shlex.quote(namespace + results_prefix(pool))
         yield Growth(
             f"Pool {_named(namespace, pool)} keeps {results.size:,} results forever",
-            f"Give its workers Work(keep=...). To delete the present ones: kvctl del --prefix {prefix}",
+            f"Set Work(keep=...) in its workers. To delete the existing results: kvctl del --prefix {prefix}",
         )
 
 
-def of_dead_items(namespace: str, queue: str, dead: Pile) -> Iterator[Growth]:
+def of_dead_items(namespace: str, queue: str, dead: Retained) -> Iterator[Growth]:
     """Yield a finding if a queue keeps many dead letters forever."""
     if dead.is_unbounded:
         yield Growth(
             f"Queue {_named(namespace, queue)} keeps {dead.size:,} dead letters forever",
-            "Give its workers Queue(keep=...) or --keep. Drop the present ones in the console, or retry them: "
-            + _command(namespace, "queue", "retry", queue),
+            "Set Queue(keep=...) or --keep in its workers. Drop the existing ones in the console, or retry "
+            "them: " + _command(namespace, "queue", "retry", queue),
         )
 
 
-def of_dead_messages(namespace: str, topic: str, group: str, dead: Pile) -> Iterator[Growth]:
+def of_dead_messages(namespace: str, topic: str, group: str, dead: Retained) -> Iterator[Growth]:
     """Yield a finding if a consumer group keeps many dead letters forever."""
     if dead.is_unbounded:
         yield Growth(
             f"Group {group} of topic {_named(namespace, topic)} keeps {dead.size:,} dead letters forever",
-            "Give its members consume(keep=...) or --keep. To retry the present ones: "
+            "Set consume(keep=...) or --keep in its members. To retry the existing ones: "
             + _command(namespace, "topics", "retry", topic, group),
         )
 
 
 def of_memberless_group(namespace: str, topic: str, group: str, lag: Lag, seconds: float) -> Iterator[Growth]:
     """Yield a finding if a consumer group without members is far behind, in messages or in seconds."""
-    if lag.messages >= backlog.PILE_KEYS_MIN or (lag.messages and seconds >= ABANDONED_SECONDS):
+    if lag.messages >= backlog.RETAINED_KEYS_MIN or (lag.messages and seconds >= ABANDONED_SECONDS):
         yield Growth(
             f"Group {group} of topic {_named(namespace, topic)} has no member, and a lag of {lag.messages:,}",
             "Start a member. If the group is no longer needed: "
@@ -80,7 +80,7 @@ def _command(namespace: str, *words: str) -> str:
 
 
 async def read_growth(client: Client, kind: RecipeKind, name: str | None = None) -> list[Growth]:
-    """Return what grows without bound among the queues, pools or topics of a namespace, or in one of them."""
+    """Return the unbounded growth in a namespace's queues, pools or topics, or only in the named one."""
     roots = {RecipeKind.QUEUE: QUEUES, RecipeKind.POOL: RESULTS, RecipeKind.TOPIC: CONSUMER_GROUPS}
     if kind not in roots:
         return []
@@ -91,8 +91,8 @@ async def read_growth(client: Client, kind: RecipeKind, name: str | None = None)
             found += await _of_topic(client, namespace, one)
             continue
         if kind is RecipeKind.POOL:
-            found += of_results(namespace, one, await read_pile(client, results_prefix(one)))
-        found += of_dead_items(namespace, one, await read_pile(client, queue_base(one) + DEAD))
+            found += of_results(namespace, one, await count_retained(client, results_prefix(one)))
+        found += of_dead_items(namespace, one, await count_retained(client, queue_base(one) + DEAD))
     return found
 
 

@@ -1,7 +1,7 @@
-"""What a key is to a recipe, told by its shape alone. Pure.
+"""Classifies a key by recipe, using only its pattern. No I/O.
 
-Nothing in the store lists the namespaces. A namespace is whatever stands before a key that has the shape of a recipe's,
-if it ends with a slash or another mark. Locks and configurations may have any key, so their names include it.
+The store has no list of namespaces. A namespace is whatever precedes a recipe key, provided that it does not end in a
+letter or digit. Locks and configurations can have any key, so their names include the namespace.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ from recipes.pubsub.keys import TOPIC_PATTERNS
 
 
 class RecipeKind(Enum):
-    """What applications keep; the value is what people call one, and several."""
+    """A kind of recipe. The value holds its singular and plural display names."""
 
     SERVICE = "service", "services"
     LOCK = "lock or election", "locks and elections"
     CONFIGURATION = "configuration", "configurations"
     QUEUE = "queue", "queues"
-    POOL = "pool of workers", "pools of workers"
+    POOL = "worker pool", "worker pools"
     TOPIC = "topic", "topics"
-    TIMETABLE = "job with a timetable", "jobs with a timetable"
+    CRON = "cron job", "cron jobs"
     PARTITIONS = "partitioned group", "partitioned groups"
-    ONCE = "task that runs once", "tasks that run once"
+    ONCE = "run-once task", "run-once tasks"
 
     def counted(self, number: int) -> str:
-        """Return a number with the noun.
+        """Format a count with the display name.
 
         >>> RecipeKind.SERVICE.counted(3)
         '3 services'
@@ -44,14 +44,14 @@ class RecipeKind(Enum):
 
 
 class KeyRole(NamedTuple):
-    """Where a key belongs.
+    """The classification of a key.
 
     Attributes:
-        kind: To which recipe.
-        namespace: In which namespace; "" for locks and configurations.
-        name: To which queue, service, lock and so on.
-        part: Which sort of its keys it is.
-        rest: What tells it from the others of that sort.
+        kind: The recipe.
+        namespace: The namespace, or "" for locks and configurations.
+        name: The name of the queue, service, lock and so on.
+        part: The type of key within the recipe.
+        rest: The suffix that identifies the key within its part.
     """
 
     kind: RecipeKind
@@ -68,13 +68,13 @@ _SHAPES = {
         (RecipeKind.QUEUE, QUEUE_PATTERNS),
         (RecipeKind.POOL, POOL_PATTERNS),
         (RecipeKind.TOPIC, TOPIC_PATTERNS),
-        (RecipeKind.TIMETABLE, CRON_PATTERNS),
+        (RecipeKind.CRON, CRON_PATTERNS),
         (RecipeKind.PARTITIONS, PARTITIONER_PATTERNS),
         (RecipeKind.ONCE, ONCE_PATTERNS),
     )
     for root, pattern in patterns.items()
 }
-"""By root: what follows ``<root>/<name>``. The name of the group that matches is the key's part."""
+"""By root: the pattern that follows ``<root><name>``. The name of the matching group is the key's part."""
 
 BULK_PARTS = frozenset({"ready", "delayed", "dead", "tries", "results", "messages"})
 """Parts that can have any number of keys. They are counted instead of listed."""
@@ -89,11 +89,11 @@ _BEHIND_ANY_NAME = (
     (RecipeKind.LOCK, re.compile(LOCK_PATTERN)),
 )
 _DEEP_INSTANCE = re.compile(rf"(.*?[\W_]|){SERVICES}([^/]+)/(.+)")
-"""An instance whose id has slashes. Tried last: locks and namespaces may lie below ``services/`` too."""
+"""An instance whose ID contains slashes. Tried last, because locks and namespaces can also be under ``services/``."""
 
 
 def role_of(key: str) -> KeyRole | None:
-    """Return where a key belongs, None if it has the shape of no recipe's.
+    """Classify a key, or return None if it matches no recipe.
 
     >>> role_of("eu/shop/queues/mail/dead/100/a1")[1:]
     ('eu/shop/', 'mail', 'dead', '100/a1')
@@ -116,12 +116,12 @@ def role_of(key: str) -> KeyRole | None:
 
 
 def roots_of(kind: RecipeKind) -> list[str]:
-    """Return what the keys of a kind begin with, within their namespace."""
+    """Return the key roots of a kind, relative to the namespace."""
     return [root for root, (its_kind, _) in _SHAPES.items() if its_kind is kind]
 
 
 def bulk_prefix(key: str) -> str | None:
-    """Return the prefix of the backlog that a key belongs to, None if it belongs to none.
+    """Return the prefix of the backlog that a key belongs to, or None.
 
     >>> bulk_prefix("shop/queues/mail/dead/100/a1"), bulk_prefix("once/a/b/record"), bulk_prefix("services/web/1")
     ('shop/queues/mail/dead/', 'once/', None)

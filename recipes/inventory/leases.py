@@ -1,4 +1,4 @@
-"""How long leases live."""
+"""Bulk lookup of lease TTLs."""
 
 from __future__ import annotations
 
@@ -9,31 +9,31 @@ from dataclasses import dataclass
 from kvserver.proto import rpc_pb2
 from recipes.client.client import Client
 
-AT_ONCE = 25
-"""Leases that are asked for at the same time: a server handles what arrives together in one step."""
+REQUESTS_CONCURRENT_MAX = 25
+"""Concurrent requests. A server handles requests that arrive together in one batch."""
 
 
 @dataclass(frozen=True, slots=True)
-class LeaseLife:
-    """How long a lease lives.
+class LeaseTtl:
+    """The TTL of a lease.
 
     Attributes:
-        left: Seconds until it ends if nobody renews it, 0 when it has ended.
-        granted: Seconds for which each renewal is good.
+        left: The remaining TTL in seconds, or 0 if the lease has expired.
+        granted: The granted TTL in seconds.
     """
 
     left: int
     granted: int
 
 
-async def lives_of(client: Client, leases: Iterable[int]) -> dict[int, LeaseLife]:
-    """Return how long leases live, by id; 0, which stands for no lease, is left out."""
-    limit = asyncio.Semaphore(AT_ONCE)
+async def lease_ttls(client: Client, leases: Iterable[int]) -> dict[int, LeaseTtl]:
+    """Return the TTLs of leases by ID, skipping 0, which means no lease."""
+    limit = asyncio.Semaphore(REQUESTS_CONCURRENT_MAX)
     ids = [lease for lease in dict.fromkeys(leases) if lease]
 
-    async def ask(lease: int) -> LeaseLife:
+    async def ask(lease: int) -> LeaseTtl:
         async with limit:
             answer = await client.rpc.lease.time_to_live(rpc_pb2.LeaseTimeToLiveRequest(ID=lease))
-        return LeaseLife(max(0, answer.TTL), answer.grantedTTL)
+        return LeaseTtl(max(0, answer.TTL), answer.grantedTTL)
 
     return dict(zip(ids, await asyncio.gather(*map(ask, ids)), strict=True))

@@ -1,8 +1,8 @@
-"""A :class:`~recipes.inventory.catalog.Catalog` of a whole store that stays current.
+"""Keeps a :class:`~recipes.inventory.catalog.Catalog` of the whole store up to date.
 
-The keys are scanned once, without values and skipping backlogs, and then followed by one watch. A backlog is counted
-again when it has changed, and so is the version of a refused configuration. A user who may not read everything gets a
-scan and a watch for each range of their roles.
+The keys are scanned once, without values and skipping backlogs, and then tracked with one watch. Backlogs and the
+versions of rejected configurations are read again when they change. A user with restricted read access gets one scan
+and one watch per permitted range.
 """
 
 from __future__ import annotations
@@ -36,43 +36,43 @@ from recipes.inventory.timeline import Timeline
 logger = logging.getLogger("recipes.inventory.survey")
 
 FORGET_SECONDS = 60.0
-"""How often what has long been empty is dropped."""
+"""The interval at which long-empty resources are dropped."""
 
 REREAD_SECONDS = 0.5
-"""Between two rounds of reads: changes that arrive meanwhile are handled together."""
+"""The delay between rounds of reads, which batches changes."""
 
 RECOUNT_FACTOR, RECOUNT_SECONDS_MAX = 10, 60.0
-"""Counting takes at most a tenth of the time, unless the figures would be older than a minute."""
+"""Recounting takes at most a tenth of the time, unless the counts would get older than a minute."""
 
 COUNTS_CONCURRENT_MAX = 8
 
 
 @dataclass(frozen=True, slots=True)
 class RefusedConfiguration:
-    """A configuration that instances do not use.
+    """A configuration that instances rejected.
 
     Attributes:
-        is_tree: Whether it has a key for each field.
-        refusals: Who refused the version in force or the staged one, and why.
+        is_tree: Whether it has one key per field.
+        refusals: The rejections of the active version or the canary version.
     """
 
     is_tree: bool
     refusals: tuple[ConfigRefusal, ...]
 
 
-class Survey(WatchSink):
-    """Follows what the recipes keep, for as long as :meth:`run` runs.
+class LiveCatalog(WatchSink):
+    """Tracks the recipes' keys while :meth:`run` is running.
 
     Args:
         client: A client without a namespace.
-        user: Its user, whose roles say where to look if not everything may be read.
-        prefix: Only keys that begin so.
+        user: The client's user, whose roles determine the ranges if read access is restricted.
+        prefix: Track only keys with this prefix.
 
     Attributes:
-        catalog: What there is.
-        refused: The configurations that are refused, by key.
-        problem: Why these two are not current, "" while they are.
-        tried: Set once the first listing is there, or has failed.
+        catalog: The indexed keys.
+        refused: The rejected configurations, by key.
+        problem: The reason why ``catalog`` and ``refused`` are out of date, or "".
+        tried: Set once the first listing has succeeded or failed.
     """
 
     def __init__(self, client: Client, *, user: str = "", prefix: bytes = b"") -> None:
@@ -80,8 +80,8 @@ class Survey(WatchSink):
         self._user = user
         self._prefix = prefix
         self._ranges: list[KeyRange] = []
-        self._disputed: tuple[str, ...] = ()
-        """Configurations with keys of refusals. Those outlive their version when a plain put replaces it."""
+        self._with_reports: tuple[str, ...] = ()
+        """Configurations that have rejection reports. Reports outlive their version if a plain put replaces it."""
         self._changed: set[str] = set()
         self._error: ClientError | None = None
         self._wake = asyncio.Event()
@@ -93,8 +93,8 @@ class Survey(WatchSink):
         self.tried = asyncio.Event()
 
     async def run(self) -> None:
-        """List and follow until cancelled; list anew after a compaction, a refusal or a restored store."""
-        retry = Retry(logger, "the survey of recipes")
+        """List and watch until cancelled. List again after a compaction, a rejected request or a restore."""
+        retry = Retry(logger, "the catalog of recipes")
         while True:
             try:
                 await self._follow()
@@ -105,22 +105,22 @@ class Survey(WatchSink):
                 await retry.backoff(error)
 
     def check(self) -> None:
-        """Raise what ended the last listing or watch, unless a new one runs."""
+        """Raise the error that ended the last listing or watch, unless a new one is running."""
         if self._error is not None:
             raise self._error.with_traceback(None)
 
     async def check_access(self) -> None:
-        """Ask whether all that is followed may still be read: a watch goes on when its user loses the right.
+        """Check that all tracked ranges are still readable. A watch continues after its permission is revoked.
 
         Raises:
-            ClientError: it may not, or the servers do not answer.
+            ClientError: Permission is denied, or the cluster is unreachable.
         """
         await _check_access(self._client, self._ranges)
 
     async def _follow(self) -> None:
         self._ranges = await self._readable_ranges()
         revisions = await self._list()
-        self._changed = {*self.refused, *self._find_disputed()}
+        self._changed = {*self.refused, *self._find_with_reports()}
         await self._read_refusals()
         await self._count(self.catalog.stale(time.time()))
         self._error = None
@@ -150,7 +150,7 @@ class Survey(WatchSink):
         return [revision for _, revision in listings]
 
     async def _catch_up(self) -> None:
-        """Do what the watch asks for."""
+        """Do the reads that watch events have made necessary."""
         self.check()
         self._timeline.saw(self._revision, time.time())
         await self._read_refusals()
@@ -158,7 +158,7 @@ class Survey(WatchSink):
         self.catalog.forget(time.time())
 
     def _idle_seconds(self) -> float:
-        """Return how long nothing has to be done, unless an event arrives."""
+        """Return the time until the next scheduled work."""
         now = time.time()
         soon = self.catalog.stale(now + FORGET_SECONDS)
         return min((0.0 if one.is_stale else one.backlog.valid_until - now for one in soon), default=FORGET_SECONDS)
@@ -209,19 +209,19 @@ class Survey(WatchSink):
             return _merged((one.key, one.range_end or one.key + b"\0") for one in readable)
         return whole
 
-    def _find_disputed(self) -> tuple[str, ...]:
+    def _find_with_reports(self) -> tuple[str, ...]:
         return tuple(one.name for one in self.catalog.all(RecipeKind.CONFIGURATION) if one.parts["refused"])
 
     async def _read_refusals(self) -> None:
-        self._disputed = self._find_disputed()
+        self._with_reports = self._find_with_reports()
         changed, self._changed = self._changed, set()
         for key in changed:
-            if key in self._disputed and (found := await _refused(self._client, key)):
+            if key in self._with_reports and (found := await _refused(self._client, key)):
                 self.refused[key] = found
             else:
                 self.refused.pop(key, None)
 
-    # the watches' sink
+    # WatchSink
 
     def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
         now = time.time()
@@ -230,8 +230,8 @@ class Survey(WatchSink):
             key = to_text(kv.key)
             role = role_of(key)
             if role is None:
-                if key.startswith(self._disputed):
-                    self._changed.update(name for name in self._disputed if f"{key}/".startswith(f"{name}/"))
+                if key.startswith(self._with_reports):
+                    self._changed.update(name for name in self._with_reports if f"{key}/".startswith(f"{name}/"))
                 continue
             if role.kind is RecipeKind.ONCE:
                 continue
@@ -250,7 +250,7 @@ class Survey(WatchSink):
         self.on_resumed()
 
     def on_interrupted(self) -> None:
-        self.problem = "the cluster does not answer"
+        self.problem = "the cluster is unreachable"
 
     def on_resumed(self) -> None:
         if self._error is None:
@@ -262,9 +262,9 @@ class Survey(WatchSink):
 
 
 async def _list_recipe_keys(client: Client, span: KeyRange) -> tuple[list[kv_pb2.KeyValue], int]:
-    """Return the keys of recipes in a range, one for each backlog, and the revision of the scan.
+    """Return the recipe keys in a range, with one key per backlog, and the revision of the scan.
 
-    Only those whose value a catalog needs have one.
+    Values are only read where the catalog needs them.
     """
     found: dict[KeyRole, kv_pb2.KeyValue] = {}
     records: dict[bytes, KeyRole] = {}
@@ -278,7 +278,7 @@ async def _list_recipe_keys(client: Client, span: KeyRange) -> tuple[list[kv_pb2
             if role.part in READ_PARTS:
                 records[kv.key] = role
             elif (role := role._replace(rest="") if role.part in BULK_PARTS else role) not in found:
-                # A copy: a part of a message keeps the whole batch in memory.
+                # Copy it: a reference to a submessage would keep the whole batch in memory.
                 found[role] = kv_pb2.KeyValue(key=kv.key, create_revision=kv.create_revision)
         if skipped:
             scan.skip(skipped)
@@ -289,7 +289,7 @@ async def _list_recipe_keys(client: Client, span: KeyRange) -> tuple[list[kv_pb2
 
 
 def _batches(spans: Sequence[KeyRange], revision: int = 0) -> Iterable[list[rpc_pb2.RequestOp]]:
-    """Yield reads of these ranges, as many at a time as a txn may have."""
+    """Yield reads of the ranges in batches that fit in a txn."""
     for start in range(0, len(spans), GETS_MAX):
         yield [
             rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=key, range_end=end, revision=revision))
@@ -298,13 +298,13 @@ def _batches(spans: Sequence[KeyRange], revision: int = 0) -> Iterable[list[rpc_
 
 
 async def _check_access(client: Client, spans: Sequence[KeyRange]) -> None:
-    """Raise if ranges may not be read. Nothing is read: servers also check the branch of a txn that is not taken."""
+    """Raise if any range is not readable. Nothing is read: servers also authorize the txn branch that is not taken."""
     for reads in _batches(spans):
         await client.rpc.kv.txn(rpc_pb2.TxnRequest(failure=reads), read_only=True)
 
 
 def _merged(spans: Iterable[KeyRange]) -> list[KeyRange]:
-    r"""Return ranges with the same keys, none of them twice.
+    r"""Merge overlapping ranges.
 
     >>> _merged([(b"a", b"c"), (b"b", b"d"), (b"x", b"\0"), (b"y", b"z")])
     [(b'a', b'd'), (b'x', b'\x00')]
@@ -320,7 +320,7 @@ def _merged(spans: Iterable[KeyRange]) -> list[KeyRange]:
 
 
 async def _refused(client: Client, key: str) -> RefusedConfiguration | None:
-    """Return who refuses what a configuration is now; None if nobody does, or if it may not be read."""
+    """Return the rejections of a configuration's current versions, or None if there are none or access is denied."""
     document = await _newest_revision(client, key)
     staged = await _newest_revision(client, key + STAGED)
     fields = 0 if document else await _newest_revision(client, f"{key}/", prefix=True)

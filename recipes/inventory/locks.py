@@ -1,8 +1,8 @@
-"""Who holds and who waits: locks, elections, and everything that is made like them.
+"""The holders and waiters of locks, elections and the recipes built on them.
 
-Each contender has a leased key, ``<name>/<lease hex>`` with or without a unique part behind; the first by create
-revision holds (:mod:`recipes.locks.contender`). Such keys are recognised by naming their own lease, wherever they are.
-What tells a lock from an election is only what people call it.
+Each contender has a leased key, ``<name>/<lease hex>`` with an optional unique suffix. The lowest create revision holds
+the lock (:mod:`recipes.locks.contender`). Such keys can be anywhere, and are recognized by containing their own lease
+ID. Locks and elections are indistinguishable in the store.
 """
 
 from __future__ import annotations
@@ -21,47 +21,48 @@ from recipes.client.key_ranges import resolve, to_bytes
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError
-from recipes.inventory.leases import LeaseLife, lives_of
+from recipes.inventory.leases import LeaseTtl, lease_ttls
 from recipes.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix
+from recipes.locks.keys import CONTENDER_PATTERN
 
 GETS_MAX = 100
-"""Keys read with one txn, below its limit of 128 operations."""
+"""Keys read per txn, below the limit of 128 operations."""
 
 SCAN_KEYS_MAX = 10_000
-"""Keys that are scanned for contenders before the leases are asked instead."""
+"""After scanning this many keys, the search switches to querying leases."""
 
 KEYS_PER_LEASE = 200
-"""Keys that a scan reads in the time of one request about a lease."""
+"""A scan reads about this many keys in the time of one lease request."""
 
-_SHAPE = re.compile(rb"/[0-9a-f]{10,16}(?:-[^/]*)?\Z")
+_SHAPE = re.compile(rf"/{CONTENDER_PATTERN}\Z".encode())
 
 
 @dataclass(frozen=True, slots=True)
 class Contender:
-    """Somebody who holds or waits.
+    """A holder or a waiter.
 
     Attributes:
-        key: Their key.
-        value: Who they say they are; for a candidate, what it proclaims.
-        token: The create revision of the key, the fencing token of who holds.
-        lease_id: What keeps the key.
-        life: How long it does.
+        key: The contender's key.
+        value: The owner's name, or a candidate's proclaimed value.
+        token: The key's create revision, which is a holder's fencing token.
+        lease_id: The key's lease.
+        life: The lease's TTL.
     """
 
     key: str
     value: str
     token: int
     lease_id: int
-    life: LeaseLife
+    life: LeaseTtl
 
 
 @dataclass(frozen=True, slots=True)
 class Queue:
-    """Those who want the same thing, in their order: the first holds, or leads.
+    """The wait queue of a lock or an election.
 
     Attributes:
-        name: What they want.
-        contenders: Who.
+        name: The name of the lock or election.
+        contenders: The contenders in order. The first is the holder or leader.
     """
 
     name: str
@@ -69,7 +70,7 @@ class Queue:
 
 
 def queue_of(key: bytes, lease: int) -> bytes | None:
-    """Return the name that a contender's key stands for, None for any other leased key.
+    """Return the lock name in a contender's key, or None for any other leased key.
 
     >>> queue_of(b"jobs/nightly/1f2e-a9", 0x1F2E), queue_of(b"services/web/1", 0x1F2E)
     (b'jobs/nightly', None)
@@ -79,7 +80,7 @@ def queue_of(key: bytes, lease: int) -> bytes | None:
 
 
 async def queues(client: Client, prefix: str = "") -> list[Queue]:
-    """Return who holds and who waits, for everything below a prefix."""
+    """Return the wait queues of all locks under a prefix."""
     span = resolve(client.namespace, prefix, prefix=True)
     found, rest = await _scan(client, span, SCAN_KEYS_MAX)
     if rest is not None:
@@ -105,12 +106,12 @@ async def _scan(client: Client, span: KeyRange, keys_max: float) -> tuple[list[b
 
 
 def _may_contend(kv: kv_pb2.KeyValue) -> bool:
-    """Some servers leave the lease out of a keys-only response; then the key's shape has to do."""
+    """Some servers omit the lease from keys-only responses; fall back to the key's pattern."""
     return (queue_of(kv.key, kv.lease) if kv.lease else _SHAPE.search(kv.key)) is not None
 
 
 async def _by_leases(client: Client, span: KeyRange) -> list[bytes] | None:
-    """Return the contenders' keys in a range by asking each lease; None if that is denied, or slower than a scan."""
+    """Find the contenders' keys in a range by querying each lease. Return None if denied or slower than a scan."""
     first, end = span
 
     async def keys_of(lease: int) -> list[bytes]:
@@ -131,7 +132,7 @@ async def _by_leases(client: Client, span: KeyRange) -> list[bytes] | None:
 
 
 async def read_queues(client: Client, keys: Iterable[bytes]) -> list[Queue]:
-    """Return the queues of some contenders' keys."""
+    """Read contenders' keys and group them into wait queues."""
     wanted = list(keys)
     items: list[KeyValue] = []
     for start in range(0, len(wanted), GETS_MAX):
@@ -146,7 +147,7 @@ def _is_contender(item: KeyValue) -> bool:
 
 
 async def _queues(client: Client, items: Sequence[KeyValue]) -> list[Queue]:
-    lives = await lives_of(client, (item.lease_id for item in items))
+    lives = await lease_ttls(client, (item.lease_id for item in items))
     found: dict[str, list[Contender]] = {}
     for item in sorted(items, key=lambda item: item.create_revision):
         contender = Contender(

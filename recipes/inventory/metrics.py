@@ -1,6 +1,6 @@
-"""What a survey knows, as metrics for Prometheus. A scrape asks the cluster nothing.
+"""Exports a live catalog as Prometheus metrics. A scrape sends no requests to the cluster.
 
-The labels are ``prefix`` for the namespace and ``name``: Prometheus itself sets ``job``, and in Kubernetes also
+The labels are ``prefix`` (the namespace) and ``name``, because Prometheus itself sets ``job`` and, in Kubernetes,
 ``namespace`` and ``service``.
 """
 
@@ -18,52 +18,52 @@ from prometheus_client.registry import Collector
 from recipes._base.instance import Status
 from recipes.client.key_ranges import to_bytes
 from recipes.inventory import statistics
-from recipes.inventory.backlog import Pile
+from recipes.inventory.backlog import Retained
 from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.live_catalog import Survey
+from recipes.inventory.live_catalog import LiveCatalog
 from recipes.jobs.cron.missed_runs import MISSED
 
 LOCKS_MAX = 100
-"""Locks with series of their own, those held longest: a lock for each customer would flood Prometheus."""
+"""Only the longest-held locks get their own series. A lock per customer would cause excessive cardinality."""
 
 GAUGES = {
-    "up": "1 while the cluster is followed; otherwise all other metrics are left out.",
-    "queue_items": "Items of a queue, with the inboxes of its pool, by state: waiting, later, in_work, failed.",
-    "queue_idle_consumers": "Consumers that wait for an item.",
-    "queue_oldest_waiting_seconds": "Age of the oldest item that is due and free.",
-    "queue_oldest_claim_seconds": "For how long the oldest item in work has been that.",
-    "pool_results": "Results that a pool of workers keeps.",
-    "group_lag_messages": "Messages of a topic that a consumer group has not handled yet.",
-    "group_lag_seconds": "Age of the oldest of those messages.",
-    "group_retention_used_ratio": "That lag as a fraction of the topic's retention; from 1 on, messages are lost.",
-    "group_lost_messages": "Messages that retention deleted before a consumer group had handled them.",
-    "group_failed_messages": "Messages that a consumer group put aside.",
+    "up": "1 while the exporter is in sync with the cluster; otherwise all other metrics are omitted.",
+    "queue_items": "Items in a queue, including its pool's inboxes, by state: waiting, later, in_work, failed.",
+    "queue_idle_consumers": "Consumers waiting for an item.",
+    "queue_oldest_waiting_seconds": "Age of the oldest ready item.",
+    "queue_oldest_claim_seconds": "Age of the oldest claim on an item.",
+    "pool_results": "Results retained by a worker pool.",
+    "group_lag_messages": "Messages that a consumer group has not processed yet.",
+    "group_lag_seconds": "Age of the oldest message that a consumer group has not processed yet.",
+    "group_retention_used_ratio": "Consumer group lag as a fraction of the topic's retention. Messages are lost at 1.",
+    "group_lost_messages": "Messages that retention deleted before a consumer group processed them.",
+    "group_failed_messages": "Dead letters of a consumer group.",
     "service_instances": "Instances of a service by state.",
-    "locks": "Locks and elections that somebody holds.",
-    "lock_held_seconds": "For how long the first in line has held a lock, or led.",
-    "lock_contenders": "How many hold a lock or wait for it.",
-    "timetable_running": "Runs of a job that are under way.",
-    "timetable_last_run_timestamp_seconds": "The latest time that a process took.",
-    "timetable_longest_gap_seconds": "The longest time between two of the runs that the store remembers.",
-    "timetable_last_run_failed": "1 if the latest run that came to an end failed.",
-    "config_refusals": "Processes that rejected the active version or the staged one.",
+    "locks": "Locks and elections that are currently held.",
+    "lock_held_seconds": "Time since the current holder acquired the lock or became leader.",
+    "lock_contenders": "Holders and waiters of a lock.",
+    "timetable_running": "Runs of a cron job in progress.",
+    "timetable_last_run_timestamp_seconds": "Scheduled time of the latest run that a process claimed.",
+    "timetable_longest_gap_seconds": "Longest interval between two consecutive recorded runs.",
+    "timetable_last_run_failed": "1 if the latest completed run failed.",
+    "config_refusals": "Processes that rejected the active version or the canary version.",
 }
-"""By name, without ``recipes_``."""
+"""Help texts by metric name, without the ``recipes_`` prefix."""
 
 _Samples = Iterator[tuple[str, dict[str, str], float]]
 
 
 class RecipeCollector(Collector):
-    """The metrics of a survey; to be collected on the loop on which that runs.
+    """A Prometheus collector for a live catalog. Collect it on the catalog's event loop.
 
     Args:
-        survey: The survey.
-        now: Seconds since 1970.
+        live: The live catalog.
+        now: Returns the Unix time.
     """
 
-    def __init__(self, survey: Survey, now: Callable[[], float] = time.time) -> None:
-        self._survey = survey
+    def __init__(self, live: LiveCatalog, now: Callable[[], float] = time.time) -> None:
+        self._live = live
         self._now = now
 
     def collect(self) -> Iterable[Metric]:
@@ -75,9 +75,9 @@ class RecipeCollector(Collector):
         return metrics.values()
 
     def _samples(self) -> _Samples:
-        survey, catalog, now = self._survey, self._survey.catalog, self._now()
-        yield "up", {}, not survey.problem
-        if survey.problem:
+        live, catalog, now = self._live, self._live.catalog, self._now()
+        yield "up", {}, not live.problem
+        if live.problem:
             return
         yield from _queues(catalog, now)
         for pool in catalog.all(RecipeKind.POOL):
@@ -85,9 +85,9 @@ class RecipeCollector(Collector):
         yield from _groups(catalog, now)
         yield from _services(catalog)
         yield from _locks(catalog, now)
-        yield from _timetables(catalog)
+        yield from _cron_jobs(catalog)
         for configuration in catalog.all(RecipeKind.CONFIGURATION):
-            refused = survey.refused.get(configuration.name)
+            refused = live.refused.get(configuration.name)
             yield "config_refusals", {"name": configuration.name}, 0 if refused is None else len(refused.refusals)
 
 
@@ -96,7 +96,7 @@ def _labels(resource: Resource, **more: str) -> dict[str, str]:
 
 
 def _queues(catalog: Catalog, now: float) -> _Samples:
-    """The inboxes of workers count toward their pool's queue: their names change with every restart."""
+    """Worker inboxes count toward their pool's queue, because their names change with every restart."""
     with_inboxes: defaultdict[tuple[str, str], list[Resource]] = defaultdict(list)
     for queue in catalog.all(RecipeKind.QUEUE):
         with_inboxes[queue.namespace, queue.name.partition("@")[0] if queue.is_inbox else queue.name].append(queue)
@@ -121,7 +121,7 @@ def _groups(catalog: Catalog, now: float) -> _Samples:
             yield "group_lag_seconds", labels, statistics.lag_seconds(topic, group, now)
             yield "group_retention_used_ratio", labels, statistics.retention_used(topic, group, now)
             yield "group_lost_messages", labels, statistics.lost_messages(topic, group)
-            yield "group_failed_messages", labels, topic.backlog.dead.get(group, Pile()).size
+            yield "group_failed_messages", labels, topic.backlog.dead.get(group, Retained()).size
 
 
 def _services(catalog: Catalog) -> _Samples:
@@ -139,13 +139,13 @@ def _locks(catalog: Catalog, now: float) -> _Samples:
         yield "lock_contenders", {"name": lock.name}, len(lock.parts["contenders"])
 
 
-def _timetables(catalog: Catalog) -> _Samples:
-    for timetable in catalog.all(RecipeKind.TIMETABLE):
-        labels = _labels(timetable)
-        outcomes = statistics.outcomes(timetable)
+def _cron_jobs(catalog: Catalog) -> _Samples:
+    for job in catalog.all(RecipeKind.CRON):
+        labels = _labels(job)
+        outcomes = statistics.outcomes(job)
         times = [run.due for run in outcomes]
-        yield "timetable_running", labels, len(timetable.parts["claims"])
-        yield "timetable_last_run_failed", labels, statistics.last_run_failed(timetable)
+        yield "timetable_running", labels, len(job.parts["claims"])
+        yield "timetable_last_run_failed", labels, statistics.last_run_failed(job)
         if taken := [run.due for run in outcomes if run.state != MISSED]:
             yield "timetable_last_run_timestamp_seconds", labels, taken[-1]
         if len(times) > 1:

@@ -1,4 +1,4 @@
-"""Names below a root, without reading what they have: ``queues/mail/..`` and ``queues/print/..`` are two queues."""
+"""Lists the names under a root without reading their keys: ``queues/mail/..`` and ``queues/print/..`` are two names."""
 
 from __future__ import annotations
 
@@ -8,13 +8,9 @@ PAGE_KEYS = 100
 
 
 async def names_below(client: Client, root: str) -> list[str]:
-    """Return what stands between a root and the next slash, each name once and in order.
+    """Return the distinct path segments that follow a root, sorted.
 
-    Costs at most one small request a name, however many keys it has.
-
-    Args:
-        client: The client.
-        root: What all keys begin with, up to a slash.
+    This costs at most one small request per name, however many keys the name has. ``root`` must end in a slash.
     """
     names: set[str] = set()
     start = root
@@ -23,6 +19,6 @@ async def names_below(client: Client, root: str) -> list[str]:
         for item in page:
             name, slash, _ = item.key.removeprefix(root).partition("/")
             names.add(name)
-            start = f"{root}{name}0" if slash else item.key + "\0"  # "0" comes after "/": behind all keys of this name
+            start = f"{root}{name}0" if slash else item.key + "\0"  # "0" follows "/": skip this name's keys
         if not page.more:
             return sorted(names)

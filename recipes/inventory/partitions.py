@@ -1,4 +1,4 @@
-"""Partitions: who is there, who is to have what, and who has it."""
+"""The members, assignment and current partition owners of a partitioner."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ class PartitionGroup:
     """A group that divides partitions among its members.
 
     Attributes:
-        name: Its name.
-        count: How many partitions there are.
-        members: Who is there.
-        leader: The member that deals, "" when nobody does.
-        assignment: Who is to have what.
-        owners: Who has which partition; those that nobody has are missing.
+        name: The group's name.
+        count: The number of partitions.
+        members: The live members.
+        leader: The member that assigns partitions, or "".
+        assignment: The target assignment.
+        owners: The current owner of each owned partition.
     """
 
     name: str
@@ -36,7 +36,7 @@ class PartitionGroup:
 
 
 async def read_group(client: Client, name: str) -> PartitionGroup:
-    """Return one group."""
+    """Return the state of a group."""
     base = partitioner_base(name)
     seen = await client.txn(
         then=[
@@ -53,7 +53,7 @@ async def read_group(client: Client, name: str) -> PartitionGroup:
         try:
             assignment = Assignment.decode(dealt.value)
         except ValueError as error:
-            logger.warning("%s is left out: %s", dealt.key, error)
+            logger.warning("skipping the invalid assignment %s: %s", dealt.key, error)
     owners: dict[int, str] = {}
     for item in seen.range(4):
         number = item.key.removeprefix(base + PARTITION_CLAIMS).partition("/")[0]

@@ -1,7 +1,7 @@
-"""Which keys each recipe needs, so that a role for it can be made without knowing where it keeps what.
+"""The key permissions that each recipe needs, so that roles can be set up without knowing key layouts.
 
-``kvctl role grant-recipe app lock jobs/`` grants what :func:`permissions` returns. A name that ends in ``/`` stands for
-all names below it.
+``kvctl role grant-recipe app lock jobs/`` grants what :func:`permissions` returns. A name that ends in ``/`` covers all
+names with that prefix.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ RECIPES: dict[str, tuple[tuple[Access, str], ...]] = {
     "config": ((READ, "{}"), (READ, "{}/"), (READ, "{}" + STAGED), (ALL, "{}" + SCHEMA), (ALL, "{}" + REFUSED)),
     "config-editor": ((ALL, "{}"), (ALL, "{}/"), (ALL, "{}@")),
 }
-"""By recipe: how it uses keys, where ``{}`` is the name. A pattern that ends in ``/`` or ``@`` stands for a prefix."""
+"""By recipe: access and key pattern, where ``{}`` is the name. A pattern that ends in ``/`` or ``@`` is a prefix."""
 
 
 def permissions(recipe: str, name: str, *, namespace: str | bytes = "") -> tuple[Permission, ...]:
@@ -66,14 +66,14 @@ def permissions(recipe: str, name: str, *, namespace: str | bytes = "") -> tuple
 
     Args:
         recipe: One of :data:`RECIPES`.
-        name: The name that the program gives it; all names below it when it ends in ``/``.
-        namespace: That of the program's client.
+        name: The name that the application uses. A name that ends in ``/`` covers all names with that prefix.
+        namespace: The namespace of the application's client.
 
     Raises:
-        ValueError: There is no such recipe.
+        ValueError: The recipe is unknown.
     """
     if recipe not in RECIPES:
-        raise ValueError(f"recipe={recipe!r} is none of {', '.join(RECIPES)}")
+        raise ValueError(f"unknown recipe {recipe!r}: expected one of {', '.join(RECIPES)}")
     granted = []
     for access, pattern in RECIPES[recipe]:
         before, after = pattern.split("{}")

@@ -1,4 +1,4 @@
-"""Work queues: how many items are where, and who works on what."""
+"""Work queues: item counts, claims and dead letters."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ from recipes.jobs.queue.store import Tries
 from recipes.jobs.work.keys import POOLS, RESULTS, inboxes_range
 
 CLAIMS_MAX = 100
-"""Claims read at once."""
+"""The maximum number of claims to read."""
 
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """Somebody works on an item.
+    """A consumer's claim on an item.
 
     Attributes:
-        item: The item's id.
-        worker: Who.
-        lease_id: What keeps the claim.
-        revision: When it was made.
+        item: The item's ID.
+        worker: The consumer's name.
+        lease_id: The claim's lease.
+        revision: The claim's create revision.
     """
 
     item: str
@@ -47,14 +47,14 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class QueueCounts:
-    """How many items are where. Unlike in :class:`~recipes.jobs.queue.queue.QueueStats`, each counts once.
+    """Item counts by state. Unlike in :class:`~recipes.jobs.queue.queue.QueueStats`, the states do not overlap.
 
     Attributes:
-        waiting: Due, and nobody has them.
-        later: Not due yet.
-        in_work: Somebody has them.
-        failed: Given up.
-        idle_consumers: Consumers that wait for an item.
+        waiting: Ready items: due and unclaimed.
+        later: Delayed items that are not due yet.
+        in_work: Claimed items.
+        failed: Dead letters.
+        idle_consumers: Consumers waiting for an item.
     """
 
     waiting: int
@@ -65,13 +65,13 @@ class QueueCounts:
 
     @classmethod
     def of(cls, unfinished: int, later: int, claimed: int, dead: int, idle_consumers: int) -> QueueCounts:
-        """Return the counts from those of keys. What is claimed is due, whatever this machine's clock says."""
+        """Derive the item counts from key counts. Claimed items count as due, regardless of the local clock."""
         free = max(0, unfinished - claimed)
         return cls(max(0, free - later), min(free, later), claimed, dead, idle_consumers)
 
 
 async def read_counts(client: Client, queue: str) -> QueueCounts:
-    """Return how many items of a queue are where."""
+    """Return a queue's item counts by state."""
     base = queue_base(queue)
     reads = [Get(base + part, prefix=True, count_only=True) for part in COUNTED_SEGMENTS]
     reads.append(
@@ -97,7 +97,7 @@ async def pool_names(client: Client) -> list[str]:
 
 
 async def work_queues(client: Client) -> list[tuple[str, QueueStats]]:
-    """Return all queues with their numbers."""
+    """Return all queues with their statistics."""
     return [(name, await Queue(client, name).stats()) for name in await queue_names(client)]
 
 
@@ -117,7 +117,7 @@ async def inboxes(client: Client, pool: str) -> dict[str, QueueCounts]:
 
 
 async def claims(client: Client, queue: str) -> list[Claim]:
-    """Return who works on which item: the 100 oldest claims."""
+    """Return the 100 oldest claims of a queue."""
     found = await client.range(queue_base(queue) + CLAIMS, prefix=True, sort_by="create", limit=CLAIMS_MAX)
     return [
         Claim(item.key.rpartition("/")[2], item.value.decode(errors="replace"), item.lease_id, item.create_revision)
@@ -126,7 +126,7 @@ async def claims(client: Client, queue: str) -> list[Claim]:
 
 
 async def dead_letters(client: Client, queue: str, after: str = "") -> tuple[list[tuple[QueueItem, int]], str]:
-    """Return a page of dead letters with their Unix times, and the ``after`` of the next page, "" if there is none."""
+    """Return a page of dead letters with their Unix times, and the ``after`` cursor of the next page or ""."""
     dead = queue_base(queue) + DEAD
     page = await client.range(f"{dead}{after}\0", range_end=f"{dead[:-1]}0", limit=DEAD_ITEMS_MAX)
     records = await client.txn(then=[Get(queue_base(queue) + TRIES + id_in(item.key)) for item in page])

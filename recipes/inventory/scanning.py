@@ -16,7 +16,7 @@ from recipes.errors import ClientError
 from recipes.inventory.key_classifier import KeyRole, RecipeKind, bulk_prefix, role_of, roots_of
 
 KeyRange = tuple[bytes, bytes]
-"""A first key and an end, as requests have them: including the namespace."""
+"""A start key and a range end as sent in requests, including the namespace."""
 
 FIRST_PAGE_KEYS = 1000
 
@@ -24,14 +24,14 @@ PAGE_KEYS = 10_000
 """For servers that cannot stream a range. etcd counts the rest of the range for each page, so pages are large."""
 
 SAMPLE_PAGES_MAX = 20
-"""Pages that a search for namespaces reads."""
+"""The maximum number of pages read when searching for namespaces."""
 
 
 class KeyScan:
-    """The keys of a range as of one revision, whatever the client's namespace.
+    """Scans the keys of a range at one revision, ignoring the client's namespace.
 
     Attributes:
-        revision: That revision, once the first batch has arrived.
+        revision: The scan's revision, set once the first batch has arrived.
     """
 
     def __init__(self, client: Client, span: KeyRange) -> None:
@@ -41,7 +41,7 @@ class KeyScan:
         self.revision = 0
 
     def skip(self, prefix: bytes) -> None:
-        """Continue after all keys with a prefix that the last key of the current batch has."""
+        """Skip the remaining keys with a prefix. The current batch's last key must have that prefix."""
         self._next, self._has_skipped = prefix_end(prefix), True
 
     async def batches(self) -> AsyncGenerator[Sequence[kv_pb2.KeyValue], None]:
@@ -91,10 +91,10 @@ def shared_bulk_prefix(batch: Sequence[kv_pb2.KeyValue]) -> bytes | None:
 
 
 async def sample_roles(client: Client, kind: RecipeKind) -> set[KeyRole]:
-    """Return keys of one kind of recipe from all namespaces, with a bounded number of requests.
+    """Sample the keys of one kind of recipe in all namespaces, with a bounded number of requests.
 
-    Backlogs are skipped, and so is a folder that fills a page with other keys, except for recipes directly in it.
-    In a large store the result may therefore be incomplete.
+    Backlogs are skipped. So is any folder that fills a page with unrelated keys, except for recipe roots directly in
+    it. In a large store the result may therefore be incomplete.
     """
     found: set[KeyRole] = set()
 
@@ -123,6 +123,6 @@ async def sample_roles(client: Client, kind: RecipeKind) -> set[KeyRole]:
 
 
 def _folder_of(batch: Sequence[kv_pb2.KeyValue]) -> bytes:
-    """Return the deepest folder that has all keys of a batch; without one, whatever they begin with."""
+    """Return the deepest folder that contains all keys of a batch, or else their common prefix."""
     shared = commonprefix([batch[0].key, batch[-1].key]) or b""  # noqa: RUF071  # keys are not paths
     return shared[: shared.rfind(b"/") + 1] or shared.rstrip(b"0123456789") or shared

@@ -11,20 +11,20 @@ from recipes.discovery.keys import SERVICES, split_instance_key
 from recipes.errors import WaitTimeoutError
 from recipes.formats import Format, Native, NoInstanceRecordError
 
-ASKED_MAX = 3
-"""How often an instance is asked whose record changes just then."""
+ATTEMPTS_MAX = 3
+"""Attempts to set the status of an instance whose record changes concurrently."""
 
-ANSWER_SECONDS_MAX = 5.0
+RESPONSE_SECONDS_MAX = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """A service.
+    """A service's instance counts.
 
     Attributes:
-        name: Its name.
-        instances: How many instances are registered.
-        up: How many of them want calls.
+        name: The service's name.
+        instances: The number of registered instances.
+        up: The number of instances with status ``up``.
     """
 
     name: str
@@ -34,14 +34,14 @@ class Service:
 
 @dataclass(frozen=True, slots=True)
 class Registered:
-    """A record of an instance.
+    """A stored instance record.
 
     Attributes:
-        id: The instance's id.
-        instance: What it says, None when it cannot be read.
-        problem: Why it cannot.
-        lease_id: What keeps it, 0 for nothing.
-        mod_revision: When it was written.
+        id: The instance's ID.
+        instance: The decoded record, or None if it is invalid.
+        problem: The decoding error.
+        lease_id: The record's lease, or 0.
+        mod_revision: The record's mod revision.
     """
 
     id: str
@@ -52,7 +52,7 @@ class Registered:
 
 
 async def services(client: Client) -> list[Service]:
-    """Return the services that are registered in our own format."""
+    """Return the services that are registered in the native format."""
     found: dict[str, list[bool]] = {}
     async for item in client.scan(SERVICES):
         name, instance_id = split_instance_key(item.key)
@@ -70,10 +70,10 @@ async def instances(client: Client, service: str, format: Format | None = None) 
     Args:
         client: The client.
         service: The service's name.
-        format: How they are written; our own format when None.
+        format: The record format. Defaults to the native format.
 
     Raises:
-        ValueError: the format cannot have a service of this name.
+        ValueError: The name is not valid in that format.
     """
     format = format or Native()
     prefix = format.prefix(service)
@@ -91,21 +91,21 @@ async def instances(client: Client, service: str, format: Format | None = None) 
     return found
 
 
-async def ask_for(client: Client, service: str, instance_id: str, status: Status) -> bool:
-    """Ask an instance for a status, ``up`` to take an earlier wish back; return whether it does as it was asked.
+async def set_status(client: Client, service: str, instance_id: str, status: Status) -> bool:
+    """Override an instance's status, or clear the override with ``up``. Return whether the instance complied.
 
-    The wish is written into the instance's record. The instance takes it over and writes the record anew, with the
-    wish in it. Instances of release 0.1.0 restore the record that they had.
+    The override is written to the instance's record. The instance adopts it and rewrites the record with it. Instances
+    of release 0.1.0 restore their previous record instead.
 
     Raises:
-        LookupError: there is no such instance (any more).
+        LookupError: The instance is not registered.
     """
     key = Native().prefix(service) + instance_id
     wanted = None if status is Status.UP else status
-    for _ in range(ASKED_MAX):
+    for _ in range(ATTEMPTS_MAX):
         item = await client.get(key)
         if item is None:
-            raise LookupError(f"{service}/{instance_id} is not registered any more")
+            raise LookupError(f"{service}/{instance_id} is no longer registered")
         instance = Native().decode(service, instance_id, item.value)
         if instance.wish is wanted:
             return True
@@ -117,8 +117,8 @@ async def ask_for(client: Client, service: str, instance_id: str, status: Status
         if asked:
             async with client.watch(key, start_revision=asked.revision + 1) as changes:
                 try:
-                    await changes.next(ANSWER_SECONDS_MAX)
+                    await changes.next(RESPONSE_SECONDS_MAX)
                 except WaitTimeoutError:
-                    return False  # nobody minds the record
+                    return False  # no process is watching the record
     item = await client.get(key)
     return item is not None and Native().decode(service, instance_id, item.value).wish is wanted

@@ -1,6 +1,6 @@
-"""How a server deals with a filling store, and whether its history is ever compacted. Pure.
+"""A server's space policy, and whether its history is ever compacted. No I/O.
 
-The protocol does not tell whether auto-compaction is configured. What shows is its effect: old revisions are gone.
+The etcd API does not report whether auto-compaction is configured. Only its effect is visible: old revisions are gone.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ DEFAULT_QUOTA_BYTES = 2 << 30
 """Assumed where a server does not report its quota."""
 
 HISTORY_REVISIONS_MIN, HISTORY_SHARE_MIN = 100_000, 0.25
-"""Revisions, or share of the quota, from which a missing compaction is worth a warning."""
+"""Missing compaction triggers a warning from this many revisions or this fraction of the quota."""
 
 UNKNOWN_POLICY_SHARE_MIN = 0.8
-"""The same for a server whose metrics are out of reach: it may be a kvserver, which compacts from 70 % on."""
+"""The threshold if metrics are unavailable. The server may be a kvserver, which starts compacting at 70%."""
 
 NEVER_COMPACTED = "The cluster's history is not being compacted"
 COMPACTION_ADVICE = (
@@ -26,14 +26,14 @@ COMPACTION_ADVICE = (
 
 @dataclass(frozen=True, slots=True)
 class SpaceReport:
-    """What a server's metrics say about space. Genuine etcd only reports its quota.
+    """Space information from a server's metrics. etcd only reports its quota.
 
     Attributes:
-        quota_bytes: Its quota.
+        quota_bytes: The storage quota.
         is_auto: Whether it runs with ``--space-policy=auto``.
-        compacts_under_pressure: Whether it compacts by itself when space is short.
-        pressure_compactions: How often it has done so since its start.
-        usage: The share of its budget that compaction under pressure cannot free; 0 on etcd.
+        compacts_under_pressure: Whether it compacts automatically when space is low.
+        pressure_compactions: The number of such compactions since it started.
+        usage: The fraction of its budget that such compaction cannot free; 0 on etcd.
     """
 
     quota_bytes: int
@@ -50,7 +50,7 @@ def sample_of(metrics: str, series: str) -> float | None:
 
 
 def space_report(metrics: str) -> SpaceReport | None:
-    """Return what metrics say; None if they are not those of a server."""
+    """Parse a server's metrics. Return None if they do not come from a server."""
     quota = sample_of(metrics, "etcd_server_quota_backend_bytes")
     if not quota:
         return None
@@ -71,10 +71,10 @@ def overdue_revision(revision: int, used_bytes: int, quota_bytes: int, report: S
     cluster that was compacted once, long ago.
 
     Args:
-        revision: The newest revision.
+        revision: The current revision.
         used_bytes: The size of the data, without free pages.
         quota_bytes: The quota in the member's status, 0 for etcd 3.5.
-        report: What its metrics say.
+        report: The member's space report, if available.
     """
     if report is None:
         is_due = used_bytes >= UNKNOWN_POLICY_SHARE_MIN * (quota_bytes or DEFAULT_QUOTA_BYTES)

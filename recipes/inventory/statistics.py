@@ -1,4 +1,4 @@
-"""How queues, services, consumer groups, locks and timetables are doing, reckoned from a catalog. Pure."""
+"""Statistics on queues, services, consumer groups, locks and cron jobs, computed from a catalog. No I/O."""
 
 from __future__ import annotations
 
@@ -18,33 +18,33 @@ from recipes.pubsub.retention_policy import RetentionPolicy
 
 
 def instances_by_status(service: Resource) -> Counter[str]:
-    """Return how many instances have which status."""
+    """Count a service's instances by status."""
     return Counter(one.text for one in service.parts["instances"].values())
 
 
 def longest_wait(queue: Resource, now: float) -> float:
-    """Return for how many seconds the oldest item that is due and free has been in the queue; 0 without one."""
+    """Return the age of the oldest ready item in seconds, or 0."""
     backlog = queue.backlog
     return max(0.0, now - min(backlog.written.get(backlog.oldest_ready, now), backlog.first_due))
 
 
 def longest_claim(queue: Resource, now: float) -> float:
-    """Return for how many seconds the oldest claim has been there; 0 without one."""
+    """Return the age of the oldest claim in seconds, or 0."""
     return now - next((one.at for one in queue.parts["claims"].values()), now)
 
 
 def held_since(lock: Resource) -> float:
-    """Return since when the first in line has been that."""
+    """Return the time when the current holder acquired the lock."""
     return max(lock.released_at, next(iter(lock.parts["contenders"].values())).at)
 
 
 def lag_seconds(topic: Resource, group: str, now: float) -> float:
-    """Return the age of the oldest message that a consumer group has not handled; 0 without one."""
+    """Return the age of a consumer group's oldest unprocessed message, or 0."""
     return max(0.0, now - topic.backlog.written.get(topic.backlog.lags[group].oldest, now))
 
 
 def retention_used(topic: Resource, group: str, now: float) -> float:
-    """Return a consumer group's lag as a fraction of the topic's retention; from 1 on it loses messages."""
+    """Return a consumer group's lag as a fraction of the topic's retention. Messages are lost at 1."""
     record, lag = topic.parts["policy"].get("policy"), topic.backlog.lags[group]
     if record is None or not lag.messages:
         return 0.0
@@ -62,7 +62,7 @@ def shards_of(catalog: Catalog, topic: Resource) -> dict[Shard, ShardProgress]:
     groups: dict[str, dict[int, ShardProgress]] = {}
     for rest, record in topic.parts["shards"].items():
         group, _, number = rest.split("/")
-        with suppress(ValueError):  # somebody else's key; ``kvctl topics`` names it
+        with suppress(ValueError):  # a foreign key; ``kvctl topics`` reports it
             groups.setdefault(group, {})[int(number)] = ShardProgress.decode(record.text.encode())
     return {
         Shard(group, number, max(len(shards), _shard_count(catalog, topic, group))): progress
@@ -78,27 +78,27 @@ def _shard_count(catalog: Catalog, topic: Resource, group: str) -> int:
 
 
 class RunOutcome(NamedTuple):
-    """A time of a timetable that a process took.
+    """A recorded run of a cron job.
 
     Attributes:
-        due: The time, in seconds since 1970.
-        state: What its record says; "" while it runs, and where nobody keeps track.
+        due: The scheduled Unix time.
+        state: The recorded state, or "" if the run is in progress or not tracked.
     """
 
     due: float
     state: str
 
 
-def outcomes(timetable: Resource) -> list[RunOutcome]:
-    """Return the runs that the store remembers, the oldest first."""
+def outcomes(job: Resource) -> list[RunOutcome]:
+    """Return the recorded runs, oldest first."""
     found = []
-    for time, record in timetable.parts["runs"].items():
-        with suppress(ValueError):  # digits that are no date: somebody else's key
+    for time, record in job.parts["runs"].items():
+        with suppress(ValueError):  # not a valid date, so a foreign key
             found.append(RunOutcome(datetime.fromisoformat(time).timestamp(), f"{record.text}  ".split(" ")[2]))
     return sorted(found)
 
 
-def last_run_failed(timetable: Resource) -> bool:
-    """Return whether the latest run that has come to an end failed."""
-    states = [run.state for run in outcomes(timetable) if run.state in (ENDED, FAILED, GIVEN_UP)]
+def last_run_failed(job: Resource) -> bool:
+    """Return whether the latest completed run failed."""
+    states = [run.state for run in outcomes(job) if run.state in (ENDED, FAILED, GIVEN_UP)]
     return bool(states) and states[-1] != ENDED

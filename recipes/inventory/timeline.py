@@ -1,7 +1,7 @@
-"""When revisions were written, as far as this process has observed it. Pure; time arrives as an argument.
+"""Estimates the write times of revisions from this process's observations. No I/O; the caller passes the time.
 
-The store numbers its changes and keeps no times. Whoever looks at the newest revision now and then knows between which
-two moments each was written. Of the last minutes every look is kept, of earlier ones fewer and fewer.
+The store has revisions but no timestamps. Sampling the current revision bounds each write between two samples. All
+recent samples are kept, and older ones are progressively downsampled.
 """
 
 from __future__ import annotations
@@ -9,19 +9,19 @@ from __future__ import annotations
 from bisect import bisect_left
 from dataclasses import dataclass
 
-LOOKS_MAX = 4096
+SAMPLES_MAX = 4096
 
 AGE_PRECISION = 128
-"""Beyond :data:`LOOKS_MAX`, observations are merged until ages are exact to one part in this many."""
+"""Beyond :data:`SAMPLES_MAX`, observations are merged until ages are exact to one part in this many."""
 
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Between which moments something happened, in seconds since 1970.
+    """The bounds of an event's time, in Unix time.
 
     Attributes:
-        after: Not before this; None when nobody looked.
-        before: Not after this.
+        after: The lower bound, or None if there is no earlier sample.
+        before: The upper bound.
     """
 
     after: float | None
@@ -29,7 +29,7 @@ class Span:
 
 
 class Timeline:
-    """Newest revisions and the moments at which they were seen.
+    """Samples of the store's current revision over time.
 
     >>> line = Timeline()
     >>> for moment, revision in ((10.0, 5), (12.0, 5), (14.0, 9)):
@@ -44,8 +44,8 @@ class Timeline:
         self._last: list[float] = []
 
     def saw(self, revision: int, moment: float) -> None:
-        """Note the store's newest revision."""
-        if self._revisions and revision < self._revisions[-1]:  # another store
+        """Record a sample of the current revision."""
+        if self._revisions and revision < self._revisions[-1]:  # the store was replaced
             self._revisions, self._first, self._last = [], [], []
         if self._revisions and revision == self._revisions[-1]:
             self._last[-1] = moment
@@ -53,7 +53,7 @@ class Timeline:
         self._revisions.append(revision)
         self._first.append(moment)
         self._last.append(moment)
-        if len(self._revisions) > LOOKS_MAX:
+        if len(self._revisions) > SAMPLES_MAX:
             self._thin(moment)
 
     def _thin(self, now: float) -> None:
@@ -67,7 +67,7 @@ class Timeline:
         self._last = [self._last[place] for place in kept]
 
     def when(self, revision: int) -> Span | None:
-        """Return when a revision was written, None if it is newer than the last look."""
+        """Return when a revision was written, or None if it is newer than the last sample."""
         place = bisect_left(self._revisions, revision)
         if place == len(self._revisions):
             return None

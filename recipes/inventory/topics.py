@@ -1,4 +1,4 @@
-"""Topics, and how far their consumer groups are."""
+"""Topics and the progress of their consumer groups."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from recipes.pubsub.keys import CONSUMER_GROUPS, DEAD_LETTERS, FLOORS, SHARDS, T
 
 @dataclass(frozen=True, slots=True)
 class TopicState:
-    """A topic.
+    """The state of a topic.
 
     Attributes:
-        name: Its name.
-        messages: How many messages it has.
-        oldest: The offset of the first of them, None when there is none.
-        newest: That of the last.
-        gone: The highest offset that was trimmed or ran out of its time, 0 for none.
-        groups: Its consumer groups.
+        name: The topic's name.
+        messages: The number of stored messages.
+        oldest: The offset of the oldest message, or None.
+        newest: The offset of the newest message, or None.
+        gone: The highest offset that was trimmed or has expired, or 0.
+        groups: The names of its consumer groups.
     """
 
     name: str
@@ -39,16 +39,16 @@ class TopicState:
 
 @dataclass(frozen=True, slots=True)
 class ShardState:
-    """How far a consumer group is in a shard of a topic.
+    """A consumer group's progress in one shard.
 
     Attributes:
-        group: The group.
-        number: The shard.
-        offset: Everything up to here is handled.
-        waiting: Messages that are not handled yet.
-        failing: Messages that failed, and are tried again.
-        dead: Messages that were given up.
-        owner: The fencing token of the member that has the shard, 0 when nobody has.
+        group: The group's name.
+        number: The shard number.
+        offset: All messages up to this offset are processed.
+        waiting: Unprocessed messages.
+        failing: Messages that failed and are being retried.
+        dead: Dead-lettered messages.
+        owner: The fencing token of the member that owns the shard, or 0.
     """
 
     group: str
@@ -66,12 +66,12 @@ async def topics(client: Client) -> list[TopicState]:
 
 
 async def topic_names(client: Client) -> list[tuple[str, set[str]]]:
-    """Return the names of all topics, each with those of its consumer groups."""
+    """Return the name of each topic with the names of its consumer groups."""
     names: dict[str, set[str]] = {}
     for root in (TOPICS, FLOORS, CONSUMER_GROUPS):
         start = root
         while item := (await client.range(start, range_end=root[:-1] + "0", limit=1, keys_only=True)).first:
-            # One key a topic is enough: go on behind its messages.
+            # One key per topic is enough, so skip the rest of its messages.
             name, slash, rest = item.key.removeprefix(root).partition("/")
             groups = names.setdefault(name, set())
             if root == CONSUMER_GROUPS and rest:
@@ -84,7 +84,7 @@ async def topic_names(client: Client) -> list[tuple[str, set[str]]]:
 
 
 async def read_topic(client: Client, keys: TopicKeys, groups: Iterable[str] = ()) -> TopicState:
-    """Return one topic."""
+    """Return the state of a topic."""
     result = await client.txn(
         then=[
             Get(keys.messages, prefix=True, sort_by="mod", limit=1, keys_only=True),
@@ -110,10 +110,10 @@ async def lost_by_group(client: Client, keys: TopicKeys, groups: Iterable[str]) 
 
 
 async def shards(client: Client, keys: TopicKeys) -> list[ShardState]:
-    """Return how far the consumer groups of a topic are, shard by shard.
+    """Return the progress of a topic's consumer groups in each shard.
 
     Raises:
-        RecipeError: somebody else wrote one of the records.
+        RecipeError: A shard record is invalid.
     """
     records = await read_progress(client, keys)
     lags = await read_lags(client, keys, records)
@@ -131,7 +131,7 @@ async def read_progress(client: Client, keys: TopicKeys) -> dict[Shard, ShardPro
             try:
                 states.append((int(rest.removeprefix(SHARDS)), ShardProgress.decode(item.value)))
             except ValueError as error:
-                raise RecipeError(f"{item.key} is no shard of a consumer group: {error}") from None
+                raise RecipeError(f"{item.key} is not a valid consumer group shard: {error}") from None
     records: dict[Shard, ShardProgress] = {}
     for group, states in found.items():
         count = await client.get(keys.partitions(group) + COUNT)
@@ -148,7 +148,7 @@ async def _shard(client: Client, keys: TopicKeys, shard: Shard, progress: ShardP
 
 
 async def _dead(client: Client, keys: TopicKeys, group: str, first: bytes, end: bytes) -> int:
-    """Return how many messages of a shard were put aside."""
+    """Count the dead letters of a shard."""
     messages = to_bytes(keys.messages)
     root = to_bytes(f"{DEAD_LETTERS}{keys.name}/{group}/")
     last = root + end.removeprefix(messages) if end.startswith(messages) else root[:-1] + b"0"

@@ -1,12 +1,11 @@
-"""Keys as folders: what stands directly below a prefix, whatever lies further down.
+"""Lists keys as folders: the direct children of a prefix.
 
-The store has no folders, only keys in order. So a level is read by jumping: the first key tells the first name, and the
-next key to look for is the first one behind everything with that name. A folder costs one small request, whether it has
-one key or a million.
+The store has only a flat, ordered key space. A level is read with a skip scan: each key yields a name, and the next
+read starts after all keys with that name. A folder costs one small request, whether it has one key or a million.
 
-Genuine etcd counts a whole range for each plain answer, at 0.4 s of its processor for a million keys. In a small store
-that does no harm, and tells how many keys each folder has. In a large one the keys are asked for as a stream, of which
-only the beginning is taken: etcd 3.7 counts nothing for that.
+etcd counts the whole range for every unary response, which takes 0.4 s of CPU per million keys. In a small store that
+is harmless, and provides each folder's key count. In a large store only the start of a range stream is read, for which
+etcd 3.7 does not count.
 """
 
 from __future__ import annotations
@@ -20,21 +19,21 @@ from recipes.client.client import Client
 from recipes.errors import ClientError
 
 PAGE_ENTRIES = 100
-"""Entries of a level that are shown at once."""
+"""Entries per page of a level."""
 
-AT_ONCE_MAX = 100
-"""Keys asked for at a time, at most; where there are only folders it is one."""
+REQUEST_KEYS_MAX = 100
+"""The maximum number of keys per request. It shrinks to one where there are only large folders."""
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A name in a level.
+    """A key or folder in a level.
 
     Attributes:
-        key: The whole key, or what all keys of a folder begin with.
-        name: The part of it that is new in this level.
-        keys: How many keys a folder has, 0 when they were not counted.
-        is_range: It stands for all keys that begin so, though it ends with no slash.
+        key: The full key, or the folder's prefix.
+        name: The part after the level's prefix.
+        keys: The number of keys in a folder, or 0 if not counted.
+        is_range: Whether this is a prefix even though it does not end in a slash.
     """
 
     key: bytes
@@ -44,20 +43,20 @@ class Entry:
 
     @property
     def is_folder(self) -> bool:
-        """Whether there are keys below it."""
+        """Whether the entry is a prefix of other keys."""
         return self.is_range or self.name.endswith(b"/")
 
 
 @dataclass(frozen=True, slots=True)
 class Level:
-    """What stands directly below a prefix.
+    """A page of the direct children of a prefix.
 
     Attributes:
         below: The prefix.
-        entries: In the order of the keys.
-        more: Where the next entries begin, b"" when these are all.
-        left: How many keys there are from there on, 0 when they were not counted.
-        start: Where these entries begin, b"" for the beginning of the level.
+        entries: The entries, in key order.
+        more: The first key of the next page, or b"".
+        left: The number of keys from ``more`` on, or 0 if not counted.
+        start: The start of this page, or b"" for the first page.
     """
 
     below: bytes
@@ -67,24 +66,24 @@ class Level:
     start: bytes = b""
 
     def reaches(self, entry: bytes) -> bool:
-        """Whether the level goes on at least as far as an entry, given by its key."""
+        """Whether the page extends at least to the entry with this key."""
         return not self.more or entry < _entry(self.below, self.more).key
 
 
 async def read_level(
     client: Client, below: bytes, *, start: bytes = b"", limit: int = PAGE_ENTRIES, counted: bool = True
 ) -> Level:
-    """Read a level.
+    """Read one page of a level.
 
     Args:
         client: The client.
-        below: The prefix, with its slash; empty for the top.
-        start: Where to go on, as an earlier :attr:`Level.more` said.
-        limit: Entries at most.
-        counted: Whether to count the keys of folders; for small stores.
+        below: The prefix including its slash, or empty for the root.
+        start: The previous page's :attr:`Level.more`.
+        limit: The maximum number of entries.
+        counted: Whether to count the keys in folders. Meant for small stores.
 
     Raises:
-        CompactedError: what was counted was compacted meanwhile.
+        CompactedError: The revision was compacted while counting.
     """
     place = max(start, below) or EVERY_KEY
     if not counted and client.rpc.streams_ranges:
@@ -98,15 +97,15 @@ async def read_level(
 
 
 async def read_level_with(client: Client, below: bytes, entry: bytes, *, counted: bool = True) -> Level:
-    """Read the part of a level that shows an entry, however many others there are.
+    """Read a page of a level that contains a given entry.
 
-    That is the beginning if the entry stands there, else a part with some entries before it. The store reads forwards
-    only, so that part begins where names begin that differ in their last letter: ``user-5230`` for ``user-5234``.
+    This is the first page if it has the entry, and otherwise a page that starts shortly before it. The store only reads
+    forwards, so that page starts at the name without its last character: ``user-5230`` for ``user-5234``.
 
     Args:
         client: The client.
         below: The prefix.
-        entry: The entry's key, for a folder with its slash.
+        entry: The entry's key, including the slash for a folder.
         counted: As for :func:`read_level`.
     """
     level = await read_level(client, below, counted=counted)
@@ -121,7 +120,7 @@ async def read_level_with(client: Client, below: bytes, entry: bytes, *, counted
 
 
 async def _read(client: Client, below: bytes, place: bytes, limit: int) -> Level:
-    """Read a level from the beginnings of streams."""
+    """Read a level using only the start of each range stream."""
     entries: list[Entry] = []
     namespace = client.namespace
     end = prefix_end(namespace + below)
@@ -131,7 +130,7 @@ async def _read(client: Client, below: bytes, place: bytes, limit: int) -> Level
         )
         try:
             while (part := await stream.recv()) is not None:
-                is_inside = False  # a folder that is known already
+                is_inside = False  # inside a folder that is already listed
                 for kv in part.range_response.kvs:
                     key = kv.key[len(namespace) :]
                     is_inside = key < place
@@ -160,10 +159,10 @@ def _behind(entry: Entry) -> bytes:
 
 
 async def _read_counted(client: Client, below: bytes, place: bytes, limit: int) -> Level:
-    """Read a level as of one revision, from plain answers: each says how many keys there are from its first one on."""
+    """Read a level at one revision with unary requests, deriving folder sizes from the responses' counts."""
     entries: list[Entry] = []
     at_once, revision = 8, 0
-    open_at = None  # how many keys there are from the last entry on, if that is a folder whose end is not known
+    open_at = None  # keys from the last entry on, if it is a folder whose end is not known yet
     end = prefix_end(below)
     while True:
         found = await client.range(place, range_end=end, limit=at_once, keys_only=True, revision=revision)
@@ -187,6 +186,6 @@ async def _read_counted(client: Client, below: bytes, place: bytes, limit: int) 
         if entries[-1].is_folder:
             open_at = found.count - first
         place = _behind(entries[-1])
-        # Names that have few keys each come many at a time, large folders one by one.
+        # Fetch many keys per request while folders are small, and one at a time while they are large.
         new = len(entries) - before
-        at_once = min(AT_ONCE_MAX, at_once * 4) if new > at_once // 2 else max(1, new)
+        at_once = min(REQUEST_KEYS_MAX, at_once * 4) if new > at_once // 2 else max(1, new)

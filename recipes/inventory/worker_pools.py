@@ -1,4 +1,4 @@
-"""Pools of workers, and how far their jobs are."""
+"""Worker pools and the progress of their jobs."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from recipes.jobs.work.work import Progress, Work
 
 @dataclass(frozen=True, slots=True)
 class Pool:
-    """A pool of workers.
+    """The state of a worker pool.
 
     Attributes:
-        name: Its name.
-        workers: The workers that are there, by name, each with what it says about itself.
-        jobs: The jobs under way.
-        queue: How many jobs wait or were given up.
-        results: How many results there are.
+        name: The pool's name.
+        workers: The description of each live worker, by name.
+        jobs: The jobs in progress.
+        queue: The statistics of the pool's queue.
+        results: The number of stored results.
     """
 
     name: str
@@ -36,7 +36,7 @@ async def pools(client: Client) -> list[Pool]:
 
 
 async def read_pool(client: Client, name: str) -> Pool:
-    """Return one pool."""
+    """Return the state of a pool."""
     work = Work(client, name)
     async with work.view() as view:
         workers, jobs = view.workers, view.jobs

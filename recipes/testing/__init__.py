@@ -1,8 +1,8 @@
-"""A harness for testing code that uses the recipes: a node in the process, a cluster beside it, and faults on demand.
+"""A test harness for code that uses the recipes: an in-process node, a local cluster and fault injection.
 
-In a pytest suite, ``pytest_plugins = ["recipes.testing.plugin"]`` brings fixtures such as ``kv`` and ``sync_kv``.
-Faults are real ones (a revoked lease, a cut connection, a killed member), caused at the moment they are asked for. This
-package may import the server; no other part of the recipes does.
+With pytest, ``pytest_plugins = ["recipes.testing.plugin"]`` provides fixtures such as ``kv`` and ``sync_kv``. Injected
+faults are real (a revoked lease, a dropped connection, a killed member) and take effect immediately. This is the only
+package of the recipes that may import the server.
 """
 
 from recipes.testing.cluster import ClusterMember, EmbeddedCluster

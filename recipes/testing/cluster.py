@@ -1,8 +1,8 @@
-"""A cluster of several members on this machine, and what can happen to them.
+"""A local multi-member cluster with fault injection.
 
-Members are processes of their own, so that faults are what they are in the field: ``kill`` is SIGKILL, ``pause`` stops
-the process and leaves its connections open, and a partition swallows what members send each other while clients still
-reach them. Calls here block, for seconds at most; in async tests too that is fine, or use ``asyncio.to_thread``.
+Each member is a separate process, so faults are realistic: ``kill`` sends SIGKILL, ``pause`` suspends the process with
+its connections open, and a partition blackholes peer traffic while clients can still connect. All calls block, for
+seconds at most. That is usually fine in async tests too; otherwise use ``asyncio.to_thread``.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from recipes.testing.network import Network
 from recipes.testing.starting import start_in_thread
 
 READY_SECONDS_MAX = 60.0
-"""How long members may take to serve, and to elect a leader."""
+"""The timeout for members to become ready and elect a leader."""
 
 STOP_SECONDS_MAX = 20.0
 LOG_BYTES = 4000
@@ -40,8 +40,8 @@ class ClusterMember:
     """One member of an :class:`EmbeddedCluster`.
 
     Attributes:
-        name: Its name.
-        endpoint: Where clients reach it, ``host:port``.
+        name: The member's name.
+        endpoint: The client address, as ``host:port``.
     """
 
     def __init__(self, name: str, endpoint: str, command: Sequence[str], log: Path, tls: Tls | None = None) -> None:
@@ -55,25 +55,25 @@ class ClusterMember:
 
     @property
     def is_running(self) -> bool:
-        """Whether it runs and is not paused."""
+        """Whether the process is running and not paused."""
         return self._process is not None and self._process.poll() is None and not self._paused
 
     @property
     def log(self) -> str:
-        """What it logged, for people who look why a test failed."""
+        """The member's log output, for debugging failed tests."""
         return self._log.read_text(errors="replace") if self._log.exists() else ""
 
     def start(self, *, wait: bool = True) -> None:
-        """Start it, or start it again on its data.
+        """Start the member, or restart it with its existing data.
 
         Args:
-            wait: Wait until it serves, for which a majority has to run.
+            wait: Wait until it is ready, which requires a quorum.
 
         Raises:
-            RuntimeError: it ended at once, or does not serve in time; the text holds the end of its log.
+            RuntimeError: It exited or did not become ready in time. The message includes the end of its log.
         """
         if self._process is not None and self._process.poll() is None:
-            raise RuntimeError(f"member {self.name} runs already")
+            raise RuntimeError(f"member {self.name} is already running")
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
                 self._command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **child_options(self._command[0])
@@ -82,10 +82,10 @@ class ClusterMember:
             self.wait_ready()
 
     def wait_ready(self) -> None:
-        """Wait until it serves.
+        """Wait until the member serves requests.
 
         Raises:
-            RuntimeError: it ended, or does not serve in time.
+            RuntimeError: It exited or did not become ready in time.
         """
         deadline = time.monotonic() + READY_SECONDS_MAX
         while not self._healthy():
@@ -95,7 +95,7 @@ class ClusterMember:
                 raise RuntimeError(f"member {self.name} is not running (exit code {code})\n{self.log[-LOG_BYTES:]}")
             if time.monotonic() > deadline:
                 raise RuntimeError(
-                    f"member {self.name} does not serve after {READY_SECONDS_MAX:g} s\n{self.log[-LOG_BYTES:]}"
+                    f"member {self.name} is not ready after {READY_SECONDS_MAX:g} s\n{self.log[-LOG_BYTES:]}"
                 )
             time.sleep(0.02)
 
@@ -113,20 +113,20 @@ class ClusterMember:
             connection.close()
 
     def stop(self) -> None:
-        """Stop it in order: it answers what is under way, and hands its leadership over."""
+        """Shut the member down gracefully: it finishes requests in flight and transfers leadership."""
         if self._process is not None:
             self.resume()
             stop_process(self._process, STOP_SECONDS_MAX)
 
     def kill(self) -> None:
-        """End it at once, as a power failure does; its data stays."""
+        """Kill the process immediately, as in a power failure. Its data is kept."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
             self._paused = False
 
     def pause(self) -> None:
-        """Stop its process from running; its connections stay open and silent until :meth:`resume`."""
+        """Suspend the process. Its connections stay open but unresponsive until :meth:`resume`."""
         if not self.is_running:
             raise RuntimeError(f"member {self.name} is not running")
         assert self._process is not None
@@ -134,7 +134,7 @@ class ClusterMember:
         self._paused = True
 
     def resume(self) -> None:
-        """Let a paused process go on."""
+        """Resume a paused process."""
         if self._paused and self._process is not None:
             self._paused = False
             if self._process.poll() is None:
@@ -146,26 +146,26 @@ class ClusterMember:
 
 
 def _reserve(reserved: ExitStack) -> int:
-    """Take a port that a member can share, and nobody else."""
-    door = reserved.enter_context(socket.socket())
+    """Reserve a port that only a member can share."""
+    listener = reserved.enter_context(socket.socket())
     if _SHARES_PORTS:
-        door.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-    door.bind(("127.0.0.1", 0))
-    port: int = door.getsockname()[1]
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    listener.bind(("127.0.0.1", 0))
+    port: int = listener.getsockname()[1]
     return port
 
 
 class EmbeddedCluster:
-    """A cluster for tests; use it with ``with`` or ``async with``.
+    """A local cluster for tests. Use it with ``with`` or ``async with``.
 
     Args:
-        size: How many members.
-        flags: Further flags of ``kvserver`` for each.
-        tls: Speak TLS everywhere, with certificates made for it.
+        size: The number of members.
+        flags: Extra ``kvserver`` flags for each member.
+        tls: Use TLS for clients and peers, with generated certificates.
 
     Attributes:
         members: The members.
-        tls: What clients need to reach them, those of :meth:`client` have it; None when the members speak plainly.
+        tls: The client TLS settings, which :meth:`client` applies, or None without TLS.
 
     ::
 
@@ -178,7 +178,7 @@ class EmbeddedCluster:
 
     def __init__(self, size: int = 3, *, flags: Sequence[str] = (), tls: bool = False) -> None:
         if size < 1:
-            raise ValueError(f"size={size}: give 1 member at least")
+            raise ValueError(f"size={size}: a cluster needs at least 1 member")
         self._size = size
         self._flags = flags
         self._secure = tls
@@ -191,16 +191,16 @@ class EmbeddedCluster:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """Where clients reach the members."""
+        """The members' client addresses."""
         return tuple(member.endpoint for member in self.members)
 
     def client(self, *, namespace: str | bytes = "", timeout: float | timedelta = 30.0) -> Client:
-        """Return a new client that knows all members; close it as any other."""
+        """Return a new client for all members. The caller must close it."""
         return Client(self.endpoints, namespace=namespace, timeout=timeout, tls=self.tls)
 
     def start(self) -> EmbeddedCluster:
-        """Start the members, and wait until all serve."""
-        # The server is imported here: applications that only use the recipes never load it.
+        """Start the members and wait until all are ready."""
+        # Imported lazily, so that applications that only use the recipes never load the server.
         from kvserver.development import Place, command_of, issue_certificates
         from kvserver.node.core.membership import member_id_of
 
@@ -246,14 +246,14 @@ class EmbeddedCluster:
         return self
 
     def stop(self) -> None:
-        """End all members and remove their data."""
+        """Kill all members and remove their data."""
         self._stack.close()
 
     def leader(self) -> ClusterMember:
-        """Return the member that leads, waiting for an election if need be; one that is cut off does not count.
+        """Return the leader, waiting for an election if necessary. Partitioned members are ignored.
 
         Raises:
-            RuntimeError: nobody leads in time.
+            RuntimeError: No leader was elected in time.
         """
         from recipes.sync.client.client import Client as BlockingClient
 
@@ -269,17 +269,17 @@ class EmbeddedCluster:
                 except ClientError:
                     continue
             time.sleep(0.02)
-        raise RuntimeError(f"nobody leads after {READY_SECONDS_MAX:g} s: {self.members}")
+        raise RuntimeError(f"no leader after {READY_SECONDS_MAX:g} s: {self.members}")
 
     def followers(self) -> tuple[ClusterMember, ...]:
-        """Return the others, running or not."""
+        """Return all members except the leader, whether or not they are running."""
         leader = self.leader()
         return tuple(member for member in self.members if member is not leader)
 
     def partition(self, *members: ClusterMember) -> None:
-        """Cut members off from the rest; clients still reach them. Members that are cut off together see each other.
+        """Partition these members from the rest. They can still reach each other, and clients can reach them.
 
-        What they send is swallowed, not refused, until :meth:`heal`.
+        Traffic across the partition is blackholed, not rejected, until :meth:`heal`.
         """
         inside = {member.name for member in members}
         self._isolated |= inside
@@ -292,12 +292,12 @@ class EmbeddedCluster:
         self._network.cut(*paths)
 
     def heal(self) -> None:
-        """Let all members reach each other again."""
+        """Remove all partitions."""
         self._isolated.clear()
         self._network.heal()
 
     def restore(self) -> None:
-        """Undo every fault: heal the network, resume what is paused, start what was ended, wait until all serve."""
+        """Undo all faults: heal the network, resume or restart members, and wait until all are ready."""
         self.heal()
         for member in self.members:
             member.resume()

@@ -1,6 +1,7 @@
-"""Faults as functions: what goes wrong in the field, on demand.
+"""Fault injection for sessions, connections and the store's history.
 
-Each takes an object of ``recipes`` or of ``recipes.sync``. For the latter it blocks, and there is nothing to await.
+Each function accepts an object from ``recipes`` or ``recipes.sync``. With the latter it blocks instead of returning a
+coroutine.
 """
 
 from __future__ import annotations
@@ -31,10 +32,10 @@ def expire_session(session: BlockingSession) -> None: ...
 
 
 def expire_session(session: Session | BlockingSession) -> Coroutine[object, object, None] | None:
-    """End a session's lease on the server, as if its TTL had passed, and wait until the session knows.
+    """Revoke a session's lease as if its TTL had expired, and wait until the session notices.
 
     Args:
-        session: An open session. Await the result, unless it is one of ``recipes.sync``.
+        session: An open session. Await the result unless the session is from ``recipes.sync``.
     """
     if isinstance(session, BlockingSession):
         return bridge.run(_expire(session._inner))
@@ -45,26 +46,26 @@ async def _expire(session: Session) -> None:
     try:
         await session.client.revoke_lease(session)
     except LeaseNotFoundError:
-        pass  # it expired by itself meanwhile
+        pass  # already expired
     session.probe()
     async with asyncio.timeout(LOST_SECONDS_MAX):
         await session.lost.wait()
 
 
 def pause_session(session: Session | BlockingSession) -> None:
-    """Stop renewing a session and telling its state, as if its process were stopped; see :func:`resume_session`.
+    """Suspend a session's keep-alives and state updates, as if its process were paused. See :func:`resume_session`.
 
-    Its local clock runs on, as a stopped process's does.
+    The session's local clock keeps running, as it would in a paused process.
     """
     if isinstance(session, BlockingSession):
         bridge.call(pause_session, session._inner)
     elif session._keeper is not None:
-        unnamed_leases.discard(session._keeper.lease_id)  # no later lock is to get a lease that nobody renews
+        unnamed_leases.discard(session._keeper.lease_id)  # a later lock must not reuse a lease that is not renewed
         session._hub().remove(session._keeper)
 
 
 def resume_session(session: Session | BlockingSession) -> None:
-    """Let a paused session go on, as if its process were continued."""
+    """Resume a session that :func:`pause_session` suspended."""
     if isinstance(session, BlockingSession):
         bridge.call(resume_session, session._inner)
     elif session._keeper is not None:
@@ -72,11 +73,11 @@ def resume_session(session: Session | BlockingSession) -> None:
 
 
 def drop_connection(client: Client | BlockingClient, *, sessions: bool = True) -> None:
-    """Cut a client's connection, as a network failure would; it reconnects by itself.
+    """Drop a client's connection, as a network failure would. The client reconnects automatically.
 
     Args:
         client: The client.
-        sessions: Also cut the connection over which its sessions are renewed.
+        sessions: Also drop the connection used for session keep-alives.
     """
     if isinstance(client, BlockingClient):
         bridge.call(drop_connection, bridge.inner_client(client), sessions=sessions)
@@ -97,10 +98,10 @@ def compact(client: BlockingClient) -> int: ...
 
 
 def compact(client: Client | BlockingClient) -> Coroutine[object, object, int] | int:
-    """Compact the store's history up to the present; return the revision.
+    """Compact the store's history up to the current revision, and return that revision.
 
-    A watch that is disconnected now and needs anything older will find its history gone. Await the result, unless the
-    client is one of ``recipes.sync``.
+    A disconnected watch that needs an older revision can no longer resume. Await the result unless the client is from
+    ``recipes.sync``.
     """
     return bridge.run(_compact(bridge.inner_client(client))) if isinstance(client, BlockingClient) else _compact(client)
 

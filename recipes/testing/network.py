@@ -1,11 +1,11 @@
-"""A network between members that tests can break: a proxy in front of every member's peer port.
+"""A fault-injecting network between members: a proxy in front of each member's peer port.
 
-A connection begins with an HTTP request that says which member opens it, so each *path* (from one member to another)
-can be treated on its own: cut, slowed down, throttled. A path that is cut swallows nothing and closes nothing: bytes
-just do not move, as when packets are lost, and new connections hang. What one member sends the other goes over the path
-from the first to the second; only the answers to its questions come back over the same connection.
+Each connection starts with an HTTP request that names the sender, so every *path* (from one member to another) can be
+cut, delayed or throttled independently. A cut path neither discards data nor closes connections: traffic stalls, as
+with packet loss, and new connections hang. A member's messages use its outgoing path; only the responses to its
+requests return on the same connection.
 
-Between members that speak TLS it stands as one of them: it has a member's certificate, and decrypts what it carries.
+With TLS, the proxy terminates connections using a member's certificate.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ _READ_BYTES = 65_536
 
 @dataclass(slots=True)
 class Path:
-    """How bytes get from one member to another."""
+    """The state of the link from one member to another."""
 
     is_open: asyncio.Event = field(default_factory=asyncio.Event)
     delay_seconds: float = 0.0
     bytes_per_second: float = 0.0
-    """0: as fast as it goes."""
+    """0 means unlimited."""
 
     def __post_init__(self) -> None:
         self.is_open.set()
@@ -46,9 +46,9 @@ class Path:
 
 @asynccontextmanager
 async def _connection(writer: asyncio.StreamWriter) -> AsyncIterator[None]:
-    """Close a connection after the body, and wait for that; cut it when cancelled: TLS waits for the other end."""
+    """Close a connection on exit and wait for it. Abort it on cancellation, as a TLS shutdown waits for the peer."""
     try:
-        with suppress(OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):  # a member went away
+        with suppress(OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):  # a member disconnected
             yield
         if not writer.is_closing():
             writer.close()
@@ -60,17 +60,17 @@ async def _connection(writer: asyncio.StreamWriter) -> AsyncIterator[None]:
 
 
 class Network:
-    """The paths between some members; a context manager that runs its loop in a thread."""
+    """The paths between members. A context manager that runs its event loop in a thread."""
 
     def __init__(self) -> None:
         self._accepts: ssl.SSLContext | None = None
         self._connects: ssl.SSLContext | None = None
-        self._loop = asyncio.SelectorEventLoop()  # the default loop of Windows leaks sockets that were reset
+        self._loop = asyncio.SelectorEventLoop()  # Windows' default loop leaks sockets that were reset
         self._thread = threading.Thread(target=self._loop.run_forever, name="network", daemon=True)
         self._paths: dict[tuple[int, int], Path] = {}
         self._servers: list[asyncio.Server] = []
-        self._tasks: set[asyncio.Task[None]] = set()  # the loop refers to them only weakly
-        self._doors: dict[int, socket.socket] = {}
+        self._tasks: set[asyncio.Task[None]] = set()  # the loop only holds weak references
+        self._listeners: dict[int, socket.socket] = {}
         self.bytes_carried = 0
 
     def __enter__(self) -> Self:
@@ -91,18 +91,18 @@ class Network:
     async def _close(self) -> None:
         for server in self._servers:
             server.close()
-        for door in self._doors.values():
-            door.close()
+        for listener in self._listeners.values():
+            listener.close()
         while tasks := asyncio.all_tasks() - {asyncio.current_task()}:  # handshakes too
-            await asyncio.sleep(0)  # a task that has not begun would not close its socket
+            await asyncio.sleep(0)  # a task that has not started would not close its socket
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    # -- what tests do --------------------------------------------------------------------------------------------
+    # setup and fault injection
 
     def speak_tls(self, cert: PathLike[str], key: PathLike[str], authority: PathLike[str]) -> None:
-        """Speak TLS, with the files of a member; to be called before :meth:`add`."""
+        """Enable TLS, using a member's certificate files. Call this before :meth:`add`."""
         self._accepts = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._connects = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         for context in (self._accepts, self._connects):
@@ -111,24 +111,24 @@ class Network:
             context.verify_mode = ssl.CERT_REQUIRED
 
     def open_port(self) -> int:
-        """Take a port for a member, before its id is known: nothing is accepted until :meth:`add` names it."""
-        door = socket.create_server(("127.0.0.1", 0))
-        port: int = door.getsockname()[1]
-        self._doors[port] = door
+        """Reserve a port before the member's ID is known. Connections are not accepted until :meth:`add`."""
+        listener = socket.create_server(("127.0.0.1", 0))
+        port: int = listener.getsockname()[1]
+        self._listeners[port] = listener
         return port
 
     def add(self, member_id: int, port: int, behind_port: int) -> None:
-        """Stand in front of a member.
+        """Start proxying to a member.
 
         Args:
-            member_id: whose connections come in here.
-            port: where the others look for it: a free one, or one of :meth:`open_port`.
-            behind_port: where it listens.
+            member_id: The member's ID.
+            port: The advertised peer port: a free port, or one from :meth:`open_port`.
+            behind_port: The port on which the member listens.
         """
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             async with _connection(writer):
-                await self._carry(member_id, behind_port, reader, writer)
+                await self._forward(member_id, behind_port, reader, writer)
 
         def accepted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             task = self._loop.create_task(serve(reader, writer))
@@ -136,23 +136,23 @@ class Network:
             task.add_done_callback(self._tasks.discard)
 
         async def listen() -> None:
-            door = self._doors.pop(port, None) or socket.create_server(("127.0.0.1", port))
-            self._servers.append(await asyncio.start_server(accepted, sock=door, ssl=self._accepts))
+            listener = self._listeners.pop(port, None) or socket.create_server(("127.0.0.1", port))
+            self._servers.append(await asyncio.start_server(accepted, sock=listener, ssl=self._accepts))
 
         self._do(listen())
 
     def cut(self, *paths: tuple[int, int]) -> None:
-        """Let nothing through on some paths, each (from, to)."""
+        """Block traffic on paths, each given as (from, to)."""
         self._change(paths, lambda path: path.is_open.clear())
 
     def isolate(self, member_id: int, others: list[int]) -> None:
-        """Cut a member off from the others, both ways."""
+        """Block traffic between a member and the others in both directions."""
         self.cut(*((member_id, other) for other in others), *((other, member_id) for other in others))
 
     def slow(
         self, *paths: tuple[int, int], delay_seconds: float | timedelta = 0.0, bytes_per_second: float = 0.0
     ) -> None:
-        """Delay and throttle what goes over some paths."""
+        """Add latency and a bandwidth limit to paths."""
 
         def change(path: Path) -> None:
             path.delay_seconds = in_seconds(delay_seconds)
@@ -161,7 +161,7 @@ class Network:
         self._change(paths, change)
 
     def heal(self) -> None:
-        """Let everything through again, at full speed."""
+        """Remove all cuts, delays and bandwidth limits."""
 
         def change(path: Path) -> None:
             path.delay_seconds = path.bytes_per_second = 0.0
@@ -176,12 +176,12 @@ class Network:
 
         self._do(run())
 
-    # -- carrying -------------------------------------------------------------------------------------------------
+    # forwarding
 
     def _path(self, from_id: int, to_id: int) -> Path:
         return self._paths.setdefault((from_id, to_id), Path())
 
-    async def _carry(
+    async def _forward(
         self, to_id: int, behind_port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         head = await reader.readuntil(b"\r\n\r\n")
@@ -202,16 +202,16 @@ class Network:
                     pump.cancel()
                 await asyncio.gather(*pumps, return_exceptions=True)
             if not writer.is_closing():
-                writer.close()  # now: the member behind may be paused, and take long to say goodbye
+                writer.close()  # close now: the member may be paused and slow to close its side
 
     async def _pump(self, path: Path, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Carry one direction of a connection; what is delayed is under way, not waited for."""
-        under_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(maxsize=1024)
+        """Forward one direction of a connection. Delayed data is pipelined, so latency does not block reading."""
+        in_flight: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(maxsize=1024)
         loop = asyncio.get_running_loop()
 
         async def deliver() -> None:
             while True:
-                due, data = await under_way.get()
+                due, data = await in_flight.get()
                 await asyncio.sleep(due - loop.time())
                 await path.is_open.wait()
                 writer.write(data)
@@ -225,8 +225,8 @@ class Network:
             while data := await reader.read(_READ_BYTES):
                 if path.bytes_per_second:
                     await asyncio.sleep(len(data) / path.bytes_per_second)
-                await under_way.put((loop.time() + path.delay_seconds, data))
-            await under_way.put((loop.time() + path.delay_seconds, b""))
+                await in_flight.put((loop.time() + path.delay_seconds, data))
+            await in_flight.put((loop.time() + path.delay_seconds, b""))
             await delivery
         finally:
             delivery.cancel()

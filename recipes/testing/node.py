@@ -1,4 +1,4 @@
-"""A whole node inside the test process, on a free port, with its data in a temporary directory."""
+"""An in-process node on a free port, with its data in a temporary directory."""
 
 from __future__ import annotations
 
@@ -19,10 +19,9 @@ STOP_SECONDS_MAX = 60.0
 
 
 class EmbeddedNode:
-    """A node for tests.
+    """An in-process server for tests. Use it with ``with`` or ``async with``.
 
-    It runs on a thread with a loop of its own, so code under test may block its loop, run several, or have none; use it
-    with ``async with`` or plain ``with``.
+    It runs its own event loop in a thread, so the code under test can block its loop, run several, or have none.
 
     ::
 
@@ -39,24 +38,26 @@ class EmbeddedNode:
 
     @property
     def endpoint(self) -> str:
-        """Where it serves, ``host:port``."""
+        """The client address, as ``host:port``."""
         if self._endpoint is None:
-            raise RuntimeError('the node is not running: "with EmbeddedNode() as node" first')
+            raise RuntimeError('the node is not running: use "with EmbeddedNode() as node"')
         return self._endpoint
 
     def client(self, *, namespace: str | bytes = "", timeout: float | timedelta = 30.0) -> Client:
-        """Return a new client of the node; close it as any other. It has patience: machines that test are busy."""
+        """Return a new client, which the caller must close. The default timeout is long to allow for busy test
+        machines.
+        """
         return Client(self.endpoint, namespace=namespace, timeout=timeout)
 
     def start(self) -> EmbeddedNode:
-        """Start, and wait until it serves."""
+        """Start the node and wait until it is ready."""
         self._thread = threading.Thread(target=self._run, name="embedded-node", daemon=True)
         self._thread.start()
         self._endpoint = self._ready.result(START_SECONDS_MAX)
         return self
 
     def stop(self) -> None:
-        """Stop, and wait until it has."""
+        """Stop the node and wait until it has shut down."""
         if self._thread is not None and self._loop is not None and self._stop is not None:
             if self._thread.is_alive():
                 self._loop.call_soon_threadsafe(self._stop.set)
@@ -73,7 +74,7 @@ class EmbeddedNode:
                 raise
 
     async def _serve(self) -> None:
-        # The server is imported here: applications that only use the recipes never load it.
+        # Imported lazily, so that applications that only use the recipes never load the server.
         from kvserver.config import Config
         from kvserver.server import Server
 

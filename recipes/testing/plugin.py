@@ -1,11 +1,11 @@
-"""Fixtures for pytest: ``pytest_plugins = ["recipes.testing.plugin"]`` in a ``conftest.py``.
+"""pytest fixtures. Enable them with ``pytest_plugins = ["recipes.testing.plugin"]`` in ``conftest.py``.
 
-- ``kv_node``: an :class:`~recipes.testing.EmbeddedNode` for the whole run;
-- ``kv``: a :class:`~recipes.Client` of it, in a namespace of the test's own; needs pytest-asyncio;
+- ``kv_node``: a session-scoped :class:`~recipes.testing.EmbeddedNode`;
+- ``kv``: a :class:`~recipes.Client` for that node, in a per-test namespace; requires pytest-asyncio;
 - ``sync_kv``: the same as a :class:`recipes.sync.Client`;
-- ``kv_env``: an empty node of the test's own, to which ``Client.from_env()`` and ``kvctl`` connect;
-- ``kv_cluster``: an :class:`~recipes.testing.EmbeddedCluster` of three members, one for the whole run; what a test did
-  to it is undone before the next.
+- ``kv_env``: an empty per-test node, to which ``Client.from_env()`` and ``kvctl`` connect;
+- ``kv_cluster``: a session-scoped :class:`~recipes.testing.EmbeddedCluster` of three members, whose faults are undone
+  before each test.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from recipes.testing.node import EmbeddedNode
 
 try:
     from pytest_asyncio import fixture as async_fixture
-except ImportError:  # a blocking suite needs no plugin for asyncio
+except ImportError:  # synchronous test suites do not need pytest-asyncio
     from pytest import fixture as async_fixture  # type: ignore[no-redef]  # noqa: PT013
 
 _numbers = itertools.count(1)
@@ -33,36 +33,36 @@ _NAMESPACE = pytest.StashKey[str]()
 
 @pytest.fixture(scope="session")
 def kv_node() -> Iterator[EmbeddedNode]:
-    """A node in this process, for the whole run."""
+    """An in-process node shared by the whole test session."""
     with EmbeddedNode() as node:
         yield node
 
 
 def _namespace(request: pytest.FixtureRequest) -> str:
-    """Return a namespace that no other test uses. Not a fixture: a ``conftest.py`` may import only ``kv``."""
+    """Return the test's unique namespace. Not a fixture, because a ``conftest.py`` may import only ``kv``."""
     return str(request.node.stash.setdefault(_NAMESPACE, f"test-{next(_numbers)}/"))
 
 
 @async_fixture
 async def kv(kv_node: EmbeddedNode, request: pytest.FixtureRequest) -> AsyncIterator[Client]:
-    """A client below a namespace that no other test uses."""
+    """A client in a namespace unique to the test."""
     async with kv_node.client(namespace=_namespace(request)) as client:
         yield client
 
 
 @pytest.fixture
 def sync_kv(kv_node: EmbeddedNode, request: pytest.FixtureRequest) -> Iterator[BlockingClient]:
-    """A blocking client below a namespace that no other test uses."""
+    """A blocking client in a namespace unique to the test."""
     with BlockingClient(kv_node.endpoint, namespace=_namespace(request), timeout=30) as client:
         yield client
 
 
 @pytest.fixture
 def kv_env(monkeypatch: pytest.MonkeyPatch) -> Iterator[EmbeddedNode]:
-    """An empty node that the environment names, also to child processes. A developer's own settings are hidden."""
+    """An empty node, configured in the environment so that child processes use it too. Existing settings are hidden."""
     for variable in [name for name in os.environ if name.startswith(PREFIXES)]:
         monkeypatch.delenv(variable)
-    with EmbeddedNode() as node:  # the environment cannot name a namespace, so the node is not shared
+    with EmbeddedNode() as node:  # not shared, because the environment cannot specify a namespace
         monkeypatch.setenv("ETCDCTL_ENDPOINTS", node.endpoint)
         monkeypatch.setenv("ETCDCTL_COMMAND_TIMEOUT", "30s")
         yield node
@@ -70,13 +70,13 @@ def kv_env(monkeypatch: pytest.MonkeyPatch) -> Iterator[EmbeddedNode]:
 
 @pytest.fixture(scope="session")
 def kv_cluster_of_the_run() -> Iterator[EmbeddedCluster]:
-    """Three members for the whole run; tests use ``kv_cluster``."""
+    """A three-member cluster shared by the whole test session. Tests should use ``kv_cluster``."""
     with EmbeddedCluster(3) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def kv_cluster(kv_cluster_of_the_run: EmbeddedCluster) -> EmbeddedCluster:
-    """Three members that all run and reach each other, whatever the test before did to them."""
+    """A healthy three-member cluster, with the previous test's faults undone."""
     kv_cluster_of_the_run.restore()
     return kv_cluster_of_the_run

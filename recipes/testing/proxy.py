@@ -1,4 +1,4 @@
-"""A TCP proxy that can fail: put it between a client and a server."""
+"""A fault-injecting TCP proxy to place between a client and a server."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ CHUNK_BYTES = 65536
 
 
 class FaultProxy:
-    """Forwards connections to a server, until told otherwise.
+    """A TCP proxy that can drop, reject or stall connections.
 
     Args:
-        target: The server, ``host:port``.
+        target: The server's address, as ``host:port``.
 
     ::
 
@@ -26,7 +26,7 @@ class FaultProxy:
         self._target = (host, int(port))
         self._server: asyncio.Server | None = None
         self._pairs: set[tuple[asyncio.StreamWriter, asyncio.StreamWriter]] = set()
-        self._arriving: set[asyncio.StreamWriter] = set()  # clients whose server has not accepted yet
+        self._arriving: set[asyncio.StreamWriter] = set()  # clients whose upstream connection is pending
         self._tasks: set[asyncio.Task[None]] = set()
         self._open = True
         self._upstream = asyncio.Event()
@@ -37,24 +37,24 @@ class FaultProxy:
 
     @property
     def endpoint(self) -> str:
-        """Where clients connect, ``host:port``."""
+        """The address for clients to connect to, as ``host:port``."""
         assert self._server is not None, "enter the proxy first"
         host, port = self._server.sockets[0].getsockname()[:2]
         return f"{host}:{port}"
 
     def cut(self) -> None:
-        """Break all connections and refuse new ones, until :meth:`restore`."""
+        """Drop all connections and reject new ones until :meth:`restore`."""
         self._open = False
         self.drop()
 
     def drop(self) -> None:
-        """Break all connections; new ones are accepted."""
+        """Drop all connections, but keep accepting new ones."""
         for writers in (self._arriving, *self._pairs):
             for writer in writers:
                 writer.transport.abort()
 
     def redirect(self, target: str) -> None:
-        """Break all connections and forward new ones to another server, as if the store had been replaced."""
+        """Drop all connections and forward new ones to another server, as if the store had been replaced."""
         host, _, port = target.rpartition(":")
         self._target = (host, int(port))
         self.drop()
@@ -66,15 +66,15 @@ class FaultProxy:
         self._downstream.set()
 
     def hold_answers(self) -> None:
-        """Forward what clients send, hold back what the server answers, until :meth:`restore`."""
+        """Forward requests but hold back responses until :meth:`restore`."""
         self._downstream.clear()
 
     def hold_requests(self) -> None:
-        """Hold back what clients send, forward what the server says, until :meth:`restore`."""
+        """Hold back requests but forward responses until :meth:`restore`."""
         self._upstream.clear()
 
     def freeze(self) -> None:
-        """Forward nothing either way but keep connections open, until :meth:`restore`: a network that swallows."""
+        """Stall traffic in both directions, keeping connections open, until :meth:`restore`."""
         self._upstream.clear()
         self._downstream.clear()
 

@@ -1,4 +1,4 @@
-"""Starting what blocks from a coroutine, such that a start that is cancelled leaves nothing behind."""
+"""Cancellation-safe startup of a blocking resource from a coroutine."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 async def start_in_thread(start: Callable[[], T], stop: Callable[[], None]) -> T:
-    """Call ``start`` in a thread and return what it returns; when cancelled meanwhile, ``stop`` what it has started."""
+    """Run ``start`` in a thread and return its result. If cancelled, wait for it to finish and then call ``stop``."""
     try:
         return await shielded(asyncio.to_thread(start))
     except asyncio.CancelledError:

@@ -42,7 +42,7 @@ def test_a_silent_voter_is_shown_until_a_spare_has_taken_its_place(tmp_path: Pat
             return bool(re.search(pattern, done.stdout + done.stderr, re.DOTALL))
 
         until(lambda: shows(r"false, voter \(silent for \d+ s\).*Waiting: m3 .* there is no spare"))
-        page = r"heals itself.*The cluster waits m3.*silent for \d"
+        page = r"self-healing.*Self-healing is waiting m3.*unreachable for \d"
         until(lambda: re.search(page, asyncio.run(members_page(first))))
         spare = machines.add("m4").start()
         with spare.client() as kv, Lock(kv, "a spare serves everything"):

@@ -83,7 +83,7 @@ async def test_another_endpoint_is_asked_if_the_first_cannot_tell(tmp_path: Path
         server_in(tmp_path / "b") as two,
         Client([one.client_url, two.client_url], timeout=60) as kv,
     ):
-        with pytest.raises(LookupError, match="times begin"):
+        with pytest.raises(LookupError, match="times start"):
             await sighting_of_any(kv, b"", 10.5)
         other = two if one.client_url.endswith(str(kv.connected_to)) else one
         other._revision_times._sightings.add(10_000, 1)
@@ -97,7 +97,7 @@ async def test_a_gap_is_refused_if_the_keys_changed_in_it(member: ClockedMember)
         await member.live(*range(11, 20), writing="")
     await member.live(20)
     await member.live(30, writing="other")
-    with pytest.raises(LookupError, match=r"cut off between revision 2 at .* and revision 3"):
+    with pytest.raises(LookupError, match=r"partitioned between revision 2 at .* and revision 3"):
         await member.revision_at(15)
     assert await member.revision_at(25) == 3
 
@@ -121,7 +121,7 @@ async def test_damage_is_a_gap_and_the_file_of_another_store_is_ignored(member: 
     with pytest.raises(LookupError, match="between revision 2"):
         await member.revision_at(20.5)
     member.restart(owner="b")
-    with pytest.raises(LookupError, match="times begin with revision 6"):
+    with pytest.raises(LookupError, match="times start at revision 6"):
         await member.revision_at(40.5)
 
 

@@ -12,7 +12,7 @@ from kvserver.security.credentials import Credentials
 from kvserver.security.expiry import DAY_SECONDS, DAYS_LEFT_METRIC, first_expiry
 from kvserver.security.expiry_watch import ExpiryWatch
 from kvserver.security.settings import TlsSettings
-from recipes.console.cluster_alerts import concerns
+from recipes.console.cluster_alerts import alerts
 from recipes.console.connection import Connection
 from recipes.console.monitor import Monitor
 from tests.security.secured import kvctl, node
@@ -85,7 +85,7 @@ async def test_kvctl_and_the_console_tell_of_certificates_that_no_client_sees(
         monitor = Monitor(Connection((url,)))
         try:
             await monitor.start()
-            readings = await monitor.with_upkeep()
+            readings = await monitor.with_metrics()
         finally:
             await monitor.close()
     assert (code, len(out.splitlines()), "certificate" in out) == (0, 1, False)
@@ -93,7 +93,7 @@ async def test_kvctl_and_the_console_tell_of_certificates_that_no_client_sees(
         f"Warning: a certificate in --peer-cert-file of {url} expires in 5 days",
         f"Warning: a certificate in --cert={job.cert} expires in 20 days",
     ]
-    worst = concerns(readings, [])[0]
+    worst = alerts(readings, [])[0]
     assert (worst.level, worst.what) == ("bad", "A certificate of default expires in 5 days")
     assert "--peer-cert-file" in worst.advice
 

@@ -1,4 +1,4 @@
-"""The pages: what each one reads, and what its form does."""
+"""The console's pages: view functions, form actions and their routes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Configurations: what is in force, who changed it and why, and the releases that only some instances have."""
+"""Configuration pages: the active version, the change history and canary rollouts."""
 
 from __future__ import annotations
 
@@ -13,37 +13,37 @@ from recipes.config.store import ConfigStore
 from recipes.console.confirmation import ask
 from recipes.console.diff import compare
 from recipes.console.formatting import many, readable
-from recipes.console.jsontext import lay_out
+from recipes.console.jsontext import pretty_print
 from recipes.console.pagination import paged
-from recipes.console.request_context import Done, Follow, Page, Visit
+from recipes.console.request_context import Done, Page, RequestContext, WatchTarget
 from recipes.console.urls import RequestError
 from recipes.inventory.configurations import configurations
 
 VERSIONS = 20
 IN_USE_MAX = 3
-"""Documents that a page shows besides the active one, if processes rejected that."""
+"""The maximum number of fallback documents shown when processes rejected the active version."""
 
 REFUSAL_SECONDS = 1.0
-"""How long instances are given to refuse a version before the page goes on."""
+"""How long to wait for instances to reject a new version before redirecting."""
 
 
-async def show(visit: Visit) -> Page:
+async def show(ctx: RequestContext) -> Page:
     """Show all configurations, or one with its history."""
-    key = visit.query.text("key")
+    key = ctx.query.text("key")
     if not key:
-        found, is_complete = await configurations(visit.recipes, counted=visit.monitor.counts_quickly)
-        rows, pager = paged(visit, found)
+        found, is_complete = await configurations(ctx.recipes, counted=ctx.monitor.counts_quickly)
+        rows, pager = paged(ctx, found)
         listed = {"found": rows, "pager": pager, "is_complete": is_complete}
         return Page("configurations.html", "Configurations", listed, every=30.0)
-    store = store_of(visit)
+    store = store_of(ctx)
     current, history, staged, refusals = await asyncio.gather(
         store.current(), store.history(limit=VERSIONS), store.staged(), store.refusals()
     )
     details: dict[str, object] = {
         "key": key,
-        "is_tree": visit.query.text("tree"),
+        "is_tree": ctx.query.text("tree"),
         "current": current,
-        "document": None if current is None else lay_out(store.show(current)),
+        "document": None if current is None else pretty_print(store.show(current)),
         "history": history,
         "staged": staged,
         "rejections": _rejections(refusals),
@@ -52,16 +52,16 @@ async def show(visit: Visit) -> Page:
         "lines": None,
     }
     if staged is not None and current is not None:
-        details["lines"] = compare(lay_out(current.document), lay_out(staged.document))
-    old = visit.query.number("old")
+        details["lines"] = compare(pretty_print(current.document), pretty_print(staged.document))
+    old = ctx.query.number("old")
     if old:
         try:
-            before, after = await asyncio.gather(store.version(old), store.version(visit.query.number("new")))
+            before, after = await asyncio.gather(store.version(old), store.version(ctx.query.number("new")))
         except LookupError as error:
             raise RequestError(str(error.args[0]), 404) from None
-        details["compared"] = compare(lay_out(store.show(before)), lay_out(store.show(after)))
+        details["compared"] = compare(pretty_print(store.show(before)), pretty_print(store.show(after)))
         details["before"], details["after"] = before, after
-    return Page("configuration.html", key, details, follows(visit, key))
+    return Page("configuration.html", key, details, follows(ctx, key))
 
 
 def _rejections(refusals: Sequence[ConfigRefusal]) -> dict[tuple[int, int | None, str], Counter[str]]:
@@ -76,63 +76,63 @@ async def _in_use(store: ConfigStore, refusals: Sequence[ConfigRefusal]) -> dict
     """Return the documents that processes use instead of the active one, by version."""
     versions = Counter(one.using for one in refusals if one.using).most_common(IN_USE_MAX)
     kept = await asyncio.gather(*(store._kept(version) for version, _ in versions))
-    return {entry.version: lay_out(store.show(entry)) for entry in kept if entry is not None}
+    return {entry.version: pretty_print(store.show(entry)) for entry in kept if entry is not None}
 
 
-def follows(visit: Visit, key: str) -> tuple[Follow, ...]:
-    """Return what to watch for a configuration and all that stands beside it."""
-    if visit.query.text("tree"):
-        return visit.below(f"{key}/"), visit.below(f"{key}@")
-    return Follow(visit.below(key).key, prefix=False), visit.below(f"{key}@")
+def follows(ctx: RequestContext, key: str) -> tuple[WatchTarget, ...]:
+    """Return the watch targets for a configuration and its auxiliary keys."""
+    if ctx.query.text("tree"):
+        return ctx.below(f"{key}/"), ctx.below(f"{key}@")
+    return WatchTarget(ctx.below(key).key, prefix=False), ctx.below(f"{key}@")
 
 
-def store_of(visit: Visit) -> ConfigStore:
-    """Return the configuration that the address names.
+def store_of(ctx: RequestContext) -> ConfigStore:
+    """Return the store of the configuration named in the URL.
 
     Raises:
-        RequestError: the key cannot be one.
+        RequestError: The key is not a valid configuration key.
     """
-    key, is_tree = visit.query.text("key"), bool(visit.query.text("tree"))
+    key, is_tree = ctx.query.text("key"), bool(ctx.query.text("tree"))
     try:
-        return ConfigStore(visit.recipes, key, tree=is_tree, format=None if is_tree else format_of(key))
+        return ConfigStore(ctx.recipes, key, tree=is_tree, format=None if is_tree else format_of(key))
     except ValueError as error:
         raise RequestError(str(error)) from None
 
 
-def who(visit: Visit) -> str:
-    """Return who makes a change, for the history."""
-    return visit.visitor.user or f"{author()} in the console"
+def who(ctx: RequestContext) -> str:
+    """Return the author to record in the history."""
+    return ctx.session.user or f"{author()} in the console"
 
 
-def address_of(visit: Visit, path: str = "/configurations", **more: int) -> str:
-    """Return the address of the configuration's page."""
-    return visit.link(path, key=visit.query.text("key"), tree=visit.query.text("tree"), **more)
+def address_of(ctx: RequestContext, path: str = "/configurations", **more: int) -> str:
+    """Return the URL of the configuration's page."""
+    return ctx.link(path, key=ctx.query.text("key"), tree=ctx.query.text("tree"), **more)
 
 
-async def told(visit: Visit, version: int, done: str) -> Done:
-    """Return what was done, and who of the instances refuses it."""
-    refusals = await store_of(visit).wait_refusals(version, seconds=REFUSAL_SECONDS)
-    text = f"{done} It is version {version}."
+async def publish_result(ctx: RequestContext, version: int, done: str) -> Done:
+    """Return the success message, including any rejections by instances."""
+    refusals = await store_of(ctx).wait_refusals(version, seconds=REFUSAL_SECONDS)
+    text = f"{done} This is version {version}."
     if refusals:
         text += f" It was rejected by {many(len(refusals), 'process', 'processes')}: {refusals[0].reason}"
-    return Done(text, address_of(visit))
+    return Done(text, address_of(ctx))
 
 
-async def change(visit: Visit) -> Page | Done:
-    """End a staged release: give it to all, or withdraw it."""
-    store = store_of(visit)
+async def change(ctx: RequestContext) -> Page | Done:
+    """Promote or abort a canary rollout."""
+    store = store_of(ctx)
     name = readable(store.key)
-    if visit.form.text("do") == "promote":
+    if ctx.form.text("do") == "promote":
         question = ask(
-            visit,
-            f"Give the staged release of {name} to all instances?",
-            "Every instance takes it over within a moment.",
-            button="Give it to all",
+            ctx,
+            f"Promote the canary rollout of {name} to all instances?",
+            "Every instance applies it almost immediately.",
+            button="Promote to all",
         )
         if question is not None:
             return question
-        return await told(visit, await store.promote(who=who(visit)), "It is promoted to all instances.")
-    if visit.form.text("do") == "abort":
-        await store.abort(who=who(visit))
-        return Done("The staged release is withdrawn. Its instances go back to what all others use.", address_of(visit))
-    raise RequestError("Nothing says what is to be done.")
+        return await publish_result(ctx, await store.promote(who=who(ctx)), "Promoted to all instances.")
+    if ctx.form.text("do") == "abort":
+        await store.abort(who=who(ctx))
+        return Done("The canary rollout was aborted. Its instances return to the active version.", address_of(ctx))
+    raise RequestError("Missing or unknown action.")

@@ -1,7 +1,7 @@
-"""Writing and deleting one key: first what will happen is shown, then it is done, if nobody changed the key meanwhile.
+"""Pages that edit or delete one key, with a preview and a compare-and-swap.
 
-Each step is a form that carries what was typed and the revision that was read, so nothing is kept on the server, and
-two people who edit the same key see each other's change before they overwrite it.
+Each form carries the input and the revision that was read, so the server keeps no state. Concurrent editors see each
+other's change before they overwrite it.
 """
 
 from __future__ import annotations
@@ -16,26 +16,25 @@ from recipes.config.reader import ConfigReader
 from recipes.console import values
 from recipes.console.diff import compare_values
 from recipes.console.formatting import readable
-from recipes.console.jsontext import STYLES, lay_out, put_together, style_of
-from recipes.console.request_context import Done, Follow, Page, Visit
+from recipes.console.jsontext import STYLES, pretty_print, style_of, to_single_line
+from recipes.console.request_context import Done, Page, RequestContext, WatchTarget
 from recipes.console.urls import RequestError
 from recipes.errors import CompactedError, ConfigInvalidError
 
 VALUE_BYTES_MAX = 1_500_000
-"""What a request to the cluster can hold, unless its members are told otherwise."""
+"""The cluster's default request size limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """What somebody wants to write.
+    """A pending edit.
 
     Attributes:
         key: The key.
-        value: Its new value.
-        seen: The revision of the version that it is to replace, 0 for a new key.
-        form: How the value is edited: ``text``; ``windows``, text whose lines end as on Windows; ``bytes``, as
-            hexadecimal numbers; or a style of :mod:`recipes.console.jsontext`, for a document in one line that is laid
-            out to be edited.
+        value: The new value.
+        seen: The mod revision of the version to replace, or 0 for a new key.
+        form: The editing mode: ``text``, ``windows`` (CRLF line endings), ``bytes`` (hex), or a style of
+            :mod:`recipes.console.jsontext` for single-line JSON that is pretty-printed for editing.
     """
 
     key: bytes
@@ -45,7 +44,7 @@ class Draft:
 
     @classmethod
     def of(cls, key: bytes, value: bytes, seen: int) -> Draft:
-        """Return a draft that begins with a value."""
+        """Return a draft of an existing value, detecting the editing mode."""
         if not values.show(value, key).can_edit:
             return cls(key, value, seen, "bytes")
         form = "windows" if b"\r\n" in value else style_of(value.decode()) or "text"
@@ -57,80 +56,80 @@ class Draft:
         if self.form == "bytes":
             return self.value.hex(" ")
         text = self.value.decode("utf-8", "replace")
-        return lay_out(text) if self.form in STYLES else text
+        return pretty_print(text) if self.form in STYLES else text
 
 
-async def show(visit: Visit) -> Page:
-    """Show the form; with ``back``, the comparison with an older version that is to be put back."""
-    query = visit.query
+async def show(ctx: RequestContext) -> Page:
+    """Show the edit form. With ``back``, show the diff for reverting to that revision."""
+    query = ctx.query
     key = query.raw("key")
     if not key:
-        return _form(visit, Draft(b"", b"", 0))
-    current = await visit.kv.get(key)
+        return _form(ctx, Draft(b"", b"", 0))
+    current = await ctx.kv.get(key)
     now_at = current.mod_revision if current else 0
     if query.number("back"):
-        old = await visit.kv.get(key, revision=query.number("back"))
+        old = await ctx.kv.get(key, revision=query.number("back"))
         value = old.value if old else b""
-        return await _review(visit, Draft.of(key, value, now_at), current)
+        return await _review(ctx, Draft.of(key, value, now_at), current)
     seen = query.number("at") or now_at
-    if seen != now_at:  # the page was opened a while ago, and somebody looks whether it is still current
+    if seen != now_at:  # a live update of an open form: keep showing the version being edited
         try:
-            current = await visit.kv.get(key, revision=seen)
+            current = await ctx.kv.get(key, revision=seen)
         except CompactedError:
             seen = now_at
-    return _form(visit, Draft.of(key, current.value if current else b"", seen), now_at=now_at)
+    return _form(ctx, Draft.of(key, current.value if current else b"", seen), now_at=now_at)
 
 
-def _form(visit: Visit, draft: Draft, problem: str = "", now_at: int | None = None) -> Page:
+def _form(ctx: RequestContext, draft: Draft, problem: str = "", now_at: int | None = None) -> Page:
     title = f"Edit {readable(draft.key)}" if draft.key else "New key"
     details = {
         "draft": draft,
         "problem": problem,
-        "below": visit.query.raw("below"),
-        "name": visit.form.text("name"),
+        "below": ctx.query.raw("below"),
+        "name": ctx.form.text("name"),
         "has_changed": now_at not in (None, draft.seen),
     }
-    follows = (Follow(draft.key, prefix=False),) if draft.key else ()
+    follows = (WatchTarget(draft.key, prefix=False),) if draft.key else ()
     return Page("edit.html", title, details, follows)
 
 
-async def change(visit: Visit) -> Page | Done:
-    """Take the next step with what was typed: back to the form, on to the comparison, or write."""
-    form = visit.form
-    key = visit.query.raw("key") or to_bytes(form.text("name"))
+async def change(ctx: RequestContext) -> Page | Done:
+    """Handle the form: return to editing, show the diff, or write the key."""
+    form = ctx.form
+    key = ctx.query.raw("key") or to_bytes(form.text("name"))
     try:
-        draft = _typed(visit, key)
+        draft = _typed(ctx, key)
     except ValueError as error:
-        raise RequestError(f"These are no hexadecimal numbers: {error}") from None
+        raise RequestError(f"Invalid hexadecimal value: {error}") from None
     if not key:
-        return _form(visit, draft, "Give the key a name.")
+        return _form(ctx, draft, "Enter a name for the key.")
     if len(draft.value) > VALUE_BYTES_MAX:
-        return _form(visit, draft, "The value is too large: the cluster takes 1.5 MB at most.")
+        return _form(ctx, draft, "The value is too large: the limit is 1.5 MB.")
     if form.text("step") == "edit":
-        return _form(visit, draft)
-    current = await visit.kv.get(key)
+        return _form(ctx, draft)
+    current = await ctx.kv.get(key)
     if form.text("step") != "write" or draft.seen != (current.mod_revision if current else 0):
-        return await _review(visit, draft, current)
+        return await _review(ctx, draft, current)
     put = Put(key, draft.value, lease=current.lease_id if current else 0)
-    if not await visit.kv.txn(when=[ModRevision(key) == draft.seen], then=[put]):
-        return await _review(visit, draft, await visit.kv.get(key))
-    return Done(f"{readable(key)} is written.", visit.link("/keys", key=key))
+    if not await ctx.kv.txn(when=[ModRevision(key) == draft.seen], then=[put]):
+        return await _review(ctx, draft, await ctx.kv.get(key))
+    return Done(f"Saved {readable(key)}.", ctx.link("/keys", key=key))
 
 
-def _typed(visit: Visit, key: bytes) -> Draft:
-    """Return what the form holds."""
-    form = visit.form
+def _typed(ctx: RequestContext, key: bytes) -> Draft:
+    """Parse the submitted form."""
+    form = ctx.form
     how = form.text("form", "text")
     if how == "bytes":
         return Draft(key, bytes.fromhex(form.text("value")), form.number("seen"), how)
-    text = form.text("value").replace("\r\n", "\n")  # browsers send each line end so, whatever it was
+    text = form.text("value").replace("\r\n", "\n")  # browsers submit all line endings as CRLF
     if how in STYLES:
-        text = put_together(text, how)
+        text = to_single_line(text, how)
     return Draft(key, to_bytes(text.replace("\n", "\r\n") if how == "windows" else text), form.number("seen"), how)
 
 
-async def _review(visit: Visit, draft: Draft, current: KeyValue | None) -> Page:
-    """Show what will change, and what speaks against it."""
+async def _review(ctx: RequestContext, draft: Draft, current: KeyValue | None) -> Page:
+    """Show the diff and any validation warnings."""
     old = current.value if current else None
     mod_revision = current.mod_revision if current else 0
     details = {
@@ -140,15 +139,15 @@ async def _review(visit: Visit, draft: Draft, current: KeyValue | None) -> Page:
         "is_same": old == draft.value,
         "has_changed": draft.seen != mod_revision,
         "now_at": mod_revision,
-        "objections": await objections(visit, draft, old),
+        "warnings": await validation_warnings(ctx, draft, old),
     }
     return Page(
         "review.html", f"Write {readable(draft.key)}?", details, status=409 if draft.seen != mod_revision else 200
     )
 
 
-async def objections(visit: Visit, draft: Draft, old: bytes | None) -> list[str]:
-    """Return what speaks against a new value."""
+async def validation_warnings(ctx: RequestContext, draft: Draft, old: bytes | None) -> list[str]:
+    """Return the validation warnings for a new value."""
     found = []
     text = None if draft.form == "bytes" else draft.value.decode("utf-8", "replace")
     kind = values.show(old or b"", draft.key).kind
@@ -158,31 +157,31 @@ async def objections(visit: Visit, draft: Draft, old: bytes | None) -> list[str]
         try:
             read_document(text, format)
         except ValueError as error:
-            found.append(f"This is no {format.upper()} any more: {error}.")
+            found.append(f"The value is no longer valid {format.upper()}: {error}.")
     if text is not None and not draft.key.endswith(b"/") and not found:
         try:
-            report = await ConfigReader(visit.kv, readable(draft.key)).check(text)
+            report = await ConfigReader(ctx.kv, readable(draft.key)).check(text)
         except ConfigInvalidError:
             return found
         if report.has_schema:
-            found += [f"Programs would refuse it: {problem}." for problem in report.problems]
-            found += [f"{name} is no field that programs know." for name in report.unknown_fields]
+            found += [f"Applications would reject it: {problem}." for problem in report.problems]
+            found += [f"Unknown field {name}." for name in report.unknown_fields]
     return found
 
 
-async def show_delete(visit: Visit) -> Page:
+async def show_delete(ctx: RequestContext) -> Page:
     """Ask whether to delete a key."""
-    key = visit.query.raw("key")
-    current = await visit.kv.get(key)
+    key = ctx.query.raw("key")
+    current = await ctx.kv.get(key)
     if current is None:
         raise RequestError(f"{readable(key)} does not exist.", 404)
     details = {"key": key, "current": current, "shown": values.show(current.value, key)}
     return Page("delete.html", f"Delete {readable(key)}?", details)
 
 
-async def delete(visit: Visit) -> Page | Done:
-    """Delete a key, if it is still as it was shown."""
-    key = visit.query.raw("key")
-    if await visit.kv.txn(when=[ModRevision(key) == visit.form.number("seen")], then=[Delete(key)]):
-        return Done(f"{readable(key)} is deleted. Its history can bring it back.", visit.link("/keys", key=key))
-    return await show_delete(visit)
+async def delete(ctx: RequestContext) -> Page | Done:
+    """Delete a key unless it has changed since it was shown."""
+    key = ctx.query.raw("key")
+    if await ctx.kv.txn(when=[ModRevision(key) == ctx.form.number("seen")], then=[Delete(key)]):
+        return Done(f"Deleted {readable(key)}. You can restore it from its history.", ctx.link("/keys", key=key))
+    return await show_delete(ctx)

@@ -1,4 +1,4 @@
-"""All keys: the tree, open down to what was chosen, and one key with its value and its history."""
+"""The key browser: a tree expanded to the selection, and the selected key's value and history."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ from recipes.client.client import Client
 from recipes.console import diff, values
 from recipes.console.formatting import readable
 from recipes.console.pages.users import own_permissions
-from recipes.console.request_context import Follow, Page, Visit
+from recipes.console.request_context import Page, RequestContext, WatchTarget
 from recipes.console.revision_ages import written_when
 from recipes.console.versions import Version, read_versions
 from recipes.errors import ClientError
 from recipes.inventory.tree import Entry, Level, read_level, read_level_with
 
 TREE_SECONDS = 3.0
-"""How often the tree is read again while somebody looks."""
+"""The refresh interval of the tree."""
 
-GLIMPSE_CHARS = 80
-GLIMPSE_BYTES_MAX = 20_000
-"""Larger values are not compared for a list."""
+PREVIEW_CHARS = 80
+PREVIEW_BYTES_MAX = 20_000
+"""Larger values are not diffed for the history's previews."""
 
 
-async def show(visit: Visit) -> Page:
-    """Show the tree, and what was chosen in it."""
-    key = visit.query.raw("key")
-    below = visit.query.raw("below") or key[: key.rfind(b"/") + 1]
-    levels = await _read_path(visit, below, key)
+async def show(ctx: RequestContext) -> Page:
+    """Show the tree and the selected key or folder."""
+    key = ctx.query.raw("key")
+    below = ctx.query.raw("below") or key[: key.rfind(b"/") + 1]
+    levels = await _read_path(ctx, below, key)
     shared = {"levels": levels, "key": key, "below": below, "steps": steps(key or below)}
     if key:
-        details = await _read_key(visit, key)
-        follows = (Follow(key, prefix=False),)
+        details = await _read_key(ctx, key)
+        follows = (WatchTarget(key, prefix=False),)
         return Page("key.html", _title(key), {**shared, **details}, follows, every=TREE_SECONDS)
     return Page("keys.html", _title(below) or "Keys", shared, every=TREE_SECONDS)
 
@@ -45,7 +45,7 @@ def _title(key: bytes) -> str:
 
 
 def steps(key: bytes) -> list[tuple[bytes, bytes]]:
-    """Return the folders above a key, each with its name.
+    """Return the prefix and name of each parent folder of a key.
 
     >>> steps(b"a/b/c")
     [(b'a/', b'a'), (b'a/b/', b'b')]
@@ -54,28 +54,28 @@ def steps(key: bytes) -> list[tuple[bytes, bytes]]:
     return [(b"/".join(parts[: place + 1]) + b"/", part) for place, part in enumerate(parts)]
 
 
-async def _read_path(visit: Visit, below: bytes, key: bytes) -> dict[bytes, Level]:
-    """Return the levels from the top down to a folder, by prefix, each with the part that leads on to a key in it."""
+async def _read_path(ctx: RequestContext, below: bytes, key: bytes) -> dict[bytes, Level]:
+    """Return the levels from the root down to a folder, by prefix, each paged to show the next path segment."""
     prefixes = list(dict.fromkeys([b"", *(prefix for prefix, _ in steps(below)), below]))
     inside = dict(zip(prefixes, [*prefixes[1:], key], strict=True))
-    counted = visit.monitor.counts_quickly
+    counted = ctx.monitor.counts_quickly
 
     async def read(prefix: bytes) -> Level:
-        start = visit.query.raw("from") if prefix == below else b""
+        start = ctx.query.raw("from") if prefix == below else b""
         try:
             if inside[prefix] and not start:
-                return await read_level_with(visit.kv, prefix, inside[prefix], counted=counted)
-            return await read_level(visit.kv, prefix, start=start, counted=counted)
+                return await read_level_with(ctx.kv, prefix, inside[prefix], counted=counted)
+            return await read_level(ctx.kv, prefix, start=start, counted=counted)
         except ClientError as error:
-            if error.code != Code.PERMISSION_DENIED or not visit.visitor.user:
+            if error.code != Code.PERMISSION_DENIED or not ctx.session.user:
                 raise
-        return permitted_level(prefix, await own_permissions(visit))
+        return permitted_level(prefix, await own_permissions(ctx))
 
     return dict(zip(prefixes, await asyncio.gather(*map(read, prefixes)), strict=True))
 
 
 def permitted_level(below: bytes, permissions: Sequence[Permission]) -> Level:
-    """Return the parts of a level that somebody may read who may not read all of it.
+    """Build a level from the user's permissions, for users who may not list all of it.
 
     >>> app, one = Permission("read", b"team/app/", b"team/app0"), Permission("readwrite", b"team/x")
     >>> [entry.name for entry in permitted_level(b"", [app, one]).entries]
@@ -89,17 +89,17 @@ def permitted_level(below: bytes, permissions: Sequence[Permission]) -> Level:
     return Level(below, tuple(Entry(key, key[len(below) :], is_range=bool(starts[key])) for key in sorted(starts)))
 
 
-async def _read_key(visit: Visit, key: bytes) -> dict[str, object]:
-    """Return what there is to say about a key."""
-    query = visit.query
-    found = await visit.kv.range(key)
+async def _read_key(ctx: RequestContext, key: bytes) -> dict[str, object]:
+    """Return the template values for a key."""
+    query = ctx.query
+    found = await ctx.kv.range(key)
     current = found.first
     revision = query.number("revision") or found.revision
     versions, left = await asyncio.gather(
-        read_versions(visit.kv, key, revision=query.number("until") or found.revision),
-        lease_left(visit.kv, current.lease_id if current else 0),
+        read_versions(ctx.kv, key, revision=query.number("until") or found.revision),
+        lease_left(ctx.kv, current.lease_id if current else 0),
     )
-    chosen = current if revision >= found.revision else await visit.kv.get(key, revision=revision)
+    chosen = current if revision >= found.revision else await ctx.kv.get(key, revision=revision)
     details: dict[str, object] = {
         "current": current,
         "item": chosen,
@@ -107,14 +107,14 @@ async def _read_key(visit: Visit, key: bytes) -> dict[str, object]:
         "shown": None if chosen is None else values.show(chosen.value, key),
         "lease": left,
         "versions": versions,
-        "since": await written_when(visit, [version.revision for version in versions.found]),
-        "glimpses": _glimpses(key, versions.found),
+        "since": await written_when(ctx, [version.revision for version in versions.found]),
+        "previews": _previews(key, versions.found),
         "now": time.time(),
         "compared": None,
     }
     old, new = query.number("old"), query.number("new")
     if old and new:
-        before, after = await asyncio.gather(visit.kv.get(key, revision=old), visit.kv.get(key, revision=new))
+        before, after = await asyncio.gather(ctx.kv.get(key, revision=old), ctx.kv.get(key, revision=new))
         details["compared"] = diff.compare_values(before.value if before else None, after.value if after else None, key)
         details["old"], details["new"] = old, new
     else:
@@ -122,17 +122,17 @@ async def _read_key(visit: Visit, key: bytes) -> dict[str, object]:
     return details
 
 
-def _glimpses(key: bytes, versions: Sequence[Version]) -> dict[int, str]:
-    """Return the first new line of each version, or the first line of those that have nothing to compare with."""
+def _previews(key: bytes, versions: Sequence[Version]) -> dict[int, str]:
+    """Return a preview of each version: its first added line, or its first line if there is no diff."""
     found = {}
     for place, version in enumerate(versions):
         value = version.value or b""
         before = versions[place + 1].value if place + 1 < len(versions) else None
-        small = len(value) + len(before or b"") < GLIMPSE_BYTES_MAX
+        small = len(value) + len(before or b"") < PREVIEW_BYTES_MAX
         lines = diff.compare_values(before, value, key) if before and small else []
         new = next((line.text for line in lines if line.sign == "+"), "")
-        text = new or value[:GLIMPSE_BYTES_MAX].decode(errors="replace")
-        found[version.revision] = text.strip().partition("\n")[0].rstrip()[:GLIMPSE_CHARS]
+        text = new or value[:PREVIEW_BYTES_MAX].decode(errors="replace")
+        found[version.revision] = text.strip().partition("\n")[0].rstrip()[:PREVIEW_CHARS]
     return found
 
 
@@ -142,7 +142,7 @@ def _newest_two(versions: Sequence[Version]) -> tuple[int, int]:
 
 
 async def lease_left(client: Client, lease: int) -> tuple[int, int] | None:
-    """Return the seconds that a lease has left and those it is renewed for; None for no lease."""
+    """Return a lease's remaining and granted TTL in seconds, or None for lease 0."""
     if not lease:
         return None
     answer = await client.rpc.lease.time_to_live(rpc_pb2.LeaseTimeToLiveRequest(ID=lease))

@@ -1,7 +1,7 @@
-"""Locks, elections, semaphores and read-write locks: who holds, and who waits.
+"""Pages that show the holders and waiters of locks, elections, semaphores and read-write locks.
 
-The visitor's survey knows their keys. What recipes use inside, such as the queue of consumers that wait for work, is
-left out: it shows on the pages of those recipes.
+The keys come from the session's live catalog. Locks that other recipes use internally, such as a queue's idle
+consumers, appear on those recipes' pages instead.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from recipes.client.txn import CreateRevision, Delete, Get
 from recipes.console.confirmation import ask
 from recipes.console.formatting import readable
 from recipes.console.pagination import paged
-from recipes.console.request_context import Done, Page, Visit
+from recipes.console.request_context import Done, Page, RequestContext
 from recipes.console.revision_ages import ages
 from recipes.console.urls import RequestError
 from recipes.inventory.catalog import Catalog
@@ -24,25 +24,25 @@ from recipes.inventory.locks import GETS_MAX, Contender, Queue, queues, read_que
 from recipes.locks.keys import PERMITS, READERS, SIZE, WRITERS
 from recipes.locks.rwlock import holding
 
-LOOK_SECONDS = 2.0
-"""How often it is looked for new ones."""
+POLL_SECONDS = 2.0
+"""The polling interval for new locks."""
 
 FOLLOWED_MAX = 20
-"""So many locks show their changes at once, the others when it is looked again."""
+"""The number of locks that are watched. The others are updated by polling."""
 
 READ, WRITE, SEMAPHORE = f"/{READERS}", f"/{WRITERS}", f"/{PERMITS}"
-"""Behind the names of read-write locks and semaphores."""
+"""Suffixes of the wait queues of read-write locks and semaphores."""
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
-    """Something that one or several hold, while others wait.
+class LockState:
+    """The holders and waiters of a lock.
 
     Attributes:
-        name: Its name.
-        kind: ``lock``, which may be an election, ``read-write lock`` or ``semaphore``.
-        holders: Who holds it.
-        waiters: Who waits, in their order.
+        name: The lock's name.
+        kind: ``lock`` (which includes elections), ``read-write lock`` or ``semaphore``.
+        holders: The holders.
+        waiters: The waiters, in queue order.
     """
 
     name: str
@@ -51,35 +51,35 @@ class Held:
     waiters: tuple[Contender, ...]
 
 
-async def show(visit: Visit) -> Page:
-    """Show everything that is held, or one thing with all who want it."""
-    name = visit.query.text("lock")
+async def show(ctx: RequestContext) -> Page:
+    """Show all held locks, or one lock with all its contenders."""
+    name = ctx.query.text("lock")
     if name:
-        (held,) = await _held(visit.recipes, await queues(visit.recipes, f"{name}/")) or [Held(name, "lock", (), ())]
-        rows, pager = paged(visit, (*held.holders, *held.waiters))
-        values = {"held": held, "rows": rows, "pager": pager, "ages": await ages(visit, (one.token for one in rows))}
-        return Page("lock.html", name, values, (visit.below(f"{name}/"),), every=LOOK_SECONDS)
-    survey = await visit.visitor.survey.current()
-    survey.check()
-    found = _find(survey.catalog, visit.namespace)
-    sought = visit.query.text("find")
+        (held,) = await _held(ctx.recipes, await queues(ctx.recipes, f"{name}/")) or [LockState(name, "lock", (), ())]
+        rows, pager = paged(ctx, (*held.holders, *held.waiters))
+        values = {"held": held, "rows": rows, "pager": pager, "ages": await ages(ctx, (one.token for one in rows))}
+        return Page("lock.html", name, values, (ctx.below(f"{name}/"),), every=POLL_SECONDS)
+    live = await ctx.session.live.current()
+    live.check()
+    found = _find(live.catalog, ctx.namespace)
+    sought = ctx.query.text("find")
     names = sorted(base for base in found if sought in base)
-    chosen, pager = paged(visit, names)
+    chosen, pager = paged(ctx, names)
     keys = [key for base in chosen for key in found[base]]
-    shown = await _held(visit.recipes, await read_queues(visit.recipes, keys))
+    shown = await _held(ctx.recipes, await read_queues(ctx.recipes, keys))
     details = {
         "shown": shown,
         "pager": pager,
         "sought": sought,
         "any": bool(found),
-        "is_looking": not survey.tried.is_set(),
+        "is_looking": not live.tried.is_set(),
     }
-    follows = tuple(visit.below(f"{held.name}/") for held in shown[:FOLLOWED_MAX])
-    return Page("locks.html", "Locks", details, follows, every=LOOK_SECONDS)
+    follows = tuple(ctx.below(f"{held.name}/") for held in shown[:FOLLOWED_MAX])
+    return Page("locks.html", "Locks", details, follows, every=POLL_SECONDS)
 
 
 def _find(catalog: Catalog, namespace: str) -> dict[str, list[bytes]]:
-    """Return the keys of all contenders in a namespace, by the name of what they want."""
+    """Return the keys of all contenders in a namespace, by lock name."""
     found = {}
     for lock in catalog.all(RecipeKind.LOCK):
         if lock.name.startswith(namespace):
@@ -89,7 +89,7 @@ def _find(catalog: Catalog, namespace: str) -> dict[str, list[bytes]]:
 
 
 def _base(name: str) -> tuple[str, str]:
-    """Return what the name of a queue belongs to, and its kind.
+    """Return the name and kind of the lock that a wait queue belongs to.
 
     >>> _base("db/read"), _base("api/permits"), _base("jobs/nightly")
     (('db', 'read-write lock'), ('api', 'semaphore'), ('jobs/nightly', 'lock'))
@@ -100,8 +100,8 @@ def _base(name: str) -> tuple[str, str]:
     return name, "lock"
 
 
-async def _held(client: Client, found: Sequence[Queue]) -> list[Held]:
-    """Return what some queues belong to, each with its holders."""
+async def _held(client: Client, found: Sequence[Queue]) -> list[LockState]:
+    """Group wait queues by lock and determine the holders."""
     names = [queue.name.removesuffix(SEMAPHORE) for queue in found if queue.name.endswith(SEMAPHORE)]
     sizes: dict[str, int] = {}
     for start in range(0, len(names), GETS_MAX):
@@ -116,7 +116,7 @@ async def _held(client: Client, found: Sequence[Queue]) -> list[Held]:
     return [_joined(name, parts, sizes) for name, parts in by_name.items()]
 
 
-def _joined(name: str, parts: Sequence[Queue], sizes: Mapping[str, int]) -> Held:
+def _joined(name: str, parts: Sequence[Queue], sizes: Mapping[str, int]) -> LockState:
     kind = _base(parts[0].name)[1]
     everybody = sorted((one for part in parts for one in part.contenders), key=lambda one: one.token)
     if kind == "read-write lock":
@@ -124,29 +124,29 @@ def _joined(name: str, parts: Sequence[Queue], sizes: Mapping[str, int]) -> Held
         count = holding([to_bytes(one.key).startswith(writers) for one in everybody])
     else:
         count = sizes.get(name, 1)
-    return Held(name, kind, tuple(everybody[:count]), tuple(everybody[count:]))
+    return LockState(name, kind, tuple(everybody[:count]), tuple(everybody[count:]))
 
 
-async def change(visit: Visit) -> Page | Done:
-    """Take a lock from who holds it, or a place from who waits."""
-    key, token = visit.form.raw("key"), visit.form.number("token")
-    name = visit.query.text("lock")
+async def change(ctx: RequestContext) -> Page | Done:
+    """Force-release a lock, or remove a waiter."""
+    key, token = ctx.form.raw("key"), ctx.form.number("token")
+    name = ctx.query.text("lock")
     if not token or not key.startswith(to_bytes(name)):
-        raise RequestError("Nothing says whose place is to be taken away.")
-    if "waits" in visit.form:
-        gone = await visit.recipes.txn(when=[CreateRevision(key) == token], then=[Delete(key)])
-        text = "It waits no longer, and its program is told." if gone else "It did not wait any more."
-        return Done(text, visit.link("/locks", lock=to_bytes(name)))
+        raise RequestError("Missing or invalid holder or waiter.")
+    if "waits" in ctx.form:
+        gone = await ctx.recipes.txn(when=[CreateRevision(key) == token], then=[Delete(key)])
+        text = "The waiter was removed, and its process is notified." if gone else "The waiter had already left."
+        return Done(text, ctx.link("/locks", lock=to_bytes(name)))
     question = ask(
-        visit,
-        f"Take {readable(name)} away?",
-        "Whoever has it is told that it is lost, and the next in line gets it. What is under way may go on for a "
-        "moment: only what it writes under its token is refused.",
-        button="Take it away",
+        ctx,
+        f"Force-release {readable(name)}?",
+        "The holder is notified that it lost the lock, and the next waiter acquires it. Work in progress may "
+        "continue briefly: only writes guarded by its fencing token are rejected.",
+        button="Force release",
         name=name,
     )
     if question is not None:
         return question
-    taken = await visit.recipes.txn(when=[CreateRevision(key) == token], then=[Delete(key)])
-    text = f"{readable(name)} is taken away." if taken else f"{readable(name)}: that place was given up already."
-    return Done(text, visit.link("/locks", lock=to_bytes(name)))
+    taken = await ctx.recipes.txn(when=[CreateRevision(key) == token], then=[Delete(key)])
+    text = f"Released {readable(name)}." if taken else f"{readable(name)} was already released."
+    return Done(text, ctx.link("/locks", lock=to_bytes(name)))

@@ -1,4 +1,4 @@
-"""The first page: how the cluster is, and what needs attention first."""
+"""The overview page: alerts and cluster health."""
 
 from __future__ import annotations
 
@@ -6,57 +6,52 @@ import asyncio
 import time
 from collections.abc import Sequence
 
+from recipes._base.lifecycle import first_of
 from recipes.console import charts
-from recipes.console.cluster_alerts import Concern, concerns, worst_first
-from recipes.console.monitor import INTERVAL_SECONDS, SAMPLES_MAX, Reading
-from recipes.console.recipe_alerts import NAMESPACES_MAX, application_concerns, summary
-from recipes.console.request_context import Page, Visit
+from recipes.console.cluster_alerts import Alert, alerts, worst_first
+from recipes.console.monitor import INTERVAL_SECONDS, SAMPLES_MAX, MemberState
+from recipes.console.recipe_alerts import NAMESPACES_MAX, recipe_alerts, summary
+from recipes.console.request_context import Page, RequestContext
 from recipes.errors import ClientError
 from recipes.inventory import space
 
 EVERY_SECONDS = 0.75
-"""How soon the page is rendered again. What it shows is in memory."""
+"""The refresh interval. It can be short because the data is in memory."""
 
-CONCERNS_MAX = 50
-"""Concerns that are shown, the worst first."""
-
-
-async def show(visit: Visit) -> Page:
-    """Show what needs attention, what applications keep, the members, and the last ten minutes."""
-    reading = asyncio.create_task(_read(visit))
-    outage = asyncio.create_task(visit.monitor.silence.wait())
-    try:
-        await asyncio.wait((reading, outage), return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        reading.cancel()
-        outage.cancel()
-        await asyncio.wait((reading, outage))
-    # A read that began just before an outage would wait for its deadline; the next one asks the cluster nothing.
-    return await _read(visit) if reading.cancelled() else reading.result()
+ALERTS_MAX = 50
+"""The maximum number of alerts shown, most severe first."""
 
 
-async def _read(visit: Visit) -> Page:
-    monitor = visit.monitor
+async def show(ctx: RequestContext) -> Page:
+    """Show alerts, a summary of the recipes in use, the members and ten minutes of charts."""
+    reading = asyncio.create_task(_read(ctx))
+    await first_of(reading, ctx.monitor.outage.wait())
+    # A read that started just before an outage would block until its deadline. A new read skips the cluster.
+    return await _read(ctx) if reading.cancelled() else reading.result()
+
+
+async def _read(ctx: RequestContext) -> Page:
+    monitor = ctx.monitor
     monitor.check()
-    readings = await monitor.with_upkeep()
-    found = concerns(readings, monitor.alarms, monitor.healing)
+    readings = await monitor.with_metrics()
+    found = alerts(readings, monitor.alarms, monitor.healing)
     kept, is_looking = {}, False
     if monitor.leader is not None:
-        found += await _uncompacted(visit, readings)
-        survey = await visit.visitor.survey.current()
-        found = worst_first((*found, *application_concerns(survey, visit.namespace, time.time())))
-        kept = {} if survey.problem else summary(survey.catalog, visit.namespace)
-        is_looking = not survey.tried.is_set()
+        found += await _uncompacted(ctx, readings)
+        live = await ctx.session.live.current()
+        found = worst_first((*found, *recipe_alerts(live, ctx.namespace, time.time())))
+        kept = {} if live.problem else summary(live.catalog, ctx.namespace)
+        is_looking = not live.tried.is_set()
     samples = list(monitor.samples)
     seconds = INTERVAL_SECONDS * SAMPLES_MAX
     changes = charts.rates([(sample.at, sample.revision) for sample in samples])
-    answers = [(sample.at, sample.answer_seconds) for sample in samples]
+    answers = [(sample.at, sample.response_seconds) for sample in samples]
     sizes = [(sample.at, float(sample.size_bytes)) for sample in samples]
     statuses = monitor.statuses
     fullest = max(statuses, key=lambda status: status.db_size_bytes, default=None)
     values = {
-        "concerns": found,
-        "concerns_max": CONCERNS_MAX,
+        "alerts": found,
+        "alerts_max": ALERTS_MAX,
         "kept": list(kept.items()),
         "kept_max": NAMESPACES_MAX,
         "is_looking": is_looking,
@@ -73,16 +68,16 @@ async def _read(visit: Visit) -> Page:
     return Page("overview.html", "Overview", values, every=EVERY_SECONDS)
 
 
-async def _uncompacted(visit: Visit, readings: Sequence[Reading]) -> list[Concern]:
-    """Return a concern if nothing compacts the history. The leader's settings decide that."""
+async def _uncompacted(ctx: RequestContext, readings: Sequence[MemberState]) -> list[Alert]:
+    """Return an alert if the history is never compacted, which depends on the leader's settings."""
     for reading in readings:
         if (status := reading.status) is None or not status.is_leader:
             continue
         used, quota = status.db_size_in_use_bytes, status.db_size_quota_bytes
-        if revision := space.overdue_revision(status.revision, used, quota, reading.upkeep.space):
+        if revision := space.overdue_revision(status.revision, used, quota, reading.metrics.space):
             try:
-                await visit.kv.range("health", revision=revision, count_only=True, serializable=True)
-            except ClientError:  # compacted; or this user cannot find out
+                await ctx.kv.range("health", revision=revision, count_only=True, serializable=True)
+            except ClientError:  # compacted, or permission denied
                 break
-            return [Concern("warn", space.NEVER_COMPACTED, space.COMPACTION_ADVICE, "/members")]
+            return [Alert("warn", space.NEVER_COMPACTED, space.COMPACTION_ADVICE, "/members")]
     return []

@@ -1,6 +1,6 @@
-"""Publishing a configuration: the form, the comparison with what is in force, and then the new version.
+"""Pages that publish a configuration: the form, the diff against the active version, and the write.
 
-Nothing is kept on the server between the steps. A version that came into force meanwhile is not overwritten unseen.
+The server keeps no state between the steps. A version published concurrently is shown before it can be overwritten.
 """
 
 from __future__ import annotations
@@ -12,24 +12,24 @@ from recipes.config.schema import SchemaReport
 from recipes.config.store import ConfigStore
 from recipes.console.diff import compare
 from recipes.console.formatting import readable
-from recipes.console.jsontext import lay_out, put_together, style_of
-from recipes.console.pages.configurations import address_of, follows, store_of, told, who
-from recipes.console.request_context import Done, Page, Visit
+from recipes.console.jsontext import pretty_print, style_of, to_single_line
+from recipes.console.pages.configurations import address_of, follows, publish_result, store_of, who
+from recipes.console.request_context import Done, Page, RequestContext
 from recipes.console.urls import Query, RequestError
 from recipes.errors import ConfigConflictError, ConfigInvalidError
 
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """What somebody wants to publish.
+    """A pending configuration change.
 
     Attributes:
-        text: The document as it is edited.
-        style: How it is put together again, if it is stored in one line.
-        seen: The version that it is to replace, 0 for none.
-        why: The reason.
-        percent: The share of the instances that get it first, "" for all.
-        labels: Labels that they have, ``name=value``, "" for any.
+        text: The document as edited.
+        style: The JSON style to restore, if the document is stored as a single line.
+        seen: The version to replace, or 0.
+        why: The reason for the change.
+        percent: The percentage of instances in the canary rollout, or "" for all.
+        labels: ``name=value`` labels that select the instances, or "" for any.
     """
 
     text: str
@@ -41,7 +41,7 @@ class Draft:
 
     @classmethod
     def read(cls, form: Query) -> Draft:
-        """Return what a form holds."""
+        """Parse the submitted form."""
         text = form.text("document").replace("\r\n", "\n")
         texts = [form.text(name).strip() for name in ("why", "percent", "labels")]
         return cls(text, form.text("style"), form.number("seen"), *texts)
@@ -49,19 +49,19 @@ class Draft:
     @property
     def document(self) -> str:
         """The document as it is stored."""
-        return put_together(self.text, self.style) if self.style else self.text
+        return to_single_line(self.text, self.style) if self.style else self.text
 
     @property
     def is_staged(self) -> bool:
-        """Whether only some instances are to get it."""
+        """Whether this is a canary rollout."""
         return bool(self.percent or self.labels)
 
 
-async def show(visit: Visit) -> Page:
-    """Show the form, with the document in force or an older one."""
-    store = store_of(visit)
+async def show(ctx: RequestContext) -> Page:
+    """Show the form with the active document, or the diff for a rollback."""
+    store = store_of(ctx)
     current = await store.current()
-    chosen, back = current, visit.query.number("back")
+    chosen, back = current, ctx.query.number("back")
     if back:
         try:
             chosen = await store.version(back)
@@ -69,42 +69,42 @@ async def show(visit: Visit) -> Page:
             raise RequestError(str(error.args[0]), 404) from None
     document = "" if chosen is None else chosen.document
     seen = 0 if current is None else current.version
-    draft = Draft(lay_out(document), style_of(document), seen, why=f"back to version {back}" if back else "")
-    return await _review(visit, store, draft, current) if back else _form(visit, draft)
+    draft = Draft(pretty_print(document), style_of(document), seen, why=f"back to version {back}" if back else "")
+    return await _review(ctx, store, draft, current) if back else _form(ctx, draft)
 
 
-def _form(visit: Visit, draft: Draft, problem: str = "") -> Page:
-    key = visit.query.text("key")
+def _form(ctx: RequestContext, draft: Draft, problem: str = "") -> Page:
+    key = ctx.query.text("key")
     return Page("publish.html", f"Change {readable(key)}", {"draft": draft, "problem": problem, "key": key})
 
 
-async def change(visit: Visit) -> Page | Done:
-    """Take the next step: back to the form, on to the comparison, or publish."""
-    draft = Draft.read(visit.form)
-    store = store_of(visit)
-    if visit.form.text("step") == "edit":
-        return _form(visit, draft)
+async def change(ctx: RequestContext) -> Page | Done:
+    """Handle the form: return to editing, show the diff, or publish."""
+    draft = Draft.read(ctx.form)
+    store = store_of(ctx)
+    if ctx.form.text("step") == "edit":
+        return _form(ctx, draft)
     current = await store.current()
-    if visit.form.text("step") != "publish" or draft.seen != (0 if current is None else current.version):
-        return await _review(visit, store, draft, current)
+    if ctx.form.text("step") != "publish" or draft.seen != (0 if current is None else current.version):
+        return await _review(ctx, store, draft, current)
     try:
         if draft.is_staged:
             percent, labels = _audience(draft)
-            version = await store.stage(draft.document, percent=percent, labels=labels, why=draft.why, who=who(visit))
-            return await told(visit, version, "Some instances have it now.")
-        version = await store.publish(draft.document, why=draft.why, who=who(visit), expect_version=draft.seen)
-        return await told(visit, version, "It is published.")
+            version = await store.stage(draft.document, percent=percent, labels=labels, why=draft.why, who=who(ctx))
+            return await publish_result(ctx, version, "The canary rollout has started.")
+        version = await store.publish(draft.document, why=draft.why, who=who(ctx), expect_version=draft.seen)
+        return await publish_result(ctx, version, "Published.")
     except ConfigConflictError:
-        return await _review(visit, store, draft, await store.current())
+        return await _review(ctx, store, draft, await store.current())
     except ConfigInvalidError as error:
-        return _form(visit, draft, str(error))
+        return _form(ctx, draft, str(error))
 
 
 def _audience(draft: Draft) -> tuple[float, dict[str, str]]:
-    """Return the share and the labels of those who get a staged release.
+    """Return the percentage and the labels of a canary rollout.
 
     Raises:
-        RequestError: they make no sense.
+        RequestError: They are invalid.
     """
     try:
         percent = float(draft.percent.removesuffix("%") or 100)
@@ -117,16 +117,16 @@ def _audience(draft: Draft) -> tuple[float, dict[str, str]]:
             raise RequestError(f"{word}: write a label as name=value")
         labels[name] = value
     if not 0 < percent <= 100 or (percent == 100 and not labels):
-        raise RequestError("Give a share of the instances above 0 and below 100 %, or labels that they have.")
+        raise RequestError("Enter a percentage of instances above 0 and below 100, or labels to select them.")
     return percent, labels
 
 
-async def _review(visit: Visit, store: ConfigStore, draft: Draft, current: ConfigVersion | None) -> Page:
-    """Show what will change, and what programs would say to it."""
+async def _review(ctx: RequestContext, store: ConfigStore, draft: Draft, current: ConfigVersion | None) -> Page:
+    """Show the diff and any schema warnings."""
     try:
         report = await store.check(draft.document)
     except ConfigInvalidError as error:
-        return _form(visit, draft, str(error))
+        return _form(ctx, draft, str(error))
     if draft.is_staged:
         _audience(draft)
     now_at = 0 if current is None else current.version
@@ -136,20 +136,20 @@ async def _review(visit: Visit, store: ConfigStore, draft: Draft, current: Confi
         "current": current,
         "now_at": now_at,
         "has_changed": draft.seen != now_at,
-        "lines": compare("" if current is None else lay_out(current.document), lay_out(draft.document)),
-        "objections": _objections(report),
+        "lines": compare("" if current is None else pretty_print(current.document), pretty_print(draft.document)),
+        "warnings": _schema_warnings(report),
         "has_schema": report.has_schema,
-        "cancel": address_of(visit),
+        "cancel": address_of(ctx),
     }
     status = 409 if draft.seen != now_at else 200
-    return Page("publishing.html", f"Publish {readable(store.key)}?", details, follows(visit, store.key), status=status)
+    return Page("publishing.html", f"Publish {readable(store.key)}?", details, follows(ctx, store.key), status=status)
 
 
-def _objections(report: SchemaReport) -> list[str]:
-    """Return what programs would say to a document."""
+def _schema_warnings(report: SchemaReport) -> list[str]:
+    """Return the warnings in a schema report."""
     unknown = [
-        f"{name} is no field that programs know" + (f": did you mean {meant}?" if meant else ".")
+        f"Unknown field {name}" + (f": did you mean {meant}?" if meant else ".")
         for name, meant in report.unknown_fields.items()
     ]
-    repeated = [f"{name} stands twice, and the last one counts." for name in report.repeated_fields]
-    return [*(f"Programs would refuse it: {problem}." for problem in report.problems), *unknown, *repeated]
+    repeated = [f"Duplicate field {name}: the last value wins." for name in report.repeated_fields]
+    return [*(f"Applications would reject it: {problem}." for problem in report.problems), *unknown, *repeated]

@@ -1,4 +1,4 @@
-"""Work queues: what waits, who works on what, and what was given up."""
+"""Queue pages: item counts, claims and dead letters."""
 
 from __future__ import annotations
 
@@ -9,74 +9,74 @@ from recipes.console.confirmation import ask
 from recipes.console.formatting import many, readable
 from recipes.console.pagination import cursor_pager, paged
 from recipes.console.recipe_alerts import elsewhere
-from recipes.console.request_context import Done, Page, Visit
+from recipes.console.request_context import Done, Page, RequestContext
 from recipes.console.revision_ages import ages
 from recipes.errors import NotHeldError
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.leases import lives_of
+from recipes.inventory.leases import lease_ttls
 from recipes.inventory.queues import claims, dead_letters, queue_names, read_counts
 from recipes.jobs.queue.keys import QUEUES, queue_base
 from recipes.jobs.queue.queue import Queue
 
 
-async def show(visit: Visit) -> Page:
-    """Show all queues, or one with what it gave up."""
-    name = visit.query.text("queue")
+async def show(ctx: RequestContext) -> Page:
+    """Show all queues, or one queue with its claims and dead letters."""
+    name = ctx.query.text("queue")
     if not name:
-        names, pager = paged(visit, await queue_names(visit.recipes))
-        listed = [(name, await read_counts(visit.recipes, name)) for name in names]
-        others = [] if listed else await elsewhere(visit, RecipeKind.QUEUE)
+        names, pager = paged(ctx, await queue_names(ctx.recipes))
+        listed = [(name, await read_counts(ctx.recipes, name)) for name in names]
+        others = [] if listed else await elsewhere(ctx, RecipeKind.QUEUE)
         return Page(
-            "queues.html", "Queues", {"queues": listed, "pager": pager, "elsewhere": others}, (visit.below(QUEUES),)
+            "queues.html", "Queues", {"queues": listed, "pager": pager, "elsewhere": others}, (ctx.below(QUEUES),)
         )
-    after = visit.query.text("after")
+    after = ctx.query.text("after")
     counts, (dead, last), claimed = await asyncio.gather(
-        read_counts(visit.recipes, name), dead_letters(visit.recipes, name, after), claims(visit.recipes, name)
+        read_counts(ctx.recipes, name), dead_letters(ctx.recipes, name, after), claims(ctx.recipes, name)
     )
     if after and not dead:  # the page has become empty
         after = ""
-        dead, last = await dead_letters(visit.recipes, name)
+        dead, last = await dead_letters(ctx.recipes, name)
     details = {
-        "pager": cursor_pager(visit, len(dead), counts.failed, last, is_first=not after),
+        "pager": cursor_pager(ctx, len(dead), counts.failed, last, is_first=not after),
         "after": after,
         "queue": name,
         "counts": counts,
         "dead": [(item, values.brief(item.value), dead_at) for item, dead_at in dead],
         "claimed": claimed,
-        "ages": await ages(visit, (claim.revision for claim in claimed)),
-        "lives": await lives_of(visit.recipes, (claim.lease_id for claim in claimed)),
+        "ages": await ages(ctx, (claim.revision for claim in claimed)),
+        "lives": await lease_ttls(ctx.recipes, (claim.lease_id for claim in claimed)),
     }
-    return Page("queue.html", name, details, (visit.below(queue_base(name)),), every=5.0)
+    return Page("queue.html", name, details, (ctx.below(queue_base(name)),), every=5.0)
 
 
-async def change(visit: Visit) -> Page | Done:
-    """Put failed items back, or drop them."""
-    name, form = visit.query.text("queue"), visit.form
-    queue = Queue(visit.recipes, name)
-    after = visit.query.text("after")
-    address = visit.link("/queues", queue=name, after=after, **{"from": visit.query.text("from")})
+async def change(ctx: RequestContext) -> Page | Done:
+    """Retry or drop dead letters."""
+    name, form = ctx.query.text("queue"), ctx.form
+    queue = Queue(ctx.recipes, name)
+    after = ctx.query.text("after")
+    address = ctx.link("/queues", queue=name, after=after, **{"from": ctx.query.text("from")})
     if "retry" in form:
         item = form.text("retry")
         count = await queue.retry(*([item] if item else []))
-        return Done(f"{many(count, 'item')} put back into {readable(name)}.", address)
+        return Done(f"{many(count, 'item')} requeued in {readable(name)}.", address)
     wanted = form.text("drop")
     question = ask(
-        visit,
-        "Drop this item?" if wanted else f"Drop all failed items of {readable(name)}?",
-        "It is deleted for good." if wanted else "They are deleted for good.",
+        ctx,
+        "Drop this item?" if wanted else f"Drop all dead letters of {readable(name)}?",
+        "It is deleted permanently." if wanted else "They are deleted permanently.",
         button="Drop it" if wanted else "Drop them",
         name="" if wanted else name,
     )
     if question is not None:
         return question
     count = 0
-    while letters := (await dead_letters(visit.recipes, name, after if wanted else ""))[0]:
+    while letters := (await dead_letters(ctx.recipes, name, after if wanted else ""))[0]:
         for letter in [letter for letter, _ in letters if wanted in ("", letter.id)]:
             try:
                 await queue.discard(letter)
                 count += 1
             except NotHeldError:
-                continue  # somebody else was faster
+                continue  # already retried or dropped by another client
         if wanted:
             break
     return Done(f"{many(count, 'item')} dropped.", address)

@@ -1,20 +1,20 @@
-"""The search over all keys and values."""
+"""The search page for keys and values."""
 
 from __future__ import annotations
 
 from recipes.console.formatting import readable
-from recipes.console.request_context import Page, Visit
-from recipes.console.search import Portion, parts_of, search
+from recipes.console.request_context import Page, RequestContext
+from recipes.console.search import SearchBatch, parts_of, search
 
 
-async def show(visit: Visit) -> Page:
-    """Show one portion of the search; scripts ask for the next ones until there is none, or until somebody stops."""
-    query = visit.query
+async def show(ctx: RequestContext) -> Page:
+    """Show one batch of results. The page's script requests more until the search ends or the user stops it."""
+    query = ctx.query
     text, below = query.raw("for"), query.raw("below")
-    portion = Portion((), 0, b"")
+    portion = SearchBatch((), 0, b"")
     if text:
-        counted = visit.monitor.counts_quickly
-        portion = await search(visit.kv, text, below=below, start=query.raw("from"), counted=counted)
+        counted = ctx.monitor.counts_quickly
+        portion = await search(ctx.kv, text, below=below, start=query.raw("from"), counted=counted)
     wanted = readable(text)
     details = {
         "wanted": wanted,

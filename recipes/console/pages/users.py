@@ -1,4 +1,4 @@
-"""Users, roles, and what each may do, with the reason."""
+"""Pages for users, roles and permissions."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from recipes._base.error_classification import AUTH_DISABLED_TEXT
 from recipes.client.auth import Access, Permission
 from recipes.console.confirmation import ask
 from recipes.console.formatting import readable
-from recipes.console.request_context import Done, Page, Visit
+from recipes.console.request_context import Done, Page, RequestContext
 from recipes.console.urls import RequestError
 from recipes.errors import ClientError
 
 ROOT = "root"
-"""The role that may do everything."""
+"""The superuser role."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class Role:
 
 
 def describe(permission: Permission) -> str:
-    """Return what a permission allows, in words.
+    """Describe a permission in words.
 
     >>> describe(Permission("readwrite", b"app/", b"app0")), describe(Permission("read", b"a"))
     ('read and write everything that begins with app/', 'read the key a')
@@ -49,7 +49,7 @@ def describe(permission: Permission) -> str:
 
 
 def allows(permission: Permission, key: bytes, access: Access) -> bool:
-    """Return whether a permission allows to read or write a key.
+    """Return whether a permission grants read or write access to a key.
 
     >>> [allows(Permission("read", b"a", b"b"), key, "read") for key in (b"a", b"ab", b"b")]
     [True, True, False]
@@ -61,23 +61,23 @@ def allows(permission: Permission, key: bytes, access: Access) -> bool:
     return permission.key <= key and (permission.range_end == EVERY_KEY or key < permission.range_end)
 
 
-async def show(visit: Visit) -> Page:
-    """Show all users and roles, or one user's rights; somebody who may not see them all sees their own."""
-    auth = visit.kv.auth
-    name = visit.query.text("user")
+async def show(ctx: RequestContext) -> Page:
+    """Show all users and roles, or one user's permissions. Non-admin users see only their own."""
+    auth = ctx.kv.auth
+    name = ctx.query.text("user")
     if name:
-        roles = await _roles(visit, await auth.roles_of(name))
-        return _user_page(visit, name, roles)
+        roles = await _roles(ctx, await auth.roles_of(name))
+        return _user_page(ctx, name, roles)
     try:
         names, role_names = await asyncio.gather(auth.users(), auth.roles())
     except ClientError as error:
-        if error.code != Code.PERMISSION_DENIED or not visit.visitor.user:
+        if error.code != Code.PERMISSION_DENIED or not ctx.session.user:
             raise
-        return _user_page(visit, visit.visitor.user, await _roles(visit, await auth.roles_of(visit.visitor.user)))
+        return _user_page(ctx, ctx.session.user, await _roles(ctx, await auth.roles_of(ctx.session.user)))
     roles_of = dict(zip(names, await asyncio.gather(*map(auth.roles_of, names)), strict=True))
     details = {
         "users": roles_of,
-        "roles": await _roles(visit, role_names),
+        "roles": await _roles(ctx, role_names),
         "is_on": await auth.enabled(),
         "describe": describe,
         "has_root": ROOT in roles_of.get(ROOT, ()),
@@ -85,21 +85,21 @@ async def show(visit: Visit) -> Page:
     return Page("users.html", "Users", details)
 
 
-async def _roles(visit: Visit, names: Sequence[str]) -> list[Role]:
-    permissions = await asyncio.gather(*map(visit.kv.auth.permissions, names))
+async def _roles(ctx: RequestContext, names: Sequence[str]) -> list[Role]:
+    permissions = await asyncio.gather(*map(ctx.kv.auth.permissions, names))
     return [Role(name, found) for name, found in zip(names, permissions, strict=True)]
 
 
-async def own_permissions(visit: Visit) -> list[Permission]:
-    """Return what the visitor may do; nothing for those who did not sign in."""
-    if not visit.visitor.user:
+async def own_permissions(ctx: RequestContext) -> list[Permission]:
+    """Return the signed-in user's permissions, or an empty list for anonymous users."""
+    if not ctx.session.user:
         return []
-    roles = await _roles(visit, await visit.kv.auth.roles_of(visit.visitor.user))
+    roles = await _roles(ctx, await ctx.kv.auth.roles_of(ctx.session.user))
     return [permission for role in roles for permission in role.permissions]
 
 
-def _user_page(visit: Visit, name: str, roles: Sequence[Role]) -> Page:
-    key, answer = visit.query.raw("key"), []
+def _user_page(ctx: RequestContext, name: str, roles: Sequence[Role]) -> Page:
+    key, answer = ctx.query.raw("key"), []
     for access in ("read", "write") if key else ():
         reason = next(
             (
@@ -114,124 +114,124 @@ def _user_page(visit: Visit, name: str, roles: Sequence[Role]) -> Page:
     return Page("user.html", readable(name), details)
 
 
-async def change(visit: Visit) -> Page | Done:
-    """Do what the form asks for."""
-    step = _STEPS.get(visit.form.text("do"))
+async def change(ctx: RequestContext) -> Page | Done:
+    """Dispatch the form's action."""
+    step = _STEPS.get(ctx.form.text("do"))
     if step is None:
-        raise RequestError("Nothing says what is to be done.")
-    return await step(visit)
+        raise RequestError("Missing or unknown action.")
+    return await step(ctx)
 
 
-def _needed(visit: Visit, field: str, what: str) -> str:
-    text = visit.form.text(field).strip()
+def _needed(ctx: RequestContext, field: str, what: str) -> str:
+    text = ctx.form.text(field).strip()
     if not text:
-        raise RequestError(f"Give {what}.")
+        raise RequestError(f"Enter {what}.")
     return text
 
 
-async def _add_user(visit: Visit) -> Page | Done:
-    name = _needed(visit, "user", "the user a name")
-    await visit.kv.auth.add_user(name, visit.form.text("password") or None)
-    role = visit.form.text("role")
+async def _add_user(ctx: RequestContext) -> Page | Done:
+    name = _needed(ctx, "user", "a user name")
+    await ctx.kv.auth.add_user(name, ctx.form.text("password") or None)
+    role = ctx.form.text("role")
     if role:
-        await visit.kv.auth.grant_role(name, role)
-    return Done(f"{readable(name)} is added.", visit.link("/users"))
+        await ctx.kv.auth.grant_role(name, role)
+    return Done(f"Added the user {readable(name)}.", ctx.link("/users"))
 
 
-async def _delete_user(visit: Visit) -> Page | Done:
-    name = _needed(visit, "user", "the user's name")
-    text = "Programs that sign in with this name are refused from now on."
-    question = ask(visit, f"Delete the user {readable(name)}?", text, button="Delete", name=name)
+async def _delete_user(ctx: RequestContext) -> Page | Done:
+    name = _needed(ctx, "user", "the user's name")
+    text = "Clients that authenticate as this user will be rejected."
+    question = ask(ctx, f"Delete the user {readable(name)}?", text, button="Delete", name=name)
     if question is not None:
         return question
-    await visit.kv.auth.delete_user(name)
-    return Done(f"{readable(name)} is deleted.", visit.link("/users"))
+    await ctx.kv.auth.delete_user(name)
+    return Done(f"Deleted the user {readable(name)}.", ctx.link("/users"))
 
 
-async def _password(visit: Visit) -> Page | Done:
-    name = _needed(visit, "user", "the user's name")
-    await visit.kv.auth.change_password(name, _needed(visit, "password", "a new password"))
-    return Done(f"{readable(name)} has a new password.", visit.link("/users", user=name))
+async def _password(ctx: RequestContext) -> Page | Done:
+    name = _needed(ctx, "user", "the user's name")
+    await ctx.kv.auth.change_password(name, _needed(ctx, "password", "a new password"))
+    return Done(f"Changed the password of {readable(name)}.", ctx.link("/users", user=name))
 
 
-async def _give_role(visit: Visit) -> Page | Done:
-    name, role = _needed(visit, "user", "the user's name"), _needed(visit, "role", "a role")
-    await visit.kv.auth.grant_role(name, role)
-    return Done(f"{readable(name)} has the role {readable(role)}.", visit.link("/users", user=name))
+async def _give_role(ctx: RequestContext) -> Page | Done:
+    name, role = _needed(ctx, "user", "the user's name"), _needed(ctx, "role", "a role")
+    await ctx.kv.auth.grant_role(name, role)
+    return Done(f"Granted the role {readable(role)} to {readable(name)}.", ctx.link("/users", user=name))
 
 
-async def _take_role(visit: Visit) -> Page | Done:
-    name, role = _needed(visit, "user", "the user's name"), _needed(visit, "role", "a role")
-    await visit.kv.auth.revoke_role(name, role)
-    return Done(f"{readable(name)} has no longer the role {readable(role)}.", visit.link("/users", user=name))
+async def _take_role(ctx: RequestContext) -> Page | Done:
+    name, role = _needed(ctx, "user", "the user's name"), _needed(ctx, "role", "a role")
+    await ctx.kv.auth.revoke_role(name, role)
+    return Done(f"Revoked the role {readable(role)} from {readable(name)}.", ctx.link("/users", user=name))
 
 
-async def _add_role(visit: Visit) -> Page | Done:
-    role = _needed(visit, "role", "the role a name")
-    await visit.kv.auth.add_role(role)
-    return Done(f"The role {readable(role)} is added. Say now what it may do.", visit.link("/users"))
+async def _add_role(ctx: RequestContext) -> Page | Done:
+    role = _needed(ctx, "role", "a role name")
+    await ctx.kv.auth.add_role(role)
+    return Done(f"Added the role {readable(role)}. Now grant it permissions.", ctx.link("/users"))
 
 
-async def _delete_role(visit: Visit) -> Page | Done:
-    role = _needed(visit, "role", "the role's name")
-    text = "Everybody who has it loses what only this role allowed."
-    question = ask(visit, f"Delete the role {readable(role)}?", text, button="Delete", name=role)
+async def _delete_role(ctx: RequestContext) -> Page | Done:
+    role = _needed(ctx, "role", "the role's name")
+    text = "Its users lose every permission that only this role granted."
+    question = ask(ctx, f"Delete the role {readable(role)}?", text, button="Delete", name=role)
     if question is not None:
         return question
-    await visit.kv.auth.delete_role(role)
-    return Done(f"The role {readable(role)} is deleted.", visit.link("/users"))
+    await ctx.kv.auth.delete_role(role)
+    return Done(f"Deleted the role {readable(role)}.", ctx.link("/users"))
 
 
-async def _allow(visit: Visit) -> Page | Done:
-    role, access = _needed(visit, "role", "a role"), visit.form.text("access")
+async def _allow(ctx: RequestContext) -> Page | Done:
+    role, access = _needed(ctx, "role", "a role"), ctx.form.text("access")
     if access not in ("read", "write", "readwrite"):
-        raise RequestError("Say whether the role may read, write, or both.")
-    keys = visit.form.raw("keys")
-    whole = "whole" in visit.form or not keys
-    await visit.kv.auth.grant_permission(role, cast("Access", access), keys, prefix=whole)
-    return Done(f"The role {readable(role)} may do that now.", visit.link("/users"))
+        raise RequestError("Choose read access, write access or both.")
+    keys = ctx.form.raw("keys")
+    whole = "whole" in ctx.form or not keys
+    await ctx.kv.auth.grant_permission(role, cast("Access", access), keys, prefix=whole)
+    return Done(f"Granted the permission to the role {readable(role)}.", ctx.link("/users"))
 
 
-async def _forbid(visit: Visit) -> Page | Done:
-    role, key, end = _needed(visit, "role", "a role"), visit.form.raw("key"), visit.form.raw("end")
-    await visit.kv.auth.revoke_permission(role, key, range_end=end or None)
-    return Done(f"The role {readable(role)} may no longer do that.", visit.link("/users"))
+async def _forbid(ctx: RequestContext) -> Page | Done:
+    role, key, end = _needed(ctx, "role", "a role"), ctx.form.raw("key"), ctx.form.raw("end")
+    await ctx.kv.auth.revoke_permission(role, key, range_end=end or None)
+    return Done(f"Revoked the permission from the role {readable(role)}.", ctx.link("/users"))
 
 
-async def _enable(visit: Visit) -> Page | Done:
+async def _enable(ctx: RequestContext) -> Page | Done:
     question = ask(
-        visit,
-        "Let in only users from now on?",
-        "Every program has to sign in with a name and a password. Those that do not are refused at once. "
-        "You will have to sign in here too.",
-        button="Let in only users",
+        ctx,
+        "Enable authentication?",
+        "Every client must then authenticate with a user name and password. Other clients are rejected "
+        "immediately. You will have to sign in here too.",
+        button="Enable authentication",
         name="users",
     )
     if question is not None:
         return question
     try:
-        await visit.kv.auth.enable()
+        await ctx.kv.auth.enable()
     except ClientError as error:
         if error.code != Code.FAILED_PRECONDITION:
             raise
-        raise RequestError("First there has to be a user root with the role root.", 409) from None
-    return Done("Only users are let in now.", visit.link("/users"))
+        raise RequestError("First create a user root with the role root.", 409) from None
+    return Done("Authentication is enabled.", ctx.link("/users"))
 
 
-async def _disable(visit: Visit) -> Page | Done:
-    text = "Everybody who reaches the cluster may read and write everything."
-    question = ask(visit, "Let everybody in?", text, button="Let everybody in", name="everybody")
+async def _disable(ctx: RequestContext) -> Page | Done:
+    text = "Anyone who can reach the cluster will be able to read and write every key."
+    question = ask(ctx, "Disable authentication?", text, button="Disable authentication", name="everybody")
     if question is not None:
         return question
     try:
-        await visit.kv.auth.disable()
+        await ctx.kv.auth.disable()
     except ClientError as error:
         if error.message != AUTH_DISABLED_TEXT:
             raise
-    return Done("Everybody is let in now.", visit.link("/users"))
+    return Done("Authentication is disabled.", ctx.link("/users"))
 
 
-_STEPS: dict[str, Callable[[Visit], Awaitable[Page | Done]]] = {
+_STEPS: dict[str, Callable[[RequestContext], Awaitable[Page | Done]]] = {
     "add user": _add_user,
     "delete user": _delete_user,
     "password": _password,

@@ -1,4 +1,4 @@
-// What pages do beyond showing: they stay current, links change only what differs, times count down.
+// Progressive enhancement: live updates, in-place navigation and local times.
 // Every page works without this file too.
 
 import { morph, morphRegion } from "./morph.js";
@@ -37,10 +37,10 @@ function take(change) {
     const fresh = document.createElement("div");
     fresh.innerHTML = html;
     if (region) morphRegion(region, fresh);
-    main().dataset.digest = "old"; // that of the page as it was loaded says nothing any more
+    main().dataset.digest = "old"; // the digest of the loaded page is now stale
   }
   if (change.connected === false) warn("The console is unreachable. This page is out of date.");
-  else if (change.problem) warn(`This page is not current: ${change.problem}`);
+  else if (change.problem) warn(`This page is out of date: ${change.problem}`);
   else warn("");
   settle();
 }
@@ -51,12 +51,12 @@ function warn(text) {
   banner.hidden = !text;
 }
 
-// Links: the new page takes the place of the old one, and what both have stays
+// Navigation: morph the current page into the new one, keeping shared elements
 
 let loading;
 
 async function visit(address, { push = true, top = 0 } = {}) {
-  loading?.abort(); // the late answer to an earlier link must not replace this page
+  loading?.abort(); // a late response to an earlier link must not replace this page
   const { signal } = (loading = new AbortController());
   try {
     const answer = await fetch(address, { signal });
@@ -73,14 +73,14 @@ async function visit(address, { push = true, top = 0 } = {}) {
     settle();
     watch();
     const place = location.hash && document.getElementById(location.hash.slice(1));
-    // Who walks through the tree goes on from there, also where it stands below the page instead of beside it.
+    // Keep the user's place in the tree, also when it is laid out below the pane.
     const stays = held?.closest(".tree") && held.checkVisibility();
     if (place) place.scrollIntoView();
     else if (!(push && stays && isBelow(held.closest(".tree")))) scrollTo({ top, behavior: "instant" });
     showChosen();
     if (!stays) (main().querySelector("[autofocus]") ?? main()).focus({ preventScroll: true });
   } catch {
-    if (!signal.aborted) location.assign(address); // the browser knows best how to say what is wrong
+    if (!signal.aborted) location.assign(address); // let the browser display the error
   }
 }
 
@@ -100,7 +100,7 @@ document.addEventListener("visibilitychange", watch);
 addEventListener("pagehide", () => look?.(null));
 addEventListener("pageshow", watch);
 
-// A search goes on by itself, portion by portion, until somebody stops it
+// Search: load batch after batch until the user stops it
 
 async function search() {
   const next = document.getElementById("next");
@@ -130,7 +130,7 @@ async function search() {
   }
 }
 
-// The tree of keys scrolls by itself beside what was chosen in it; on a phone it stands below that
+// The key tree scrolls independently beside the selection; on a phone it is below it
 
 const isBelow = (tree) => getComputedStyle(tree).position !== "sticky";
 
@@ -158,6 +158,6 @@ function settle() {
 
 settle();
 showChosen();
-// After a step of a form the keyboard goes on in the page, not at the menu.
+// After a form submission, focus the content instead of the menu.
 if (main().dataset.answer && !main().querySelector("[autofocus]")) main().focus({ preventScroll: true });
 connect();

@@ -1,13 +1,13 @@
-// Makes what is on the page equal to new markup by changing as little as possible, so that what somebody is doing there
-// (typing, selecting, a folder held open) stays as it is. Elements with an id or a data-key are recognised by it.
+// Morphs the DOM into new markup with minimal changes, preserving the user's state
+// (input, selection, open folders). Elements are matched by id or data-key.
 
 const name = (node) => (node.nodeType === Node.ELEMENT_NODE ? node.id || node.dataset.key : "") || "";
 
 const alike = (a, b) => a.nodeType === b.nodeType && a.nodeName === b.nodeName && name(a) === name(b);
 
-const KEPT = new Set(["open", "data-began"]); // these belong to whoever looks, and to the scripts
+const KEPT = new Set(["open", "data-began"]); // attributes owned by the user or by scripts
 
-// What a link, button or field is for: its row, and its words without their numbers.
+// Identifies a link, button or field by its row and its text without digits.
 const purpose = (element) =>
   JSON.stringify([
     element.nodeName,
@@ -17,8 +17,8 @@ const purpose = (element) =>
     element.matches("a, button, summary") && element.textContent.replace(/[\d,]/g, ""),
   ]);
 
-// Like morphChildren, and the keyboard stays with what it was at, also if that is moved or made anew. If that is gone,
-// the keyboard goes to the region: Enter must not press another button that took its place.
+// Like morphChildren, but keeps focus on the same control even if it is moved or recreated. If it is gone,
+// focus moves to the region: Enter must not press another button that took its place.
 export function morphRegion(region, fresh) {
   const held = document.activeElement;
   const wanted = region !== held && region.contains(held) && purpose(held);
@@ -40,13 +40,13 @@ export function morph(old, fresh) {
   for (const { name } of [...old.attributes]) {
     if (!KEPT.has(name) && !fresh.hasAttribute(name)) old.removeAttribute(name);
   }
-  if (old.matches("input, textarea, select")) return; // what was typed stays
-  if ("keep" in old.dataset && !fresh.firstElementChild) return; // loaded by hand, and unknown to the server
+  if (old.matches("input, textarea, select")) return; // preserve user input
+  if ("keep" in old.dataset && !fresh.firstElementChild) return; // loaded client-side
   morphChildren(old, fresh);
 }
 
 function morphChildren(old, fresh) {
-  // What is gone goes first. Otherwise all behind it would be moved, and what is moved loses focus and selection.
+  // Remove old nodes first. Otherwise their later siblings would be moved, and lose focus and selection.
   const staying = new Set([...fresh.childNodes].map(name));
   const named = new Map();
   for (const child of [...old.childNodes].filter(name)) {
@@ -58,7 +58,7 @@ function morphChildren(old, fresh) {
     let found = name(wanted) ? named.get(name(wanted)) : place;
     if (found && !alike(found, wanted)) found = null;
     if (found) {
-      named.delete(name(found)); // a second one of this name is made anew
+      named.delete(name(found)); // a duplicate key gets a new element
       if (found === place) place = place.nextSibling;
       else old.insertBefore(found, place);
       morph(found, wanted);

@@ -1,15 +1,15 @@
-// The one stream of events that a browser has open, whatever number of tabs: browsers allow six connections to a server.
+// One event stream per browser, shared by all tabs, because browsers allow only six connections per server.
 //
-// As a shared worker it serves all tabs. Where there are no shared workers, a page makes a Stream of its own.
+// It runs as a shared worker. Without shared workers, each page creates its own Stream.
 
 export class Stream {
   constructor() {
-    this.readers = new Map(); // who is told -> what they look at
+    this.readers = new Map(); // subscriber -> its view
     this.url = "";
     this.source = null;
   }
 
-  // look is {view, digest, who}, or null for a page that nobody sees. The digest is that of what the page shows.
+  // look is {view, digest, who}, or null for a hidden page. The digest identifies the displayed content.
   set(tell, look) {
     if (look) this.readers.set(tell, { ...look, isNew: true });
     else this.readers.delete(tell);
@@ -20,7 +20,7 @@ export class Stream {
   connect() {
     const looks = [...this.readers.values()];
     const wanted = JSON.stringify([...new Set(looks.map((look) => `${look.who}\n${look.view}`))].sort());
-    // Who is new may have missed something that was told before, so everything is told again then.
+    // A new subscriber may have missed earlier updates, so everything is resent.
     if (wanted === this.wanted && !looks.some((look) => look.isNew)) return;
     this.wanted = wanted;
     this.source?.close();
@@ -28,7 +28,7 @@ export class Stream {
     if (!looks.length) return;
     const views = new Map();
     for (const look of looks) {
-      // Only what one page alone has, and has just loaded, need not be sent again.
+      // Only a freshly loaded view with a single subscriber can skip the resend.
       views.set(look.view, look.isNew && !views.has(look.view) ? look.digest : "old");
       look.isNew = false;
     }

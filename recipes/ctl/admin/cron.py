@@ -8,7 +8,7 @@ from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation
-from recipes.inventory.cron_jobs import runs, timetables
+from recipes.inventory.cron_jobs import read_cron_jobs, runs
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.jobs.cron.workers import delete_job
 
@@ -21,11 +21,11 @@ def run(invocation: Invocation) -> None:
     """Print all jobs, or one job's runs."""
     job = one_name(invocation, "job")
     if job is None:
-        jobs = listed(invocation, RecipeKind.TIMETABLE, _jobs)
+        jobs = listed(invocation, RecipeKind.CRON, _jobs)
         missed = ["missed"] if any(one["missed"] for one in jobs) else []
         show(invocation, jobs, ["job", "last", "running", "waiting", *missed])
         return
-    found = listed(invocation, RecipeKind.TIMETABLE, lambda client: _runs(client, job), job)
+    found = listed(invocation, RecipeKind.CRON, lambda client: _runs(client, job), job)
     columns = ["time", "process", "state", "seconds", "tries"]
     if invocation.printer().name != "json" and any("output" in one for one in found):
         columns += ["exit_code", "output"]
@@ -47,7 +47,7 @@ def _last_line(output: str) -> str:
 async def _jobs(client: Client) -> list[Record]:
     return [
         {"job": one.job, "last": one.last, "running": one.running, "waiting": one.waiting, "missed": one.missed}
-        for one in await timetables(client)
+        for one in await read_cron_jobs(client)
     ]
 
 

@@ -17,7 +17,7 @@ from recipes.console.connection import Connection
 from recipes.ctl.admin.console import cannot_listen, connection_of, listen_address
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
-from recipes.inventory.live_catalog import Survey
+from recipes.inventory.live_catalog import LiveCatalog
 from recipes.inventory.metrics import RecipeCollector
 
 POLL_SECONDS = 1.0
@@ -54,7 +54,7 @@ def run(invocation: Invocation) -> None:
 async def _export(invocation: Invocation, connection: Connection, sockets: list[socket.socket]) -> bytes:
     """Serve the metrics on the sockets, or return them if there are no sockets."""
     async with connection.client() as client, asyncio.TaskGroup() as tasks:
-        survey = Survey(client, user=connection.user or "", prefix=to_bytes(invocation.flags.text("namespace")))
+        survey = LiveCatalog(client, user=connection.user or "", prefix=to_bytes(invocation.flags.text("namespace")))
         registry = CollectorRegistry()
         registry.register(RecipeCollector(survey))
         following = tasks.create_task(survey.run())
@@ -71,7 +71,7 @@ async def _export(invocation: Invocation, connection: Connection, sockets: list[
 
 
 async def _serve(
-    invocation: Invocation, survey: Survey, registry: CollectorRegistry, sockets: list[socket.socket]
+    invocation: Invocation, survey: LiveCatalog, registry: CollectorRegistry, sockets: list[socket.socket]
 ) -> None:
     stop = asyncio.Event()
     on_stop_signals(lambda _: stop.set(), sigquit=True)

@@ -8,7 +8,7 @@ from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.leases import lives_of
+from recipes.inventory.leases import lease_ttls
 from recipes.jobs.once.keys import ONCE, RECORD
 from recipes.jobs.once.once import Record as Work
 
@@ -24,7 +24,7 @@ def run(invocation: Invocation) -> None:
 
 async def _records(client: Client, name: str | None) -> list[Record]:
     found = [item async for item in client.scan(ONCE if name is None else f"{ONCE}{name}{RECORD}")]
-    lives = await lives_of(client, (item.lease_id for item in found))
+    lives = await lease_ttls(client, (item.lease_id for item in found))
     records: list[Record] = []
     for item in found:
         if not item.key.endswith(RECORD):

@@ -10,7 +10,7 @@ from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.formats import Format, Native, format_of
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.leases import lives_of
+from recipes.inventory.leases import lease_ttls
 from recipes.inventory.services import instances, services
 
 Record = dict[str, Json]
@@ -43,7 +43,7 @@ async def _services(client: Client) -> list[Record]:
 
 async def _instances(client: Client, format: Format, service: str) -> list[Record]:
     found = await instances(client, service, format)
-    lives = await lives_of(client, (one.lease_id for one in found))
+    lives = await lease_ttls(client, (one.lease_id for one in found))
     records: list[Record] = []
     for one in found:
         life = lives.get(one.lease_id)

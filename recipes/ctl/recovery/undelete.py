@@ -26,7 +26,7 @@ from recipes.ctl.core.settings import credentials_of
 from recipes.ctl.recovery.keydiff import key_lines, key_name
 from recipes.errors import ClientError, CompactedError
 from recipes.inventory.undelete.lost_keys import Loss, losses_backwards, newest_revision, read_losses
-from recipes.inventory.undelete.plan import Fate, Reversal, make_plan, plan_for_loss
+from recipes.inventory.undelete.plan import RestoreAction, RestoreStep, make_plan, plan_for_loss
 from recipes.inventory.undelete.revision_times import local, locate, parse_moment, sighting_of_any, times_of
 from recipes.inventory.undelete.writer import UndoWriter
 
@@ -40,7 +40,7 @@ EXACT_SECONDS = 2
 class UndoProposal(NamedTuple):
     """A restore plan, a description of its source, and the flags that reproduce it later."""
 
-    plan: list[Reversal]
+    plan: list[RestoreStep]
     origin: str
     flags: str
 
@@ -61,7 +61,7 @@ def run(invocation: Invocation) -> None:
         flags.set("password", credentials.password)
     offer = _from_file(invocation) if flags.text("from") else connected(invocation, partial(_from_history, invocation))
     _print(invocation, offer)
-    count = sum(step.fate.is_written for step in offer.plan)
+    count = sum(step.action.is_written for step in offer.plan)
     if not count:
         invocation.line("Nothing to bring back.")
     elif not flags.on("dry-run"):
@@ -230,20 +230,20 @@ def _when(bracket: Bracket | None) -> str | None:
 
 def _print(invocation: Invocation, offer: UndoProposal) -> None:
     invocation.line(f"{offer.origin}:")
-    for fate in Fate:
-        steps = [step for step in offer.plan if step.fate is fate]
+    for action in RestoreAction:
+        steps = [step for step in offer.plan if step.action is action]
         if steps:
-            hint = " (--overwrite reverts them)" if fate is Fate.NEWER else ""
-            invocation.line(f"{_keys(len(steps))} {fate.value}{hint}")
+            hint = " (--overwrite reverts them)" if action is RestoreAction.NEWER else ""
+            invocation.line(f"{_keys(len(steps))} {action.value}{hint}")
             _print_steps(invocation, steps)
     invocation.stdout.flush()
 
 
-def _print_steps(invocation: Invocation, steps: Sequence[Reversal]) -> None:
+def _print_steps(invocation: Invocation, steps: Sequence[RestoreStep]) -> None:
     shown = steps if invocation.flags.on("dry-run") else steps[:SHOWN]
-    for old, current, fate in shown:
+    for old, current, action in shown:
         lines = key_lines(old.key, None if current is None else current.value, old.value)
-        invocation.line("\n".join(lines) if fate.is_written else f"  {key_name(old.key)}")
+        invocation.line("\n".join(lines) if action.is_written else f"  {key_name(old.key)}")
     if len(shown) < len(steps):
         invocation.line(f"  ... and {len(steps) - len(shown):,} more (--dry-run shows all)")
 

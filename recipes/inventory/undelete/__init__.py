@@ -1,6 +1,6 @@
-"""Bringing back keys that were deleted or overwritten, for ``kvctl undelete`` and the console.
+"""Restores deleted or overwritten keys, for ``kvctl undelete`` and the console.
 
-``losses`` finds in the history what was lost, ``moments`` turns a time of day into a revision, ``plan`` decides what
-comes back, and ``writing`` writes it. ``records`` knows the keys of recipes. Keys are absolute: a client's namespace
-does not count.
+``lost_keys`` searches the history, ``revision_times`` maps a time to a revision, ``plan`` decides what to restore, and
+``writer`` writes it. ``recipe_keys`` classifies the keys of recipes. Keys are absolute: the client's namespace is
+ignored.
 """

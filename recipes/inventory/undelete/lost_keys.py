@@ -1,8 +1,8 @@
-"""What was deleted or overwritten below a prefix, read from the history with a watch. Nothing is written.
+"""Finds deleted and overwritten keys under a prefix by replaying the history with a watch. Read-only.
 
-A watch has no end of its own. That it has told everything shows by a later event, or by the answer to a progress
-request. Older releases of etcd give that answer ahead of the events. There all keys are watched: each revision has an
-event then, the last one too.
+A watch never ends, so the replay is complete at a later event or at the response to a progress request. Older etcd
+releases send that response ahead of the events. With those, all keys are watched, so that every revision has an event,
+including the last.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ FIRST_WINDOW_REVISIONS = 500
 """The history is read backwards in windows, each twice as long as the one before."""
 
 WINDOW_REVISIONS_MAX = 64_000
-"""The longest stretch of history whose old values are in memory at a time."""
+"""The largest window, which bounds the old values held in memory."""
 
-SILENCE_SECONDS_MAX = 30.0
-"""How long a server may say nothing while it is asked for the history."""
+IDLE_SECONDS_MAX = 30.0
+"""The idle timeout while replaying the history."""
 
-ASKING_SECONDS = 0.02
-"""Between two progress requests: a server that is still catching up drops them."""
+PROGRESS_INTERVAL_SECONDS = 0.02
+"""The interval between progress requests. A server drops them while it is still catching up."""
 
 
 @dataclass(slots=True)
 class Loss:
-    """What one revision destroyed.
+    """The values that one revision destroyed.
 
     Attributes:
         revision: The revision.
-        deleted: The keys that it deleted, as they were.
-        overwritten: The keys that it gave another value, as they were.
-        by_recipe: Whether it wrote a key of a recipe's bookkeeping.
+        deleted: The previous key-values of the keys it deleted.
+        overwritten: The previous key-values of the keys it changed.
+        by_recipe: Whether it also wrote a recipe's bookkeeping key.
     """
 
     revision: int
@@ -55,27 +55,27 @@ class Loss:
 
     @property
     def items(self) -> list[KeyValue]:
-        """Both kinds."""
+        """The deleted and the overwritten key-values."""
         return self.deleted + self.overwritten
 
     @property
     def is_routine(self) -> bool:
-        """Whether programs do this all day, so that it is hardly the mistake that somebody looks for."""
+        """Whether this is normal recipe activity, and so unlikely to be the mistake to undo."""
         return is_routine(self.items, by_recipe=self.by_recipe)
 
 
 async def newest_revision(client: Client, prefix: bytes) -> int:
-    """Return the store's revision, asking for no more than a user of the prefix may read."""
+    """Return the store's revision, needing only read permission on the prefix."""
     return (await client.range(prefix or b"\0", count_only=True)).revision
 
 
 async def losses_backwards(
     client: Client, prefix: bytes, first: int, last: int, *, overwrites: bool
 ) -> AsyncGenerator[tuple[list[Loss], int], None]:
-    """Yield the losses of the revisions from ``last`` down to ``first`` in parts, each with the revision reached.
+    """Yield the losses from revision ``last`` down to ``first`` in batches, each with the revision reached.
 
     Raises:
-        CompactedError: the history ends above ``first``; all that it has was yielded.
+        CompactedError: The history is compacted above ``first``. All remaining history was yielded.
     """
     window = FIRST_WINDOW_REVISIONS
     compacted: CompactedError | None = None
@@ -96,10 +96,10 @@ async def losses_backwards(
 
 
 async def read_losses(client: Client, prefix: bytes, first: int, last: int, *, overwrites: bool = True) -> list[Loss]:
-    """Return the losses of the revisions from ``first`` to ``last``, oldest first.
+    """Return the losses from revision ``first`` to ``last``, oldest first.
 
     Raises:
-        CompactedError: what was there before ``first`` is forgotten.
+        CompactedError: The values before ``first`` are compacted.
     """
     deleted: dict[int, list[KeyValue]] = defaultdict(list)
     overwritten: dict[int, list[KeyValue]] = defaultdict(list)
@@ -120,34 +120,36 @@ async def read_losses(client: Client, prefix: bytes, first: int, last: int, *, o
 
 
 async def replay(client: Client, prefix: bytes, first: int, last: int) -> AsyncGenerator[Event, None]:
-    """Yield the events of the revisions from ``first`` to ``last``, which the store must have reached.
+    """Yield the events from revision ``first`` to ``last``, which the store must have reached.
 
     Raises:
-        CompactedError: what was there before ``first`` is forgotten.
-        ClientError: the servers refused, or fell silent.
+        CompactedError: The values before ``first`` are compacted.
+        ClientError: The watch was rejected or timed out.
     """
     if last < max(first, 2):
         return
     asks = reports_progress((await client.maintenance.status()).version)
     key, end = resolve(b"", prefix if asks else b"", prefix=True)
-    # From one revision earlier, so that the server refuses if the previous values are compacted.
+    # Start one revision earlier, so that the server rejects the watch if the previous values are compacted.
     create = WatchCreateRequest(key=key, range_end=end, start_revision=max(1, first - 1), prev_kv=True)
     stream = await client.rpc.watch()
     _send(stream, WatchRequest(create_request=create))
     receiving = asyncio.ensure_future(stream.recv())
     try:
         while True:
-            for _ in range(round(SILENCE_SECONDS_MAX / ASKING_SECONDS)):
-                await asyncio.wait([receiving], timeout=ASKING_SECONDS)
+            for _ in range(round(IDLE_SECONDS_MAX / PROGRESS_INTERVAL_SECONDS)):
+                await asyncio.wait([receiving], timeout=PROGRESS_INTERVAL_SECONDS)
                 if receiving.done():
                     break
                 if asks:
                     _send(stream, WatchRequest(progress_request=WatchProgressRequest()))
             else:
-                raise DeadlineExceededError("the history did not come to its end: ask a member, not etcd grpc-proxy")
+                raise DeadlineExceededError(
+                    "timed out reading the history: connect to a member, not to etcd grpc-proxy"
+                )
             response = receiving.result()
             if response is None:
-                raise UnavailableError("the server stopped while the history was read")
+                raise UnavailableError("the server stopped while the history was being read")
             if response.compact_revision:
                 raise CompactedError(compact_revision=response.compact_revision)
             if response.canceled:
@@ -172,7 +174,7 @@ def _send(stream: MessageStream[WatchRequest, WatchResponse], request: WatchRequ
 
 
 def reports_progress(version: str) -> bool:
-    """Return whether a server answers progress requests, and only after the events.
+    """Return whether a server responds to progress requests, and only after all earlier events.
 
     >>> [reports_progress(version) for version in ("3.4.31", "3.5.1", "3.5.13", "3.7.0-rc.1")]
     [True, False, True, True]

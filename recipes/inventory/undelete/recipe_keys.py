@@ -1,4 +1,4 @@
-"""What an undo has to know of the keys of recipes, told by their shapes. Pure."""
+"""Recognizes the recipe keys that a restore must treat specially. No I/O."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from recipes.primitives.keys import PARTITIONER_BOOKKEEPING
 from recipes.pubsub.keys import TOPIC_BOOKKEEPING
 
 _CLAIM = re.compile(f"[./]{CLAIMS}".encode())
-"""In the keys that say who works on an item of a queue, or on a run of a timetable."""
+"""Matches claims on queue items and cron runs."""
 
 _QUEUE_ITEM = re.compile(QUEUE_ITEM_PATTERN.encode())
 
@@ -27,27 +27,27 @@ _BOOKKEEPING = re.compile(
 
 
 def is_held(item: KeyValue) -> bool:
-    """Return whether a key says who holds something. Its owner has let go, and would never delete it a second time."""
+    """Return whether a key is a lock or a claim. Its owner has released it and would never delete it again."""
     return bool(item.lease) and (_CLAIM.search(item.key) is not None or queue_of(item.key, item.lease) is not None)
 
 
 def is_dated(key: bytes) -> bool:
-    """Return whether a key's revision has a meaning: it is a message's offset, or a configuration's version."""
+    """Return whether a key's revision is significant: a message's offset or a configuration's version."""
     role = role_of(to_text(key))
     return role is not None and (role.part == "messages" or role.rest.startswith(HISTORY[1:]))
 
 
 def is_bookkeeping(key: bytes) -> bool:
-    """Return whether recipes move, trim or overwrite such a key in their daily work."""
+    """Return whether recipes move, trim or overwrite this key in normal operation."""
     return _BOOKKEEPING.search(key) is not None
 
 
 def is_routine(lost: Sequence[KeyValue], *, by_recipe: bool) -> bool:
-    """Return whether a revision destroyed only what goes all day: leased keys, finished items, trimmed records.
+    """Return whether a revision only destroyed transient keys: leased keys, acked items or trimmed records.
 
     Args:
-        lost: What it destroyed.
-        by_recipe: Whether it also wrote a key of a recipe's bookkeeping, which no deletion by hand does.
+        lost: The destroyed key-values.
+        by_recipe: Whether the revision also wrote a bookkeeping key, which a manual deletion never does.
     """
     leased = {item.key for item in lost if item.lease}
 

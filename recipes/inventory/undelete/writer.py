@@ -1,7 +1,7 @@
-"""Writes old values back, in txns that hold only while each key is as it was when the plan was made.
+"""Restores old values in txns that only succeed if each key is unchanged since the plan was made.
 
-Keys come back in the order in which they were written. Where a revision is a message's offset or a configuration's
-version, its keys begin a txn: so they get a revision that no other message or version has.
+Keys are restored in their original write order. If a revision serves as a message's offset or a configuration's
+version, its keys start a new txn, so that they get a revision of their own.
 """
 
 from __future__ import annotations
@@ -12,33 +12,33 @@ from kvserver.errors import RequestTooLargeError, TooManyOperationsError
 from recipes.client.client import Client
 from recipes.client.txn import Get, ModRevision, Put
 from recipes.errors import ClientError, LeaseNotFoundError
-from recipes.inventory.undelete.plan import Reversal
+from recipes.inventory.undelete.plan import RestoreStep
 from recipes.inventory.undelete.recipe_keys import is_dated
 
 TXN_KEYS_MAX = 128
 TXN_BYTES_MAX = 500_000
-"""Of one txn that brings keys back. It is halved where servers were told to take less."""
+"""The limits of one restore txn. A txn is split in half if the servers' limits are lower."""
 
 
 class UndoWriter:
-    """Carries out a plan, and knows how far it came.
+    """Executes a restore plan and tracks its progress.
 
     Args:
         client: The client.
-        plan: What was shown and agreed to.
+        plan: The plan that the user confirmed.
 
     Attributes:
-        total: How many keys are to be written.
-        written: How many were.
-        missed: Keys that were left alone, as somebody wrote them or their lease ended after the plan was made.
-        too_large: Keys that the servers take in no txn, not even alone.
+        total: The number of keys to write.
+        written: The number of keys written so far.
+        missed: Keys skipped because they were written or their lease expired after the plan was made.
+        too_large: Keys that exceed the servers' request limit even in a txn of their own.
     """
 
-    def __init__(self, client: Client, plan: Sequence[Reversal]) -> None:
+    def __init__(self, client: Client, plan: Sequence[RestoreStep]) -> None:
         self._client = client
-        # Overwriting comes last: up to then an interrupted undo has not become the last change itself.
+        # Overwrite last, so that until then an interrupted restore is not itself the latest change to undo.
         self._steps = sorted(
-            (step for step in plan if step.fate.is_written),
+            (step for step in plan if step.action.is_written),
             key=lambda step: (step.current is not None, step.old.mod_revision),
         )
         self.total = len(self._steps)
@@ -47,16 +47,16 @@ class UndoWriter:
         self.too_large: list[bytes] = []
 
     async def run(self, on_progress: Callable[[], None] = lambda: None) -> None:
-        """Write everything.
+        """Write all keys of the plan.
 
         Raises:
-            ClientError: a txn failed; those before it stay written.
+            ClientError: A txn failed. Earlier txns remain committed.
         """
         for batch in _batches(self._steps):
             await self._write(batch)
             on_progress()
 
-    async def _write(self, steps: list[Reversal]) -> None:
+    async def _write(self, steps: list[RestoreStep]) -> None:
         while steps:
             try:
                 result = await self._client.txn(
@@ -75,13 +75,13 @@ class UndoWriter:
                 found = result.range(place).first
                 if (found.mod_revision if found else 0) == _seen(step):
                     unchanged.append(step)
-                elif found and found.value == step.old.value:  # by the last txn of an interrupted run, say
+                elif found and found.value == step.old.value:  # e.g. by the last txn of an interrupted run
                     self.written += 1
                 else:
                     self.missed.append(step.old.key)
             steps = unchanged
 
-    async def _write_halves(self, steps: list[Reversal], error: ClientError) -> None:
+    async def _write_halves(self, steps: list[RestoreStep], error: ClientError) -> None:
         has_expired = isinstance(error, LeaseNotFoundError)
         is_too_much = error.message in (TooManyOperationsError.message, RequestTooLargeError.message)
         if len(steps) > 1 and (has_expired or is_too_much):
@@ -95,13 +95,13 @@ class UndoWriter:
             raise error
 
 
-def _seen(step: Reversal) -> int:
+def _seen(step: RestoreStep) -> int:
     return 0 if step.current is None else step.current.mod_revision
 
 
-def _batches(steps: Sequence[Reversal]) -> Iterator[list[Reversal]]:
+def _batches(steps: Sequence[RestoreStep]) -> Iterator[list[RestoreStep]]:
     dated = {step.old.mod_revision for step in steps if is_dated(step.old.key)}
-    batch: list[Reversal] = []
+    batch: list[RestoreStep] = []
     filled = 0
     for step in steps:
         size = 3 * len(step.old.key) + len(step.old.value)  # the key is in the compare and in both branches

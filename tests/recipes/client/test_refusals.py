@@ -76,4 +76,4 @@ def test_programs_and_people_are_told_and_what_they_are_told_helps() -> None:
         assert "[jobs/, jobs0) (prefix jobs/)" in run("--user=root:r", "role", "get", "app")[1]
         code, text = run("--user=root:r", "role", "grant-recipe", "app", "locks", "jobs/")
         assert code
-        assert "is none of lock, election" in text
+        assert "expected one of lock, election" in text

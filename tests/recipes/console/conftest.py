@@ -19,9 +19,9 @@ from tests.recipes.console.people import Person
 def _whole_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets pages wait for the survey, for members and for instances, however busy the machine is."""
     monkeypatch.setattr(on_demand_catalog, "FIRST_SECONDS", 60)
-    monkeypatch.setattr(monitor, "ANSWER_SECONDS_MAX", 30)
+    monkeypatch.setattr(monitor, "RESPONSE_SECONDS_MAX", 30)
     monkeypatch.setattr(cluster_alerts, "SLOW_SECONDS", 30)
-    monkeypatch.setattr(services, "ANSWER_SECONDS_MAX", 30)
+    monkeypatch.setattr(services, "RESPONSE_SECONDS_MAX", 30)
 
 
 @pytest_asyncio.fixture

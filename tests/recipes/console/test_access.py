@@ -82,10 +82,10 @@ async def test_who_only_looks_changes_nothing(
 
 async def test_bad_addresses_are_answered_in_words(ann: Person) -> None:
     for path, status, words in (
-        ("/nothing", 404, "There is no such page"),
-        ("/keys?key=a&revision=x", 400, "give a whole number"),
+        ("/nothing", 404, "Page not found"),
+        ("/keys?key=a&revision=x", 400, "expected an integer"),
         ("/keys/delete?key=nothing", 404, "does not exist"),
-        ("/static/../handlers.py", 404, "There is no such page"),
+        ("/static/../handlers.py", 404, "Page not found"),
     ):
         await ann.get(path)
         assert (ann.status, words in ann.text) == (status, True), ann.text

@@ -85,12 +85,12 @@ def test_pages_stay_current_and_changes_are_made(browser: Browser, url: str, sto
         store.put(f"{namespace}second key", "x")
     browser.click("Edit")
     browser.type("value", '{"size": 6}')
-    with browser.comes("Somebody changed this key since you began"):
+    with browser.comes("Another client changed this key since you started"):
         store.put(f"{namespace}app", '{"size": 7}')
-    browser.click("See what changes")
-    browser.see("Somebody changed this key while you were editing", '"size": 7', '"size": 6')
-    browser.click("Write mine over it")
-    browser.see("is written", '"size": 6')
+    browser.click("Preview changes")
+    browser.see("Another client changed this key while you were editing", '"size": 7', '"size": 6')
+    browser.click("Overwrite with mine")
+    browser.see("Saved ", '"size": 6')
     assert browser.complaints() == []
 
 
@@ -184,7 +184,7 @@ def test_pages_show_what_programs_do_while_it_happens(
             browser.open(f"{url}/locks?in={namespace}")
             with browser.comes("jobs/weekly", "annika"):
                 stack.enter_context(Lock(kv, "jobs/weekly", owner="annika", ttl=600))
-            with browser.comes("Nobody holds a lock"):
+            with browser.comes("No locks are held"):
                 stack.close()
         browser.open(f"{url}/queues?in={namespace}")
         with browser.comes("postcards"):
@@ -217,7 +217,7 @@ def test_concerns_come_and_go(browser: Browser, url: str, store: Client, namespa
         browser.see("All is well", "1 service")
         with browser.comes(
             f"1 process rejected the configuration {shop}config/app",
-            f"1 item failed in mail of {shop}",
+            f"1 dead letter in mail of {shop}",
             f"Service web of {shop} is not up",
         ):
             kv.put("config/app", '{"size": "large"}')
@@ -261,9 +261,9 @@ def test_below_a_path_of_nginx(browser: Browser, console: Console, node: Embedde
             kv.put(f"{namespace}k", "through the proxy")
         browser.click("Edit")
         browser.type("value", "and back")
-        browser.click("See what changes")
+        browser.click("Preview changes")
         browser.click("Write")
-        browser.see("is written", "and back")
+        browser.see("Saved ", "and back")
         assert browser.complaints() == []
 
 
@@ -322,10 +322,10 @@ def test_deleted_keys_come_back_on_a_phone(
         store.put(key, "precious")
         store.delete(key)
         browser.open(f"{console(node.endpoint)}/keys?below={namespace}", width=PHONE)
-        for button in ("Deleted keys", "Bring back…", "Bring back"):
+        for button in ("Deleted keys", "Restore…", "Restore"):
             browser.click(button)
             assert browser.width <= PHONE
-        browser.see("Brought back 1 key.")
+        browser.see("Restored 1 key.")
         assert store.get(key).text == "precious"
 
 
@@ -337,6 +337,6 @@ def test_the_menu_works_by_keyboard_on_a_phone(browser: Browser, url: str, names
     assert browser.find("//nav").is_displayed()
     browser.focus("Locks", within="nav")
     browser.enter()
-    browser.see("Nobody holds a lock")
+    browser.see("No locks are held")
     assert not browser.find("//nav").is_displayed()
     assert browser.focused == "<main>"

@@ -50,13 +50,13 @@ async def test_a_member_is_added_and_removed(root: Person) -> None:
     assert "--initial-cluster-state existing" in root.text
     await root.get("/members")
     assert "not started yet" in root.text
-    form = next(form for form in root.forms("/members") if f"{form.fields.get('member')} silent" in root.text)
+    form = next(form for form in root.forms("/members") if f"{form.fields.get('member')} unreachable" in root.text)
     await root.send(form, do="remove")
     assert "from the cluster?" in root.text
     await root.send(root.form("/members"), sure="m1")
-    assert "That is another name" in root.text
+    assert "The name does not match" in root.text
     await root.send(root.form("/members"), sure=form.fields["member"])
-    assert "is removed" in root.text
+    assert "Removed " in root.text
     assert "not started yet" not in root.text
 
 
@@ -67,12 +67,12 @@ async def test_history_space_and_copies(root: Person, store: Client) -> None:
     forms = root.forms("/members")
     await root.send(next(form for form in forms if "member" in form.fields), do="defragment")
     await root.send(root.form("/members"))
-    assert "is defragmented" in root.text
+    assert "Defragmented " in root.text
     await root.send(forms[-1], do="compact", revision=str(newest_revision))
-    assert "Forget all history before" in root.text
+    assert "Compact all history before" in root.text
     assert await store.get("k", revision=first) is not None
     await root.send(root.form("/members"))
-    assert "History begins at revision" in root.text
+    assert "History now starts at revision" in root.text
     with pytest.raises(CompactedError):
         await store.get("k", revision=first)
     copy = await root.download(root.link("/members/snapshot"))
@@ -88,18 +88,18 @@ async def test_a_search_goes_on_portion_by_portion(root: Person, store: Client) 
     seen: list[str] = []
     while True:
         seen += root.links("/keys?key=many/")
-        if "Go on" not in root.text:
+        if "Continue" not in root.text:
             break
         await root.get(root.link("/search?for"))
     assert seen == [f"/keys?key=many/{number:03d}" for number in range(300)]
-    assert "That is all, of 300 keys" in root.text
+    assert "Finished searching 300 keys" in root.text
     await root.get("/search?for=%3Cb%3E7%3C&below=many/")
     assert root.links("/keys?key=many/") == ["/keys?key=many/007"]
 
 
 async def test_users_and_roles_are_made_before_they_count(root: Person) -> None:
     await root.get("/users")
-    assert "First there has to be a user root" in root.text
+    assert "First create a user root" in root.text
     for fields in (
         {"do": "add role", "role": "root"},
         {"do": "add role", "role": "app"},
@@ -120,8 +120,8 @@ async def test_users_and_roles_are_made_before_they_count(root: Person) -> None:
     await root.send(root.form("/users"), do="disable")
     await root.send(root.form("/users"), sure="everybody")
     await root.get("/users")
-    assert "Everybody who reaches the cluster" in root.text
+    assert "Anyone who can reach the cluster" in root.text
     for fields in ({"do": "delete user", "user": "ann"}, {"do": "delete role", "role": "app"}):
         await root.send(root.form("/users"), **fields)
         await root.send(root.form("/users"), sure=fields.get("user") or fields["role"])
-        assert "is deleted" in root.text
+        assert "Deleted " in root.text

@@ -30,11 +30,11 @@ async def test_only_what_was_shown_comes_back(ann: Person, kv: Client, namespace
     await ann.get(f"/keys?below={namespace}")
     assert "<img src=x" not in await ann.get(ann.link("/keys/deleted"))
     assert "<img src=x" not in await ann.get(ann.link("/keys/undelete"))
-    assert f"Bring back {len(HOSTILE) + 1} keys?" in ann.text
+    assert f"Restore {len(HOSTILE) + 1} keys?" in ann.text
     await kv.put("theirs", "newer")
     await kv.delete("kept")
     await ann.send(ann.form("/keys/undelete"))
-    assert f"Brought back {len(HOSTILE)} keys. 1 key left alone" in ann.text
+    assert f"Restored {len(HOSTILE)} keys. 1 key skipped" in ann.text
     found = {item.key.encode(errors="surrogateescape"): item.value for item in await kv.range("", prefix=True)}
     assert found == {key: key for key in HOSTILE} | {b"theirs": b"newer"}
 

@@ -29,9 +29,9 @@ QUOTA = 4 << 20
 
 @pytest.fixture(autouse=True)
 def _low_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backlog, "PILE_KEYS_MIN", MANY)
+    monkeypatch.setattr(backlog, "RETAINED_KEYS_MIN", MANY)
     monkeypatch.setattr(space, "HISTORY_REVISIONS_MIN", MANY)
-    monkeypatch.setattr("recipes.console.monitor.UPKEEP_SECONDS", 0.2)
+    monkeypatch.setattr("recipes.console.monitor.METRICS_SECONDS", 0.2)
     monkeypatch.setattr("recipes.console.monitor.INTERVAL_SECONDS", 0.2)
 
 
@@ -163,7 +163,7 @@ async def test_a_default_kvserver_reports_pressure_and_an_alarm_that_clears() ->
         assert "history" not in await overview(ann, f"Revision {2 * MANY + 1}.")
         for _ in range(3 * MANY):
             await kv.put("key", b"x" * (QUOTA // 100))
-        assert "Undelete" in await overview(ann, "Old history is compacted to make room")
+        assert "limits undelete" in await overview(ann, "Old history is being compacted to free space")
         await fill_up(kv)
         text = await overview(ann, "The store is full")
         assert "clears by itself" in text

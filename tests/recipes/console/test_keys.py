@@ -64,7 +64,7 @@ async def test_names_and_values_are_only_ever_text(kv: Client, ann: Person, top:
             assert "<img src=x" not in text
             assert "\u202e" not in text.partition("<textarea")[0]
         await ann.send(ann.form("/keys/edit"), step="review")
-        assert "This is what it holds already" in ann.text
+        assert "The value is unchanged" in ann.text
 
 
 async def test_a_change_is_shown_before_it_is_made(kv: Client, ann: Person, top: str) -> None:
@@ -78,7 +78,7 @@ async def test_a_change_is_shown_before_it_is_made(kv: Client, ann: Person, top:
     assert '- "size": 4, + "size": 5,' in ann.text
     assert (await kv.get("app")).mod_revision == before.revision  # type: ignore[union-attr]
     await ann.send(ann.form("/keys/edit"), step="write")
-    assert "app is written." in ann.text
+    assert "Saved" in ann.text
     written = await kv.get("app")
     assert written is not None
     assert (written.text, written.lease_id) == ('{"size": 5, "name": "x"}', lease)
@@ -92,7 +92,7 @@ async def test_two_who_edit_the_same_key_see_each_other(kv: Client, ann: Person,
     await kv.put("app", "theirs")
     await ann.send(ann.form("/keys/edit"), step="write")
     assert ann.status == 409
-    assert "Somebody changed this key" in ann.text
+    assert "Another client changed this key" in ann.text
     assert "theirs" in ann.text
     assert (await kv.get("app")).text == "theirs"  # type: ignore[union-attr]
     await ann.send(ann.form("/keys/edit"), step="write")
@@ -105,8 +105,8 @@ async def test_what_makes_a_document_unreadable_is_said(kv: Client, ann: Person,
     for name, text in (("a", '{"size": '), ("b.yaml", "size: [")):
         await ann.get(f"/keys/edit?key={top}{name}")
         await ann.send(ann.form("/keys/edit"), value=text, step="review")
-        assert "This is no" in ann.text
-        assert "Write it all the same" in ann.text
+        assert "is no longer valid" in ann.text
+        assert "Write anyway" in ann.text
 
 
 async def test_an_old_version_and_a_deleted_key_come_back(kv: Client, ann: Person, top: str) -> None:
@@ -117,7 +117,7 @@ async def test_an_old_version_and_a_deleted_key_come_back(kv: Client, ann: Perso
     assert "It does not exist any more." in page
     assert "deleted" in page
     await ann.get(f"/keys?key={top}app&revision={first.revision}")
-    assert "Put this version back" in ann.text
+    assert "Restore this version" in ann.text
     await ann.get(f"/keys/edit?key={top}app&back={first.revision}")
     await ann.send(ann.form("/keys/edit"), step="write")
     assert (await kv.get("app")).text == "one"  # type: ignore[union-attr]
@@ -141,7 +141,7 @@ async def test_bytes_are_edited_as_numbers_and_line_ends_stay(kv: Client, ann: P
 async def test_a_new_key_and_a_deletion(kv: Client, ann: Person, top: str) -> None:
     await ann.get(f"/keys/edit?below={top}")
     await ann.send(ann.form("/keys/edit"), name="", value="x", step="review")
-    assert "Give the key a name" in ann.text
+    assert "Enter a name for the key" in ann.text
     await ann.send(ann.form("/keys/edit"), name=f"{top}new", value="x", step="review")
     await ann.send(ann.form("/keys/edit"), step="write")
     assert (await kv.get("new")).text == "x"  # type: ignore[union-attr]

@@ -13,9 +13,9 @@ from recipes.console.connection import Connection
 from recipes.console.live_updates import follow
 from recipes.console.options import Options
 from recipes.console.pages import keys
-from recipes.console.request_context import Page, Visit
+from recipes.console.request_context import Page, RequestContext
 from recipes.console.server import Console
-from recipes.console.sessions import Visitors
+from recipes.console.sessions import SessionStore
 from recipes.console.urls import Query
 from recipes.testing import EmbeddedNode
 from tests.recipes.console.people import Person
@@ -27,7 +27,7 @@ async def test_a_change_while_a_page_is_read_is_shown(kv: Client, endpoint: str,
     await kv.put("k", "apricot")
     readings = 0
 
-    async def show(visit: Visit) -> Page:
+    async def show(visit: RequestContext) -> Page:
         nonlocal readings
         readings += 1
         page = await keys.show(visit)
@@ -35,9 +35,9 @@ async def test_a_change_while_a_page_is_read_is_shown(kv: Client, endpoint: str,
             await kv.put("k", "quince")
         return Page(page.template, page.title, page.values, page.follows, every=3600)
 
-    visitors = Visitors(Connection((endpoint,), timeout=30), Options(port=0))
+    visitors = SessionStore(Connection((endpoint,), timeout=30), Options(port=0))
     try:
-        visit = Visit("/keys", Query(f"key={namespace}k"), visitors.anybody, visitors.anybody.monitor)
+        visit = RequestContext("/keys", Query(f"key={namespace}k"), visitors.anonymous, visitors.anonymous.monitor)
         async with asyncio.timeout(60), aclosing(follow(show, visit, "")) as changes:
             first = await anext(changes)
             assert "apricot" in str(first)
@@ -47,13 +47,13 @@ async def test_a_change_while_a_page_is_read_is_shown(kv: Client, endpoint: str,
 
 
 async def test_pages_say_at_once_that_the_cluster_is_away(kv: Client, endpoint: str, namespace: str) -> None:
-    visitors = Visitors(Connection((endpoint,), timeout=30), Options(port=0))
+    visitors = SessionStore(Connection((endpoint,), timeout=30), Options(port=0))
     try:
-        monitor = visitors.anybody.monitor
-        visit = Visit("/keys", Query(f"key={namespace}k"), visitors.anybody, monitor)
+        monitor = visitors.anonymous.monitor
+        visit = RequestContext("/keys", Query(f"key={namespace}k"), visitors.anonymous, monitor)
         async with asyncio.timeout(60), aclosing(follow(keys.show, visit, "")) as changes:
             assert "regions" in await anext(changes)
-            monitor.silence.set()
+            monitor.outage.set()
             assert await anext(changes) == {"problem": "the cluster is unreachable"}
             assert "regions" in await anext(changes)  # it did answer after all
     finally:
@@ -71,7 +71,7 @@ async def test_the_overview_says_in_its_headline_that_the_cluster_is_unreachable
             writer.write(f"GET /events?view=:/ HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n".encode())
             async with asyncio.timeout(60):
                 await reader.readuntil(b"Response time")
-                monkeypatch.setattr("recipes.console.monitor.ANSWER_SECONDS_MAX", 0.2)
+                monkeypatch.setattr("recipes.console.monitor.RESPONSE_SECONDS_MAX", 0.2)
                 await asyncio.to_thread(node.stop)
                 await reader.readuntil(b"<h1>The cluster is unreachable</h1>")
-                assert b"Response time" not in await reader.readline()
+                assert b"Response time:" not in await reader.readline()

@@ -17,6 +17,6 @@ def test_no_template_has_an_address_that_leaves_the_path_out() -> None:
 
 @pytest.mark.asyncio
 async def test_a_proxy_that_is_set_up_wrongly_is_named(ann: Person) -> None:
-    assert "has to take /console off" in await ann.get("/console/keys", **{"X-Forwarded-Prefix": "/console"})
-    assert "give a path such as /console" in await ann.get("/", **{"X-Forwarded-Prefix": "//example.org"})
+    assert "must strip /console" in await ann.get("/console/keys", **{"X-Forwarded-Prefix": "/console"})
+    assert "send a path such as /console" in await ann.get("/", **{"X-Forwarded-Prefix": "//example.org"})
     assert not ann.links("//")

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from recipes.console import values
-from recipes.console.jsontext import STYLES, lay_out, put_together, style_of
+from recipes.console.jsontext import STYLES, pretty_print, style_of, to_single_line
 from recipes.console.rendering import FOLDER
 from recipes.console.urls import Query, address
 
@@ -24,10 +24,10 @@ documents = st.recursive(
 @given(documents, st.sampled_from(sorted(STYLES)))
 def test_a_document_in_one_line_comes_back_as_it_was(document: object, style: str) -> None:
     text = json.dumps(document, separators=STYLES[style])
-    assert json.loads(lay_out(text)) == document
-    assert put_together(lay_out(text), style) == text
+    assert json.loads(pretty_print(text)) == document
+    assert to_single_line(pretty_print(text), style) == text
     if isinstance(document, dict | list) and style_of(text):
-        assert put_together(lay_out(text), style_of(text)) == text
+        assert to_single_line(pretty_print(text), style_of(text)) == text
 
 
 @given(st.binary(), st.binary())

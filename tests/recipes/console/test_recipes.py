@@ -62,12 +62,12 @@ def look(ann: Person, namespace: str) -> Open:
 async def test_every_page_says_how_to_begin(look: Open) -> None:
     for path, words in (
         ("/services", "No service is registered here"),
-        ("/locks", "Nobody holds a lock"),
-        ("/queues", "There is no work queue yet"),
+        ("/locks", "No locks are held"),
+        ("/queues", "There are no queues yet"),
         ("/topics", "Nothing was published yet"),
-        ("/work", "There is no pool of workers yet"),
-        ("/timetables", "No job has run at a set time yet"),
-        ("/partitions", "Nothing is divided into partitions yet"),
+        ("/work", "There are no worker pools yet"),
+        ("/timetables", "No cron job has run yet"),
+        ("/partitions", "There are no partitioned groups yet"),
         ("/configurations", "No configuration with a history was found"),
     ):
         assert words in await look(path)
@@ -82,7 +82,7 @@ async def test_the_overview_says_what_needs_attention(kv: Client, ann: Person, l
     ):
         await (await jobs.claim(timeout=SECONDS)).nack("no such user")
         page = await look("/")
-        assert f"1 item failed in mail of {namespace} See why" in page
+        assert f"1 dead letter in mail of {namespace} Check the errors" in page
         assert [link for link in ann.links("/queues?") if link.endswith("&queue=mail")]
         assert f"Service web of {namespace} is not up" in page
         assert "1 service, 1 instance 1 queue" in page
@@ -96,8 +96,8 @@ async def test_pages_name_the_namespaces_of_applications(endpoint: str, ann: Per
         Election(shop, "scheduler", ttl=600).lead("ann"),
     ):
         await ann.get("/")
-        assert "Below 0-shop/ 1 service, 1 instance 2 locks and elections" in ann.text
-        assert "1 service below 0-shop/" in await look("/services")
+        assert "Namespace 0-shop/ 1 service, 1 instance 2 locks and elections" in ann.text
+        assert "1 service in 0-shop/" in await look("/services")
         assert ann.links("/services?in=0-shop/")
 
 
@@ -109,10 +109,10 @@ async def test_what_is_in_work_does_not_wait_and_says_since_when(
     await work.queue.put("tomorrow.png", delay=86_400)
     async with work.worker("ada", ttl=600) as ada:
         job = await ada.next(timeout=SECONDS)
-        await console._visitors.anybody.monitor.look_again()
+        await console._visitors.anonymous.monitor.refresh()
         monkeypatch.setattr("recipes.console.revision_ages.time", SimpleNamespace(time=lambda: time.time() + 7200))
         page = await look("/queues", queue="thumbnails")
-        assert "0 waiting, 1 for later, 1 in work" in page
+        assert "0 ready, 1 delayed, 1 in progress" in page
         assert re.search(f"{job.id} (more than )?2 h ago", page)
         assert "thumbnails 0 1 1 0" in await look("/queues")
         await job.report(0.5)
@@ -138,8 +138,8 @@ async def test_an_instance_does_as_it_is_asked(kv: Client, ann: Person, look: Op
     async with Registry(kv).register("web", "10.0.0.5:80", instance_id="a", ttl=600) as registration:
         await look("/services", service="web")
         await ann.send(ann.form("/services"), status="draining")
-        assert "a finishes the calls that it has, and gets no new ones" in ann.text
-        assert "draining as asked" in ann.text
+        assert "a is draining: it finishes its requests in flight" in ann.text
+        assert "draining set manually" in ann.text
         assert registration.instance.status is Status.DRAINING
         await registration.update(metadata={"zone": "eu"}, timeout=SECONDS)
         deleted = await kv.delete("services/web/a")
@@ -150,7 +150,7 @@ async def test_an_instance_does_as_it_is_asked(kv: Client, ann: Person, look: Op
         assert (stored.instance.status, stored.instance.metadata["zone"]) == (Status.DRAINING, "eu")
         await look("/services", service="web")
         await ann.send(ann.form("/services"), status="up")
-        assert "a takes calls again" in ann.text
+        assert "a accepts requests again" in ann.text
         assert registration.instance.status is Status.UP
         await ann.send(ann.form("/services"), status="sideways")
         assert ann.status == 400
@@ -178,7 +178,7 @@ async def test_an_instance_that_is_too_old_is_told(
     assert await process.stdout.readline() == b"there\n"
     await look("/services", service="web")
     await ann.send(ann.form("/services"), status="down")
-    assert "its library is too old for that" in ann.text
+    assert "its library is too old" in ann.text
     process.stdin.close()
     assert await process.wait() == 0
 
@@ -212,14 +212,14 @@ async def test_locks(kv: Client, connect: Callable[[], Awaitable[Client]], ann: 
         assert "db read-write lock reader and 1 other 1 " in page
         assert "1 lock or election, held now" in await look("/locks", find="night")
         assert "bob waits behind 1 other" in await look("/locks", lock="jobs/nightly")
-        assert "Send away" in ann.text
+        assert "Remove waiter" in ann.text
         await ann.send(ann.form("/locks"))
-        assert "Take jobs/nightly away?" in ann.text
+        assert "Force-release jobs/nightly?" in ann.text
         await ann.send(ann.form("/locks"), sure="something else")
-        assert "That is another name" in ann.text
+        assert "The name does not match" in ann.text
         assert not held.lost.is_set()
         await ann.send(ann.form("/locks"), sure="jobs/nightly")
-        assert "is taken away" in ann.text
+        assert "Released jobs/nightly" in ann.text
         async with asyncio.timeout(SECONDS):
             await waiting[0]
             await held.lost.wait()
@@ -235,21 +235,21 @@ async def test_queues(kv: Client, ann: Person, look: Open) -> None:
         for _ in range(3):
             await (await jobs.claim(timeout=SECONDS)).nack("no such <i>user</i>\r\n  at line 2\n")
         await jobs.claim(timeout=SECONDS)
-        assert "3 items failed too often" in await look("/queues")
+        assert "3 dead letters to review" in await look("/queues")
         page = await look("/queues", queue="mail")
         assert "mailer" in page
         letters = await queue.dead_letters()
         ids = [item.id for item in letters]
         for item in letters:
-            assert re.search(f"{item.id} {item.text} {TIME} 1 no such <i>user</i> at line 2 Put back Drop", page)
+            assert re.search(f"{item.id} {item.text} {TIME} 1 no such <i>user</i> at line 2 Retry Drop", page)
         assert "user&lt;/i&gt;\n  at line 2</pre>" in ann.body
         await ann.send(ann.form("/queues"), retry=ids[0])
-        assert "1 item put back" in ann.text
+        assert "1 item requeued" in ann.text
         await ann.send(ann.form("/queues"), drop=ids[1])
         await ann.send(ann.form("/queues"))
         assert "1 item dropped" in ann.text
         await ann.send(ann.form("/queues"), drop="")
-        assert "Drop all failed items of mail?" in ann.text
+        assert "Drop all dead letters of mail?" in ann.text
         await ann.send(ann.form("/queues"), sure="mail")
         assert await queue.dead_letters() == []
         assert (await queue.stats()).ready == 2
@@ -277,7 +277,7 @@ async def test_inboxes_are_shown_with_their_pool_and_not_as_queues(
     async with work.worker("ada", ttl=600):
         page = await look("/queues")
         assert ("mail@eu" in page, "thumbnails@" in page) == (True, False)
-        rows = (await look("/work", pool="thumbnails")).partition("Inbox Waiting In work Failed ")[2]
+        rows = (await look("/work", pool="thumbnails")).partition("Inbox Queued In progress Dead letters ")[2]
         assert rows == "ada-2 not running 1 0 0 ada 3 0 0 "
 
 
@@ -345,7 +345,7 @@ async def test_topics_work_timetables_and_partitions(kv: Client, look: Open) -> 
         assert "running" in await look("/timetables", job="report")
     async with Partitioner(kv, "shards", 4, owner="node", settle=0, ttl=600) as partitioner:
         mine = [await partitioner.next(timeout=SECONDS) for _ in range(4)]
-        assert "all in work" in await look("/partitions")
+        assert "all owned" in await look("/partitions")
         assert "0, 1, 2, 3" in await look("/partitions", group="shards")
         for partition in mine:
             await partition.release()
@@ -364,17 +364,17 @@ async def test_a_configuration_is_published_staged_and_put_back(kv: Client, ann:
         await store.publish('{"size": 5}', who="bob")
         await ann.send(ann.form("/configurations/publish"), step="publish")
         assert ann.status == 409
-        assert "by bob came into force while you were editing" in ann.text
+        assert "by bob was published while you were editing" in ann.text
         await ann.send(ann.form("/configurations/publish"), step="publish")
-        assert "It is published" in ann.text
+        assert "Published." in ann.text
         await config.wait_for(lambda now: now["size"] == 2, timeout=SECONDS)
         await look("/configurations/publish", key="config/app")
         await ann.send(ann.form("/configurations/publish"), document='{"size": 3}', labels="zone=a", step="publish")
-        assert "Only some instances have this" in ann.text
+        assert "Canary rollout" in ann.text
         await config.wait_for(lambda now: now["size"] == 3, timeout=SECONDS)
         await ann.send(ann.form("/configurations"), do="promote")
         await ann.send(ann.form("/configurations"))
-        assert "It is promoted to all instances" in ann.text
+        assert "Promoted to all instances" in ann.text
         current = await store.current()
         assert current is not None
         assert (current.document, current.action.value) == ('{"size": 3}', "promote")

@@ -11,7 +11,7 @@ import pytest_asyncio
 
 from recipes import Client, Lock, Queue, Registry
 from recipes.console.connection import Connection
-from recipes.console.on_demand_catalog import SurveyOnDemand
+from recipes.console.on_demand_catalog import OnDemandCatalog
 from recipes.console.options import Options
 from recipes.console.server import Console
 from recipes.inventory.key_classifier import RecipeKind
@@ -70,7 +70,7 @@ async def test_nobody_sees_anything_without_a_name(url: str) -> None:
         assert stranger.status == 401, path
         assert "business" not in stranger.text
     await stranger.send(stranger.form("/sign-in"), user="ann", password="wrong")
-    assert "does not know this name with this password" in stranger.text
+    assert "Invalid user name or password" in stranger.text
     await stranger.send(stranger.form("/sign-in"), user="ann", password="ann's", next="https://elsewhere.example/")
     assert stranger.path == "/"
 
@@ -83,21 +83,21 @@ async def test_each_sees_and_does_what_their_roles_allow(url: str) -> None:
         assert "secret" not in person.text
         assert "hello" in await person.get("/keys?key=app/greeting")
         await person.get("/keys?key=secret")
-        assert (person.status, "You may not do this" in person.text) == (403, True)
+        assert (person.status, "Permission denied" in person.text) == (403, True)
         await person.get("/")
         assert "leads" in person.text
     await bob.get("/keys/edit?key=app/greeting")
     await bob.send(bob.form("/keys/edit"), value="by bob", step="write")
-    assert (bob.status, "You may not do this" in bob.text) == (403, True)
+    assert (bob.status, "Permission denied" in bob.text) == (403, True)
     await ann.get("/keys/edit?key=app/greeting")
     await ann.send(ann.form("/keys/edit"), value="by ann", step="write")
-    assert "is written" in ann.text
+    assert "Saved " in ann.text
     await bob.get("/users")
     assert "read everything that begins with app/ readers" in bob.text
     await root.get("/users?user=ann&key=app/x")
-    assert "Yes, write : by the role writers" in root.text
+    assert "Can write : granted by the role writers" in root.text
     await root.get("/users?user=ann&key=secret")
-    assert "No, not read" in root.text
+    assert "Cannot read" in root.text
 
 
 async def test_what_was_typed_outlives_the_sign_in(url: str, guarded: ServerProcess) -> None:
@@ -108,9 +108,9 @@ async def test_what_was_typed_outlives_the_sign_in(url: str, guarded: ServerProc
     await ann.send(ann.form("/sign-out"))
     assert ann.status == 401
     await ann.send(form, value="typed <b>before</b>", step="review")
-    assert "What you typed is kept" in ann.text
+    assert "Your input is kept" in ann.text
     await ann.send(ann.form("/sign-in"), user="ann", password="ann's")
-    assert "Nothing was changed yet" in ann.text
+    assert "Nothing has been changed yet" in ann.text
     await ann.send(ann.form("/keys/edit"))
     assert "+ typed <b>before</b>" in ann.text
     await ann.send(ann.form("/keys/edit"), step="write")
@@ -162,7 +162,7 @@ async def test_a_survey_has_what_its_user_may_read_now(guarded: ServerProcess, n
         for prefix in ("x/", "x/queues/", "y/"):
             await root.auth.grant_permission(name, "read", prefix, prefix=True)
         async with Client(guarded.endpoint, user=name, password="cat's", timeout=30) as cat:
-            survey = SurveyOnDemand(cat, name)
+            survey = OnDemandCatalog(cat, name)
             try:
                 assert (await survey.current()).catalog.namespaces(RecipeKind.QUEUE) == {"x/": 1, "y/": 1}
                 await root.auth.revoke_permission(name, "y/", prefix=True)

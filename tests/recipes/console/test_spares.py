@@ -7,26 +7,26 @@ import pytest
 from kvserver.proto.healing_pb2 import ReportResponse
 from recipes.client.cluster import Member
 from recipes.client.maintenance import MemberStatus
-from recipes.console.cluster_alerts import concerns
-from recipes.console.monitor import Reading
+from recipes.console.cluster_alerts import alerts
+from recipes.console.monitor import MemberState
 
 
-def reading(number: int, leader: int | None, *, is_spare: bool = False) -> Reading:
+def reading(number: int, leader: int | None, *, is_spare: bool = False) -> MemberState:
     """Return a member that follows a leader; None for one that does not answer."""
     status = None if leader is None else MemberStatus(number, leader, "3.7.4", 1, 0, 0, 1, 1, 1, is_spare, ())
-    return Reading(Member(number, f"m{number}", (), (), is_spare), status, 0, "", "")
+    return MemberState(Member(number, f"m{number}", (), (), is_spare), status, 0, "", "")
 
 
 @pytest.mark.parametrize(
     ("voter", "spare", "silent", "said"),
     [
         (1, 1, {}, []),
-        (1, None, {2: 9}, ["The spare m2 does not answer"]),
-        (1, 0, {}, ["The spare m2 is cut off"]),
-        (1, 1, {2: 9}, ["The spare m2 is cut off"]),
-        (None, 0, {}, ["The cluster has no leader", "m1 does not answer"]),
+        (1, None, {2: 9}, ["The spare m2 is not responding"]),
+        (1, 0, {}, ["The spare m2 is partitioned"]),
+        (1, 1, {2: 9}, ["The spare m2 is partitioned"]),
+        (None, 0, {}, ["The cluster has no leader", "m1 is not responding"]),
     ],
 )
 def test_a_spare_in_trouble(voter: int | None, spare: int | None, silent: dict[int, float], said: list[str]) -> None:
     readings = [reading(1, voter), reading(2, spare, is_spare=True)]
-    assert [one.what for one in concerns(readings, [], ReportResponse(size=1, silent_seconds=silent))] == said
+    assert [one.what for one in alerts(readings, [], ReportResponse(size=1, silent_seconds=silent))] == said

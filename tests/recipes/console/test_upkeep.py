@@ -8,10 +8,10 @@ import pytest
 
 from recipes.client.cluster import Member
 from recipes.client.maintenance import read_snapshot
-from recipes.console.cluster_alerts import concerns
+from recipes.console.cluster_alerts import alerts
 from recipes.console.connection import Connection
-from recipes.console.member_metrics import BackupState, Upkeep
-from recipes.console.monitor import Monitor, Reading
+from recipes.console.member_metrics import BackupState, MemberMetrics
+from recipes.console.monitor import MemberState, Monitor
 from tests.support.certificates import TestAuthority
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
@@ -24,32 +24,34 @@ DAYS_2 = 2 * 86_400
     [
         ([None], ""),
         ([BackupState(uptime_seconds=DAYS_2), None], ""),
-        ([BackupState()], "info: No backups are made"),
+        ([BackupState()], "info: Backups are not configured"),
         ([BackupState(uptime_seconds=DAYS_2)], "warn: The cluster has had no backup for more than a day"),
-        ([BackupState(was_fetched=True)], "info: Backups are made from outside, and their age is not known"),
+        ([BackupState(was_fetched=True)], "info: Backups are taken externally, so their age is unknown"),
         ([BackupState(True)], ""),
-        ([BackupState(True, has_failed=True)], "warn: No backup has worked yet"),
+        ([BackupState(True, has_failed=True)], "warn: No backup has succeeded yet"),
         ([BackupState(True, DAYS_2), BackupState()], "warn: The last good backup is 2 days old"),
         ([BackupState(True, DAYS_2), BackupState(True, 60)], ""),
     ],
 )
 def test_backups(states: list[BackupState | None], said: str) -> None:
-    readings = [Reading(Member(1, "a", (), (), False), None, 0, "", "", upkeep=Upkeep({}, one)) for one in states]
-    assert "".join(f"{one.level}: {one.what}" for one in concerns(readings, []) if "ackup" in one.what) == said
+    readings = [
+        MemberState(Member(1, "a", (), (), False), None, 0, "", "", metrics=MemberMetrics({}, one)) for one in states
+    ]
+    assert "".join(f"{one.level}: {one.what}" for one in alerts(readings, []) if "ackup" in one.what) == said
 
 
 @pytest.mark.asyncio
 @pytest.mark.processes
 async def test_a_member_tells_of_both_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("recipes.console.monitor.UPKEEP_SECONDS", 0)
+    monkeypatch.setattr("recipes.console.monitor.METRICS_SECONDS", 0)
     authority = TestAuthority(tmp_path)
     node = NodeProcess(args=[*authority.server(days=3).flags(), f"--backup-dir={tmp_path / 'backups'}"])
     node.context = authority.context()
     connection = Connection((node.client_url,), 60, 60, tls=authority.context(), http_tls=authority.context())
     monitor = Monitor(connection)
 
-    async def upkeep() -> Upkeep:
-        return (await monitor.with_upkeep())[0].upkeep
+    async def upkeep() -> MemberMetrics:
+        return (await monitor.with_metrics())[0].metrics
 
     async def tells_of_backups() -> bool:
         backups = (await upkeep()).backups

@@ -97,7 +97,7 @@ def test_the_last_deletion_is_shown_and_undone_after_a_yes(folder: Folder, monke
     folder.kv.revoke_lease(lease)
     folder.kvctl("put elsewhere 1")
     assert folder.kvctl("undelete @", 1).splitlines()[-5:] == [
-        "1 key deleted, to be brought back",
+        "1 key deleted, to be restored",
         '+ @a  "1"',
         "1 key kept, because written since (--overwrite reverts them)",
         "  @b",
@@ -184,7 +184,7 @@ def test_leases_and_newer_values_are_respected(folder: Folder, source: str, tmp_
     folder.wipe()
     kv.revoke_lease(ended)
     folder.put(b="newer", c="new")
-    assert "the lease has ended\n  @ended\n2 keys left out, because a lock" in folder.kvctl(f"undelete @ {origin} -y")
+    assert "the lease has expired\n  @ended\n2 keys skipped, because a lock" in folder.kvctl(f"undelete @ {origin} -y")
     assert folder.state() == {"a": "1", "b": "newer", "c": "new", "living": ""}
     kv.revoke_lease(living)
     folder.kvctl(f"undelete @ {origin} -y --overwrite")
@@ -265,7 +265,7 @@ def test_a_backup_is_read_and_compared_unless_it_is_damaged(folder: Folder, tmp_
 def test_a_time_names_a_revision_on_kvserver_and_is_refused_on_etcd(folder: Folder, server: object) -> None:
     revision = folder.put(a="1")
     if isinstance(server, GenuineEtcd):
-        assert "keeps no times" in folder.kvctl("undelete @ --before 1s -y", 1)
+        assert "does not record revision times" in folder.kvctl("undelete @ --before 1s -y", 1)
         return
 
     async def moment_between_sightings() -> str:
@@ -280,8 +280,8 @@ def test_a_time_names_a_revision_on_kvserver_and_is_refused_on_etcd(folder: Fold
     moment = asyncio.run(moment_between_sightings())
     folder.wipe()
     assert "in the future" in folder.kvctl("undelete @ --before '2999-01-01 12:00' -y", 1)
-    assert "times begin with revision" in folder.kvctl("undelete @ --before 100h -y", 1)
-    assert "give a time like" in folder.kvctl("undelete @ --before yesterday -y", 128)
+    assert "times start at revision" in folder.kvctl("undelete @ --before 100h -y", 1)
+    assert "expected a time like" in folder.kvctl("undelete @ --before yesterday -y", 128)
     assert folder.state() == {}
     folder.kvctl(f"undelete @ --before {moment} -y")
     assert folder.state() == {"a": "1"}
@@ -324,10 +324,10 @@ def test_a_time_that_could_mean_two_is_refused(request: pytest.FixtureRequest) -
         assert revision_times.parse_moment("21:00", evening) == evening - 3600
         for text, cause in {
             "2026-10-25 02:30": r"02:30:00\+02:00' or .*02:30:00\+01:00",
-            "2026-03-29 02:30": "skipped",
+            "2026-03-29 02:30": "does not exist",
             "2:05": "02:05 or 14:05",
             "25:00": "hour must be",
-            "2026-07-01": "give a time",
+            "2026-07-01": "expected a time",
         }.items():
             with pytest.raises(ValueError, match=cause):
                 revision_times.parse_moment(text, evening)

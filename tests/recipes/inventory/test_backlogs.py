@@ -12,7 +12,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes import Client, Lock, Put, Queue
 from recipes.inventory import backlog, consumer_lag, locks, scanning
-from recipes.inventory.backlog import Pile, queue_backlog, read_pile
+from recipes.inventory.backlog import Retained, count_retained, queue_backlog
 from recipes.inventory.consumer_lag import Lag, Shard, read_lags
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.scanning import KeyScan, sample_roles
@@ -32,7 +32,7 @@ def _small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scanning, "PAGE_KEYS", 2 * PAGE)
     monkeypatch.setattr(consumer_lag, "PAGE_KEYS", 2 * PAGE)
     monkeypatch.setattr("recipes.inventory.live_catalog.RECOUNT_FACTOR", 0)
-    monkeypatch.setattr(backlog, "PILE_KEYS_MIN", PAGE)
+    monkeypatch.setattr(backlog, "RETAINED_KEYS_MIN", PAGE)
 
 
 async def fill(kv: Client, keys: Iterable[str], lease: int = 0) -> None:
@@ -133,9 +133,9 @@ async def test_only_many_keys_without_expiry_are_unbounded(kv: Client) -> None:
     await fill(kv, (f"many/{number}" for number in range(PAGE)))
     lease = await kv.grant_lease(600)
     await fill(kv, (f"expiring/{number}" for number in range(PAGE)), lease)
-    piles = [await read_pile(kv, prefix) for prefix in ("few/", "many/", "expiring/")]
+    piles = [await count_retained(kv, prefix) for prefix in ("few/", "many/", "expiring/")]
     await kv.revoke_lease(lease)
-    assert piles == [Pile(PAGE - 1, False), Pile(PAGE, True), Pile(PAGE, False)]
+    assert piles == [Retained(PAGE - 1, False), Retained(PAGE, True), Retained(PAGE, False)]
 
 
 @pytest.mark.asyncio

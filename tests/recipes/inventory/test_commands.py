@@ -64,7 +64,7 @@ ITEMS = 'recipes_queue_items{name="mail",prefix="shop/",state="waiting"} 1.0'
 def test_metrics_are_printed_once(shop: str) -> None:
     assert ITEMS in kvctl(shop, "metrics")[0]
     assert ITEMS not in kvctl(shop, "metrics", "--namespace=other/")[0]
-    assert "give an address and a port" in kvctl(shop, "metrics", "--listen=here", code=128)[1]
+    assert "expected an address and a port" in kvctl(shop, "metrics", "--listen=here", code=128)[1]
     assert "cannot listen on" in kvctl(shop, "metrics", f"--listen={shop}", code=1)[1]
     assert kvctl(f"127.0.0.1:{refusing_port()}", "metrics", "--command-timeout=100ms", code=1)[0] == ""
 

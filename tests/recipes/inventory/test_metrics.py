@@ -13,9 +13,9 @@ from prometheus_client import CollectorRegistry, generate_latest
 from pydantic import BaseModel
 
 from recipes import Client, ConfigStore, Cron, HotConfig, Lock, Queue, Registry, RWLock, Semaphore, Topic, Work
-from recipes.console.recipe_alerts import application_concerns
+from recipes.console.recipe_alerts import recipe_alerts
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.live_catalog import Survey
+from recipes.inventory.live_catalog import LiveCatalog
 from recipes.inventory.metrics import RecipeCollector
 from recipes.testing import EmbeddedNode
 from tests.support.processes import NodeProcess
@@ -30,7 +30,7 @@ HOUR = 3600
 class Exported:
     """The metrics of a survey, as they will be in an hour."""
 
-    def __init__(self, survey: Survey) -> None:
+    def __init__(self, survey: LiveCatalog) -> None:
         self.survey = survey
         self.registry = CollectorRegistry()
         self.registry.register(RecipeCollector(survey, lambda: time.time() + HOUR))
@@ -49,13 +49,13 @@ class Exported:
             raise
 
     def concerns(self) -> list[str]:
-        return [one.what for one in application_concerns(self.survey, "", time.time())]
+        return [one.what for one in recipe_alerts(self.survey, "", time.time())]
 
 
 @asynccontextmanager
 async def exporting(endpoint: str, namespace: str) -> AsyncIterator[Exported]:
     async with Client(endpoint, timeout=SECONDS) as client, asyncio.TaskGroup() as tasks:
-        survey = Survey(client, prefix=namespace.encode())
+        survey = LiveCatalog(client, prefix=namespace.encode())
         following = tasks.create_task(survey.run())
         await survey.tried.wait()
         yield Exported(survey)
@@ -117,7 +117,7 @@ async def test_consumer_groups(kv: Client, exported: Exported, namespace: str) -
         await exported.reach("group_failed_messages", 1)
         assert exported.values("group_lag_seconds")[0] >= HOUR
         assert exported.values("locks") == [0]
-        assert exported.concerns() == [f"Group billing gave up 1 message in orders of {namespace}"]
+        assert exported.concerns() == [f"Group billing has 1 dead letter in orders of {namespace}"]
         await slow.done()
         await exported.reach("group_lag_seconds", 0)
 
@@ -244,7 +244,7 @@ async def test_an_outage_is_told_and_another_store_is_listed() -> None:
             node.kill()
             await exported.reach("up", 0)
             assert exported.values("queue_items") == []
-            assert exported.concerns() == ["How applications are doing is not known"]
+            assert exported.concerns() == ["Application status is unknown"]
             node.data_dir.rename(node.data_dir.with_name("lost"))
             await asyncio.to_thread(node.start)
             await Queue(kv, "print").put("a letter")
