@@ -40,7 +40,7 @@ from kvserver.node.shell.monitor import Monitor, node_samples
 from kvserver.node.shell.runner import Runner
 from kvserver.node.shell.slow_requests import SlowRequests
 from kvserver.node.start import bootstrap
-from kvserver.node.start.assembly import Assembly, assemble, whom_to_ask
+from kvserver.node.start.assembly import Assembly, assemble, peers_to_query
 from kvserver.node.start.bootstrap import ClusterView, encode_members, is_expected
 from kvserver.node.start.revision_bump import bump_revision
 from kvserver.peer import Identity, Network, Pages, fetch_view
@@ -286,7 +286,7 @@ class Server:
 
     async def _fetch_cluster_view(self, config: Config, credentials: Credentials) -> ClusterView | None:
         """Fetch the cluster's membership from the peers, unless this member already knows it."""
-        urls = whom_to_ask(config, self._fs)
+        urls = peers_to_query(config, self._fs)
         if config.initial_cluster_state == "new":
             return await fetch_view(urls, limits.BOOTSTRAP_PROBE_SECONDS_MAX, credentials)
         deadline = self._clock.monotonic() + limits.JOINING_LAG_SECONDS

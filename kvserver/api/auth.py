@@ -115,7 +115,7 @@ class AuthService:
         self._node.read_auth(done)
         return await future
 
-    def reading(self, answer: Callable[[AuthStore, Any], Any]) -> Callable[[Any, Done], None]:
+    def reading(self, build_response: Callable[[AuthStore, Any], Any]) -> Callable[[Any, Done], None]:
         """Build a method that responds from a linearizable read of the auth store."""
 
         def method(request: object, done: Done) -> None:
@@ -124,7 +124,7 @@ class AuthService:
                     done(auth)
                     return
                 try:
-                    response = answer(auth, request)
+                    response = build_response(auth, request)
                 except KvError as error:
                     done(error)
                     return

@@ -25,7 +25,7 @@ from google.protobuf.message import DecodeError
 
 from kvserver import errors
 from kvserver.errors import Code, KvError
-from kvserver.node.authorization import Caller, Users, asking
+from kvserver.node.authorization import Authorizer, Caller, current_caller
 from kvserver.node.core.transport import Done, Result
 from kvserver.node.request_times import RECENT_MAX, RequestTimes, SlowRequest
 from kvserver.proto.health_pb2 import HealthCheckRequest
@@ -39,7 +39,7 @@ Request = TypeVar("Request")
 Call = tuple[Responder, int, Any, int, float]
 """An in-flight call: connection, stream id, request, request size and start time."""
 
-Answer = Callable[[Call, Result], None]
+Completion = Callable[[Call, Result], None]
 """Completes a call. Bound to a call with ``MethodType`` (cheaper than ``partial``), it is the facade's ``done``."""
 
 HAS_LEADER = b"hasleader"
@@ -49,14 +49,14 @@ INTERNAL_ERROR_TEXT = "kvserver: internal error, see the server's log"
 """The message a client gets for a server bug. It reveals no internals."""
 
 
-class Leadership(Protocol):
+class NodeStatus(Protocol):
     """The part of the node that the pre-call checks need."""
 
     is_learner: bool
     """Whether this member is a learner, which serves only a few RPCs."""
     is_restricted: bool
     """Whether calls need extra checks: this member is a learner, or authentication is enabled."""
-    users: Users
+    users: Authorizer
     """The authorizer."""
     times: RequestTimes
     """Request latency metrics."""
@@ -69,7 +69,7 @@ class Leadership(Protocol):
         """Register a callback that runs repeatedly once there has been no leader for three election timeouts."""
 
 
-def metadata_error(node: Leadership, metadata: Mapping[bytes, bytes]) -> KvError | None:
+def metadata_error(node: NodeStatus, metadata: Mapping[bytes, bytes]) -> KvError | None:
     """Check a call's metadata: ``hasleader`` requires a leader, and the client API version must be UTF-8."""
     if VERSION in metadata:
         try:
@@ -113,24 +113,24 @@ def internal_error(method: str) -> KvError:
     return KvError(INTERNAL_ERROR_TEXT, Code.UNKNOWN)
 
 
-def answering(times: RequestTimes, name: str) -> Answer:
+def completion_for(times: RequestTimes, name: str) -> Completion:
     """Return the function that completes a method's calls and records their latency."""
-    answer = _answering(times, name)
+    complete = _timed_completion(times, name)
     if name != "Txn":
-        return answer
-    answer_read = _answering(times, "ReadonlyTxn")
+        return complete
+    complete_read = _timed_completion(times, "ReadonlyTxn")
 
-    def answer_txn(call: Call, result: Result) -> None:
-        (answer_read if call[2].is_read_only else answer)(call, result)
+    def complete_txn(call: Call, result: Result) -> None:
+        (complete_read if call[2].is_read_only else complete)(call, result)
 
-    return answer_txn
+    return complete_txn
 
 
-def _answering(times: RequestTimes, name: str) -> Answer:
+def _timed_completion(times: RequestTimes, name: str) -> Completion:
     durations, now = times.of(name), times.now
     recent = durations.recent
 
-    def answer(call: Call, result: Result) -> None:
+    def complete(call: Call, result: Result) -> None:
         """Hot: called once per response."""
         conn, stream_id, request, size, started = call
         seconds = now() - started
@@ -148,10 +148,10 @@ def _answering(times: RequestTimes, name: str) -> Answer:
         if seconds > times.slow_seconds:
             times.on_slow(SlowRequest(name, request, size, conn.peer, result, started, seconds))
 
-    return answer
+    return complete
 
 
-def refuse(conn: Responder, stream_id: int, method: str, error: Exception) -> None:
+def reject(conn: Responder, stream_id: int, method: str, error: Exception) -> None:
     """Fail a call with the error for an exception that its handler caught."""
     if isinstance(error, DecodeError):
         error = decode_error(error)
@@ -166,7 +166,7 @@ def certificate_name(conn: object) -> str:
 
 
 def _restricted_call(
-    node: Leadership,
+    node: NodeStatus,
     name: str,
     conn: Responder,
     stream_id: int,
@@ -182,17 +182,17 @@ def _restricted_call(
     check(request)
     admitted = node.users.admitted(head, request, done) if node.users.enabled else None
     if admitted is None:
-        _judged_call(node.users, name, conn, stream_id, head, request, start, done)
+        _authorized_call(node.users, name, conn, stream_id, head, request, start, done)
         return
-    context = asking.set(admitted[0])
+    context = current_caller.set(admitted[0])
     try:
         start(admitted[1])
     finally:
-        asking.reset(context)
+        current_caller.reset(context)
 
 
-def _judged_call(
-    users: Users,
+def _authorized_call(
+    users: Authorizer,
     name: str,
     conn: Responder,
     stream_id: int,
@@ -208,15 +208,15 @@ def _judged_call(
 
     def proceed(caller: Caller | None) -> None:
         try:
-            start(users.judged(head, caller, request, done))
+            start(users.with_recheck(head, caller, request, done))
         except Exception as error:
-            refuse(conn, stream_id, name, error)
+            reject(conn, stream_id, name, error)
 
     users.admit(head, certificate_name(conn), request, proceed, done)
 
 
 def write_call(
-    node: Leadership,
+    node: NodeStatus,
     name: str,
     parse: Callable[[bytes], Request],
     check: Callable[[Request], object],
@@ -233,7 +233,7 @@ def write_call(
         check: raises :class:`KvError` if the request is invalid regardless of the state.
         method: the facade method to call.
     """
-    answer, now = answering(node.times, name), node.times.now
+    complete, now = completion_for(node.times, name), node.times.now
 
     def handle(conn: Responder, stream_id: int, head: RequestHead, message: bytes) -> None:
         try:
@@ -243,7 +243,7 @@ def write_call(
                 if error is not None:
                     raise error
             request = parse(message)
-            done = MethodType(answer, (conn, stream_id, request, len(message), now()))
+            done = MethodType(complete, (conn, stream_id, request, len(message), now()))
             if node.is_restricted:
                 start = partial(method, message, request)
                 _restricted_call(node, name, conn, stream_id, head, request, check, start, done)
@@ -251,20 +251,20 @@ def write_call(
             check(request)
             method(message, request, done)
         except Exception as error:
-            refuse(conn, stream_id, name, error)
+            reject(conn, stream_id, name, error)
 
     return handle
 
 
 def read_call(
-    node: Leadership,
+    node: NodeStatus,
     name: str,
     parse: Callable[[bytes], Request],
     check: Callable[[Request], object],
     method: Callable[[Request, Done], None],
 ) -> UnaryHandler:
     """Build the handler of a call served from the state. Hot: called once per client read (benchmark ``range``)."""
-    answer, now = answering(node.times, name), node.times.now
+    complete, now = completion_for(node.times, name), node.times.now
 
     def handle(conn: Responder, stream_id: int, head: RequestHead, message: bytes) -> None:
         try:
@@ -274,14 +274,14 @@ def read_call(
                 if error is not None:
                     raise error
             request = parse(message)
-            done = MethodType(answer, (conn, stream_id, request, len(message), now()))
+            done = MethodType(complete, (conn, stream_id, request, len(message), now()))
             if node.is_restricted:
                 _restricted_call(node, name, conn, stream_id, head, request, check, partial(method, request), done)
                 return
             check(request)
             method(request, done)
         except Exception as error:
-            refuse(conn, stream_id, name, error)
+            reject(conn, stream_id, name, error)
 
     return handle
 

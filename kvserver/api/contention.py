@@ -62,10 +62,10 @@ def as_client_errors() -> Iterator[None]:
     try:
         yield
     except KvError as error:
-        told = as_client_error(error)
-        if told is error:
+        converted = as_client_error(error)
+        if converted is error:
             raise
-        raise told from error
+        raise converted from error
 
 
 class ClientCall(TaskCall):
@@ -73,7 +73,7 @@ class ClientCall(TaskCall):
 
     __slots__ = ()
 
-    def refuse(self, error: KvError) -> None:
+    def reject(self, error: KvError) -> None:
         self.end(as_client_error(error))
 
 
@@ -104,8 +104,8 @@ async def delete_key(node: NodeService, request: DeleteRangeRequest) -> bytes:
 async def grant_session(node: NodeService) -> int:
     """Grant a lease to a caller that has none, and return its id."""
     request = LeaseGrantRequest(TTL=SESSION_TTL_SECONDS)
-    answer = await node.call(node.lease_grant, request.SerializeToString(), request)
-    return LeaseGrantResponse.FromString(answer).ID
+    response = await node.call(node.lease_grant, request.SerializeToString(), request)
+    return LeaseGrantResponse.FromString(response).ID
 
 
 def first_created(name: bytes) -> RangeRequest:
@@ -136,7 +136,7 @@ async def withdraw(node: NodeService, key: bytes, revision: int) -> TxnResponse:
     )
 
 
-async def give_up(node: NodeService, key: bytes, revision: int, session: int) -> None:
+async def clean_up(node: NodeService, key: bytes, revision: int, session: int) -> None:
     """Clean up after a contender that failed or was cancelled.
 
     Args:
@@ -169,11 +169,11 @@ async def wait_turn(node: NodeService, name: bytes, revision: int) -> None:
         max_create_revision=revision - 1,
     )
     while True:
-        answer = await get_range(node, before)
-        if not answer.kvs:
+        response = await get_range(node, before)
+        if not response.kvs:
             return
         async with Events(node) as events:
-            events.watch(answer.kvs[0].key, b"", answer.header.revision + 1, (WatchCreateRequest.NOPUT,))
+            events.watch(response.kvs[0].key, b"", response.header.revision + 1, (WatchCreateRequest.NOPUT,))
             await events.next()
 
 

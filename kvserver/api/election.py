@@ -12,11 +12,11 @@ from kvserver.api.contention import (
     ClientCall,
     Events,
     as_client_errors,
+    clean_up,
     contender_key,
     created_at,
     first_created,
     get_range,
-    give_up,
     grant_session,
     run_txn,
     wait_turn,
@@ -96,20 +96,20 @@ async def campaign(node: NodeService, request: CampaignRequest) -> CampaignRespo
         )
     finally:
         if not elected:
-            await asyncio.shield(give_up(node, key, revision, 0 if request.lease else lease_id))
+            await asyncio.shield(clean_up(node, key, revision, 0 if request.lease else lease_id))
 
 
 async def _put_value(node: NodeService, key: bytes, revision: int, lease_id: int, value: bytes) -> ResponseHeader:
-    answer = await run_txn(
+    response = await run_txn(
         node,
         TxnRequest(
             compare=[created_at(key, revision)],
             success=[RequestOp(request_put=PutRequest(key=key, value=value, lease=lease_id))],
         ),
     )
-    if not answer.succeeded:
+    if not response.succeeded:
         raise _not_leader()
-    return answer.header
+    return response.header
 
 
 async def proclaim(node: NodeService, request: ProclaimRequest) -> ProclaimResponse:
@@ -142,10 +142,10 @@ async def leader(node: NodeService, request: LeaderRequest) -> LeaderResponse:
     Raises:
         KvError: UNKNOWN "election: no leader".
     """
-    answer = await get_range(node, first_created(request.name))
-    if not answer.kvs:
+    response = await get_range(node, first_created(request.name))
+    if not response.kvs:
         raise _no_leader()
-    return LeaderResponse(header=answer.header, kv=answer.kvs[0])
+    return LeaderResponse(header=response.header, kv=response.kvs[0])
 
 
 async def observe(node: NodeService, request: LeaderRequest, call: TaskCall) -> None:
@@ -154,11 +154,11 @@ async def observe(node: NodeService, request: LeaderRequest, call: TaskCall) -> 
     Values that are compacted before they are sent are skipped. The latest value is always sent.
     """
     while True:
-        answer = await get_range(node, first_created(request.name))
-        if answer.kvs:
-            header, kv = answer.header, answer.kvs[0]
+        response = await get_range(node, first_created(request.name))
+        if response.kvs:
+            header, kv = response.header, response.kvs[0]
         else:
-            first = await _first_put(node, request.name + b"/", answer.header.revision + 1)
+            first = await _first_put(node, request.name + b"/", response.header.revision + 1)
             if first is None:
                 continue
             kv = first

@@ -32,8 +32,8 @@ class HealthWatch(StreamCall):
         try:
             request = HealthCheckRequest.FromString(message)
         except DecodeError as error:
-            refusal = decode_error(error, streaming=True)
-            self.stream.finish(refusal.code, refusal.message)
+            rejection = decode_error(error, streaming=True)
+            self.stream.finish(rejection.code, rejection.message)
             return
         status = HealthCheckResponse.SERVICE_UNKNOWN if request.service else HealthCheckResponse.SERVING
         self.stream.send(HealthCheckResponse(status=status).SerializeToString())

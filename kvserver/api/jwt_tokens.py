@@ -39,14 +39,7 @@ class VerifyOnlyError(KvError):
 
 
 class SignedTokens:
-    """Issues and verifies JWTs.
-
-    Args:
-        method: the signing method.
-        signing_key: the signing key, or None if this member only verifies.
-        verifying_key: the verification key.
-        ttl_seconds: the token lifetime.
-    """
+    """Issues and verifies JWTs. ``signing_key`` is None on a member that only verifies."""
 
     def __init__(self, method: str, signing_key: Any, verifying_key: Any, ttl_seconds: float) -> None:
         self._method = method
@@ -68,16 +61,18 @@ class SignedTokens:
         unknown = options.keys() - {"sign-method", "pub-key", "priv-key", "ttl"}
         if unknown or len(options) != len(words):
             wrong = ", ".join(sorted(unknown)) or "an option is given twice"
-            raise _refusal(f"{wrong}; the options are sign-method=, pub-key=, priv-key= and ttl=, each at most once")
+            raise _option_error(
+                f"{wrong}; the options are sign-method=, pub-key=, priv-key= and ttl=, each at most once"
+            )
         method = options.get("sign-method", "")
         if method not in METHODS:
-            raise _refusal(f"sign-method={method} is not one of {', '.join(METHODS)}")
+            raise _option_error(f"sign-method={method} is not one of {', '.join(METHODS)}")
         try:
             ttl_seconds = parse_duration(options["ttl"]) if options.get("ttl") else TTL_SECONDS
         except ValueError as error:
-            raise _refusal(f"ttl={options['ttl']}: {error}") from None
+            raise _option_error(f"ttl={options['ttl']}: {error}") from None
         if ttl_seconds < 1:
-            raise _refusal(f"ttl={options['ttl']}: must be at least one second")
+            raise _option_error(f"ttl={options['ttl']}: must be at least one second")
         private, public = _read(options, "priv-key"), _read(options, "pub-key")
         signing, verifying = _keys(METHODS[method], private, public)
         return cls(method, signing, verifying, ttl_seconds)
@@ -112,7 +107,7 @@ class SignedTokens:
         return token
 
 
-def _refusal(reason: str) -> StartupError:
+def _option_error(reason: str) -> StartupError:
     return StartupError(f"--auth-token=jwt: {reason}")
 
 
@@ -123,7 +118,7 @@ def _read(options: Mapping[str, str], name: str) -> bytes:
     try:
         return read_file(path)
     except OSError as error:
-        raise _refusal(f"{name}={path}: {error.strerror}") from error
+        raise _option_error(f"{name}={path}: {error.strerror}") from error
 
 
 def _keys(kind: str, private: bytes, public: bytes) -> tuple[Any, Any]:
@@ -134,9 +129,9 @@ def _keys(kind: str, private: bytes, public: bytes) -> tuple[Any, Any]:
     """
     if kind == "hmac":
         if not private:
-            raise _refusal("this sign-method needs priv-key=, a file with the secret")
+            raise _option_error("this sign-method needs priv-key=, a file with the secret")
         if b"-----BEGIN" in private:
-            raise _refusal(
+            raise _option_error(
                 "priv-key: this sign-method needs a shared secret, but the file contains a key or a certificate"
             )
         return private, private
@@ -156,14 +151,14 @@ def _keys(kind: str, private: bytes, public: bytes) -> tuple[Any, Any]:
                 else serialization.load_pem_public_key(public)
             )
             if verifying is not None and given != verifying:
-                raise _refusal("priv-key and pub-key do not match")
+                raise _option_error("priv-key and pub-key do not match")
             verifying = given
     except (TypeError, ValueError) as error:
-        raise _refusal(f"cannot parse a key: {error}") from error
+        raise _option_error(f"cannot parse a key: {error}") from error
     if verifying is None:
-        raise _refusal("set priv-key= to issue tokens, or pub-key= to accept tokens issued elsewhere")
+        raise _option_error("set priv-key= to issue tokens, or pub-key= to accept tokens issued elsewhere")
     if _kind_of(verifying) != kind:
-        raise _refusal(f"this sign-method needs a key of type {kind}, not {_kind_of(verifying)}")
+        raise _option_error(f"this sign-method needs a key of type {kind}, not {_kind_of(verifying)}")
     return signing, verifying
 
 

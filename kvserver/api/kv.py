@@ -71,10 +71,10 @@ def _range_call(node: NodeService) -> UnaryHandler:
             and message[0] == 0x0A
             and (VERSION not in (metadata := head.metadata) or metadata[VERSION].isascii())
         ):
-            answer = get_as_user(metadata, message[2:]) if node.is_restricted else get(message[2:])
-            if answer is not None:
+            response = get_as_user(metadata, message[2:]) if node.is_restricted else get(message[2:])
+            if response is not None:
                 times.quick_gets += 1
-                conn.respond(stream_id, answer)
+                conn.respond(stream_id, response)
             else:
                 plain(conn, stream_id, head, message)
         else:
@@ -109,11 +109,11 @@ def _txn_call(node: NodeService) -> UnaryHandler:
             general(conn, stream_id, head, message)
             return
 
-        def go_on(parsed: asyncio.Future[Txn]) -> None:
+        def resume(parsed: asyncio.Future[Txn]) -> None:
             write_call(node, "Txn", lambda _: parsed.result(), unchecked, node.txn)(conn, stream_id, head, message)
 
         if not threads:
             threads.append(ThreadPoolExecutor(1, "txns"))  # more threads would each make the loop wait
-        asyncio.get_running_loop().run_in_executor(threads[0], parse_and_check, message).add_done_callback(go_on)
+        asyncio.get_running_loop().run_in_executor(threads[0], parse_and_check, message).add_done_callback(resume)
 
     return handle

@@ -54,13 +54,13 @@ class KeepAliveCall(StreamCall):
     def on_message(self, message: bytes, /) -> None:
         try:
             if len(message) <= _ID_BYTES_MAX:
-                answer = self._renew(_lease_id(message))
-                if answer is not None:
-                    self.stream.send(answer)
+                response = self._renew(_lease_id(message))
+                if response is not None:
+                    self.stream.send(response)
                     return
             request = _parse_keepalive(message)
             self._outstanding += 1
-            self._node.lease_keepalive(request, self._answer)
+            self._node.lease_keepalive(request, self._respond)
         except DecodeError as error:
             self._fail(decode_error(error, streaming=True))
         except Exception:
@@ -71,10 +71,10 @@ class KeepAliveCall(StreamCall):
         if not self._outstanding:
             self.stream.finish()
 
-    def judge(self, request: object, check: Callable[[object], None]) -> None:
+    def reauthorize(self, request: object, check: Callable[[object], None]) -> None:
         """Keep the stream open: each renewal is authorized separately."""
 
-    def _answer(self, result: Result) -> None:
+    def _respond(self, result: Result) -> None:
         self._outstanding -= 1
         if isinstance(result, KvError):
             self._fail(result)

@@ -13,12 +13,12 @@ from kvserver import errors
 from kvserver.api.contention import (
     ClientCall,
     as_client_errors,
+    clean_up,
     contender_key,
     created_at,
     delete_key,
     first_created,
     get_range,
-    give_up,
     grant_session,
     run_txn,
     wait_turn,
@@ -80,7 +80,7 @@ async def lock(node: NodeService, request: LockRequest) -> LockResponse:
         return LockResponse(header=header, key=key)
     finally:
         if not owned:
-            await asyncio.shield(give_up(node, key, revision, 0 if request.lease else lease_id))
+            await asyncio.shield(clean_up(node, key, revision, 0 if request.lease else lease_id))
 
 
 async def unlock(node: NodeService, request: UnlockRequest) -> UnlockResponse:
@@ -91,8 +91,8 @@ async def unlock(node: NodeService, request: UnlockRequest) -> UnlockResponse:
     """
     if not request.key:
         raise errors.EmptyKeyError
-    answer = DeleteRangeResponse.FromString(await delete_key(node, DeleteRangeRequest(key=request.key)))
-    return UnlockResponse(header=answer.header)
+    response = DeleteRangeResponse.FromString(await delete_key(node, DeleteRangeRequest(key=request.key)))
+    return UnlockResponse(header=response.header)
 
 
 def methods(node: NodeService) -> dict[bytes, StreamMethod]:

@@ -24,7 +24,7 @@ PASSWORD_BYTES_MAX = 72
 Result = TypeVar("Result")
 
 
-class Guesses:
+class LoginThrottle:
     """Throttles logins per client and user after a few wrong passwords.
 
     The delay doubles up to :data:`limits.PASSWORD_PAUSE_MAX_SECONDS`, regardless of how many connections the client
@@ -32,7 +32,7 @@ class Guesses:
     """
 
     def __init__(self) -> None:
-        self._wrong: dict[tuple[str, str], tuple[int, float]] = {}
+        self._failures: dict[tuple[str, str], tuple[int, float]] = {}
         """By client and user: the number of consecutive failures, and the time of the next allowed attempt."""
 
     def wait(self, client: str, user: str, now: float) -> float:
@@ -41,47 +41,43 @@ class Guesses:
         Raises:
             TooManyRequestsError: other attempts are already queued.
         """
-        wrong, free_at = self._wrong.get((client, user), (0, now))
-        pause = _pause_after(wrong)
-        if not pause:
+        wrong, free_at = self._failures.get((client, user), (0, now))
+        delay = _delay_after(wrong)
+        if not delay:
             return 0.0
-        if free_at - now > 2 * pause:
+        if free_at - now > 2 * delay:
             raise errors.TooManyRequestsError
         turn = max(free_at, now)
-        self._wrong[client, user] = wrong, turn + pause
+        self._failures[client, user] = wrong, turn + delay
         return turn - now
 
-    def told(self, client: str, user: str, right: bool, now: float) -> None:
+    def record(self, client: str, user: str, right: bool, now: float) -> None:
         """Record the outcome of an attempt."""
-        wrong, free_at = self._wrong.pop((client, user), (0, now))
+        wrong, free_at = self._failures.pop((client, user), (0, now))
         if right:
             return
-        if len(self._wrong) >= limits.PASSWORD_GUESSERS_MAX:
-            del self._wrong[next(iter(self._wrong))]
-        self._wrong[client, user] = wrong + 1, max(free_at, now + _pause_after(wrong + 1))
+        if len(self._failures) >= limits.PASSWORD_GUESSERS_MAX:
+            del self._failures[next(iter(self._failures))]
+        self._failures[client, user] = wrong + 1, max(free_at, now + _delay_after(wrong + 1))
 
 
-def _pause_after(wrong: int) -> float:
+def _delay_after(wrong: int) -> float:
     beyond = wrong - limits.PASSWORDS_WRONG_FREE
     return 0.0 if beyond < 0 else min(0.1 * 2.0 ** min(beyond, 30), limits.PASSWORD_PAUSE_MAX_SECONDS)
 
 
 class Passwords:
-    """Hashes and verifies passwords.
-
-    Args:
-        cost: the bcrypt cost (log2 of the rounds), from 4 to 31.
-    """
+    """Hashes and verifies passwords at a bcrypt ``cost`` (log2 of the rounds) from 4 to 31."""
 
     def __init__(self, cost: int) -> None:
         self._cost = cost
         self._threads: ThreadPoolExecutor | None = None
         self._waiting = 0
         self._key = os.urandom(32)
-        self._right: dict[str, bytes] = {}
+        self._verified: dict[str, bytes] = {}
         """The HMAC of the verified password, by bcrypt hash."""
-        self._nobodys = ""
-        self._guesses = Guesses()
+        self._dummy_hash = ""
+        self._throttle = LoginThrottle()
 
     async def hash(self, password: str) -> str:
         """Return a password's hash.
@@ -110,20 +106,20 @@ class Passwords:
         """
         data = password.encode()[:PASSWORD_BYTES_MAX]
         digest = hmac.digest(self._key, data, "sha256")
-        if hashed and hmac.compare_digest(self._right.get(hashed, b""), digest):
+        if hashed and hmac.compare_digest(self._verified.get(hashed, b""), digest):
             return True
         loop = asyncio.get_running_loop()
-        pause = self._guesses.wait(client, user, loop.time())
-        if pause:
-            await asyncio.sleep(pause)
-        if not self._nobodys:
-            self._nobodys = await self._run(b"", "")
-        right = hmac.compare_digest(await self._run(data, hashed or self._nobodys), hashed)
-        self._guesses.told(client, user, right, loop.time())
+        delay = self._throttle.wait(client, user, loop.time())
+        if delay:
+            await asyncio.sleep(delay)
+        if not self._dummy_hash:
+            self._dummy_hash = await self._run(b"", "")
+        right = hmac.compare_digest(await self._run(data, hashed or self._dummy_hash), hashed)
+        self._throttle.record(client, user, right, loop.time())
         if right:
-            if len(self._right) >= limits.PASSWORDS_KNOWN_MAX:
-                self._right.clear()
-            self._right[hashed] = digest
+            if len(self._verified) >= limits.PASSWORDS_KNOWN_MAX:
+                self._verified.clear()
+            self._verified[hashed] = digest
         return right
 
     async def _run(self, password: bytes, salt: str) -> str:

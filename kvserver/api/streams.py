@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError
 
 from kvserver.api.calls import (
     HAS_LEADER,
-    Leadership,
+    NodeStatus,
     certificate_name,
     decode_error,
     internal_error,
@@ -20,7 +20,7 @@ from kvserver.api.calls import (
 )
 from kvserver.auth.policies import POLICIES, Policy
 from kvserver.errors import Code, DeadlineExceededError, KvError, NoLeaderError, PermissionDeniedError
-from kvserver.node.authorization import Caller, EnabledMeanwhileError, Users
+from kvserver.node.authorization import AuthEnabledDuringCallError, Authorizer, Caller
 from kvserver.wire.server import ServerStream, StreamFactory
 
 _tasks: set[asyncio.Task[None]] = set()
@@ -54,11 +54,11 @@ class StreamCall:
         """End the call with an error."""
         self.stream.finish(error.code, error.message)
 
-    def refuse(self, error: KvError) -> None:
+    def reject(self, error: KvError) -> None:
         """Reject an unauthorized message, which is not passed to :meth:`on_message`."""
         self.end(error)
 
-    def judge(self, request: object, check: Callable[[object], None]) -> None:
+    def reauthorize(self, request: object, check: Callable[[object], None]) -> None:
         """Recheck permissions after users or roles have changed, and end whatever is no longer permitted.
 
         Args:
@@ -68,10 +68,10 @@ class StreamCall:
         try:
             check(request)
         except KvError as error:
-            self.refuse(error)
+            self.reject(error)
 
 
-class RefusedStream(StreamCall):
+class RejectedStream(StreamCall):
     """A call that was rejected at the start. Further messages are ignored."""
 
     __slots__ = ()
@@ -81,22 +81,22 @@ class RefusedStream(StreamCall):
         stream.finish(error.code, error.message)
 
 
-class LeaderBound:
+class LeaderRequiredCalls:
     """The open calls of one method that require a leader (``hasleader``). They fail after a long time without one.
 
     This lets a client of a partitioned member detect the partition and fail over.
     """
 
-    def __init__(self, node: Leadership) -> None:
+    def __init__(self, node: NodeStatus) -> None:
         self._calls: list[StreamCall] = []
-        self._looked_through = 0
+        self._size_after_prune = 0
         node.on_leaderless(self._end_all)
 
     def add(self, call: StreamCall) -> None:
         """Track a call. Closed calls are pruned each time the list has doubled."""
-        if len(self._calls) > 2 * self._looked_through + 16:
+        if len(self._calls) > 2 * self._size_after_prune + 16:
             self._calls = [known for known in self._calls if not known.stream.closed]
-            self._looked_through = len(self._calls)
+            self._size_after_prune = len(self._calls)
         self._calls.append(call)
 
     def _end_all(self) -> None:
@@ -106,12 +106,12 @@ class LeaderBound:
                 call.end(NoLeaderError())
 
 
-class NobodysCall:
+class AnonymousCall:
     """A call that started while authentication was disabled. It ends when authentication is enabled."""
 
     __slots__ = ("_call", "_users")
 
-    def __init__(self, users: Users, call: StreamCall) -> None:
+    def __init__(self, users: Authorizer, call: StreamCall) -> None:
         self._users = users
         self._call = call
 
@@ -120,23 +120,23 @@ class NobodysCall:
         """Whether the call is still open."""
         return not self._call.stream.closed
 
-    def judge(self) -> None:
+    def reauthorize(self) -> None:
         """End the call if authentication is now enabled."""
         if self._users.enabled:
-            self._call.end(EnabledMeanwhileError())
+            self._call.end(AuthEnabledDuringCallError())
 
 
-class JudgedCall(StreamCall):
+class AuthorizedCall(StreamCall):
     """Wraps a call that starts with authentication enabled: authorizes each message, in order, before delivery."""
 
-    __slots__ = ("_call", "_caller", "_held", "_judging", "_policy", "_request", "_users")
+    __slots__ = ("_authorizing", "_call", "_caller", "_held", "_policy", "_request", "_users")
 
-    def __init__(self, users: Users, call: StreamCall) -> None:
+    def __init__(self, users: Authorizer, call: StreamCall) -> None:
         super().__init__(call.stream)
         self._users = users
         self._call = call
         self._policy = POLICIES.get(call.stream.head.path)
-        self._judging = False
+        self._authorizing = False
         self._held: deque[bytes | None] = deque()
         """Messages received while another was being authorized. None marks the half-close."""
         self._caller: Caller | None = None
@@ -148,18 +148,18 @@ class JudgedCall(StreamCall):
         """Whether the call is still open."""
         return not self.stream.closed
 
-    def judge(self, request: object = None, check: Callable[[object], None] | None = None) -> None:
+    def reauthorize(self, request: object = None, check: Callable[[object], None] | None = None) -> None:
         """Recheck the last authorized request."""
         if self._request is not None:
-            self._call.judge(self._request, partial(self._users.check, self.stream.head.path, self._caller))
+            self._call.reauthorize(self._request, partial(self._users.check, self.stream.head.path, self._caller))
 
     def on_message(self, message: bytes, /) -> None:
         self._held.append(message)
-        self._go_on()
+        self._process_held()
 
     def on_half_close(self) -> None:
         self._held.append(None)
-        self._go_on()
+        self._process_held()
 
     def on_closed(self) -> None:
         self._held.clear()
@@ -168,13 +168,13 @@ class JudgedCall(StreamCall):
     def on_drained(self) -> None:
         self._call.on_drained()
 
-    def _go_on(self) -> None:
-        while self._held and not self._judging and not self.stream.closed:
+    def _process_held(self) -> None:
+        while self._held and not self._authorizing and not self.stream.closed:
             message = self._held.popleft()
             if message is None:
                 self._call.on_half_close()
             elif self._policy is None:
-                self._call.refuse(PermissionDeniedError())
+                self._call.reject(PermissionDeniedError())
             else:
                 self._admit(message, self._policy)
 
@@ -186,34 +186,28 @@ class JudgedCall(StreamCall):
             return
 
         def proceed(caller: Caller | None) -> None:
-            self._judging = False
+            self._authorizing = False
             if not self.stream.closed:
                 self._caller, self._request = caller, request
                 self._call.on_message(message)
-                self._go_on()
+                self._process_held()
 
-        def refuse(error: KvError) -> None:
-            self._judging = False
+        def reject(error: KvError) -> None:
+            self._authorizing = False
             if not self.stream.closed:
-                self._call.refuse(error)
-                self._go_on()
+                self._call.reject(error)
+                self._process_held()
 
-        self._judging = True
+        self._authorizing = True
         stream = self.stream
-        self._users.admit(stream.head, certificate_name(stream.conn), request, proceed, refuse)
+        self._users.admit(stream.head, certificate_name(stream.conn), request, proceed, reject)
 
 
 def checked(
-    node: Leadership, factory: Callable[[ServerStream], StreamCall], *, for_learners: bool = False
+    node: NodeStatus, factory: Callable[[ServerStream], StreamCall], *, for_learners: bool = False
 ) -> StreamFactory:
-    """Wrap a stream factory with the metadata, learner and authorization checks.
-
-    Args:
-        node: the facade.
-        factory: creates the call.
-        for_learners: whether learners also serve the method.
-    """
-    bound = LeaderBound(node)
+    """Wrap a stream factory with the metadata and auth checks. Learners reject the call unless ``for_learners``."""
+    bound = LeaderRequiredCalls(node)
 
     def begin(stream: ServerStream) -> StreamCall:
         metadata = stream.head.metadata
@@ -221,13 +215,13 @@ def checked(
         if error is None and node.is_learner and not for_learners:
             error = learner_error(metadata)
         if error is not None:
-            return RefusedStream(stream, error)
+            return RejectedStream(stream, error)
         call = factory(stream)
         if metadata.get(HAS_LEADER) == b"true":
             bound.add(call)
         if node.users.enabled:
-            return JudgedCall(node.users, call)
-        node.users.keep(NobodysCall(node.users, call))
+            return AuthorizedCall(node.users, call)
+        node.users.keep(AnonymousCall(node.users, call))
         return call
 
     return begin
@@ -289,18 +283,18 @@ class TaskCall(StreamCall):
         try:
             try:
                 async with asyncio.timeout(stream.head.timeout_seconds):
-                    answer = await self._method(message, self)
+                    response = await self._method(message, self)
             except TimeoutError:
                 raise DeadlineExceededError from None
         except KvError as error:
             stream.finish(error.code, error.message)
         except DecodeError as error:
-            refusal = decode_error(error)
-            stream.finish(refusal.code, refusal.message)
+            rejection = decode_error(error)
+            stream.finish(rejection.code, rejection.message)
         except Exception:
             fault = internal_error(self._name)
             stream.finish(fault.code, fault.message)
         else:
-            if answer is not None:
-                stream.send(answer)
+            if response is not None:
+                stream.send(response)
             stream.finish()

@@ -92,8 +92,8 @@ class WatchCall(StreamCall):
         try:
             request = _parse(message)
         except DecodeError as error:
-            refusal = decode_error(error, streaming=True)
-            self._end(refusal.code, refusal.message)
+            rejection = decode_error(error, streaming=True)
+            self._end(rejection.code, rejection.message)
             return
         try:
             kind = request.WhichOneof("request_union")
@@ -119,13 +119,13 @@ class WatchCall(StreamCall):
     def end(self, error: KvError) -> None:
         self._end(error.code, error.message)
 
-    def refuse(self, error: KvError) -> None:
+    def reject(self, error: KvError) -> None:
         """Reject an unauthorized request to create a watcher."""
         self._control(
             WatchResponse(watch_id=INVALID_WATCH_ID, created=True, canceled=True, cancel_reason=_as_status(error))
         )
 
-    def judge(self, request: object, check: Callable[[object], None]) -> None:
+    def reauthorize(self, request: object, check: Callable[[object], None]) -> None:
         """Cancel the watchers on keys that the client may no longer read. etcd keeps delivering to them."""
         for watcher in list(self._watches.watchers.values()):
             end = EVERY_KEY if watcher.end is None else watcher.end
@@ -220,7 +220,7 @@ class WatchCall(StreamCall):
         bytes_max = self._node.request_bytes_max
         room = bytes_max - len(head) - len(_FRAGMENT)
         if any(len(piece) >= room for piece in events):
-            events = [event for piece in events for event in (_taken_apart(piece) if len(piece) >= room else (piece,))]
+            events = [event for piece in events for event in (_split_events(piece) if len(piece) >= room else (piece,))]
         start = 0
         while start < len(events):
             size = len(events[start])
@@ -244,10 +244,10 @@ class WatchCall(StreamCall):
         self._control(WatchResponse(watch_id=watch_id), revision)
 
 
-def _taken_apart(piece: bytes) -> Iterator[bytes]:
+def _split_events(piece: bytes) -> Iterator[bytes]:
     r"""Split a buffer into its serialized events.
 
-    >>> list(_taken_apart(b"\x5a\x01a\x5a\x02bc"))
+    >>> list(_split_events(b"\x5a\x01a\x5a\x02bc"))
     [b'Z\x01a', b'Z\x02bc']
     """
     start = 0

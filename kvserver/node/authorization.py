@@ -62,11 +62,11 @@ class Caller:
         self.until = until
 
 
-asking: ContextVar[Caller | None] = ContextVar("asking", default=None)
+current_caller: ContextVar[Caller | None] = ContextVar("current_caller", default=None)
 """The user on whose behalf the current task or callback runs; None if anonymous."""
 
 
-class EnabledMeanwhileError(KvError):
+class AuthEnabledDuringCallError(KvError):
     """Authentication was enabled during an anonymous call. The client must retry with credentials."""
 
     code = Code.UNAVAILABLE
@@ -95,24 +95,19 @@ class SignedTokens(Protocol):
         """Issue a token."""
 
 
-class LongCall(Protocol):
+class LongLivedCall(Protocol):
     """A long-lived call that must end when its caller loses permission."""
 
     @property
     def is_open(self) -> bool:
         """Whether the call is still open."""
 
-    def judge(self) -> None:
+    def reauthorize(self) -> None:
         """Recheck permissions, and end whatever is no longer permitted."""
 
 
-class Users:
-    """Authorizes calls against the cluster's users and roles.
-
-    Args:
-        engine: the member's engine.
-        signed: the provider of signed tokens; None for simple tokens.
-    """
+class Authorizer:
+    """Authorizes calls against the cluster's users and roles. ``signed`` is None for simple tokens."""
 
     def __init__(self, engine: Engine, signed: SignedTokens | None = None) -> None:
         self._engine = engine
@@ -123,8 +118,8 @@ class Users:
         """Cached callers, by raw token."""
         self._latest: tuple[Mapping[bytes, bytes] | None, Caller | None] = None, None
         """The latest call's metadata and caller. A client with many calls in flight sends the same metadata."""
-        self._long_calls: list[LongCall] = []
-        self._looked_through = 0
+        self._long_calls: list[LongLivedCall] = []
+        self._size_after_prune = 0
 
     @property
     def enabled(self) -> bool:
@@ -133,7 +128,7 @@ class Users:
 
     # -- authentication -------------------------------------------------------------------------------------------
 
-    def recall(self, metadata: Mapping[bytes, bytes]) -> Caller | None:
+    def cached_caller(self, metadata: Mapping[bytes, bytes]) -> Caller | None:
         """Return the cached caller, or None. Hot: called once per authenticated request."""
         latest, caller = self._latest
         if metadata is not latest:
@@ -210,9 +205,9 @@ class Users:
         Raises:
             KvError: the error to send to the caller.
         """
-        POLICIES.get(path, DENIED).check(self._machine.checks, self._who_now(caller), request)
+        POLICIES.get(path, DENIED).check(self._machine.checks, self._current_identity(caller), request)
 
-    def _who_now(self, caller: Caller | None) -> Identity | None:
+    def _current_identity(self, caller: Caller | None) -> Identity | None:
         """Return the caller's identity at the current auth revision.
 
         Raises:
@@ -224,7 +219,7 @@ class Users:
             raise errors.InvalidAuthTokenError
         return Identity(caller.user, self._auth.revision)
 
-    def judged_slices(
+    def authorized_slices(
         self, caller: Caller | None, txn: Txn, steps: Generator[None, None, SerializedResponse]
     ) -> Generator[None, None, SerializedResponse]:
         """Run a long read-only txn in slices, checking permissions before and, if they changed, after."""
@@ -238,7 +233,7 @@ class Users:
         """Authorize a long txn in slices, restarting if users or roles change; return the auth revision."""
         while True:
             revision = self._auth.revision
-            for _ in self._machine.checks.txn_slices(self._who_now(caller), txn):
+            for _ in self._machine.checks.txn_slices(self._current_identity(caller), txn):
                 yield
                 if self._auth.revision != revision:
                     break
@@ -246,11 +241,11 @@ class Users:
                 return revision
 
     def admitted(self, head: CallHead, request: object, done: Done) -> tuple[Caller, Done] | None:
-        """Authorize a request from the cache; return the caller and the completion from :meth:`judged`.
+        """Authorize a request from the cache; return the caller and the completion from :meth:`with_recheck`.
 
         None is not a rejection: fall back to :meth:`admit`. Hot: called once per authenticated request.
         """
-        caller = self.recall(head.metadata)
+        caller = self.cached_caller(head.metadata)
         policy = POLICIES.get(head.path, DENIED)
         if caller is None or policy.after_catching_up or policy.is_anonymous:
             return None
@@ -260,7 +255,7 @@ class Users:
             policy.check(self._machine.checks, caller.who, request)
         except KvError:
             return None
-        return caller, self.judged(head, caller, request, done)
+        return caller, self.with_recheck(head, caller, request, done)
 
     def admit(
         self,
@@ -268,23 +263,23 @@ class Users:
         certificate_name: str,
         request: object,
         proceed: Callable[[Caller | None], None],
-        refuse: Callable[[KvError], None],
+        reject: Callable[[KvError], None],
     ) -> None:
-        """Authorize a request, then call ``proceed`` with the caller or ``refuse`` with the error, possibly later."""
+        """Authorize a request, then call ``proceed`` with the caller or ``reject`` with the error, possibly later."""
         policy = POLICIES.get(head.path, DENIED)
         if self._engine.reads_are_local or not policy.after_catching_up:
-            refusal = self._attempt(policy, head, certificate_name, request, proceed)
-            if refusal is None:
+            rejection = self._attempt(policy, head, certificate_name, request, proceed)
+            if rejection is None:
                 return
             if self._engine.reads_are_local:
-                refuse(refusal)
+                reject(rejection)
                 return
 
         def caught_up(error: KvError | None) -> None:
             # A member that cannot catch up cannot tell whether its rejection is stale.
             last = error or self._attempt(policy, head, certificate_name, request, proceed)
             if last is not None:
-                refuse(last)
+                reject(last)
 
         self._engine.read(caught_up)
 
@@ -300,47 +295,47 @@ class Users:
         try:
             caller = None if policy.is_anonymous else self.identify(head.metadata, certificate_name)
             policy.check(self._machine.checks, None if caller is None else caller.who, request)
-        except KvError as refusal:
-            return refusal
-        context = asking.set(caller)
+        except KvError as rejection:
+            return rejection
+        context = current_caller.set(caller)
         try:
             proceed(caller)
         finally:
-            asking.reset(context)
+            current_caller.reset(context)
         return None
 
-    def judged(self, head: CallHead, caller: Caller | None, request: object, done: Done) -> Done:
+    def with_recheck(self, head: CallHead, caller: Caller | None, request: object, done: Done) -> Done:
         """Return the completion for an authorized request.
 
         If the response reveals data, the caller must still have permission when it is sent.
         """
         if POLICIES.get(head.path, DENIED).reveals(request):
-            return partial(self._judge, self._auth.revision, head.path, caller, request, done)
+            return partial(self._recheck, self._auth.revision, head.path, caller, request, done)
         return done
 
-    def _judge(
+    def _recheck(
         self, revision: int, path: bytes, caller: Caller | None, request: object, done: Done, result: Result
     ) -> None:
         if self._auth.revision != revision:
             try:
                 self.check(path, caller, request)
-            except KvError as refusal:
-                result = refusal
+            except KvError as rejection:
+                result = rejection
         done(result)
 
     # -- long-lived calls -----------------------------------------------------------------------------------------
 
-    def keep(self, call: LongCall) -> None:
+    def keep(self, call: LongLivedCall) -> None:
         """Track an open call, to recheck it whenever users or roles change."""
-        if len(self._long_calls) > 2 * self._looked_through + 16:
+        if len(self._long_calls) > 2 * self._size_after_prune + 16:
             self._long_calls = [known for known in self._long_calls if known.is_open]
-            self._looked_through = len(self._long_calls)
+            self._size_after_prune = len(self._long_calls)
         self._long_calls.append(call)
 
-    def judge_all(self) -> None:
+    def reauthorize_all(self) -> None:
         """Recheck all long-lived calls after users or roles have changed."""
         calls, self._long_calls = self._long_calls, []
         for call in calls:
             if call.is_open:
-                call.judge()
+                call.reauthorize()
         self._long_calls += [call for call in calls if call.is_open]

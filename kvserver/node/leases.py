@@ -77,7 +77,7 @@ class Leases:
             done(result if isinstance(result, KvError) else LeaseTimeToLiveResponse.FromString(whole(result)))
 
         if self._engine.reads_are_local:
-            self._tell(request, answered)
+            self._report(request, answered)
         else:
             self._engine.ask_leader(leader_calls.LEASE_TIME_TO_LIVE, request.SerializeToString(), answered)
 
@@ -109,20 +109,20 @@ class Leases:
             if error is None and not self._lessor.promoted:
                 error = errors.NotLeaderError()
             if error is None:
-                self._tell(request, done)
+                self._report(request, done)
             else:
                 done(error)
 
         self._confirm(confirmed)
 
-    def _tell(self, request: LeaseTimeToLiveRequest, done: Done) -> None:
+    def _report(self, request: LeaseTimeToLiveRequest, done: Done) -> None:
         """Pass a lease's remaining TTL to ``done``. If keys are requested, wait until no entry is partly applied."""
 
         def steps() -> Generator[None, None, bytes]:
             yield from ()
             return self._time_to_live(request).SerializeToString()
 
-        if request.keys and self._engine.is_amid_entry:
+        if request.keys and self._engine.is_mid_entry:
             self._engine.add_job(steps(), done)
         else:
             done(self._time_to_live(request).SerializeToString())

@@ -23,7 +23,7 @@ from zlib import crc32
 
 from kvserver import limits
 from kvserver.errors import Code, KvError
-from kvserver.node.core.revision_time_index import Sightings
+from kvserver.node.core.revision_time_index import RevisionTimeIndex
 from kvserver.node.core.transport import Done, Result
 from kvserver.node.service import NodeService, outcome
 from kvserver.proto.times_pb2 import LocateRequest, LocateResponse, Sighting
@@ -52,7 +52,7 @@ class RevisionTimes:
         self._path = path
         self._seed = crc32(owner.encode())
         self._wall_clock = wall_clock
-        self._sightings = Sightings()
+        self._index = RevisionTimeIndex()
         self._saved = 0
         """The number of samples that are up to date in the file."""
         self._is_failing = False
@@ -71,23 +71,23 @@ class RevisionTimes:
         count = len(data) // _RECORD.size
         for body, checksum in _RECORD.iter_unpack(data[: count * _RECORD.size]):
             if crc32(body, self._seed) == checksum:
-                self._sightings.add(*_SIGHTING.unpack(body))
-        self._saved = count if count == len(self._sightings) else 0
+                self._index.add(*_SIGHTING.unpack(body))
+        self._saved = count if count == len(self._index) else 0
 
     def ages(self) -> Iterator[tuple[float, int]]:
         """Yield (minimum age in seconds, revision) for the loaded samples, oldest first, for periodic compaction."""
         newest = self._node.response_header().revision  # later revisions may have been lost and may be reused
-        for age, revision in self._sightings.ages(self._present().unix_ms):
+        for age, revision in self._index.ages(self._present().unix_ms):
             yield age, min(revision, newest)
 
     async def run(self) -> None:
         """Take a sample every second until cancelled."""
         while True:
-            await self.look()
+            await self.sample()
             pause = -(self._wall_clock() + EARLY_SECONDS) % 1
             await asyncio.sleep(pause if pause > EARLY_SECONDS else pause + 1)  # timers may fire a little early
 
-    async def look(self) -> None:
+    async def sample(self) -> None:
         """Record the current revision, if the leader confirms it in time."""
         if not self._node.leader_id:
             return
@@ -99,13 +99,13 @@ class RevisionTimes:
             return
         if self._wall_clock() - began > limits.REVISION_TIME_CONFIRM_SECONDS_MAX:
             return
-        present, sightings = self._present(), self._sightings
-        is_news = not sightings or sightings.revisions[-1] != present.revision
-        self._saved = min(self._saved, sightings.add(present.unix_ms, present.revision))
-        if len(sightings) > limits.REVISION_TIMES_MAX:
-            sightings.thin(limits.REVISION_TIMES_MAX // 4, limits.REVISION_TIMES_MAX // 8)
+        present, index = self._present(), self._index
+        has_changed = not index or index.revisions[-1] != present.revision
+        self._saved = min(self._saved, index.add(present.unix_ms, present.revision))
+        if len(index) > limits.REVISION_TIMES_MAX:
+            index.thin(limits.REVISION_TIMES_MAX // 4, limits.REVISION_TIMES_MAX // 8)
             self._saved = 0
-        if is_news:
+        if has_changed:
             self._saving = asyncio.get_running_loop().run_in_executor(None, self._save)
             await asyncio.shield(self._saving)
 
@@ -115,7 +115,7 @@ class RevisionTimes:
         if saving is not None:
             await saving
         was_open, self._is_open = self._is_open, False
-        if was_open and self._saved < len(self._sightings):
+        if was_open and self._saved < len(self._index):
             self._save()  # safe to block: serving has ended, and an exiting interpreter cannot start threads
 
     def locate(self, request: LocateRequest, done: Done) -> None:
@@ -128,8 +128,8 @@ class RevisionTimes:
             present = self._present()
             response = LocateResponse(
                 present=present,
-                of_moment=self._sightings.around_moment(request.unix_ms, present),
-                of_revisions=[self._sightings.around_revision(each, present) for each in request.revisions],
+                of_moment=self._index.around_moment(request.unix_ms, present),
+                of_revisions=[self._index.around_revision(each, present) for each in request.revisions],
             )
             done(response.SerializeToString())
 
@@ -148,8 +148,8 @@ class RevisionTimes:
         return Sighting(unix_ms=int(self._wall_clock() * 1000) + 1, revision=self._node.response_header().revision)
 
     def _save(self) -> None:
-        sightings, start = self._sightings, self._saved
-        bodies = map(_SIGHTING.pack, sightings.unix_ms[start:], sightings.revisions[start:])
+        index, start = self._index, self._saved
+        bodies = map(_SIGHTING.pack, index.unix_ms[start:], index.revisions[start:])
         try:
             with open(self._path, "r+b", opener=lambda path, flags: os.open(path, flags | os.O_CREAT, 0o600)) as file:
                 size = file.seek(0, os.SEEK_END)
@@ -160,7 +160,7 @@ class RevisionTimes:
         except OSError as error:
             self._failed(error)
         else:
-            self._saved, self._is_failing = len(sightings), False
+            self._saved, self._is_failing = len(index), False
 
     def _failed(self, error: OSError) -> None:
         if not self._is_failing:

@@ -25,7 +25,7 @@ from kvserver.mvcc import WatchSink, WatchStream
 from kvserver.mvcc.execution import touches_more
 from kvserver.mvcc.requests import options_of
 from kvserver.mvcc.txn import Txn, has_put
-from kvserver.node.authorization import Caller, EnabledMeanwhileError, SignedTokens, Users, asking
+from kvserver.node.authorization import AuthEnabledDuringCallError, Authorizer, Caller, SignedTokens, current_caller
 from kvserver.node.core import leader_calls, log_records
 from kvserver.node.core.backup_stream import DatabaseStream
 from kvserver.node.core.cluster_version import knows_users
@@ -109,7 +109,7 @@ async def outcome(method: Callable[[*Arguments, Done], None], *args: *Arguments)
     return await future
 
 
-class ReadsAtOnce(Protocol):
+class LocalReads(Protocol):
     """Reports whether reads can be served without a read index."""
 
     @property
@@ -117,13 +117,13 @@ class ReadsAtOnce(Protocol):
         """Whether a read of the local state is currently linearizable."""
 
 
-class _NeverAtOnce:
+class _NoLocalReads:
     """Replaces the engine while authentication is enabled, so that the fast paths need no separate auth check."""
 
     reads_are_local = False
 
 
-_NEVER_AT_ONCE = _NeverAtOnce()
+_NO_LOCAL_READS = _NoLocalReads()
 
 
 class NodeService:
@@ -170,9 +170,9 @@ class NodeService:
         self.compacts_under_pressure = engine.settings.compacts_under_pressure
         self.is_learner = False
         self.is_restricted = False
-        self.users = Users(engine, signed_tokens)
+        self.users = Authorizer(engine, signed_tokens)
         self.times = RequestTimes(clock.monotonic)
-        self._at_once: ReadsAtOnce = engine
+        self._local_reads: LocalReads = engine
         """Reports whether a call can be served immediately and without authorization."""
         engine.on_members = self._members_changed
         engine.machine.settings_listeners.append(self._members_changed)
@@ -188,7 +188,7 @@ class NodeService:
         Returns None if the read needs a read index; use :meth:`range` then.
         Hot: the complete path of most reads (benchmark ``range``).
         """
-        if not self._at_once.reads_are_local:
+        if not self._local_reads.reads_are_local:
             return None
         store = self._store
         record = store.get(key)
@@ -204,7 +204,7 @@ class NodeService:
         auth = self._machine.auth
         if not auth.enabled or not self._engine.reads_are_local:
             return None
-        caller = self.users.recall(metadata)
+        caller = self.users.cached_caller(metadata)
         if caller is None or not auth.may_read(caller.user, key):
             return None
         store = self._store
@@ -286,7 +286,7 @@ class NodeService:
         """Run a txn. A read-only txn bypasses the log."""
         size = len(raw)
         if txn.is_read_only:
-            caller = asking.get()
+            caller = current_caller.get()
             self._engine.read(lambda error: done(error) if error is not None else self._read_txn(caller, txn, done))
         elif size > self.request_bytes_max:
             done(errors.RequestTooLargeError())
@@ -306,7 +306,7 @@ class NodeService:
             if txn.is_long or (txn.ranges and touches_more(store, txn, store.SLICE_KEYS)):
                 steps = self._machine.read_txn_slices(txn)
                 if self.users.enabled and txn.is_long:
-                    steps = self.users.judged_slices(caller, txn, steps)
+                    steps = self.users.authorized_slices(caller, txn, steps)
                 self._engine.add_job(steps, done)
                 return
             done(self._machine.read_txn(txn))
@@ -367,7 +367,7 @@ class NodeService:
         Returns None if leadership must be confirmed or a checkpoint cleared; use :meth:`lease_keepalive` then.
         Hot: the complete path of most renewals (benchmark ``lease keepalives``).
         """
-        if not self._at_once.reads_are_local:
+        if not self._local_reads.reads_are_local:
             return None
         ttl = self._leases.renew_here(lease_id)
         return None if ttl is None else self._headers.framed(self._store.revision) + renewal_fields(lease_id, ttl)
@@ -383,7 +383,7 @@ class NodeService:
 
     def lease_time_to_live(self, request: LeaseTimeToLiveRequest, done: Done) -> None:
         """Report a lease's remaining TTL, or -1 if the lease does not exist."""
-        caller = asking.get()
+        caller = current_caller.get()
 
         def told(response: LeaseTimeToLiveResponse | KvError) -> None:
             if isinstance(response, KvError):
@@ -663,7 +663,7 @@ class NodeService:
             else:
                 done(error)
 
-        self._engine.background_tasks.await_users(known)
+        self._engine.background_tasks.await_auth_support(known)
 
     def log_in(self, user: str, digest: bytes, revision: int, done: Done) -> None:
         """Register a token for a user whose password was verified.
@@ -682,19 +682,19 @@ class NodeService:
 
     def _auth_changed(self) -> None:
         """Handle a change to users or roles, before the next entry is applied."""
-        if self.users.enabled != (self._at_once is _NEVER_AT_ONCE):
+        if self.users.enabled != (self._local_reads is _NO_LOCAL_READS):
             if self.users.enabled:
                 self._guard()
                 # Pending anonymous reads were never authorized, so fail them.
-                self._engine.fail_reads(EnabledMeanwhileError())
+                self._engine.fail_reads(AuthEnabledDuringCallError())
             else:
-                self._at_once = self._engine
+                self._local_reads = self._engine
                 self._propose = self._engine.propose
                 self.is_restricted = self.is_learner
-        self.users.judge_all()
+        self.users.reauthorize_all()
 
     def _guard(self) -> None:
-        self._at_once = _NEVER_AT_ONCE
+        self._local_reads = _NO_LOCAL_READS
         self._propose = self._propose_named
         self.is_restricted = True
 
@@ -705,7 +705,7 @@ class NodeService:
 
         The write is retried if it was rejected only because the auth revision changed while it was in flight.
         """
-        caller = caller or asking.get()
+        caller = caller or current_caller.get()
         if caller is None:
             if done is not None:
                 done(errors.UserEmptyError())

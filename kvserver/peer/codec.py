@@ -28,11 +28,11 @@ PROTOCOL = "kvserver-peer/1"
 
 MESSAGE = 1
 """A Raft message."""
-QUESTION = 2
+REQUEST = 2
 """The call number, the request kind and the payload."""
-ANSWER = 3
+RESPONSE = 3
 """The call number and the response."""
-REFUSAL = 4
+ERROR = 4
 """The call number, the error code and the error message."""
 PING = 5
 """An arbitrary payload, echoed in the PONG."""
@@ -49,7 +49,7 @@ HEADER = struct.Struct("<IBI")  # payload bytes, kind, CRC of the payload
 _MESSAGE = struct.Struct("<BBQQQQQI")  # type, flags, term, index, log term, commit, reject hint, context bytes
 _LENGTH = struct.Struct("<I")
 _CALL = struct.Struct("<QB")  # call number, request kind or error code
-_ANSWER = struct.Struct("<Q")  # call number
+_RESPONSE = struct.Struct("<Q")  # call number
 _SNAPSHOT = struct.Struct("<QQBIIII")  # index, term, auto_leave, lengths of the four id lists
 
 _REJECT, _FORCE, _HAS_SNAPSHOT = 1, 2, 4
@@ -269,12 +269,12 @@ def _decode_snapshot(payload: bytes) -> Snapshot:
     return Snapshot(index, term, state, payload[position + 8 * len(ids) :])
 
 
-def encode_question(number: int, kind: int, payload: bytes) -> bytes:
+def encode_request(number: int, kind: int, payload: bytes) -> bytes:
     """Encode a request as a frame."""
-    return encode_frame(QUESTION, _CALL.pack(number, kind) + payload)
+    return encode_frame(REQUEST, _CALL.pack(number, kind) + payload)
 
 
-def decode_question(payload: bytes) -> tuple[int, int, bytes]:
+def decode_request(payload: bytes) -> tuple[int, int, bytes]:
     """Decode a request into its call number, kind and payload.
 
     Raises:
@@ -287,23 +287,23 @@ def decode_question(payload: bytes) -> tuple[int, int, bytes]:
     return number, kind, payload[_CALL.size :]
 
 
-def encode_answer(number: int, result: bytes | KvError) -> bytes:
+def encode_response(number: int, result: bytes | KvError) -> bytes:
     """Encode a response or an error as a frame."""
     if isinstance(result, KvError):
-        return encode_frame(REFUSAL, _CALL.pack(number, result.code) + result.message.encode())
-    return encode_frame(ANSWER, _ANSWER.pack(number) + result)
+        return encode_frame(ERROR, _CALL.pack(number, result.code) + result.message.encode())
+    return encode_frame(RESPONSE, _RESPONSE.pack(number) + result)
 
 
-def decode_answer(kind: int, payload: bytes) -> tuple[int, bytes | KvError]:
+def decode_response(kind: int, payload: bytes) -> tuple[int, bytes | KvError]:
     """Decode a response into its call number and result. Known protocol errors are restored to their own class.
 
     Raises:
         PeerProtocolError: the response is truncated, or its error message is not UTF-8.
     """
     try:
-        if kind == ANSWER:
-            (number,) = _ANSWER.unpack_from(payload)
-            return number, payload[_ANSWER.size :]
+        if kind == RESPONSE:
+            (number,) = _RESPONSE.unpack_from(payload)
+            return number, payload[_RESPONSE.size :]
         number, code = _CALL.unpack_from(payload)
         message = payload[_CALL.size :].decode()
     except (struct.error, UnicodeDecodeError) as error:

@@ -31,7 +31,7 @@ class UnreachableError(Exception):
         self.is_refused = isinstance(cause, ConnectionRefusedError)
 
 
-class Answer(HTTPMessageDelegate):
+class Response(HTTPMessageDelegate):
     """An HTTP response.
 
     Attributes:
@@ -65,7 +65,7 @@ class Answer(HTTPMessageDelegate):
         self._body.append(chunk)
 
 
-async def ask(url: str, path: str, headers: Mapping[str, str], credentials: Credentials) -> Answer:
+async def http_get(url: str, path: str, headers: Mapping[str, str], credentials: Credentials) -> Response:
     """Send a GET request to a peer port.
 
     Args:
@@ -81,7 +81,7 @@ async def ask(url: str, path: str, headers: Mapping[str, str], credentials: Cred
         async with asyncio.timeout(limits.PEER_DIAL_SECONDS):
             stream = await _connect(address_of(url), credentials)
             try:
-                answer = await _exchange(stream, url, path, headers)
+                response = await _exchange(stream, url, path, headers)
             except BaseException:
                 stream.close()
                 raise
@@ -95,11 +95,11 @@ async def ask(url: str, path: str, headers: Mapping[str, str], credentials: Cred
         raise UnreachableError(f"{url}: {describe_handshake_error(error)}", error) from error
     except (HTTPInputError, CertificateRejectedError) as error:
         raise UnreachableError(f"{url}: {error}", error) from error
-    if answer.stream is None:
+    if response.stream is None:
         stream.close()
-    if not answer.status:
+    if not response.status:
         raise UnreachableError(f"{url}: the response is not HTTP")
-    return answer
+    return response
 
 
 async def _connect(address: Address, credentials: Credentials) -> IOStream:
@@ -120,17 +120,17 @@ async def _connect(address: Address, credentials: Credentials) -> IOStream:
     return IOStream(secure)
 
 
-async def _exchange(stream: IOStream, url: str, path: str, headers: Mapping[str, str]) -> Answer:
+async def _exchange(stream: IOStream, url: str, path: str, headers: Mapping[str, str]) -> Response:
     parameters = HTTP1ConnectionParameters(
         no_keep_alive=True, max_header_size=limits.HTTP_HEAD_BYTES_MAX, max_body_size=limits.PEER_PAGE_BYTES_MAX
     )
     connection = HTTP1Connection(stream, True, parameters)
-    answer = Answer(connection)
+    response = Response(connection)
     lines = HTTPHeaders({"Host": url.partition("://")[2], **headers})
     await connection.write_headers(RequestStartLine("GET", path, "HTTP/1.1"), lines)
     connection.finish()
-    await connection.read_response(answer)
-    return answer
+    await connection.read_response(response)
+    return response
 
 
 class Upgraded(NamedTuple):
@@ -147,15 +147,15 @@ async def upgrade(url: str, path: str, headers: Mapping[str, str], credentials: 
         UnreachableError: the request failed or timed out.
         RefusedError: the member rejected the connection.
     """
-    answer = await ask(url, path, headers, credentials)
-    if answer.stream is None:
-        reason = answer.body.decode(errors="replace").strip() or f"HTTP status {answer.status}"
-        if CLUSTER_HEADER not in answer.headers:
+    response = await http_get(url, path, headers, credentials)
+    if response.stream is None:
+        reason = response.body.decode(errors="replace").strip() or f"HTTP status {response.status}"
+        if CLUSTER_HEADER not in response.headers:
             raise UnreachableError(f"{url}: {reason}")  # the port now uses TLS, or is not a member's
-        if answer.status == RETRY:
+        if response.status == RETRY:
             raise UnreachableError(f"{url}: {reason}")
-        raise RefusedError(answer.status, reason)
-    return Upgraded(answer.stream, answer.headers.get(PROCESS_HEADER, ""))
+        raise RefusedError(response.status, reason)
+    return Upgraded(response.stream, response.headers.get(PROCESS_HEADER, ""))
 
 
 def take_socket(stream: IOStream) -> socket.socket:

@@ -69,9 +69,9 @@ class Incoming:
         for kind, payload in frames:
             if kind == codec.MESSAGE:
                 messages.append(codec.decode_message(payload, self.from_id, self.to_id))
-            elif kind == codec.QUESTION:
-                number, question, argument = codec.decode_question(payload)
-                self._receiver.answer(self.from_id, question, argument, self._answer(number))
+            elif kind == codec.REQUEST:
+                number, call_kind, argument = codec.decode_request(payload)
+                self._receiver.answer(self.from_id, call_kind, argument, self._respond(number))
             elif kind == codec.PING:
                 self._connection.post(codec.encode_frame(codec.PONG, payload))
             else:
@@ -79,10 +79,10 @@ class Incoming:
         if messages:
             self._receiver.step(messages)
 
-    def _answer(self, number: int) -> Done:
+    def _respond(self, number: int) -> Done:
         def done(result: Result) -> None:
             if self._connection.is_open:  # otherwise the peer has already abandoned the request
                 answer = result if isinstance(result, KvError) else whole(result)
-                self._connection.post(codec.encode_answer(number, answer))
+                self._connection.post(codec.encode_response(number, answer))
 
         return done

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Sequence
 
 from kvserver.node.start.bootstrap import ClusterView, decode_view
-from kvserver.peer.dial import UnreachableError, ask
+from kvserver.peer.dial import UnreachableError, http_get
 from kvserver.peer.identity import CLUSTER_HEADER
 from kvserver.security.credentials import Credentials
 
@@ -20,8 +20,8 @@ async def fetch_view(urls: Sequence[str], seconds_max: float, credentials: Crede
         return None
     tasks = [asyncio.create_task(_fetch(url, credentials)) for url in urls]
     try:
-        for answer in asyncio.as_completed(tasks, timeout=seconds_max):
-            view = await answer
+        for response in asyncio.as_completed(tasks, timeout=seconds_max):
+            view = await response
             if view is not None:
                 return view
     except TimeoutError:
@@ -35,8 +35,8 @@ async def fetch_view(urls: Sequence[str], seconds_max: float, credentials: Crede
 
 async def _fetch(url: str, credentials: Credentials) -> ClusterView | None:
     try:
-        answer = await ask(url, "/members", {}, credentials)
-        return decode_view(answer.body, answer.headers.get(CLUSTER_HEADER, ""))
+        response = await http_get(url, "/members", {}, credentials)
+        return decode_view(response.body, response.headers.get(CLUSTER_HEADER, ""))
     except (UnreachableError, ValueError) as error:
         log.info("could not fetch the member list from %s: %s", url, error)
         return None

@@ -26,7 +26,7 @@ from tornado.iostream import IOStream, StreamClosedError
 
 from kvserver import limits
 from kvserver.metrics import Value
-from kvserver.node.core.transport import Done, NotAskedError, Receiver
+from kvserver.node.core.transport import Done, NotSentError, Receiver
 from kvserver.peer import snapshots
 from kvserver.peer.clone_detector import Verdict
 from kvserver.peer.codec import MessageEncoder, PeerProtocolError
@@ -34,7 +34,7 @@ from kvserver.peer.dial import UnreachableError, Upgraded, take_socket, upgrade
 from kvserver.peer.identity import DUPLICATE, MESSAGES_PATH, RETRY, SNAPSHOTS_PATH, Caller, Identity, RefusedError
 from kvserver.peer.incoming import Incoming
 from kvserver.peer.outgoing import Outgoing
-from kvserver.peer.port import Hosts, Pages, PeerPort
+from kvserver.peer.port import Pages, PeerPort, PortHandlers
 from kvserver.raft import Message, MessageType
 from kvserver.security.credentials import Credentials
 from kvserver.security.settings import TlsSettings
@@ -82,9 +82,9 @@ class Network:
         self._broken_before: dict[int, int] = {}
         self._encoder = MessageEncoder()
         self._unreachable: set[int] = set()
-        self._news: dict[int, Message] = {}
-        self._news_due = 0.0
-        self._news_timer: asyncio.TimerHandle | None = None
+        self._commit_updates: dict[int, Message] = {}
+        self._updates_due = 0.0
+        self._updates_timer: asyncio.TimerHandle | None = None
         self._snapshots: set[asyncio.Task[None]] = set()
         self._disk: ThreadPoolExecutor | None = None
         self._pinger: asyncio.TimerHandle | None = None
@@ -129,7 +129,7 @@ class Network:
         self._is_removed = is_removed
         self._on_removed = on_removed
         self._disk = ThreadPoolExecutor(1, thread_name_prefix="kvserver-received-snapshot")
-        self._port.start(Hosts(identity, is_removed, self._admit, self._accept, self._accept_snapshot, pages))
+        self._port.start(PortHandlers(identity, is_removed, self._admit, self._accept, self._accept_snapshot, pages))
         self._pinger = self._loop.call_later(limits.PEER_PING_SECONDS, self._ping)
         self._connect()
 
@@ -168,10 +168,10 @@ class Network:
 
     def send(self, messages: Sequence[Message]) -> None:
         """Send Raft messages immediately; see ``Transport``."""
-        if self._news:
+        if self._commit_updates:
             for message in messages:
                 if message.type is MessageType.APPEND:
-                    self._news.pop(message.to_id, None)  # this append carries the commit index too
+                    self._commit_updates.pop(message.to_id, None)  # this append carries the commit index too
         encode = self._encoder.encode
         if len(messages) == 1:
             message = messages[0]
@@ -185,21 +185,21 @@ class Network:
 
     def send_soon(self, messages: Sequence[Message]) -> None:
         """Send commit updates after a short delay, unless another append supersedes them; see ``Transport``."""
-        if not self._news:
-            self._news_due = self._loop.time() + limits.PEER_COMMIT_NOTIFY_SECONDS
-            if self._news_timer is None:
-                self._news_timer = self._loop.call_at(self._news_due, self._send_news)
+        if not self._commit_updates:
+            self._updates_due = self._loop.time() + limits.PEER_COMMIT_NOTIFY_SECONDS
+            if self._updates_timer is None:
+                self._updates_timer = self._loop.call_at(self._updates_due, self._send_commit_updates)
         for message in messages:
-            self._news[message.to_id] = message
+            self._commit_updates[message.to_id] = message
 
-    def _send_news(self) -> None:
-        self._news_timer = None
-        if self._news and self._loop.time() < self._news_due:  # the updates it was set for were superseded
-            self._news_timer = self._loop.call_at(self._news_due, self._send_news)
+    def _send_commit_updates(self) -> None:
+        self._updates_timer = None
+        if self._commit_updates and self._loop.time() < self._updates_due:  # the updates it was set for were superseded
+            self._updates_timer = self._loop.call_at(self._updates_due, self._send_commit_updates)
             return
-        news, self._news = self._news, {}
-        if news:
-            self.send(list(news.values()))
+        updates, self._commit_updates = self._commit_updates, {}
+        if updates:
+            self.send(list(updates.values()))
 
     def send_snapshot(self, message: Message, chunks: Iterator[bytes], done: Callable[[bool], None]) -> None:
         """Stream a snapshot on a separate connection; see ``Transport``."""
@@ -209,7 +209,7 @@ class Network:
         """Send a request to a peer; see ``Transport``."""
         outgoing = self._outgoing.get(member_id)
         if outgoing is None:
-            done(NotAskedError())
+            done(NotSentError())
         else:
             outgoing.call(kind, payload, done)
 
@@ -217,7 +217,7 @@ class Network:
         """Also dial a disconnected peer at the URLs that it advertises."""
         if (outgoing := self._outgoing.get(member_id)) is not None:
             outgoing.try_also(urls)
-            outgoing.hurry()
+            outgoing.redial_now()
 
     def release_of(self, member_id: int) -> str:
         """Return the release that a peer ran when it last connected, or an empty string if it never connected."""

@@ -27,7 +27,7 @@ from tornado.iostream import StreamClosedError
 from kvserver import limits
 from kvserver.errors import TimeoutConnectionLostError
 from kvserver.metrics import Histogram
-from kvserver.node.core.transport import Done, NotAskedError
+from kvserver.node.core.transport import Done, NotSentError
 from kvserver.peer import codec
 from kvserver.peer.clone_detector import Incumbent
 from kvserver.peer.codec import PeerProtocolError
@@ -99,9 +99,9 @@ class Outgoing:
         self._numbers = count(1)
         self._unanswered_pings = 0
         self._backed_up_at = -1
-        self._hurry = asyncio.Event()
+        self._redial = asyncio.Event()
         self._first_dial: asyncio.Timeout | None = None
-        self._noted = ""
+        self._logged = ""
         self._former: tuple[str, ...] = ()
         self._moving: asyncio.Task[None] | None = None
         self._moved: tuple[str, Upgraded] | None = None
@@ -132,11 +132,11 @@ class Outgoing:
         connection = self._connection
         if connection is None or not connection.is_open:
             self.failures += 1
-            done(NotAskedError())
+            done(NotSentError())
             return
         number = next(self._numbers)
         self._calls[number] = done
-        connection.post(codec.encode_question(number, kind, payload))
+        connection.post(codec.encode_request(number, kind, payload))
 
     def ping(self) -> None:
         """Send a ping to measure the round-trip time, or close the connection if too many pings went unanswered."""
@@ -155,9 +155,9 @@ class Outgoing:
 
     # -- the connection -------------------------------------------------------------------------------------------
 
-    def hurry(self) -> None:
+    def redial_now(self) -> None:
         """Skip the backoff, because the peer appears to be running."""
-        self._hurry.set()
+        self._redial.set()
         if self._first_dial is not None and self._first_dial.when() is None:
             self._first_dial.reschedule(asyncio.get_running_loop().time() + limits.PEER_DIAL_HURRIED_SECONDS)
 
@@ -181,7 +181,7 @@ class Outgoing:
             self._moving = None
         if self.is_up and self.url not in urls:
             self._moving = asyncio.get_running_loop().create_task(self._move(urls))
-        self.hurry()
+        self.redial_now()
 
     def try_also(self, urls: tuple[str, ...]) -> None:
         """Also dial the URLs that the peer advertises, while its configured URLs do not respond."""
@@ -190,13 +190,13 @@ class Outgoing:
 
     async def _move(self, urls: tuple[str, ...]) -> None:
         """Connect to a new URL, then close the old connection."""
-        pause = limits.PEER_REDIAL_SECONDS_MIN
+        backoff = limits.PEER_REDIAL_SECONDS_MIN
         while True:
             for url in urls:
                 try:
                     upgraded = await self._dial(url)
                 except (RefusedError, UnreachableError) as error:
-                    self._note(f"is not reachable at {url} yet: {error}", logging.WARNING)
+                    self._log_change(f"is not reachable at {url} yet: {error}", logging.WARNING)
                     continue
                 if self._moved is not None:
                     self._moved[1].stream.close()
@@ -205,8 +205,8 @@ class Outgoing:
                 if self._connection is not None:
                     self._connection.close(f"the member moved to {url}")
                 return
-            pause = min(2 * pause, limits.PEER_REDIAL_SECONDS_MAX)
-            await asyncio.sleep(pause * (0.5 + self._rng.random() / 2))
+            backoff = min(2 * backoff, limits.PEER_REDIAL_SECONDS_MAX)
+            await asyncio.sleep(backoff * (0.5 + self._rng.random() / 2))
 
     def close(self) -> None:
         """Close the connection and stop reconnecting."""
@@ -219,7 +219,7 @@ class Outgoing:
             self._connection.close("no longer needed")
 
     async def _run(self) -> None:
-        pause = limits.PEER_REDIAL_SECONDS_MIN
+        backoff = limits.PEER_REDIAL_SECONDS_MIN
         attempt = 0
         while True:
             urls = (*self.urls, *self._former)
@@ -232,42 +232,42 @@ class Outgoing:
                     upgraded = await self._connect(url)
                 lost = self._adopt(upgraded, url)
             except RefusedError as error:
-                self._note(f"rejected this member: {error}", logging.ERROR)
+                self._log_change(f"rejected this member: {error}", logging.ERROR)
                 if error.status == GONE:
                     self._on_removed()
                 elif error.status == DUPLICATE:
                     self._on_duplicate(str(error))
-                pause = limits.PEER_REFUSED_SECONDS
+                backoff = limits.PEER_REFUSED_SECONDS
             except UnreachableError as error:
-                self._note(f"cannot be reached: {error}", logging.WARNING)
+                self._log_change(f"cannot be reached: {error}", logging.WARNING)
                 if error.is_refused and url == self.url:
                     self._on_gone()
-                pause = min(2 * pause, limits.PEER_REDIAL_SECONDS_MAX)
+                backoff = min(2 * backoff, limits.PEER_REDIAL_SECONDS_MAX)
             except Exception:  # the loop must survive, or the peer would never be dialled again
                 log.exception("member %x cannot be reached: unexpected error while dialling; retrying", self.member_id)
-                pause = limits.PEER_REFUSED_SECONDS
+                backoff = limits.PEER_REFUSED_SECONDS
             else:
-                pause = limits.PEER_REDIAL_SECONDS_MIN
+                backoff = limits.PEER_REDIAL_SECONDS_MIN
                 self.url = url
                 if url in self.urls:
                     self._former = ()
-                self._note(f"is connected at {url}", logging.INFO)
+                self._log_change(f"is connected at {url}", logging.INFO)
                 began = self._clock.monotonic()
                 reason = await lost
                 if self._moving is not None:
                     # The peer closes a connection when a newer one arrives, which may be the one to its new URL.
-                    await asyncio.wait({self._moving}, timeout=pause)
+                    await asyncio.wait({self._moving}, timeout=backoff)
                 if self._moved is not None:
                     continue
-                self._note(f"disconnected: {reason}", logging.WARNING)
+                self._log_change(f"disconnected: {reason}", logging.WARNING)
                 if self._clock.monotonic() - began > limits.PEER_REDIAL_SECONDS_MAX:
                     continue  # redial immediately, to detect quickly whether the peer's process has exited
             try:
-                async with asyncio.timeout(pause * (0.5 + self._rng.random() / 2)):
-                    await self._hurry.wait()
+                async with asyncio.timeout(backoff * (0.5 + self._rng.random() / 2)):
+                    await self._redial.wait()
             except TimeoutError:
                 pass
-            self._hurry.clear()
+            self._redial.clear()
 
     def _adopt(self, upgraded: Upgraded, url: str) -> asyncio.Future[str]:
         """Start using an upgraded stream; return a future that resolves to the reason it closed.
@@ -300,16 +300,16 @@ class Outgoing:
         for done in calls.values():
             done(TimeoutConnectionLostError())
 
-    def _note(self, what: str, level: int) -> None:
+    def _log_change(self, what: str, level: int) -> None:
         """Log a state change, suppressing repeats."""
-        if what != self._noted:
-            self._noted = what
+        if what != self._logged:
+            self._logged = what
             log.log(level, "member %x %s", self.member_id, what)
 
     def _take(self, frames: Sequence[tuple[int, bytes]]) -> None:
         for kind, payload in frames:
-            if kind in (codec.ANSWER, codec.REFUSAL):
-                number, result = codec.decode_answer(kind, payload)
+            if kind in (codec.RESPONSE, codec.ERROR):
+                number, result = codec.decode_response(kind, payload)
                 done = self._calls.pop(number, None)
                 if done is None:
                     raise PeerProtocolError(f"response to unknown request {number}")

@@ -63,7 +63,7 @@ class Pages(NamedTuple):
     cluster_version: Callable[[], str]
 
 
-class Hosts(NamedTuple):
+class PortHandlers(NamedTuple):
     """The handlers of the peer port. Upgrade handlers receive the caller and the upgraded stream."""
 
     identity: Identity
@@ -100,7 +100,7 @@ class PeerPort:
             connections_max=limits.PEER_CONNECTIONS_MAX,
             reuse_port=reuse_port,
         )
-        self._visitors: _Visitors | None = None
+        self._http_server: _HttpServer | None = None
 
     @property
     def urls(self) -> tuple[str, ...]:
@@ -115,35 +115,35 @@ class PeerPort:
         """
         self._listener.bind()
 
-    def start(self, hosts: Hosts) -> None:
+    def start(self, handlers: PortHandlers) -> None:
         """Start accepting connections."""
-        self._visitors = _Visitors(hosts)
+        self._http_server = _HttpServer(handlers)
         self._listener.start()
 
     async def stop(self) -> None:
         """Stop listening and close the HTTP connections. Upgraded connections are not affected."""
         self._listener.close()
-        if self._visitors is not None:
-            await self._visitors.close()
+        if self._http_server is not None:
+            await self._http_server.close()
 
     def _open_connections(self) -> int:
         return sum(not stream.closed() for stream in self._streams)
 
     def _serve(self, sock: socket.socket, peer: str) -> None:
-        assert self._visitors is not None
+        assert self._http_server is not None
         stream = IOStream(sock, max_buffer_size=limits.PEER_BUFFER_BYTES_MAX)
         self._streams.add(stream)
         # ``peer`` shows IPv4 addresses unmapped, even on a dual-stack port.
-        self._visitors.serve(stream, peer.rpartition(":")[0].strip("[]"))
+        self._http_server.serve(stream, peer.rpartition(":")[0].strip("[]"))
 
 
-class _Visitors(HTTPServerConnectionDelegate):
+class _HttpServer(HTTPServerConnectionDelegate):
     """The HTTP server for connections that have not been upgraded."""
 
-    def __init__(self, hosts: Hosts) -> None:
-        self.hosts = hosts
+    def __init__(self, handlers: PortHandlers) -> None:
+        self.handlers = handlers
         self._connections: set[HTTP1ServerConnection] = set()
-        self._noted: set[str] = set()
+        self._logged: set[str] = set()
         self._parameters = HTTP1ConnectionParameters(
             header_timeout=limits.HTTP_HEAD_SECONDS,
             body_timeout=limits.HTTP_HEAD_SECONDS,
@@ -172,12 +172,12 @@ class _Visitors(HTTPServerConnectionDelegate):
         while self._connections:
             await next(iter(self._connections)).close()
 
-    def note(self, line: str) -> None:
+    def log_once(self, line: str) -> None:
         """Log a rejection only once, because rejected peers retry every few seconds."""
-        if len(self._noted) >= limits.PEER_REFUSALS_NOTED:
-            self._noted.clear()
-        if line not in self._noted:
-            self._noted.add(line)
+        if len(self._logged) >= limits.PEER_REFUSALS_NOTED:
+            self._logged.clear()
+        if line not in self._logged:
+            self._logged.add(line)
             log.warning("%s", line)
 
 
@@ -187,8 +187,8 @@ class _Request(HTTPMessageDelegate):
     _start_line: RequestStartLine
     _headers: HTTPHeaders
 
-    def __init__(self, visitors: _Visitors, connection: HTTP1Connection) -> None:
-        self._visitors = visitors
+    def __init__(self, http_server: _HttpServer, connection: HTTP1Connection) -> None:
+        self._http_server = http_server
         self._connection = connection
 
     def headers_received(self, start_line: object, headers: HTTPHeaders) -> None:
@@ -199,43 +199,43 @@ class _Request(HTTPMessageDelegate):
 
     def finish(self) -> None:
         """Send the response, or upgrade the connection."""
-        hosts = self._visitors.hosts
+        handlers = self._http_server.handlers
         path = self._start_line.path.partition("?")[0]
         if path.startswith("/raft"):
             reason = f"this is a kvserver member: it speaks {PROTOCOL}; a cluster cannot mix kvserver and etcd"
-            self._visitors.note(f"rejected an etcd member at {self._connection.context}: {reason}")
-            self._refuse(426, reason)
+            self._http_server.log_once(f"rejected an etcd member at {self._connection.context}: {reason}")
+            self._reject(426, reason)
         elif path not in (MESSAGES_PATH, SNAPSHOTS_PATH, "/version", "/members", "/health"):
-            self._refuse(404, "404 page not found")
+            self._reject(404, "404 page not found")
         elif self._start_line.method != "GET":
-            self._refuse(405, "405 method not allowed")
+            self._reject(405, "405 method not allowed")
         elif path == MESSAGES_PATH:
-            self._upgrade(hosts.messages)
+            self._upgrade(handlers.messages)
         elif path == SNAPSHOTS_PATH:
-            self._upgrade(hosts.snapshot)
+            self._upgrade(handlers.snapshot)
         elif path == "/version":
-            self._answer(200, _JSON, orjson.dumps(version_page(hosts.pages.cluster_version())))
+            self._respond(200, _JSON, orjson.dumps(version_page(handlers.pages.cluster_version())))
         elif path == "/members":
-            self._answer(200, _JSON | self._cluster(), hosts.pages.members())
+            self._respond(200, _JSON | self._cluster(), handlers.pages.members())
         else:
-            healthy, reason = hosts.pages.health()
+            healthy, reason = handlers.pages.health()
             body = orjson.dumps({"health": "true" if healthy else "false", "reason": reason})
-            self._answer(200 if healthy else 503, _JSON, body)
+            self._respond(200 if healthy else 503, _JSON, body)
 
     def _upgrade(self, take: Callable[[Caller, IOStream], None]) -> None:
         """Upgrade the connection to the frame protocol, if the caller is a member of this cluster."""
-        hosts = self._visitors.hosts
+        handlers = self._http_server.handlers
         try:
-            caller = hosts.identity.check(self._headers, hosts.is_removed, hosts.pages.cluster_version())
-            hosts.admit(caller)
+            caller = handlers.identity.check(self._headers, handlers.is_removed, handlers.pages.cluster_version())
+            handlers.admit(caller)
         except RefusedError as error:
-            self._visitors.note(f"rejected the member at {self._connection.context}: {error}")
-            self._answer(error.status, _TEXT | self._cluster(), f"{error}\n".encode())
+            self._http_server.log_once(f"rejected the member at {self._connection.context}: {error}")
+            self._respond(error.status, _TEXT | self._cluster(), f"{error}\n".encode())
             return
         stream = self._connection.detach()
         try:
             # Write directly to the idle socket: the stream must not read anything before it is handed over.
-            stream.socket.send(f"{_UPGRADED}{PROCESS_HEADER}: {hosts.identity.process_id}\r\n\r\n".encode())
+            stream.socket.send(f"{_UPGRADED}{PROCESS_HEADER}: {handlers.identity.process_id}\r\n\r\n".encode())
         except OSError as error:
             log.info("the connection from member %x failed during the handshake: %s", caller.member_id, error)
             stream.close()
@@ -243,12 +243,12 @@ class _Request(HTTPMessageDelegate):
         take(caller, stream)
 
     def _cluster(self) -> dict[str, str]:
-        return {CLUSTER_HEADER: f"{self._visitors.hosts.identity.cluster_id:x}"}
+        return {CLUSTER_HEADER: f"{self._http_server.handlers.identity.cluster_id:x}"}
 
-    def _refuse(self, status: int, reason: str) -> None:
-        self._answer(status, _TEXT, f"{reason}\n".encode())
+    def _reject(self, status: int, reason: str) -> None:
+        self._respond(status, _TEXT, f"{reason}\n".encode())
 
-    def _answer(self, status: int, headers: dict[str, str], body: bytes) -> None:
+    def _respond(self, status: int, headers: dict[str, str], body: bytes) -> None:
         start_line = ResponseStartLine("HTTP/1.1", status, REASONS[status])
         lines = HTTPHeaders({**headers, "Date": formatdate(usegmt=True), "Content-Length": str(len(body))})
         self._connection.write_headers(start_line, lines, body if self._start_line.method != "HEAD" else None)

@@ -67,8 +67,8 @@ async def send(stream: IOStream, message: Message, chunks: Iterator[bytes]) -> i
         await asyncio.sleep(0)  # a write that completes immediately does not yield to the loop
     await _write(stream, codec.encode_frame(codec.END, _COUNT.pack(count)))
     kind, payload = await _read_frame(stream)
-    if kind == codec.REFUSAL:
-        _, error = codec.decode_answer(kind, payload)
+    if kind == codec.ERROR:
+        _, error = codec.decode_response(kind, payload)
         raise SnapshotRefusedError(str(error))
     if kind != codec.DONE:
         raise PeerProtocolError(f"unexpected frame of kind {kind}: expected a snapshot acknowledgement")
@@ -88,9 +88,9 @@ async def receive(stream: IOStream, from_id: int, to_id: int, receiver: Receiver
     message = codec.decode_message(payload, from_id, to_id)
     if message.snapshot is None:
         raise PeerProtocolError("the first message of a snapshot transfer has no snapshot metadata")
-    taker = receiver.receive_snapshot(message)
-    if taker is None:
-        await _write(stream, codec.encode_answer(0, KvError(_UNWANTED)))
+    sink = receiver.receive_snapshot(message)
+    if sink is None:
+        await _write(stream, codec.encode_response(0, KvError(_UNWANTED)))
         return
     run = partial(asyncio.get_running_loop().run_in_executor, disk)
     try:
@@ -99,14 +99,14 @@ async def receive(stream: IOStream, from_id: int, to_id: int, receiver: Receiver
             kind, payload = await _read_frame(stream)
             if kind != codec.CHUNK:
                 break
-            await run(taker.write, payload)
+            await run(sink.write, payload)
             count += 1
             size += len(payload)
         if kind != codec.END or payload != _COUNT.pack(count):
             raise PeerProtocolError(f"invalid end of snapshot after {count} chunks: frame of kind {kind}")
-        await run(taker.commit)
+        await run(sink.commit)
     except BaseException:
-        await asyncio.shield(run(taker.abort))
+        await asyncio.shield(run(sink.abort))
         raise
     log.info("received the snapshot at index %d from member %x, %d bytes", message.snapshot.index, from_id, size)
     receiver.install_snapshot(message)

@@ -9,7 +9,7 @@ import pytest
 
 from kvserver import errors, limits
 from kvserver.api import passwords as module
-from kvserver.api.passwords import Guesses, Passwords
+from kvserver.api.passwords import LoginThrottle, Passwords
 from kvserver.errors import KvError
 
 
@@ -65,13 +65,13 @@ def test_who_waits_for_too_many_others_is_refused(monkeypatch: pytest.MonkeyPatc
 
 
 def test_a_client_that_guesses_waits_ever_longer_and_nobody_else_does() -> None:
-    guesses = Guesses()
+    guesses = LoginThrottle()
     now, waits = 100.0, []
     for _ in range(20):
         wait = guesses.wait("there", "root", now)
         waits.append(round(wait, 6))
         now += wait
-        guesses.told("there", "root", False, now)
+        guesses.record("there", "root", False, now)
     assert waits[: limits.PASSWORDS_WRONG_FREE] == [0.0] * limits.PASSWORDS_WRONG_FREE
     assert waits == sorted(waits)
     assert waits[-1] == pytest.approx(limits.PASSWORD_PAUSE_MAX_SECONDS)
@@ -81,14 +81,14 @@ def test_a_client_that_guesses_waits_ever_longer_and_nobody_else_does() -> None:
     assert queue == pytest.approx([5, 10])
     with pytest.raises(errors.TooManyRequestsError):
         guesses.wait("there", "root", now)
-    guesses.told("there", "root", True, now)
+    guesses.record("there", "root", True, now)
     assert guesses.wait("there", "root", now) == 0
 
 
 def test_only_so_many_guessers_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PASSWORD_GUESSERS_MAX", 2)
     monkeypatch.setattr(limits, "PASSWORDS_WRONG_FREE", 1)
-    guesses = Guesses()
+    guesses = LoginThrottle()
     for client in ("a", "b", "c"):
-        guesses.told(client, "root", False, 100)
+        guesses.record(client, "root", False, 100)
     assert [guesses.wait(client, "root", 100) > 0 for client in ("a", "b", "c")] == [False, True, True]

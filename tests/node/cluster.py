@@ -11,7 +11,7 @@ from random import Random
 
 from kvserver.errors import KvError, TimeoutConnectionLostError
 from kvserver.node.core.membership import Member, addition
-from kvserver.node.core.transport import Done, NotAskedError
+from kvserver.node.core.transport import Done, NotSentError
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.raft import ConfChange, Message
 from tests.node.shell import Shell, Ticket
@@ -71,7 +71,7 @@ class Link:
         """Ask; a lost question or answer is noticed when the test says so (``Cluster.lose_calls``)."""
         cluster = self._cluster
         if member_id not in self.peers or (self._id, member_id) in cluster.cut:
-            done(NotAskedError())
+            done(NotSentError())
             return
         asked: list[Done] = [done]
         cluster.calls.append(asked)

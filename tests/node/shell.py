@@ -234,7 +234,7 @@ class Shell(Member):
     @property
     def writing(self) -> LogWrite | None:
         """The write under way."""
-        return self.engine._group_commit.under_way
+        return self.engine._group_commit.in_flight
 
     def written(self) -> bool:
         """Let the write under way be durable; False when there is none."""

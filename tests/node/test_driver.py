@@ -10,7 +10,7 @@ from kvserver.config import Config
 from kvserver.node.core import log_records
 from kvserver.node.core.membership import Member as ClusterMember
 from kvserver.node.core.membership import addition
-from kvserver.node.core.transport import Alone
+from kvserver.node.core.transport import NullTransport
 from kvserver.node.shell.driver import Driver
 from kvserver.proto.rpc_pb2 import PutRequest
 from kvserver.raft import Entry, Message, MessageType
@@ -55,7 +55,7 @@ def test_who_asks_during_long_work_waits_for_one_slice_of_it() -> None:
     assert done == ["slice", "put", "slice", "slice", b"read"]
 
 
-class _Witness(Alone):
+class _Witness(NullTransport):
     """A network that notes which member would come back if the power went at the moment that it is used."""
 
     def __init__(self, fs: SimFileSystem) -> None:

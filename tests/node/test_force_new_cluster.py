@@ -47,7 +47,7 @@ def run(fs: SimFileSystem, *, force: bool = True) -> Engine:
                 wal.write(output.write.records)
             engine.persisted(output.write)
         engine.apply()
-        for done, result in engine.tell():
+        for done, result in engine.notify():
             done(result)
     wal.close()
     assembly.data_dir.lock.release()

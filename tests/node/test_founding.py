@@ -10,12 +10,12 @@ from kvserver.node.core.membership import Member
 from kvserver.node.start.bootstrap import (
     ClusterView,
     Identity,
-    check_place,
+    check_data_dir_owner,
     decode_view,
     encode_members,
     found,
     is_expected,
-    whom_to_ask,
+    peers_to_query,
 )
 
 URLS = {name: f"http://127.0.0.1:{port}" for name, port in (("a", 12380), ("b", 22380), ("c", 32380))}
@@ -51,8 +51,8 @@ def test_all_founders_compute_the_cluster_that_etcd_computes() -> None:
 
 
 def test_the_others_are_asked() -> None:
-    assert whom_to_ask(member("b")) == (URLS["a"], URLS["c"])
-    assert whom_to_ask(Config()) == ()
+    assert peers_to_query(member("b")) == (URLS["a"], URLS["c"])
+    assert peers_to_query(Config()) == ()
 
 
 @pytest.mark.parametrize(
@@ -143,22 +143,22 @@ def test_an_answer_that_is_no_list_of_members(body: bytes, cluster_id: str) -> N
 def test_a_member_does_not_start_on_the_data_of_another_one() -> None:
     founders = found(member("a"), None).founders
     for name in URLS:
-        check_place(member(name), next(one.member_id for one in founders if one.name == name), founders)
+        check_data_dir_owner(member(name), next(one.member_id for one in founders if one.name == name), founders)
     with pytest.raises(
         ConfigError, match=r"holds the data of member 819450a5536d704f \(b, .*belongs to member d5811b26"
     ):
-        check_place(member("a"), 0x819450A5536D704F, founders)
+        check_data_dir_owner(member("a"), 0x819450A5536D704F, founders)
 
 
 def test_members_may_swap_urls_under_their_own_names_in_a_cluster_with_a_token() -> None:
     founders = found(member("a"), None).founders
     swapped = member("b", advertise=URLS["a"])
-    check_place(swapped, 0x819450A5536D704F, founders, may_swap=True)
+    check_data_dir_owner(swapped, 0x819450A5536D704F, founders, may_swap=True)
     for config, may_swap in ((swapped, False), (member("a"), True)):
         with pytest.raises(ConfigError, match="holds the data of member"):
-            check_place(config, 0x819450A5536D704F, founders, may_swap=may_swap)
+            check_data_dir_owner(config, 0x819450A5536D704F, founders, may_swap=may_swap)
 
 
 def test_a_member_may_move_to_other_urls() -> None:
     founders = found(member("a"), None).founders
-    check_place(member("a", advertise="http://127.0.0.1:1"), 0xD5811B26AE265D01, founders)
+    check_data_dir_owner(member("a", advertise="http://127.0.0.1:1"), 0xD5811B26AE265D01, founders)

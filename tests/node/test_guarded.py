@@ -14,7 +14,7 @@ from kvserver.auth.store import READ, READWRITE
 from kvserver.auth.tokens import digest_of
 from kvserver.errors import Code, KvError
 from kvserver.mvcc.txn import Txn
-from kvserver.node.authorization import EnabledMeanwhileError, asking
+from kvserver.node.authorization import AuthEnabledDuringCallError, current_caller
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.proto.auth_pb2 import Permission, UserAddOptions
 from kvserver.wire.server import StreamMethod, UnaryMethod
@@ -127,11 +127,11 @@ def get(key: bytes) -> pb.RangeRequest:
 
 def begin_as_root(shell: Shell, name: str, request: Message) -> Ticket:
     """Begin a change behind the handlers, which hash passwords on threads."""
-    context = asking.set(shell.service.users.identify({b"token": b"token of root"}, ""))
+    context = current_caller.set(shell.service.users.identify({b"token": b"token of root"}, ""))
     try:
         return change(shell, name, request)
     finally:
-        asking.reset(context)
+        current_caller.reset(context)
 
 
 def change_as_root(cluster: Cluster, shell: Shell, name: str, request: Message) -> None:
@@ -336,9 +336,9 @@ def test_nobodys_calls_under_way_end_when_authentication_is_enabled() -> None:
     cluster.see_through(change(leader, "AuthEnable", pb.AuthEnableRequest()))
     read, write = nobody.call("KV/Range", get(b"k")), nobody.call("KV/Put", put(b"k"))
     cluster.heal()
-    assert finish(cluster, nobody, read) == told(EnabledMeanwhileError)
+    assert finish(cluster, nobody, read) == told(AuthEnabledDuringCallError)
     assert finish(cluster, nobody, write) == told(errors.UserEmptyError)
-    assert watching.ending == told(EnabledMeanwhileError)
+    assert watching.ending == told(AuthEnabledDuringCallError)
 
 
 def test_disabling_lets_everybody_in_again() -> None:

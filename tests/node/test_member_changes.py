@@ -6,7 +6,7 @@ import pytest
 
 from kvserver import errors
 from kvserver.errors import KvError
-from kvserver.node.core.member_changes import check_is_ready, check_is_wise
+from kvserver.node.core.member_changes import check_is_ready, check_quorum_safety
 from kvserver.node.core.membership import Member, Membership, addition, promotion, removal, update
 from kvserver.raft import ConfChange
 from tests.node.cluster import LEARNER, members, request, running
@@ -226,10 +226,10 @@ def health_of(text: str) -> tuple[Membership, set[int]]:
 def test_what_might_cost_the_quorum_is_refused(cluster: str, change: ConfChange, error: type[KvError] | None) -> None:
     membership, running = health_of(cluster)
     if error is None:
-        check_is_wise(membership, change, running)
+        check_quorum_safety(membership, change, running)
     else:
         with pytest.raises(error):
-            check_is_wise(membership, change, running)
+            check_quorum_safety(membership, change, running)
 
 
 def test_a_learner_is_promoted_when_it_has_nine_tenths_of_the_log() -> None:

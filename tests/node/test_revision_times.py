@@ -13,7 +13,7 @@ import pytest_asyncio
 from kvserver import limits
 from kvserver.config import Config
 from kvserver.errors import NoLeaderError
-from kvserver.node.core.revision_time_index import Sightings
+from kvserver.node.core.revision_time_index import RevisionTimeIndex
 from kvserver.node.revision_times import RevisionTimes
 from kvserver.node.service import outcome
 from kvserver.proto.times_pb2 import LocateRequest, LocateResponse
@@ -40,7 +40,7 @@ class ClockedMember:
         for self.now in seconds:
             if writing:
                 await self.kv.put(writing, "")
-            await self.times.look()
+            await self.times.sample()
 
     async def revision_at(self, moment: float) -> int:
         answer = await outcome(self.times.locate, LocateRequest(unix_ms=int(moment * 1000)))
@@ -86,7 +86,7 @@ async def test_another_endpoint_is_asked_if_the_first_cannot_tell(tmp_path: Path
         with pytest.raises(LookupError, match="times start"):
             await sighting_of_any(kv, b"", 10.5)
         other = two if one.client_url.endswith(str(kv.connected_to)) else one
-        other._revision_times._sightings.add(10_000, 1)
+        other._revision_times._index.add(10_000, 1)
         assert (await sighting_of_any(kv, b"", 10.5)).revision == 1
 
 
@@ -183,7 +183,7 @@ async def test_an_unwritable_file_costs_one_warning(member: ClockedMember, caplo
 
 
 async def test_revisions_that_the_store_lost_are_forgotten() -> None:
-    sightings = Sightings()
+    sightings = RevisionTimeIndex()
     for moment, revision in enumerate((2, 9, 5)):
         sightings.add(moment, revision)
     assert list(sightings.revisions) == [2, 5]

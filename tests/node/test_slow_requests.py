@@ -17,7 +17,7 @@ from kvserver.mvcc import Store
 from kvserver.node.core.execution import EntryApplier, JobQueue
 from kvserver.node.request_times import SlowRequest
 from kvserver.node.service import NodeService
-from kvserver.node.shell.slow_requests import LINES_A_SECOND_MAX
+from kvserver.node.shell.slow_requests import LINES_PER_SECOND_MAX
 from kvserver.proto.rpc_pb2 import AuthUserAddRequest, MemberAddRequest, RangeRequest
 from kvserver.server import Server
 from kvserver.storage import Wal
@@ -131,7 +131,7 @@ async def test_all_are_counted_and_few_a_second_logged(
             server.service.times.on_slow(SlowRequest("Put", None, 0, "", b"", started, 2.0))
         assert (await scrape(server.client_url))['kvserver_slow_requests_total{method="Put"}'] == 102
     left_out = [line.get("not-logged-before", 0) for line in lines(caplog)]
-    assert left_out == [0] * LINES_A_SECOND_MAX + [101 - LINES_A_SECOND_MAX]
+    assert left_out == [0] * LINES_PER_SECOND_MAX + [101 - LINES_PER_SECOND_MAX]
 
 
 @pytest.mark.asyncio

@@ -94,7 +94,7 @@ def random_request(rng: Random, revision: int) -> tuple[bytes, object]:
 
 def apply(machine: StateMachine, entry: Entry, request: object, *, unasked: bool = False) -> Result:
     """Apply an entry and all work it began; answer as the proposer would be."""
-    result = machine.apply_unasked(entry) if unasked else machine.apply(entry, request)
+    result = machine.apply_without_waiter(entry) if unasked else machine.apply(entry, request)
     if isinstance(result, LongEntry):
         try:
             result = whole(run(result.steps))

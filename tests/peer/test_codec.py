@@ -122,9 +122,9 @@ def test_a_shortened_message_is_refused(message: Message, data: st.DataObject) -
 def test_random_payloads_are_refused_by_name_or_read(payload: bytes) -> None:
     for read in (
         lambda: codec.decode_message(payload, 1, 2),
-        lambda: codec.decode_question(payload),
-        lambda: codec.decode_answer(codec.ANSWER, payload),
-        lambda: codec.decode_answer(codec.REFUSAL, payload),
+        lambda: codec.decode_request(payload),
+        lambda: codec.decode_response(codec.RESPONSE, payload),
+        lambda: codec.decode_response(codec.ERROR, payload),
     ):
         try:
             read()
@@ -151,17 +151,17 @@ def test_a_snapshot_cannot_claim_more_members_than_it_has_bytes() -> None:
 
 @given(NUMBER, st.integers(0, 255), st.binary(max_size=50))
 def test_questions_and_answers_come_back(number: int, kind: int, payload: bytes) -> None:
-    [(frame_kind, question)] = FrameReader().feed(codec.encode_question(number, kind, payload))
-    assert frame_kind == codec.QUESTION
-    assert codec.decode_question(question) == (number, kind, payload)
-    [(frame_kind, answer)] = FrameReader().feed(codec.encode_answer(number, payload))
-    assert codec.decode_answer(frame_kind, answer) == (number, payload)
+    [(frame_kind, question)] = FrameReader().feed(codec.encode_request(number, kind, payload))
+    assert frame_kind == codec.REQUEST
+    assert codec.decode_request(question) == (number, kind, payload)
+    [(frame_kind, answer)] = FrameReader().feed(codec.encode_response(number, payload))
+    assert codec.decode_response(frame_kind, answer) == (number, payload)
 
 
 def test_errors_of_the_protocol_come_back_as_their_class_and_others_as_they_are() -> None:
     for error in (errors.LeaseNotFoundError(), errors.NoLeaderError(), KvError("kvserver: too bad", 13)):
-        [(kind, payload)] = FrameReader().feed(codec.encode_answer(5, error))
-        number, result = codec.decode_answer(kind, payload)
+        [(kind, payload)] = FrameReader().feed(codec.encode_response(5, error))
+        number, result = codec.decode_response(kind, payload)
         assert number == 5
         assert type(result) is type(error)
         assert (result.code, result.message) == (error.code, error.message)

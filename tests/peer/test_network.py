@@ -12,9 +12,9 @@ from tornado.tcpclient import TCPClient
 
 from kvserver import limits
 from kvserver.errors import KvError, LeaseNotFoundError, TimeoutConnectionLostError
-from kvserver.node.core.transport import NotAskedError
+from kvserver.node.core.transport import NotSentError
 from kvserver.peer import network
-from kvserver.peer.dial import ask, take_socket, upgrade
+from kvserver.peer.dial import http_get, take_socket, upgrade
 from kvserver.peer.identity import MESSAGES_PATH, Identity, RefusedError
 from kvserver.raft import Message, MessageType
 from tests.peer.members import CLUSTER, Member, append, cluster, connected, is_up, url_of
@@ -140,7 +140,7 @@ async def test_a_question_is_given_up_when_its_connection_is_lost_and_refused_wi
         await eventually(lambda: not is_up(one, two))
         one.network.call(2, 7, b"?", answers.append)
         one.network.call(99, 7, b"?", answers.append)
-        assert [type(answer) for answer in answers[1:]] == [NotAskedError, NotAskedError]
+        assert [type(answer) for answer in answers[1:]] == [NotSentError, NotSentError]
 
 
 async def test_a_member_of_another_cluster_is_refused_with_the_reason(caplog: pytest.LogCaptureFixture) -> None:
@@ -290,18 +290,18 @@ async def test_a_connection_that_went_silent_is_replaced(monkeypatch: pytest.Mon
 
 async def test_the_port_answers_the_pages_that_tools_know() -> None:
     async with cluster() as (one, _):
-        members = await ask(one.url, "/members", {}, one.credentials)
+        members = await http_get(one.url, "/members", {}, one.credentials)
         assert (members.status, members.body) == (200, b'[{"id":1}]')
         assert members.headers["X-Etcd-Cluster-ID"] == "c0ffee"
-        version = await ask(one.url, "/version", {}, one.credentials)
+        version = await http_get(one.url, "/version", {}, one.credentials)
         assert b'"etcdserver":"3.7.4"' in version.body
-        health = await ask(one.url, "/health", {}, one.credentials)
+        health = await http_get(one.url, "/health", {}, one.credentials)
         assert (health.status, health.body) == (200, b'{"health":"true","reason":""}')
         one.lost.append(7)
-        health = await ask(one.url, "/health", {}, one.credentials)
+        health = await http_get(one.url, "/health", {}, one.credentials)
         assert (health.status, health.body) == (503, b'{"health":"false","reason":"lonely"}')
-        assert (await ask(one.url, "/else", {}, one.credentials)).status == 404
-        etcd = await ask(one.url, "/raft/stream/message/1", {}, one.credentials)
+        assert (await http_get(one.url, "/else", {}, one.credentials)).status == 404
+        etcd = await http_get(one.url, "/raft/stream/message/1", {}, one.credentials)
         assert (etcd.status, b"cannot mix kvserver and etcd" in etcd.body) == (426, True)
 
 

@@ -1,6 +1,6 @@
 """A member without asyncio: the real driver, engine, log and snapshots on a simulated disk.
 
-:func:`make_member` puts one together for any loop, clock and lanes. :class:`Member` gives it a loop and a disk that
+:func:`make_member` puts one together for any loop, clock and executors. :class:`Member` gives it a loop and a disk that
 stand still, so that a test says what happens next: take a turn, finish the write under way, save a piece of a snapshot,
 tick. The same seed gives the same run, operation by operation of the disk.
 
@@ -21,7 +21,7 @@ from unittest import mock
 from kvserver.config import Config
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.transport import Transport
-from kvserver.node.shell.driver import Driver, Lane, Loop, Measurements, result_or_error
+from kvserver.node.shell.driver import Driver, Loop, Measurements, SerialExecutor, result_or_error
 from kvserver.node.start import assembly, data_dir, wal_pairing
 from kvserver.node.start.bootstrap import ClusterView
 from kvserver.raft import InvariantError
@@ -73,8 +73,8 @@ def make_member(
     rng: Rng,
     loop: Loop,
     clock: Clock,
-    log_lane: Lane,
-    snapshot_lane: Lane,
+    log_executor: SerialExecutor,
+    snapshot_executor: SerialExecutor,
     measurements: Measurements,
     transport: Transport | None = None,
     make_driver: type[AnyDriver],
@@ -102,8 +102,8 @@ def make_member(
         segment_positions=parts.data_dir.segment_positions,
         loop=loop,
         clock=clock,
-        log_lane=log_lane,
-        snapshot_lane=snapshot_lane,
+        log_executor=log_executor,
+        snapshot_executor=snapshot_executor,
         measurements=measurements,
         tick_seconds=config.heartbeat_interval / 1000,
         slow_apply_seconds=config.warning_apply_duration,
@@ -140,7 +140,7 @@ class _HandLoop:
         return True
 
 
-class _HandLane:
+class _ManualExecutor:
     """Blocking work that is done by hand, one piece a step; some of what may be done at once is."""
 
     def __init__(self, rng: Random, quick: float) -> None:
@@ -198,8 +198,8 @@ class Member:
         self.fs = fs
         self.now = 0.0
         self._loop = _HandLoop()
-        self._log_lane = _HandLane(Random(seed), quick)
-        self._snapshot_lane = _HandLane(Random(seed), quick)
+        self._log_executor = _ManualExecutor(Random(seed), quick)
+        self._snapshot_executor = _ManualExecutor(Random(seed), quick)
         self._measurements = Measurements()
         self.driver = make_member(
             config,
@@ -207,8 +207,8 @@ class Member:
             rng=Random(seed),
             loop=self._loop,
             clock=self,
-            log_lane=self._log_lane,
-            snapshot_lane=self._snapshot_lane,
+            log_executor=self._log_executor,
+            snapshot_executor=self._snapshot_executor,
             measurements=self._measurements,
             make_driver=make_driver,
             transport=transport,
@@ -234,11 +234,11 @@ class Member:
 
     def finish_write(self) -> bool:
         """Carry out the write of the log that is under way; False when there is none."""
-        return self._log_lane.step()
+        return self._log_executor.step()
 
     def save_chunk(self) -> bool:
         """Do the next piece of the snapshot under way, or remove old files; False when there is nothing."""
-        return self._snapshot_lane.step()
+        return self._snapshot_executor.step()
 
     def tick(self) -> None:
         """Let a tick of a tenth of a second pass."""

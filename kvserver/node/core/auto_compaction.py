@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from math import inf
 
 HOUR_SECONDS = 3600.0
-NOTES_PER_PERIOD = 10
+SAMPLES_PER_PERIOD = 10
 REVISION_INTERVAL_SECONDS = 300.0
 """The interval between automatic compactions in revision mode."""
 
@@ -30,10 +30,10 @@ class AutoCompactor:
         self._period = period_seconds
         self._revisions = revisions
         self._interval = (
-            min(period_seconds, HOUR_SECONDS) / NOTES_PER_PERIOD if period_seconds else REVISION_INTERVAL_SECONDS
+            min(period_seconds, HOUR_SECONDS) / SAMPLES_PER_PERIOD if period_seconds else REVISION_INTERVAL_SECONDS
         )
         self._next: float | None = None
-        self._notes: deque[tuple[float, int]] = deque()
+        self._samples: deque[tuple[float, int]] = deque()
 
     @property
     def enabled(self) -> bool:
@@ -50,7 +50,7 @@ class AutoCompactor:
         last_age = inf
         for age, revision in ages if self._period else ():
             if last_age - age >= self._interval:
-                self._notes.append((now - age, revision))
+                self._samples.append((now - age, revision))
                 last_age = age
 
     def due(self, now: float, revision: int, compacted: int = 0, *, leads: bool = True) -> int:
@@ -65,16 +65,16 @@ class AutoCompactor:
         if not self.enabled:
             return 0
         target = 0
-        notes = self._notes
+        samples = self._samples
         if self._next is None or now >= self._next:
             if self._period:
-                notes.append((now, revision))
+                samples.append((now, revision))
             elif self._next is not None:
                 target = revision - self._revisions
             self._next = now + self._interval
         last = None
-        while notes and notes[0][0] <= now - self._period:
-            _, target = last = notes.popleft()
+        while samples and samples[0][0] <= now - self._period:
+            _, target = last = samples.popleft()
         if last is not None and not leads:
-            notes.appendleft(last)  # keep it in case this member becomes the leader
+            samples.appendleft(last)  # keep it in case this member becomes the leader
         return target if leads and target > max(compacted, 1) else 0

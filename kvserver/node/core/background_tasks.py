@@ -4,8 +4,8 @@ Every member publishes its name and client URLs, and reports which tokens were u
 leases and tokens, compacts history (``--auto-compaction-mode``, ``--auto-compaction-retention``), and raises the
 cluster version. Quota housekeeping is in ``quota.manager``.
 
-Leader-only decisions go through ``propose_duty``. Such a proposal is not retried after the leader's term ends; the next
-leader decides again.
+Leader-only decisions go through ``propose_as_leader``. Such a proposal is not retried after the leader's term ends; the
+next leader decides again.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class BackgroundTasks:
         member_id: this member's id.
         settings: the expiry limits and compaction settings.
         propose: proposes an entry from any member, retrying across elections.
-        propose_duty: proposes a leader-only entry, valid for the current term.
+        propose_as_leader: proposes a leader-only entry, valid for the current term.
         checkpoint_leases: checkpoints the leases that are due.
     """
 
@@ -44,18 +44,18 @@ class BackgroundTasks:
         member_id: int,
         settings: EngineSettings,
         propose: Propose,
-        propose_duty: Propose,
+        propose_as_leader: Propose,
         checkpoint_leases: Callable[[], None],
     ) -> None:
         self._machine = machine
         self._member_id = member_id
         self._settings = settings
         self._propose = propose
-        self._propose_duty = propose_duty
+        self._propose_as_leader = propose_as_leader
         self._checkpoint_leases = checkpoint_leases
         self._revoking: set[int] = set()
-        self._judged_at = 0.0
-        self._patience = 0
+        self._checked_at = 0.0
+        self._grace_ticks = 0
         self.compactor = AutoCompactor(settings.auto_compaction_period_seconds, settings.auto_compaction_revisions)
         self._publishing = False
         self._ending_tokens = False
@@ -66,7 +66,7 @@ class BackgroundTasks:
         self.is_published = False
         """Whether this member's client URLs are published, which implies that it has caught up."""
         self.leases_expired = 0
-        self._wanting_users: list[tuple[Callable[[KvError | None], None], float]] = []
+        self._auth_waiters: list[tuple[Callable[[KvError | None], None], float]] = []
 
     def tick(self, *, leads: bool) -> None:
         """Run the tasks that are due."""
@@ -75,41 +75,41 @@ class BackgroundTasks:
             self._agree_on_version()
         self._compact(leads=leads)
         if self._machine.auth.enabled:
-            self._keep_tokens(leads=leads)
-        if self._wanting_users:
-            self._serve_users()
+            self._maintain_tokens(leads=leads)
+        if self._auth_waiters:
+            self._notify_auth_waiters()
 
     def lead(self) -> None:
         """Reset the leader's state after winning an election."""
         self._revoking.clear()
-        self._judged_at = self._machine.now
+        self._checked_at = self._machine.now
         self._version_proposed = False
         self._agree_on_version()
 
-    def await_users(self, ready: Callable[[KvError | None], None]) -> None:
+    def await_auth_support(self, ready: Callable[[KvError | None], None]) -> None:
         """Call ``ready`` once the cluster version supports authentication, or with an error if it does not in time.
 
         The cluster version is set within a second of bootstrap, unless a member runs an older release or has never
         connected.
         """
-        self._wanting_users.append((ready, self._machine.now + limits.USERS_WAIT_SECONDS))
-        self._serve_users()
+        self._auth_waiters.append((ready, self._machine.now + limits.USERS_WAIT_SECONDS))
+        self._notify_auth_waiters()
 
-    def _serve_users(self) -> None:
-        waiting, self._wanting_users = self._wanting_users, []
+    def _notify_auth_waiters(self) -> None:
+        waiting, self._auth_waiters = self._auth_waiters, []
         are_known = knows_users(self._machine.membership.cluster_version)
         may_come = can_know_users(self._releases())
         for ready, until in waiting:
             if are_known:
                 ready(None)
             elif may_come and self._machine.now < until:
-                self._wanting_users.append((ready, until))
+                self._auth_waiters.append((ready, until))
             else:
                 ready(errors.UsersTooEarlyError())
 
     def stop(self, error: KvError) -> None:
         """Fail all waiters."""
-        waiting, self._wanting_users = self._wanting_users, []
+        waiting, self._auth_waiters = self._auth_waiters, []
         for ready, _ in waiting:
             ready(error)
 
@@ -132,7 +132,7 @@ class BackgroundTasks:
             self._version_proposed = False
 
         self._version_proposed = True
-        self._propose_duty(log_records.CLUSTER_VERSION, version.encode(), version, done)
+        self._propose_as_leader(log_records.CLUSTER_VERSION, version.encode(), version, done)
 
     def publish(self) -> None:
         """Publish this member's name and client URLs, once per process, as soon as it appears in the membership."""
@@ -152,7 +152,7 @@ class BackgroundTasks:
         machine = self._machine
         if machine.corrupt:
             return  # the revocation would be rejected
-        if self._stood_still():
+        if self._stalled_recently():
             return
         for lease_id in machine.lessor.expired(machine.now, self._settings.lease_revokes_per_tick):
             if lease_id in self._revoking:
@@ -160,20 +160,20 @@ class BackgroundTasks:
             self._revoking.add(lease_id)
             request = LeaseRevokeRequest(ID=lease_id)
             kind = self._machine.as_cluster(log_records.LEASE_REVOKE)
-            self._propose_duty(kind, request.SerializeToString(), request, self._revoked(lease_id))
+            self._propose_as_leader(kind, request.SerializeToString(), request, self._revoked(lease_id))
         self._checkpoint_leases()
 
-    def _stood_still(self) -> bool:
+    def _stalled_recently(self) -> bool:
         """Return whether this member stalled recently, so that timely renewals may still be unread."""
         now = self._machine.now
-        stood = now - self._judged_at
-        self._judged_at = now
-        if self._patience:
-            self._patience -= 1
-        elif stood > self._settings.election_timeout_seconds:
-            self._patience = self._settings.election_ticks
-            log.warning("stalled for %.1f s: delaying lease expiry so that pending renewals can arrive", stood)
-        return self._patience > 0
+        elapsed = now - self._checked_at
+        self._checked_at = now
+        if self._grace_ticks:
+            self._grace_ticks -= 1
+        elif elapsed > self._settings.election_timeout_seconds:
+            self._grace_ticks = self._settings.election_ticks
+            log.warning("stalled for %.1f s: delaying lease expiry so that pending renewals can arrive", elapsed)
+        return self._grace_ticks > 0
 
     def _revoked(self, lease_id: int) -> Done:
         def done(result: Result) -> None:
@@ -191,9 +191,9 @@ class BackgroundTasks:
         if revision:
             request = CompactionRequest(revision=revision)
             kind = self._machine.as_cluster(log_records.COMPACT)
-            self._propose_duty(kind, request.SerializeToString(), request, _log_compaction(revision))
+            self._propose_as_leader(kind, request.SerializeToString(), request, _log_compaction(revision))
 
-    def _keep_tokens(self, *, leads: bool) -> None:
+    def _maintain_tokens(self, *, leads: bool) -> None:
         """Replicate the tokens used on this member. On the leader, also expire idle tokens."""
         tokens, now = self._machine.auth.tokens, self._machine.now
         uses = tokens.take_unreported(now, limits.TOKENS_PER_ENTRY_MAX)
@@ -208,7 +208,7 @@ class BackgroundTasks:
                 self._ending_tokens = False
 
             self._ending_tokens = True
-            self._propose_duty(log_records.TOKENS_ENDED, b"".join(idle), None, done)
+            self._propose_as_leader(log_records.TOKENS_ENDED, b"".join(idle), None, done)
 
 
 def _log_compaction(revision: int) -> Done:

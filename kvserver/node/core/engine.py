@@ -79,7 +79,7 @@ from kvserver.node.core.read_index import LinearizableReads, Reader
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.snapshot_transfer import Chunks, SnapshotTransfer
 from kvserver.node.core.state_machine import Job, StateMachine
-from kvserver.node.core.transport import Alone, Done, Result, Transport
+from kvserver.node.core.transport import Done, NullTransport, Result, Transport
 from kvserver.raft import (
     ConfChange,
     Entry,
@@ -120,7 +120,7 @@ class Engine:
         self.machine = machine
         self.settings = settings
         self.member_id = member_id
-        self.transport: Transport = Alone()
+        self.transport: Transport = NullTransport()
         self.on_members: Callable[[], None] = lambda: None
         self.is_successor: Callable[[], bool] = lambda: False
         self.on_turn_wanted: Callable[[], None] = lambda: None
@@ -141,11 +141,11 @@ class Engine:
         self._leadership_transfer = LeadershipTransfer(raft)
         self._jobs = JobQueue()
         self._snapshots = SnapshotSchedule(machine, settings.snapshot_count, segment_bytes(settings.quota_bytes))
-        self.lease_checkpoints = LeaseCheckpoints(raft, machine, settings, self._propose_duty)
+        self.lease_checkpoints = LeaseCheckpoints(raft, machine, settings, self._propose_as_leader)
         self.background_tasks = BackgroundTasks(
-            machine, member_id, settings, self.propose, self._propose_duty, self.lease_checkpoints.tick
+            machine, member_id, settings, self.propose, self._propose_as_leader, self.lease_checkpoints.tick
         )
-        self.space = SpaceManager(machine, member_id, settings, self.propose, self._propose_duty)
+        self.space = SpaceManager(machine, member_id, settings, self.propose, self._propose_as_leader)
         self.admission = Admission(self.space, self._in_flight_bytes, settings.request_timeout_ticks)
         self.member_changes = MemberChanges(
             raft,
@@ -173,15 +173,15 @@ class Engine:
         self._stopped = False
         self._installs = 0
         """The number of received snapshots waiting to be installed."""
-        self._has_applied_enough = False
+        self._apply_budget_spent = False
         """Whether this turn has used up its apply budget and defers the remaining entries."""
-        self._answers: list[tuple[Done, Result]] = []
+        self._results: list[tuple[Done, Result]] = []
         """Results of applied entries that have not been delivered yet."""
         self.is_alone = False
         self._accepting = False
         """Whether proposals go straight into the log: this member leads and is not lagging. The hot path's check."""
         self.reads_are_local = False
-        self._refused = 0
+        self._rejected = 0
         self.leases_renewed = 0
 
     # -- inputs ---------------------------------------------------------------------------------------------------
@@ -216,40 +216,40 @@ class Engine:
         data = kind + raw
         own = self._own
         if not self._accepting or len(own) >= PENDING_PROPOSALS_MAX:
-            self._propose_slowly(data, request, done)
+            self._propose_slow_path(data, request, done)
             return
         try:
             index = self.raft.propose(data)
         except ProposalDroppedError:
-            self._propose_slowly(data, request, done)
+            self._propose_slow_path(data, request, done)
             return
         own[index] = (data, request, done, self._ticks)
         if not self.turn_wanted:
             self.wake()
 
-    def _propose_slowly(self, data: bytes, request: object, done: Done | None) -> None:
+    def _propose_slow_path(self, data: bytes, request: object, done: Done | None) -> None:
         """Queue a proposal for the leader, or reject it."""
         if self._stopped:
-            self._refuse(done, errors.StoppedError())
+            self._reject(done, errors.StoppedError())
         elif self._is_busy or self._proposals.forwarded_count >= limits.FORWARDED_MAX:
-            self._refuse(done, errors.TooManyRequestsError())
+            self._reject(done, errors.TooManyRequestsError())
         else:
             self._proposals.waiting.append((data, request, done, self._ticks))
             self.wake()
 
-    def _refuse(self, done: Done | None, error: KvError) -> None:
-        self._refused += 1
+    def _reject(self, done: Done | None, error: KvError) -> None:
+        self._rejected += 1
         if done is not None:
             done(error)
 
-    def _propose_duty(self, kind: bytes, raw: bytes, request: object, done: Done | None) -> None:
+    def _propose_as_leader(self, kind: bytes, raw: bytes, request: object, done: Done | None) -> None:
         """Propose a leader-only entry, which is not retried after this member's term ends."""
         try:
             if self._stopped or len(self._own) >= PENDING_PROPOSALS_MAX:
                 raise UncommittedLimitError("too many requests")
             index = self.raft.propose(kind + raw)
         except ProposalDroppedError as error:
-            self._refuse(done, KvError(f"kvserver: not proposed: {error}"))
+            self._reject(done, KvError(f"kvserver: not proposed: {error}"))
             return
         self._own[index] = (None, request, done, self._ticks)
         self.wake()
@@ -302,7 +302,9 @@ class Engine:
 
     def step_down(self, done: Done) -> None:
         """Before stopping, transfer leadership to the best candidate, if this member is the leader and has one."""
-        target = self._leadership_transfer.best(self.leader.lost_lately(self._ticks)) if self.raft.is_leader else 0
+        target = (
+            self._leadership_transfer.best(self.leader.recently_unreachable(self._ticks)) if self.raft.is_leader else 0
+        )
         if target:
             self.transfer_leadership(target, done)
         else:
@@ -366,12 +368,7 @@ class Engine:
         return not self._stopped and self._snapshot_transfer.wants(message)
 
     def install_snapshot(self, message: Message, chunks: Chunks) -> None:
-        """Replace this member's state with a snapshot received from a peer.
-
-        Args:
-            message: the message that announces the snapshot.
-            chunks: opens the durable snapshot file.
-        """
+        """Replace the state with the snapshot that ``message`` announces; ``chunks`` opens its durable file."""
         assert message.snapshot is not None
         self._snapshot_transfer.received(message.snapshot.index, chunks)
         self.step([message])
@@ -465,8 +462,8 @@ class Engine:
         self.drain()
         self.reads_are_local = False
         error = errors.StoppedError()
-        untold, self._answers = self._answers, []
-        for waiting, _ in untold:  # left over after a disk failure
+        undelivered, self._results = self._results, []
+        for waiting, _ in undelivered:  # left over after a disk failure
             waiting(error)
         for _, _, done, _ in self._proposals.clear():
             if done is not None:
@@ -502,8 +499,8 @@ class Engine:
     def end_turn(self) -> None:
         """End a turn. Request another one immediately if committed entries were deferred."""
         self._in_turn = False
-        if self._has_applied_enough:
-            self._has_applied_enough = False
+        if self._apply_budget_spent:
+            self._apply_budget_spent = False
             self.wake()
 
     def ready(self) -> Output | None:
@@ -555,18 +552,18 @@ class Engine:
         # A message wakes its receiver, which may take the CPU from this member while it serves clients. A peer that
         # made no recent request has no client waiting for the commit index, so its commit update is deferred and
         # piggybacked on the next entries.
-        lately = self._ticks - limits.RECENT_FORWARD_TICKS
+        recent_since = self._ticks - limits.RECENT_FORWARD_TICKS
         asked = self._asked
-        news = [
+        commit_updates = [
             message
             for message in messages
-            if message.type is MessageType.APPEND and not message.entries and asked.get(message.to_id, 0) < lately
+            if message.type is MessageType.APPEND and not message.entries and asked.get(message.to_id, 0) < recent_since
         ]
-        if news:
-            self.transport.send_soon(news)
-            if len(news) == len(messages):
+        if commit_updates:
+            self.transport.send_soon(commit_updates)
+            if len(commit_updates) == len(messages):
                 return
-            messages = [message for message in messages if message not in news]
+            messages = [message for message in messages if message not in commit_updates]
         self.transport.send(messages)
 
     def _install(self, index: int) -> Generator[None, None, bytes]:
@@ -579,23 +576,23 @@ class Engine:
                 if done is not None:
                     done(errors.TimeoutLeaderFailError())
             self._snapshots.installed(index)
-            self._came_to(index, self.machine.applied_term)
+            self._advance_applied(index, self.machine.applied_term)
             self._set_peers()
             self.wake()
         return b""
 
     def apply(self) -> None:
-        """Apply committed entries, up to the turn's budget. :meth:`tell` publishes the results.
+        """Apply committed entries, up to the turn's budget. :meth:`notify` publishes the results.
 
         Hot: the loop runs once per client write (benchmark ``put``).
         """
-        if self._applier.is_due and not self._has_applied_enough:
-            last = self._applier.apply(self._answers)
+        if self._applier.is_due and not self._apply_budget_spent:
+            last = self._applier.apply(self._results)
             if last is not None:
                 self._applied(last)
-            self._has_applied_enough = self._applier.is_due
+            self._apply_budget_spent = self._applier.is_due
 
-    def tell(self) -> list[tuple[Done, Result]]:
+    def notify(self) -> list[tuple[Done, Result]]:
         """Notify watchers and readers of the applied entries; return the results with their completion callbacks."""
         self.machine.watchable.flush()
         reads = self._reads
@@ -604,7 +601,7 @@ class Engine:
                 ready(None)
         if self.admission.waiting:
             self.admission.advance()
-        answers, self._answers = self._answers, []
+        answers, self._results = self._results, []
         return answers
 
     def work(self) -> bool:
@@ -627,7 +624,7 @@ class Engine:
         return self.machine.watchable.sync_unsynced() or more
 
     @property
-    def is_amid_entry(self) -> bool:
+    def is_mid_entry(self) -> bool:
         """Whether a multi-step entry is being applied."""
         return self._applier.has_steps
 
@@ -661,7 +658,7 @@ class Engine:
     @property
     def is_writing(self) -> bool:
         """Whether a log write is in flight."""
-        return self._group_commit.under_way is not None
+        return self._group_commit.in_flight is not None
 
     @property
     def is_removed(self) -> bool:
@@ -680,7 +677,7 @@ class Engine:
     @property
     def proposals_failed(self) -> int:
         """The number of proposals that were rejected or timed out."""
-        return self._refused + self._forwarding.failed
+        return self._rejected + self._forwarding.failed
 
     @property
     def reads_failed(self) -> int:
@@ -733,7 +730,7 @@ class Engine:
                 self.wake()  # some proposals may need a retry
             if self.leader.is_self and last.term == self.leader.term:
                 machine.lessor.resume(machine.now, self.settings.election_timeout_seconds)
-        self._came_to(last.index, last.term)
+        self._advance_applied(last.index, last.term)
 
     def _watch_disk(self) -> None:
         """Transfer leadership if the disk is stalled."""
@@ -742,7 +739,7 @@ class Engine:
             log.warning("the log has been waiting for the disk for %d ticks", ticks)
             self.step_down(lambda result: None)
 
-    def _came_to(self, applied: int, term: int) -> None:
+    def _advance_applied(self, applied: int, term: int) -> None:
         """Record that the state includes all entries up to ``applied``, after an apply or a snapshot install."""
         machine = self.machine
         machine.applied_index = applied
@@ -780,15 +777,15 @@ class Engine:
     def _drop_entries(self, applied: int) -> None:
         """Drop applied entries from memory, except those that a lagging member may need."""
         raft = self.raft
-        needless = applied
+        compactable = applied
         if not self.is_alone:
-            needless -= self.settings.snapshot_catchup_entries
-            needless = max(needless, min(applied, raft.index_before(self._log_bounds.kept_bytes)))
+            compactable -= self.settings.snapshot_catchup_entries
+            compactable = max(compactable, min(applied, raft.index_before(self._log_bounds.kept_bytes)))
         if (
             raft.log.bytes_total >= self._drop_at_bytes
-            or needless - raft.first_index() >= limits.RAFT_LOG_SLACK_ENTRIES
+            or compactable - raft.first_index() >= limits.RAFT_LOG_SLACK_ENTRIES
         ):
-            raft.compact(self._snapshot_transfer.needless(needless))
+            raft.compact(self._snapshot_transfer.compactable(compactable))
             if applied >= raft.commit_index:  # otherwise the rest of a backlog would stay until the next write
                 self._drop_at_bytes = raft.log.bytes_total + limits.RAFT_LOG_SLACK_BYTES
         self._drop_at = raft.first_index() + limits.RAFT_LOG_SLACK_ENTRIES
@@ -803,11 +800,11 @@ class Engine:
 
     def _call_leader(self) -> None:
         if self.raft.is_leader:
-            self._leader_calls.make(self._answer_itself)
+            self._leader_calls.make(self._call_self)
         else:
             self._leader_calls.make(partial(self.transport.call, self.raft.leader_id))
 
-    def _answer_itself(self, kind: int, payload: bytes, done: Done) -> None:
+    def _call_self(self, kind: int, payload: bytes, done: Done) -> None:
         self.answer(self.member_id, kind, payload, done)
 
     def _leadership_changed(self) -> None:
@@ -820,7 +817,7 @@ class Engine:
         self.reads_are_local = False
         self._forwarding.leader_changed()
         # The previous leader may never respond, so retry its requests.
-        self._reads.ask_again()
+        self._reads.retry()
         self._leader_calls.repeat()
         self._leadership_transfer.check()
         machine.headers.set_term(raft.term)
@@ -843,7 +840,7 @@ class Engine:
         oldest = self._ticks - self.settings.request_timeout_ticks
         late = self._proposals.expire(oldest)
         if late:
-            self._refused += len(late)
+            self._rejected += len(late)
             error = self.leader.timeout(oldest, self.machine.conf_state.voters)
             for _, _, done, _ in late:
                 if done is not None:

@@ -62,14 +62,14 @@ class EntryApplier:
         elsewhere = proposals.elsewhere
         pop = proposals.own.pop
         apply = machine.apply
-        apply_unasked = machine.apply_unasked
+        apply_without_waiter = machine.apply_without_waiter
         last = None
         for entry in entries:
             waiting = pop(entry.index, None)
             if waiting is None and elsewhere:
                 waiting = proposals.find(entry)
             if waiting is None:
-                result = apply_unasked(entry)
+                result = apply_without_waiter(entry)
                 done = None
             else:
                 _, request, done, _ = waiting

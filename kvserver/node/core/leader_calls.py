@@ -11,7 +11,7 @@ from functools import partial
 
 from kvserver import errors, limits
 from kvserver.errors import KvError
-from kvserver.node.core.transport import Done, NotAskedError, Result
+from kvserver.node.core.transport import Done, NotSentError, Result
 
 PROPOSE = 1
 """Append proposals to the log. Sent only by ``proposals``, which knows when a retry is safe."""
@@ -41,7 +41,7 @@ RESIZE = 46
 CallHandler = Callable[[bytes, Done], None]
 """Handles one kind of call, given its payload and completion callback."""
 
-_REPEATED = (errors.NotLeaderError, errors.NoLeaderError, errors.TimeoutConnectionLostError, NotAskedError)
+_REPEATED = (errors.NotLeaderError, errors.NoLeaderError, errors.TimeoutConnectionLostError, NotSentError)
 """Errors after which a call is retried."""
 
 
@@ -64,7 +64,7 @@ class LeaderCalls:
     def __init__(self) -> None:
         self._open: dict[int, _Call] = {}
         self._next = 0
-        self._refused: list[int] = []
+        self._rejected: list[int] = []
         self.waiting: list[int] = []
         """The numbers of the calls waiting to be sent."""
 
@@ -90,16 +90,16 @@ class LeaderCalls:
         for number in waiting:
             call = self._open.get(number)
             if call is not None:
-                send(call.kind, call.payload, partial(self._answered, number))
+                send(call.kind, call.payload, partial(self._on_response, number))
 
     def repeat(self) -> None:
         """Requeue all calls after a leader change. A late response to an earlier attempt is still accepted."""
         self.waiting = list(self._open)
-        self._refused = []
+        self._rejected = []
 
-    def _answered(self, number: int, result: Result) -> None:
+    def _on_response(self, number: int, result: Result) -> None:
         if isinstance(result, _REPEATED):
-            self._refused.append(number)
+            self._rejected.append(number)
             return
         call = self._open.pop(number, None)
         if call is not None:
@@ -107,9 +107,9 @@ class LeaderCalls:
 
     def tick(self) -> None:
         """Requeue the rejected calls."""
-        if self._refused:
-            self.waiting += self._refused
-            self._refused = []
+        if self._rejected:
+            self.waiting += self._rejected
+            self._rejected = []
 
     def expire(self, oldest: int, error: KvError) -> None:
         """Fail the calls queued at or before tick ``oldest``."""

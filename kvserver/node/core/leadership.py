@@ -64,7 +64,7 @@ class LeaderTracker:
         """Record that messages to a peer were dropped."""
         self._unreachable[member_id] = now
 
-    def lost_lately(self, now: int) -> set[int]:
+    def recently_unreachable(self, now: int) -> set[int]:
         """Return the members that could not be reached within the last election timeout."""
         return {member for member, tick in self._unreachable.items() if tick > now - self._election_ticks}
 

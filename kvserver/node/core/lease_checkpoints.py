@@ -37,7 +37,7 @@ class LeaseCheckpoints:
         raft: holds the unapplied entries.
         machine: holds the leases.
         settings: whether to write checkpoints. Those of other leaders are always honoured and cleared.
-        propose_duty: proposes a leader-only entry, valid for the current term.
+        propose_as_leader: proposes a leader-only entry, valid for the current term.
     """
 
     def __init__(
@@ -45,13 +45,13 @@ class LeaseCheckpoints:
         raft: RawNode,
         machine: StateMachine,
         settings: EngineSettings,
-        propose_duty: Callable[[bytes, bytes, object, Done | None], None],
+        propose_as_leader: Callable[[bytes, bytes, object, Done | None], None],
     ) -> None:
         self._raft = raft
         self._machine = machine
         self._lessor = machine.lessor
         self._settings = settings
-        self._propose_duty = propose_duty
+        self._propose_as_leader = propose_as_leader
         self._unvisited: list[Lease] = []
         """The leases not yet visited by the current sweep."""
         self._proposed: dict[int, object] = {}
@@ -86,7 +86,9 @@ class LeaseCheckpoints:
                 self._settle([lease_id], batch)
                 done(None)
 
-        self._propose_duty(log_records.LEASE_CHECKPOINT, log_records.encode_checkpoints([(lease_id, 0)]), None, applied)
+        self._propose_as_leader(
+            log_records.LEASE_CHECKPOINT, log_records.encode_checkpoints([(lease_id, 0)]), None, applied
+        )
 
     def deposed(self) -> None:
         """Reset after losing leadership. This term's entries are applied or overwritten before the next renewal."""
@@ -135,7 +137,9 @@ class LeaseCheckpoints:
             if not isinstance(result, errors.KvError):  # after a timeout the entry may still be applied
                 self._settle(due, batch)
 
-        self._propose_duty(log_records.LEASE_CHECKPOINT, log_records.encode_checkpoints(due.items()), None, applied)
+        self._propose_as_leader(
+            log_records.LEASE_CHECKPOINT, log_records.encode_checkpoints(due.items()), None, applied
+        )
 
     def _settle(self, lease_ids: Iterable[int], batch: object) -> None:
         for lease_id in lease_ids:

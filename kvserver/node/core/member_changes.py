@@ -43,7 +43,7 @@ from kvserver.raft import ConfChange, ConfChangeError, ConfChangeType, ProposalD
 
 
 @dataclass(eq=False, slots=True)
-class _Taken:
+class _LocalRequest:
     """A change that a client of this member is waiting for."""
 
     change: ConfChange
@@ -97,7 +97,7 @@ class MemberChanges:
         self._ask_leader = ask_leader
         self._withdraw = withdraw
         self._read = read
-        self._taken: dict[_Taken, None] = {}
+        self._local_requests: dict[_LocalRequest, None] = {}
         self._requests: deque[_Request] = deque()
 
     def __len__(self) -> int:
@@ -114,56 +114,56 @@ class MemberChanges:
             timeout_seconds: the client's timeout, if it has one.
         """
         tick_seconds = self._settings.election_timeout_seconds / self._settings.election_ticks
-        taken = _Taken(change, done, math.inf if timeout_seconds is None else timeout_seconds // tick_seconds)
-        self._taken[taken] = None
+        local = _LocalRequest(change, done, math.inf if timeout_seconds is None else timeout_seconds // tick_seconds)
+        self._local_requests[local] = None
 
         def ready(error: KvError | None) -> None:
-            error = error or self._refusal_of_repetition(change)
+            error = error or self._error_if_in_effect(change)
             if error is not None:
-                self._end(taken, error)
-            elif taken in self._taken:
-                taken.leader_call = partial(self._end, taken)
-                self._ask_leader(leader_calls.MEMBER_CHANGE, change.encode(), taken.leader_call)
+                self._end(local, error)
+            elif local in self._local_requests:
+                local.leader_call = partial(self._end, local)
+                self._ask_leader(leader_calls.MEMBER_CHANGE, change.encode(), local.leader_call)
 
         self._read(ready)
 
-    def _end(self, taken: _Taken, result: Result) -> None:
-        if taken in self._taken:
-            del self._taken[taken]
-            taken.done(result)
+    def _end(self, local: _LocalRequest, result: Result) -> None:
+        if local in self._local_requests:
+            del self._local_requests[local]
+            local.done(result)
 
-    def _tick_taken(self, taken: _Taken, is_leaderless: bool) -> None:
-        taken.ticks += 1
-        if taken.ticks >= taken.ticks_max:
-            self._give_up(taken)
-        elif taken.leader_call is None:
+    def _tick_local(self, local: _LocalRequest, is_leaderless: bool) -> None:
+        local.ticks += 1
+        if local.ticks >= local.ticks_max:
+            self._cancel(local)
+        elif local.leader_call is None:
             membership = self._machine.membership
-            is_late = taken.ticks >= self._settings.election_ticks // 2
+            is_late = local.ticks >= self._settings.election_ticks // 2
             if is_leaderless or (is_late and not _quorum_has_started(membership)):
-                self._end(taken, self._refusal_without_quorum(taken.change))
+                self._end(local, self._error_without_quorum(local.change))
 
-    def _give_up(self, taken: _Taken) -> None:
+    def _cancel(self, local: _LocalRequest) -> None:
         """Cancel a change, unless it is already in the log or was sent to another member."""
-        if taken.leader_call is not None:
-            self._withdraw(taken.leader_call)
-            for request in [request for request in self._requests if request.change == taken.change]:
+        if local.leader_call is not None:
+            self._withdraw(local.leader_call)
+            for request in [request for request in self._requests if request.change == local.change]:
                 self._requests.remove(request)
                 request.done(errors.NotLeaderError())  # other requesters of the same change retry
-        self._end(taken, errors.DeadlineExceededError())
+        self._end(local, errors.DeadlineExceededError())
 
-    def _refusal_without_quorum(self, change: ConfChange) -> KvError:
+    def _error_without_quorum(self, change: ConfChange) -> KvError:
         """Return the error for a change requested on a member that has no quorum."""
         membership = self._machine.membership
         try:
             if change.changes[0].type is ConfChangeType.ADD_NODE and not change.context:
                 membership.check(change)
             if self._settings.strict_reconfig_check:
-                check_is_wise(membership, change, {self._raft.id})
+                check_quorum_safety(membership, change, {self._raft.id})
         except KvError as error:
             return error
         return errors.UnhealthyError()
 
-    def _refusal_of_repetition(self, change: ConfChange) -> KvError | None:
+    def _error_if_in_effect(self, change: ConfChange) -> KvError | None:
         """Return the error for a change that is already in effect, or None."""
         if not self._is_in_effect(change):
             return None
@@ -190,8 +190,8 @@ class MemberChanges:
 
     def tick(self, is_leaderless: bool) -> None:
         """Advance by one tick. ``is_leaderless`` means that there has been no leader for an election timeout."""
-        for taken in list(self._taken):
-            self._tick_taken(taken, is_leaderless)
+        for local in list(self._local_requests):
+            self._tick_local(local, is_leaderless)
         if not self._requests:
             return
         for request in self._requests:
@@ -247,12 +247,12 @@ class MemberChanges:
         if self._settings.strict_reconfig_check and single.type is not ConfChangeType.UPDATE_NODE:
             # Count only heartbeats since the request arrived: a peer that was active just before may have died.
             before = request.heartbeats
-            heard_of = {member for member, one in progress.items() if one.heartbeats > before.get(member, 0)}
-            heard_of.add(self._raft.id)
-            all_heard = heard_of.issuperset(self._machine.conf_state.voters)
-            if not is_promotion and not all_heard and request.ticks < self._settings.election_ticks:
+            active = {member for member, one in progress.items() if one.heartbeats > before.get(member, 0)}
+            active.add(self._raft.id)
+            all_active = active.issuperset(self._machine.conf_state.voters)
+            if not is_promotion and not all_active and request.ticks < self._settings.election_ticks:
                 return False
-            check_is_wise(self._machine.membership, change, heard_of)
+            check_quorum_safety(self._machine.membership, change, active)
         self._machine.membership.check(change, self._settings.learners_max)
         return True
 
@@ -283,13 +283,13 @@ class MemberChanges:
         return MemberListResponse(members=members).SerializeToString()
 
 
-def check_is_wise(membership: Membership, change: ConfChange, heard_of: Collection[int]) -> None:
+def check_quorum_safety(membership: Membership, change: ConfChange, active: Collection[int]) -> None:
     """Reject a change that could cause a loss of quorum.
 
     Args:
         membership: the current members.
         change: a single-member change.
-        heard_of: the recently active members, including the leader.
+        active: the recently active members, including the leader.
 
     Raises:
         MemberNotEnoughStartedError: too few of the resulting members have ever started.
@@ -299,16 +299,16 @@ def check_is_wise(membership: Membership, change: ConfChange, heard_of: Collecti
     voters = [member for member in membership.members() if not member.is_learner]
     kind = single.type
     if kind is ConfChangeType.ADD_NODE:
-        _check_growth(voters, heard_of, is_promotion=not change.context)
+        _check_growth(voters, active, is_promotion=not change.context)
     elif kind is ConfChangeType.ADD_LEARNER_NODE:
-        _check_quorum_with_one_more(voters, heard_of)
+        _check_quorum_with_one_more(voters, active)
     elif kind is ConfChangeType.REMOVE_NODE:
         member = membership.get(single.node_id)
         if member is None or not member.is_learner:
-            _check_removal(voters, single.node_id, heard_of)
+            _check_removal(voters, single.node_id, active)
 
 
-def _check_growth(voters: list[Member], heard_of: Collection[int], *, is_promotion: bool) -> None:
+def _check_growth(voters: list[Member], active: Collection[int], *, is_promotion: bool) -> None:
     started = sum(_is_started(member) for member in voters) + is_promotion  # a promoted learner has started
     count = len(voters) + 1
     if is_promotion:
@@ -318,23 +318,23 @@ def _check_growth(voters: list[Member], heard_of: Collection[int], *, is_promoti
     # Allow growing from one member to two, as needed after a restore or --force-new-cluster.
     if (started, count) != (1, 2) and started < count // 2 + 1:
         raise errors.MemberNotEnoughStartedError
-    _check_quorum_with_one_more(voters, heard_of)
+    _check_quorum_with_one_more(voters, active)
 
 
-def _check_quorum_with_one_more(voters: list[Member], heard_of: Collection[int]) -> None:
+def _check_quorum_with_one_more(voters: list[Member], active: Collection[int]) -> None:
     """Reject a new member that would be needed for quorum, as it may never start. Learners count as future voters."""
-    running = sum(member.member_id in heard_of for member in voters)
+    running = sum(member.member_id in active for member in voters)
     if len(voters) > 1 and running < (len(voters) + 1) // 2 + 1:
         raise errors.UnhealthyError
 
 
-def _check_removal(voters: list[Member], member_id: int, heard_of: Collection[int]) -> None:
+def _check_removal(voters: list[Member], member_id: int, active: Collection[int]) -> None:
     remaining = [member for member in voters if member.member_id != member_id]
     if sum(map(_is_started, remaining)) < len(remaining) // 2 + 1:
         raise errors.MemberNotEnoughStartedError
-    if member_id not in heard_of:
+    if member_id not in active:
         return  # it is not part of the active quorum
-    running = sum(member.member_id in heard_of for member in voters)
+    running = sum(member.member_id in active for member in voters)
     if running - 1 < 1 + (len(voters) - 1) // 2:
         raise errors.UnhealthyError
 

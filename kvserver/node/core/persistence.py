@@ -73,7 +73,7 @@ class SnapshotSchedule:
         self._running = False
         self._wanted = False
         self._waiters: list[Done] = []
-        self._wishes: list[Done] = []
+        self._next_waiters: list[Done] = []
         self.bytes_since = machine.replayed_bytes
         """Bytes of entries written since the last snapshot began."""
         self.marker: tuple[int, int] | None = None
@@ -86,7 +86,7 @@ class SnapshotSchedule:
 
     def request(self, done: Done) -> None:
         """Request a snapshot. ``done`` gets ``b""`` once a snapshot started after this call is committed."""
-        self._wishes.append(done)
+        self._next_waiters.append(done)
         self._wanted = True
 
     def applied(self, index: int) -> bool:
@@ -108,7 +108,7 @@ class SnapshotSchedule:
         self._wanted = False
         self._running = True
         self.bytes_since = 0
-        self._waiters, self._wishes = self._wishes, []
+        self._waiters, self._next_waiters = self._next_waiters, []
         machine = self._machine
         self._state_bytes = machine.store.size_bytes
         return SnapshotOrder(machine.applied_index, machine.applied_term, machine.snapshot())
@@ -142,9 +142,9 @@ class SnapshotSchedule:
     def stop(self, error: KvError) -> None:
         """Cancel the pending snapshot and fail all waiters."""
         self._wanted = False
-        waiters = [*self._waiters, *self._wishes]
+        waiters = [*self._waiters, *self._next_waiters]
         self._waiters = []
-        self._wishes = []
+        self._next_waiters = []
         for done in waiters:
             done(error)
 
@@ -160,7 +160,7 @@ class GroupCommit:
         self._raft = raft
         self._snapshots = snapshots
         self._held: Ready | None = None
-        self.under_way: LogWrite | None = None
+        self.in_flight: LogWrite | None = None
         """The in-flight write."""
         self.ticks = 0
         """The age of the in-flight write, in ticks."""
@@ -168,7 +168,7 @@ class GroupCommit:
     @property
     def is_due(self) -> bool:
         """Whether there is something to write and no write is in flight."""
-        return self.under_way is None and (self._held is not None or self._snapshots.marker is not None)
+        return self.in_flight is None and (self._held is not None or self._snapshots.marker is not None)
 
     def want(self, ready: Ready) -> None:
         """Queue the Raft core's records for the next write."""
@@ -201,15 +201,15 @@ class GroupCommit:
             hard_state = HardState(raft.term, raft.vote, raft.commit_index)
             records.append((log_records.HARD_STATE, log_records.encode_hard_state(hard_state)))
             records.append((log_records.SNAPSHOT_MARKER, log_records.encode_marker(marker_index, term)))
-        self.under_way = write = LogWrite(records, ready, marker_index, first_index, installed_index)
+        self.in_flight = write = LogWrite(records, ready, marker_index, first_index, installed_index)
         return write
 
     def done(self) -> None:
         """Record that the in-flight write has finished."""
-        self.under_way = None
+        self.in_flight = None
         self.ticks = 0
 
     def tick(self) -> None:
         """Advance by one tick."""
-        if self.under_way is not None:
+        if self.in_flight is not None:
             self.ticks += 1

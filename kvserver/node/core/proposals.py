@@ -31,7 +31,7 @@ from typing import NamedTuple, TypeVar
 from kvserver import errors, limits
 from kvserver.errors import KvError
 from kvserver.node.core import leader_calls, log_records
-from kvserver.node.core.transport import Done, NotAskedError, Result, Transport
+from kvserver.node.core.transport import Done, NotSentError, Result, Transport
 from kvserver.raft import Entry, ProposalDroppedError, RawNode, UncommittedLimitError
 
 Proposal = tuple[bytes | None, object, Done | None, int]
@@ -42,7 +42,7 @@ Place = TypeVar("Place", tuple[int, int], bytes)
 _IDENTITY = struct.Struct(">QQ")  # incarnation, sequence number
 _BATCH = struct.Struct("<QI")  # term, count; then the lengths
 
-_NOT_TAKEN = (errors.NotLeaderError, NotAskedError)
+_NOT_TAKEN = (errors.NotLeaderError, NotSentError)
 """Errors that guarantee that a batch of proposals was not appended and never will be."""
 
 
@@ -95,7 +95,7 @@ class PendingProposals:
         self._sent: dict[bytes, tuple[int, Proposal]] = {}
         self.elsewhere = False
         """Whether proposals outside ``own`` may be waiting for an entry. The hot path checks only this flag."""
-        self._taken: dict[int, _Taken] = {}
+        self._taken: dict[int, _SeenBatches] = {}
 
     def __len__(self) -> int:
         return len(self.own) + self.forwarded_count
@@ -241,7 +241,7 @@ class PendingProposals:
         incarnation, sequence = _IDENTITY.unpack_from(datas[0], 1)
         taken = self._taken.get(incarnation)
         if taken is None:
-            taken = self._taken[incarnation] = _Taken()
+            taken = self._taken[incarnation] = _SeenBatches()
         return datas if taken.add(sequence) else []
 
 
@@ -250,7 +250,7 @@ def _pop_late(places: dict[Place, tuple[int, Proposal]], oldest: int) -> list[Pr
     return [places.pop(place)[1] for place in late]
 
 
-class _Taken:
+class _SeenBatches:
     """Deduplicates one follower's batches by first sequence number: a set of recent numbers above a floor."""
 
     __slots__ = ("_floor", "_order", "_seen")
@@ -287,50 +287,50 @@ class ProposalForwarding:
     def __init__(self, raft: RawNode, proposals: PendingProposals) -> None:
         self._raft = raft
         self._proposals = proposals
-        self._pause_until = 0
-        self._doubtful: list[_Batch] = []
-        self._doubtful_until = 0
+        self._backoff_until = 0
+        self._unconfirmed: list[_Batch] = []
+        self._resend_at = 0
         self.failed = 0
         """The number of proposals that the leader rejected permanently."""
 
     @property
     def is_due(self) -> bool:
         """Whether :meth:`send` may have something to do."""
-        return bool(self._proposals.waiting or self._doubtful)
+        return bool(self._proposals.waiting or self._unconfirmed)
 
     def send(self, transport: Transport, now: int) -> None:
         """Send the waiting proposals to the leader, which may be this member."""
-        if self._doubtful and now >= self._doubtful_until:
-            self._send_again(transport, now)
+        if self._unconfirmed and now >= self._resend_at:
+            self._resend(transport, now)
         raft = self._raft
         if raft.is_leader:
             self._append_own()
-        elif raft.leader_id and now >= self._pause_until:
+        elif raft.leader_id and now >= self._backoff_until:
             for payload, identities in self._proposals.batches(raft.term):
                 batch = _Batch(raft.term, payload, identities)
-                transport.call(raft.leader_id, leader_calls.PROPOSE, payload, partial(self._answered, batch, now))
+                transport.call(raft.leader_id, leader_calls.PROPOSE, payload, partial(self._on_response, batch, now))
 
-    def _send_again(self, transport: Transport, now: int) -> None:
+    def _resend(self, transport: Transport, now: int) -> None:
         """Resend the batches that may not have arrived; the term's leader deduplicates them.
 
         An error on a retry does not reveal whether the first attempt was accepted. So a batch is resent until it
         succeeds, the term ends, or none of its proposals is pending.
         """
-        doubtful, self._doubtful = self._doubtful, []
-        self._doubtful_until = now + 1
+        unconfirmed, self._unconfirmed = self._unconfirmed, []
+        self._resend_at = now + 1
         raft = self._raft
-        for batch in doubtful:
+        for batch in unconfirmed:
             if batch.term == raft.term and self._proposals.wait_for(batch.identities):
                 if raft.leader_id:
                     transport.call(
-                        raft.leader_id, leader_calls.PROPOSE, batch.payload, partial(self._answered_again, batch)
+                        raft.leader_id, leader_calls.PROPOSE, batch.payload, partial(self._on_retry_response, batch)
                     )
                 else:
-                    self._doubtful.append(batch)
+                    self._unconfirmed.append(batch)
 
-    def _answered_again(self, batch: _Batch, result: Result) -> None:
+    def _on_retry_response(self, batch: _Batch, result: Result) -> None:
         if isinstance(result, KvError):
-            self._doubtful.append(batch)
+            self._unconfirmed.append(batch)
 
     def _append_own(self) -> None:
         waiting = self._proposals.waiting
@@ -343,20 +343,20 @@ class ProposalForwarding:
                 return  # leadership transfer or full log: retry on the next tick or with the next leader
             self._proposals.own[index] = waiting.popleft()
 
-    def _answered(self, batch: _Batch, now: int, result: Result) -> None:
+    def _on_response(self, batch: _Batch, now: int, result: Result) -> None:
         """Handle the leader's response to a batch sent at tick ``now``."""
         if isinstance(result, _NOT_TAKEN):
             self._proposals.refused(batch.identities)
-            self._pause_until = now + 1  # an earlier retry would be rejected again
+            self._backoff_until = now + 1  # an earlier retry would be rejected again
         elif isinstance(result, errors.TimeoutConnectionLostError):
-            self._doubtful.append(batch)
+            self._unconfirmed.append(batch)
         elif isinstance(result, KvError):
             self.failed += len(batch.identities)
             self._proposals.fail_sent(batch.identities, result)
 
     def leader_changed(self) -> None:
         """Reset the backoff after a leader change."""
-        self._pause_until = 0
+        self._backoff_until = 0
 
     def take(self, payload: bytes) -> Result:
         """Append a batch forwarded by a follower, and return the response."""

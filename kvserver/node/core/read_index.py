@@ -63,7 +63,7 @@ class LinearizableReads:
         self._asked_at = now
         return True
 
-    def ask_again(self) -> None:
+    def retry(self) -> None:
         """Treat the in-flight request as lost, and requeue its reads."""
         self.waiting = [*self._asked, *self.waiting]
         self._asked = []
@@ -88,7 +88,7 @@ class LinearizableReads:
         if self._asked and now - self._asked_at >= limits.READ_RETRY_TICKS:
             self.slow += 1
             if not self._request(now):
-                self.ask_again()
+                self.retry()
 
     def expire(self, oldest: int, error: KvError) -> None:
         """Fail the reads that arrived at or before tick ``oldest``."""

@@ -16,7 +16,7 @@ from kvserver.proto.times_pb2 import Bracket, Sighting
 HOUR_MS = 3_600_000
 
 
-class Sightings:
+class RevisionTimeIndex:
     """Samples of the current revision and the time at which it was observed, oldest first.
 
     Attributes:

@@ -72,14 +72,14 @@ class SnapshotTransfer:
                 del self._failed[receiver]
                 self._raft.report_snapshot(receiver, ok=False)
 
-    def needless(self, index: int) -> int:
+    def compactable(self, index: int) -> int:
         """Return the highest index, at most ``index``, up to which the log can be compacted.
 
         A member that was sent a snapshot needs the entries after it, including those written during the transfer.
         Otherwise it would need one snapshot after another under sustained writes. These entries are retained unless
         they use too much memory.
         """
-        needless = index
+        compactable = index
         if self._receivers:
             progress = self._raft.status().progress
             for receiver, sent in list(self._receivers.items()):
@@ -87,8 +87,8 @@ class SnapshotTransfer:
                 if one is None or one.match >= index or self._raft.bytes_after(sent) > self._catchup_bytes:
                     del self._receivers[receiver]
                 else:
-                    needless = min(needless, max(sent, one.match))
-        return needless
+                    compactable = min(compactable, max(sent, one.match))
+        return compactable
 
     # -- receiving ------------------------------------------------------------------------------------------------
 

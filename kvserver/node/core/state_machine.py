@@ -77,7 +77,7 @@ SNAPSHOT_FORMAT_WITH_SETTINGS = 3
 SNAPSHOT_FORMAT_4 = 4
 """Written once the cluster version allows it. Adds space budgets and lease checkpoints to the formats above."""
 
-_REFUSED_WHEN_CORRUPT = (
+_REJECTED_WHEN_CORRUPT = (
     log_records.PUT,
     log_records.DELETE_RANGE,
     log_records.TXN,
@@ -88,7 +88,9 @@ _REFUSED_WHEN_CORRUPT = (
     log_records.LEASE_REVOKE,
 )
 
-_REFUSED_WITHOUT_NAME = tuple(kind[0] for kind in (*_REFUSED_WHEN_CORRUPT, log_records.ALARM, log_records.AUTH_CHANGE))
+_REJECTED_IF_ANONYMOUS = tuple(
+    kind[0] for kind in (*_REJECTED_WHEN_CORRUPT, log_records.ALARM, log_records.AUTH_CHANGE)
+)
 """The kinds that clients can request. The others are internal, except for a login, which precedes authentication."""
 
 _PARSERS: dict[int, Callable[[bytes], object]] = {
@@ -260,8 +262,8 @@ class StateMachine:
         self.membership = Membership()
         self.auth = AuthStore(token_ttl_seconds)
         self.checks = RequestChecks(self.auth, self.lessor)
-        self.before_telling: Callable[[], None] = lambda: None
-        """Called before applying an entry that clients can observe before ``Engine.tell``.
+        self.before_notify: Callable[[], None] = lambda: None
+        """Called before applying an entry that clients can observe before ``Engine.notify``.
 
         A compaction flushes pending events to watchers, and a permission change ends streams and reads.
         """
@@ -361,7 +363,7 @@ class StateMachine:
         except KvError as error:
             return error.as_result()
 
-    def apply_unasked(self, entry: Entry) -> Result | Job:
+    def apply_without_waiter(self, entry: Entry) -> Result | Job:
         """Like :meth:`apply`, for an entry with no local waiter. The response may be skipped.
 
         Hot: called once per client write on every follower (benchmark ``put``, three members).
@@ -465,7 +467,7 @@ class StateMachine:
         change = BY_NUMBER.get(data[1])
         if change is None:
             raise DataDirError(f"unknown auth change {data[1]}: it was written by a newer version")
-        self.before_telling()
+        self.before_notify()
         change.make(self.auth, change.request.FromString(data[2:]))
         self._choose_appliers()
         self.on_auth_changed()
@@ -563,7 +565,7 @@ class StateMachine:
     def _apply_compact(self, data: bytes, request: object) -> Result | Job:
         if not isinstance(request, CompactionRequest):
             request = CompactionRequest.FromString(data[1:])
-        self.before_telling()
+        self.before_notify()
         removal = self.store.compact(request.revision)
         answer = CompactionResponse(header=self.headers.message(self.store.revision)).SerializeToString()
         job = self._add_job(removal, answer)
@@ -572,7 +574,7 @@ class StateMachine:
     def _apply_revision_bump(self, data: bytes, request: object) -> Result:
         if self.is_bump_pending:  # every member proposes one
             self.is_bump_pending = False
-            self.before_telling()
+            self.before_notify()
             self._add_job(self.store.bump(max(log_records.decode_revision(data), self.store.revision + 1)))
             log.info("the restored store continues at revision %d", self.store.revision)
         return b""
@@ -744,26 +746,26 @@ class StateMachine:
         """
         self._appliers = self._trusted_appliers = self._normal_appliers()
         if self.no_space:
-            self._appliers[log_records.PUT[0]] = self._refuse_growth
-            self._appliers[log_records.LEASE_GRANT[0]] = self._refuse_growth
+            self._appliers[log_records.PUT[0]] = self._reject_growth
+            self._appliers[log_records.LEASE_GRANT[0]] = self._reject_growth
             self._appliers[log_records.TXN[0]] = self._apply_shrinking_txn
         if self.corrupt:
-            for kind in _REFUSED_WHEN_CORRUPT:
-                self._appliers[kind[0]] = self._refuse_corrupt
+            for kind in _REJECTED_WHEN_CORRUPT:
+                self._appliers[kind[0]] = self._reject_corrupt
         if self.auth.enabled:
-            self._appliers = {**self._trusted_appliers, **dict.fromkeys(_REFUSED_WITHOUT_NAME, self._refuse_nameless)}
+            self._appliers = {**self._trusted_appliers, **dict.fromkeys(_REJECTED_IF_ANONYMOUS, self._reject_anonymous)}
         self.takes_puts = self._appliers[log_records.PUT[0]] == self._apply_put
 
     @staticmethod
-    def _refuse_nameless(data: bytes, request: object) -> Result:
+    def _reject_anonymous(data: bytes, request: object) -> Result:
         raise errors.UserEmptyError
 
     @staticmethod
-    def _refuse_growth(data: bytes, request: object) -> Result:
+    def _reject_growth(data: bytes, request: object) -> Result:
         raise errors.NoSpaceError
 
     @staticmethod
-    def _refuse_corrupt(data: bytes, request: object) -> Result:
+    def _reject_corrupt(data: bytes, request: object) -> Result:
         raise errors.CorruptError
 
     def _apply_shrinking_txn(self, data: bytes, request: object) -> Result | Job:

@@ -13,7 +13,7 @@ from kvserver.errors import Code, KvError
 from kvserver.raft import Acknowledged, Message
 
 
-class NotAskedError(KvError):
+class NotSentError(KvError):
     """A call was not sent because the peer is not connected. It is safe to retry."""
 
     code = Code.UNAVAILABLE
@@ -71,13 +71,13 @@ class Transport(Protocol):
             member_id: the peer to call.
             kind: the call kind; see ``leader_calls``.
             payload: the request payload.
-            done: called once with the response, the peer's error (with its class preserved), :class:`NotAskedError`, or
+            done: called once with the response, the peer's error (with its class preserved), :class:`NotSentError`, or
                 ``TimeoutConnectionLostError`` if it is unknown whether the call arrived.
         """
         ...
 
 
-class Alone:
+class NullTransport:
     """The no-op transport of a member without peers."""
 
     def set_peers(self, peers: Mapping[int, tuple[str, ...]]) -> None:
@@ -94,7 +94,7 @@ class Alone:
 
     def call(self, member_id: int, kind: int, payload: bytes, done: Done) -> None:
         """Fail the call as not sent."""
-        done(NotAskedError())
+        done(NotSentError())
 
 
 class SnapshotReceiver(Protocol):

@@ -16,8 +16,9 @@ This holds for entries only. A removed member that does not know it yet may stil
 promises are durable before the response is sent, and the commit of a membership change is durable before the change
 takes effect.
 
-Blocking work runs in a :class:`Lane`, which calls back on the loop when it finishes. A failed write is fatal: nothing
-more is acknowledged, and the member must exit. The driver also implements ``transport.Receiver`` for the network.
+Blocking work runs in a :class:`SerialExecutor`, which calls back on the loop when it finishes. A failed write is fatal:
+nothing more is acknowledged, and the member must exit. The driver also implements ``transport.Receiver`` for the
+network.
 
 Not in this module: asyncio, threads, clocks and sockets.
 """
@@ -69,7 +70,7 @@ class Loop(Protocol):
         ...
 
 
-class Lane(Protocol):
+class SerialExecutor(Protocol):
     """Runs blocking tasks off the loop, one at a time, in submission order."""
 
     def submit(self, work: Callable[[], T], done: Callable[[T | Exception], None]) -> None:
@@ -134,8 +135,8 @@ class Driver:
         segment_positions: the first entry index and the position of each log segment.
         loop: schedules turns and ticks.
         clock: the monotonic clock.
-        log_lane: writes the log.
-        snapshot_lane: writes snapshots and deletes old files.
+        log_executor: writes the log.
+        snapshot_executor: writes snapshots and deletes old files.
         measurements: receives the metrics.
         tick_seconds: the tick interval.
         slow_apply_seconds: the apply duration above which a warning is logged.
@@ -155,8 +156,8 @@ class Driver:
         segment_positions: list[tuple[int, Position]],
         loop: Loop,
         clock: Clock,
-        log_lane: Lane,
-        snapshot_lane: Lane,
+        log_executor: SerialExecutor,
+        snapshot_executor: SerialExecutor,
         measurements: Measurements,
         tick_seconds: float,
         slow_apply_seconds: float,
@@ -168,15 +169,15 @@ class Driver:
     ) -> None:
         self.engine = engine
         engine.on_turn_wanted = self.wake
-        engine.machine.before_telling = self._finish
+        engine.machine.before_notify = self._finish
         self.failure: StartupError | None = None
         """The fatal error that stopped the member, if any."""
         self._wal = wal
         self._snapshotter = snapshotter
         self._loop = loop
         self._clock = clock
-        self._log_lane = log_lane
-        self._snapshot_lane = snapshot_lane
+        self._log_executor = log_executor
+        self._snapshot_executor = snapshot_executor
         self._measurements = measurements
         self._tick_seconds = tick_seconds
         self._slow_apply_seconds = slow_apply_seconds
@@ -272,7 +273,7 @@ class Driver:
                 self._measurements.delays.apply.append((started, started + seconds))
             if self._begun:
                 self._finish()
-            answers = engine.tell()
+            answers = engine.notify()
             for done, result in answers:
                 try:
                     done(result)
@@ -306,7 +307,7 @@ class Driver:
         if self.failure is not None or self._stopping:
             return
         delays = self._measurements.delays
-        spans = delays.apply if self.engine.is_amid_entry else delays.scan
+        spans = delays.apply if self.engine.is_mid_entry else delays.scan
         started = self._clock.monotonic()
         until = started + self._work_slice_seconds
         try:
@@ -414,19 +415,19 @@ class Driver:
             self._written(write, None)
             return
         wal = self._wal
-        lane = self._log_lane
+        executor = self._log_executor
         self._written_at = self._clock.monotonic()
         is_small = sum(len(payload) for _, payload in records) <= limits.INLINE_WRITE_BYTES_MAX
         # During a multi-step entry, blocking the loop on the disk would not speed up any response.
-        if self.engine.is_amid_entry or not is_small or not lane.is_quick:
+        if self.engine.is_mid_entry or not is_small or not executor.is_quick:
             self._measurements.delays.writing_since = self._written_at
-            lane.submit(partial(wal.write, records), partial(self._write_ended, write))
+            executor.submit(partial(wal.write, records), partial(self._write_ended, write))
         elif self.engine.is_alone and ready and entries and len(records) == 1 and not ready.messages_after_persist:
             position = wal.begin(records)
             self._begun = True
             self._written(write, position)
         else:
-            position = lane.do(partial(wal.write, records))
+            position = executor.do(partial(wal.write, records))
             self._measure_write()
             self._written(write, position)
 
@@ -434,7 +435,7 @@ class Driver:
         """Wait until the write started with ``wal.begin`` is durable, if there is one."""
         if not self._begun:
             return
-        self._log_lane.do(self._wal.finish)
+        self._log_executor.do(self._wal.finish)
         self._begun = False
         self._measure_write()
 
@@ -515,7 +516,7 @@ class Driver:
                 self._wal.release_before(position)
 
         # Off the loop, because unlinking large files takes tens of milliseconds.
-        self._snapshot_lane.submit(release, self._released)
+        self._snapshot_executor.submit(release, self._released)
 
     def _released(self, outcome: Exception | None) -> None:
         if outcome is not None:
@@ -565,7 +566,7 @@ class Driver:
     def _save_snapshot(self, order: SnapshotOrder) -> None:
         """Save a snapshot. Chunks are produced on the loop, one per iteration, and compressed and written off it."""
         self._saving = True
-        _SnapshotSave(self, order, self._snapshotter, self._snapshot_lane, self._clock.monotonic()).begin()
+        _SnapshotSave(self, order, self._snapshotter, self._snapshot_executor, self._clock.monotonic()).begin()
 
     def commit_snapshot(self, writer: SnapshotWriter) -> SnapshotInfo:
         """Make a snapshot durable and return its metadata. Runs on the snapshot executor."""
@@ -596,17 +597,17 @@ class _SnapshotSave:
     """An in-progress save of this member's own snapshot."""
 
     def __init__(
-        self, driver: Driver, order: SnapshotOrder, snapshotter: Snapshotter, lane: Lane, started: float
+        self, driver: Driver, order: SnapshotOrder, snapshotter: Snapshotter, executor: SerialExecutor, started: float
     ) -> None:
         self._driver = driver
         self._order = order
         self._snapshotter = snapshotter
-        self._lane = lane
+        self._executor = executor
         self._started = started
         self._writer: SnapshotWriter | None = None
 
     def begin(self) -> None:
-        self._lane.submit(partial(self._snapshotter.create, self._order.index, self._order.term), self._created)
+        self._executor.submit(partial(self._snapshotter.create, self._order.index, self._order.term), self._created)
 
     def _created(self, outcome: SnapshotWriter | Exception) -> None:
         if isinstance(outcome, Exception):
@@ -625,19 +626,19 @@ class _SnapshotSave:
                 outcome = error
             else:
                 if chunk is None:
-                    self._lane.submit(partial(self._driver.commit_snapshot, writer), self._end)
+                    self._executor.submit(partial(self._driver.commit_snapshot, writer), self._end)
                 else:
-                    self._lane.submit(partial(writer.write, chunk), self._next)
+                    self._executor.submit(partial(writer.write, chunk), self._next)
                 return
         self._end(outcome)
 
     def _end(self, outcome: SnapshotInfo | Exception | None) -> None:
         if self._writer is not None and not isinstance(outcome, SnapshotInfo):
-            self._lane.submit(self._writer.abort, lambda _: self._tell(outcome))
+            self._executor.submit(self._writer.abort, lambda _: self._report(outcome))
         else:
-            self._tell(outcome)
+            self._report(outcome)
 
-    def _tell(self, outcome: SnapshotInfo | Exception | None) -> None:
+    def _report(self, outcome: SnapshotInfo | Exception | None) -> None:
         self._driver.snapshot_ended(self._order, outcome, self._started)
 
 

@@ -29,14 +29,8 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-class ThreadLane:
-    """A thread that runs tasks one at a time, in submission order.
-
-    Args:
-        name: the thread name.
-        loop: the loop on which completion callbacks run.
-        clock: times the tasks.
-    """
+class ThreadExecutor:
+    """A thread that runs tasks one at a time, in submission order, and calls their completions on ``loop``."""
 
     def __init__(self, name: str, loop: asyncio.AbstractEventLoop, clock: Clock) -> None:
         self._loop = loop
@@ -47,8 +41,8 @@ class ThreadLane:
         self._thread.start()
 
     def submit(self, work: Callable[[], T], done: Callable[[T | Exception], None]) -> None:
-        """Queue a task; see ``driver.Lane``. Hot: called once per batch of writes (benchmark ``put``)."""
-        self._queue.put(partial(self._carry_out, work, done))
+        """Queue a task; see ``driver.SerialExecutor``. Hot: called once per batch of writes (benchmark ``put``)."""
+        self._queue.put(partial(self._execute, work, done))
 
     @property
     def is_quick(self) -> bool:
@@ -72,7 +66,7 @@ class ThreadLane:
         while (item := self._queue.get()) is not None:
             item()
 
-    def _carry_out(self, work: Callable[[], T], finish: Callable[[T | Exception], None]) -> None:
+    def _execute(self, work: Callable[[], T], finish: Callable[[T | Exception], None]) -> None:
         result = result_or_error(partial(self.do, work))
         try:
             self._loop.call_soon_threadsafe(finish, result)
@@ -119,7 +113,7 @@ class Runner:
         self._on_failure = on_failure
         self._flush = flush
         self._loop = asyncio.get_running_loop()
-        self._lanes = [ThreadLane(name, self._loop, clock) for name in ("kvserver-wal", "kvserver-snapshot")]
+        self._executors = [ThreadExecutor(name, self._loop, clock) for name in ("kvserver-wal", "kvserver-snapshot")]
         self._driver = Driver(
             engine,
             wal,
@@ -127,8 +121,8 @@ class Runner:
             segment_positions=segment_positions,
             loop=self._loop,
             clock=clock,
-            log_lane=self._lanes[0],
-            snapshot_lane=self._lanes[1],
+            log_executor=self._executors[0],
+            snapshot_executor=self._executors[1],
             measurements=monitor,
             tick_seconds=tick_seconds,
             slow_apply_seconds=slow_apply_seconds,
@@ -204,5 +198,5 @@ class Runner:
         await self._loop.run_in_executor(None, self._end_threads)
 
     def _end_threads(self) -> None:
-        for lane in self._lanes:
-            lane.close()
+        for executor in self._executors:
+            executor.close()

@@ -23,7 +23,7 @@ from kvserver.node.shell.stalls import Span, shares, within
 
 log = logging.getLogger(__name__)
 
-LINES_A_SECOND_MAX = 5
+LINES_PER_SECOND_MAX = 5
 """The log rate limit. One slow disk write delays thousands of requests, and logging them all would delay more."""
 
 KEY_BYTES_SHOWN_MAX = 200
@@ -38,12 +38,7 @@ _WITH_PASSWORD = frozenset(("Authenticate", "UserAdd", "UserChangePassword"))
 
 
 class SlowRequests:
-    """The slow-request log of one member.
-
-    Args:
-        engine: the member's engine.
-        monitor: provides the recorded delays.
-    """
+    """The slow-request log of one member, explained by the delays that ``monitor`` records."""
 
     def __init__(self, engine: Engine, monitor: Monitor) -> None:
         self._engine = engine
@@ -54,7 +49,7 @@ class SlowRequests:
         )
         self._second_began = -inf
         self._lines = 0
-        self._left_out = 0
+        self._suppressed = 0
 
     def samples(self) -> Mapping[str, Value]:
         """Return the metric; a source for ``metrics.Metrics``."""
@@ -66,13 +61,13 @@ class SlowRequests:
         now = slow.started + slow.seconds
         if now - self._second_began >= 1.0:
             self._second_began, self._lines = now, 0
-        if self._lines >= LINES_A_SECOND_MAX:
-            self._left_out += 1
+        if self._lines >= LINES_PER_SECOND_MAX:
+            self._suppressed += 1
             return
         self._lines += 1
         fields = {**_described(slow), "spent": self._spent(slow, now)}
-        if self._left_out:
-            fields["not-logged-before"], self._left_out = self._left_out, 0
+        if self._suppressed:
+            fields["not-logged-before"], self._suppressed = self._suppressed, 0
         log.warning("slow request: %s took %.3f s", slow.method, slow.seconds, extra=fields)
 
     def _spent(self, slow: SlowRequest, now: float) -> dict[str, float]:

@@ -40,9 +40,9 @@ class Assembly:
     data_dir: DataDir
 
 
-def whom_to_ask(config: Config, fs: FileSystem) -> tuple[str, ...]:
+def peers_to_query(config: Config, fs: FileSystem) -> tuple[str, ...]:
     """Return the peer URLs to query for a :class:`ClusterView` before startup; empty if the member has a log."""
-    return () if has_log(fs, config.wal_path) else bootstrap.whom_to_ask(config)
+    return () if has_log(fs, config.wal_path) else bootstrap.peers_to_query(config)
 
 
 def assemble(
@@ -54,7 +54,7 @@ def assemble(
         config: the configuration.
         fs: the file system.
         rng: randomness for election timeouts.
-        view: the first response from the peers of :func:`whom_to_ask`, or None if none responded.
+        view: the first response from the peers of :func:`peers_to_query`, or None if none responded.
         identity: a new member's identity, if ``--join`` has determined it.
 
     Raises:
@@ -113,7 +113,7 @@ def _build_engine(
     initial = replay_committed(
         machine, data_dir.entries, data_dir.hard_state, config.snapshot_catchup_entries, bounds.kept_bytes
     )
-    bootstrap.check_place(
+    bootstrap.check_data_dir_owner(
         config, identity.member_id, _members_known(machine, initial), may_swap=bool(machine.membership.settings)
     )
     data_dir.accept()

@@ -97,7 +97,7 @@ def decode_view(body: bytes, cluster_id: str) -> ClusterView:
     return view
 
 
-def whom_to_ask(config: Config) -> tuple[str, ...]:
+def peers_to_query(config: Config) -> tuple[str, ...]:
     """Return the peer URLs of the other members in ``--initial-cluster``, to query before startup."""
     return tuple(sorted(url for name, urls in config.initial_members.items() if name != config.name for url in urls))
 
@@ -200,7 +200,7 @@ def _bootstrapped(config: Config, member_id: int) -> str:
 def _join(config: Config, view: ClusterView | None) -> Identity:
     """Join a running cluster as the member created by ``member add``."""
     if view is None:
-        others = ", ".join(whom_to_ask(config)) or "none; --initial-cluster must also list the running members"
+        others = ", ".join(peers_to_query(config)) or "none; --initial-cluster must also list the running members"
         raise ConfigError(
             f"cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs "
             f"({others}); --initial-cluster-state=existing needs a running member"
@@ -218,7 +218,7 @@ def _join(config: Config, view: ClusterView | None) -> Identity:
     return Identity(view.cluster_id, member.member_id)
 
 
-def check_place(config: Config, member_id: int, members: Sequence[Member], *, may_swap: bool = False) -> None:
+def check_data_dir_owner(config: Config, member_id: int, members: Sequence[Member], *, may_swap: bool = False) -> None:
     """Reject a member that was started with another member's data directory.
 
     Args:

@@ -170,7 +170,7 @@ def open_data_dir(
     except OSError as error:
         raise DataDirError(f"{data_path}: cannot be used as --data-dir: {_reason(error)}") from error
     try:
-        _refuse_foreign(fs, snap_path)
+        _reject_etcd_dir(fs, snap_path)
         pairing = Pairing(fs, data_path, wal_path)
         if not has_log(fs, wal_path):
             pairing.check_without_log()  # before locking, which would create files on an unmounted mount point
@@ -224,7 +224,7 @@ def _reason(error: OSError) -> str:
     return f"{error.filename}: {what}" if error.filename else what
 
 
-def _refuse_foreign(fs: FileSystem, snap_path: Path) -> None:
+def _reject_etcd_dir(fs: FileSystem, snap_path: Path) -> None:
     if fs.is_dir(str(snap_path)) and "db" in fs.listdir(str(snap_path)):
         database = snap_path / "db"
         raise DataDirError(

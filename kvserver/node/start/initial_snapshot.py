@@ -146,13 +146,7 @@ class InitialSnapshot:
 
 
 def counted(chunks: Iterator[bytes], total: int, progress: ProgressCallback) -> Iterator[bytes]:
-    """Yield the chunks, reporting progress.
-
-    Args:
-        chunks: the chunks converted from a file.
-        total: the file size, which approximates their total size.
-        progress: the progress callback.
-    """
+    """Yield the chunks converted from a file, reporting progress against the file size ``total`` as an estimate."""
     done = 0
     for chunk in chunks:
         yield chunk

@@ -145,7 +145,7 @@ async def test_entries_that_clients_notice_at_once_wait_for_the_disk(tmp_path: P
         await service.call(service.change_auth, "RoleAdd", AuthRoleAddRequest(name="durable"))
         await service.call(service.put, put.SerializeToString(), put)
         service.watch_stream(sink).watch(b"k")
-        service.users.judge_all = lambda: noticed.append("streams were judged")
+        service.users.reauthorize_all = lambda: noticed.append("streams were judged")
         disk.failed = True
         service.put(put.SerializeToString(), put, noticed.append)
         if beside == "a compaction":

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from kvserver import errors
 from kvserver.errors import KvError
 from kvserver.mvcc.txn import Txn
-from kvserver.node.authorization import Caller, EnabledMeanwhileError
+from kvserver.node.authorization import AuthEnabledDuringCallError, Caller
 from kvserver.node.core.transport import Done, Result, whole
 from kvserver.node.service import NodeService
 from kvserver.proto import rpc_pb2
@@ -70,7 +70,7 @@ REFUSED = (
     errors.PermissionDeniedError,
     errors.UserEmptyError,
     errors.InvalidAuthTokenError,
-    EnabledMeanwhileError,
+    AuthEnabledDuringCallError,
 )
 """Errors that say that nothing was changed."""
 
@@ -87,7 +87,7 @@ class Head(NamedTuple):
     metadata: dict[bytes, bytes]
 
 
-class NotAskedError(KvError):
+class NotSentError(KvError):
     """The call never left the client."""
 
 
@@ -142,7 +142,7 @@ class Lines:
         def arrive() -> None:
             process = host.process
             if process is None:
-                end(NotAskedError())
+                end(NotSentError())
                 return
             forget.append(process.at_end(partial(end, LostError())))
             process.run(partial(begin, process.service, answered))
@@ -173,7 +173,7 @@ class Lines:
         head = Head(f"/etcdserverpb.{rpc}".encode(), {b"token": token_of(user)})
 
         def proceed(caller: Caller | None) -> None:
-            begin(service, users.judged(head, caller, request, done))
+            begin(service, users.with_recheck(head, caller, request, done))
 
         users.admit(head, "", request, proceed, done)
 
@@ -214,7 +214,7 @@ class History:
         call = Call(client, request, self.world.now, serializable=serializable)
 
         def outcome(result: Any) -> None:
-            refused = isinstance(result, (NotAskedError, *REFUSED))
+            refused = isinstance(result, (NotSentError, *REFUSED))
             if not refused:
                 self.calls.append(call)
             if not isinstance(result, KvError):

@@ -16,7 +16,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from kvserver.errors import MemberFencedError
-from kvserver.node.core.transport import Alone
+from kvserver.node.core.transport import NullTransport
 from kvserver.peer.clone_detector import Incumbent, Verdict
 from kvserver.raft import Message, MessageType
 from tests.campaigns.sim.host import Host, Process
@@ -38,7 +38,7 @@ class Copy(Host):
     is_copy = True
 
     def __init__(self, original: Host, image: Image, observer: Copies, *, is_clone: bool) -> None:
-        super().__init__(original.world, original.config, original.member_id, lambda process: Alone(), observer)
+        super().__init__(original.world, original.config, original.member_id, lambda process: NullTransport(), observer)
         self.name = f"copy of {original.name}"
         self.fs = SimFileSystem(image)
         self.is_clone = is_clone

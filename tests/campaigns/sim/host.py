@@ -1,8 +1,8 @@
 """One machine: its clock, its disk, and the member that runs on it as long as nothing ends it.
 
 A :class:`Process` is one life of the member. It is what ``node.shell.runner`` is in production: a loop, a clock and two
-lanes for blocking work, here all virtual. When it ends, by a crash or by itself, nothing of it has an effect any more;
-the disk then keeps what it had synced, and of the rest what chance leaves.
+executors for blocking work, here all virtual. When it ends, by a crash or by itself, nothing of it has an effect any
+more; the disk then keeps what it had synced, and of the rest what chance leaves.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class HostClock:
         self.rate = self.rate if rate is None else rate
 
 
-class Lane:
+class SimExecutor:
     """One thread for blocking work, on virtual time."""
 
     def __init__(self, process: Process) -> None:
@@ -65,11 +65,11 @@ class Lane:
 
     @property
     def is_quick(self) -> bool:
-        """Whether the driver may do this piece at once; see ``driver.Lane``."""
+        """Whether the driver may do this piece at once; see ``driver.SerialExecutor``."""
         return self._process.host.world.chance(0.5)
 
     def do(self, work: Callable[[], T]) -> T:
-        """Do some work at once; see ``driver.Lane``."""
+        """Do some work at once; see ``driver.SerialExecutor``."""
         result = result_or_error(work)
         self._process.worked(self, result)
         if isinstance(result, Exception):
@@ -77,7 +77,7 @@ class Lane:
         return result
 
     def submit(self, work: Callable[[], T], done: Callable[[T | Exception], None]) -> None:
-        """Do some work; see ``driver.Lane``."""
+        """Do some work; see ``driver.SerialExecutor``."""
         self._waiting.append((work, done))  # type: ignore[arg-type]
         if not self._busy:
             self._next()
@@ -124,8 +124,8 @@ class Process:
     def __init__(self, host: Host, transport: Callable[[Process], Transport], make_driver: type[SimDriver]) -> None:
         self.host = host
         self.alive = True
-        self.log_lane = Lane(self)
-        self.snapshot_lane = Lane(self)
+        self.log_executor = SimExecutor(self)
+        self.snapshot_executor = SimExecutor(self)
         self.monotonic = host.clock.monotonic
         self._world = host.world
         self._at_end: dict[int, Callable[[], None]] = {}
@@ -141,8 +141,8 @@ class Process:
             rng=host.world.rng,
             loop=self,
             clock=self,
-            log_lane=self.log_lane,
-            snapshot_lane=self.snapshot_lane,
+            log_executor=self.log_executor,
+            snapshot_executor=self.snapshot_executor,
             measurements=Measurements(),
             transport=transport(self),
             make_driver=make_driver,
@@ -218,9 +218,9 @@ class Process:
             self.host.stop("failed")
             self.host.observer.failed(self.host)
 
-    def worked(self, lane: Lane, result: object) -> None:
+    def worked(self, executor: SimExecutor, result: object) -> None:
         """Learn what became of blocking work."""
-        if lane is self.log_lane:
+        if executor is self.log_executor:
             if isinstance(result, Exception):
                 self.host.unsure = self.driver.writing
             else:
@@ -348,13 +348,13 @@ class Host:
         if process is None:
             return
         rng = self.world.rng
-        if process.log_lane.undone is not None:
+        if process.log_executor.undone is not None:
             self.unsure = process.driver.writing
-        for lane in (process.log_lane, process.snapshot_lane):
-            if lane.undone is not None and rng.random() < 0.7:
+        for executor in (process.log_executor, process.snapshot_executor):
+            if executor.undone is not None and rng.random() < 0.7:
                 self.fs.crash_at(rng.randint(1, 6))
                 try:
-                    result_or_error(lane.undone)
+                    result_or_error(executor.undone)
                 except PowerLossError:
                     pass
                 self.fs.crash_at(None)

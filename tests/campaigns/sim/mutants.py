@@ -20,7 +20,7 @@ from kvserver.lease import Lessor
 from kvserver.mvcc import WatchStream
 from kvserver.mvcc.compaction import CompactionJob
 from kvserver.mvcc.records import key_of
-from kvserver.node.authorization import Users
+from kvserver.node.authorization import Authorizer
 from kvserver.node.core import log_records, proposals
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.lease_checkpoints import LeaseCheckpoints
@@ -220,7 +220,7 @@ def _told_as_it_is(judge: Any) -> Any:
 def _refused_at_once(admit: Any) -> Any:
     """Refuse without having caught up."""
 
-    def change(self: Users, head: Any, name: str, request: object, proceed: Any, refuse: Any) -> None:
+    def change(self: Authorizer, head: Any, name: str, request: object, proceed: Any, refuse: Any) -> None:
         refusal = self._attempt(POLICIES[head.path], head, name, request, proceed)
         if refusal is not None:
             refuse(refusal)
@@ -297,12 +297,12 @@ MUTANTS = [
     Mutant("applies what its user may not write", _replaced(StateMachine, "_check", _never_judged), GUARDED),
     Mutant(
         "shows what its reader may not see any more",
-        _replaced(Users, "_judge", _told_as_it_is),
+        _replaced(Authorizer, "_recheck", _told_as_it_is),
         GUARDED,
         seeds=300,
         first=115,
     ),
-    Mutant("refuses by rights of the past", _replaced(Users, "admit", _refused_at_once), GUARDED, first=11),
+    Mutant("refuses by rights of the past", _replaced(Authorizer, "admit", _refused_at_once), GUARDED, first=11),
     Mutant("forgets that it was fenced", _replaced(Wal, "set_fenced", _never_judged), COPIED),
     Mutant("overlooks that it lost entries", _replaced(RawNode, "check_acknowledged", _ignoring(log_index=0)), COPIED),
     Mutant(

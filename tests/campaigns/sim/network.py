@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from kvserver import limits
 from kvserver.errors import KvError, TimeoutConnectionLostError
-from kvserver.node.core.transport import Done, NotAskedError, SnapshotReceiver
+from kvserver.node.core.transport import Done, NotSentError, SnapshotReceiver
 from kvserver.peer import codec
 from kvserver.raft import Message, MessageType
 from tests.campaigns.sim.options import NetworkOptions
@@ -151,7 +151,7 @@ class Port:
         """Ask another member something."""
         network, process = self._network, self._process
         if member_id not in self.peers or network.process(self._id, member_id) is None:
-            done(NotAskedError())
+            done(NotSentError())
             return
         asked = [done]
 
@@ -167,8 +167,8 @@ class Port:
                 other.run(partial(other.driver.answer, self._id, kind, payload, answered))
 
         def answered(result: bytes | KvError) -> None:
-            frame = codec.encode_answer(0, result)  # errors have to keep their class
-            _, result = codec.decode_answer(frame[4], frame[codec.HEADER.size :])
+            frame = codec.encode_response(0, result)  # errors have to keep their class
+            _, result = codec.decode_response(frame[4], frame[codec.HEADER.size :])
             network.world.after(network.delay(), partial(returned, result))
 
         def returned(result: bytes | KvError) -> None:
@@ -239,10 +239,10 @@ class _Stream:
         receiver = self._receiver
         assert receiver is not None
         if chunk is None:
-            self._carry(lambda target: target.snapshot_lane.submit(receiver.commit, self._committed))
+            self._carry(lambda target: target.snapshot_executor.submit(receiver.commit, self._committed))
         else:
             self._carry(
-                lambda target: target.snapshot_lane.submit(partial(receiver.write, chunk), self._written),
+                lambda target: target.snapshot_executor.submit(partial(receiver.write, chunk), self._written),
             )
 
     def _written(self, result: Exception | None) -> None:
@@ -269,5 +269,5 @@ class _Stream:
         receiver, self._receiver = self._receiver, None
         target = self._target
         if receiver is not None and target is not None:
-            target.run(lambda: target.snapshot_lane.submit(receiver.abort, lambda result: None))
+            target.run(lambda: target.snapshot_executor.submit(receiver.abort, lambda result: None))
         self._sender.run(partial(self._done, arrived))

@@ -11,15 +11,18 @@ from __future__ import annotations
 
 import logging
 from math import ceil
+from typing import Protocol
 
 from kvserver import limits
 from kvserver.errors import KvError
+from kvserver.lease import Lessor
+from kvserver.mvcc import Store
 from kvserver.node.core import log_records
 from kvserver.node.core.cluster_version import knows_format_4
+from kvserver.node.core.membership import Membership
 from kvserver.node.core.quota import accounting
-from kvserver.node.core.quota.accounting import Budget, Usage
+from kvserver.node.core.quota.accounting import Budget, SpaceState, Usage
 from kvserver.node.core.settings import EngineSettings
-from kvserver.node.core.state_machine import StateMachine
 from kvserver.node.core.transport import Done, Propose, Result
 from kvserver.proto.rpc_pb2 import NOSPACE, AlarmRequest, CompactionRequest
 
@@ -30,6 +33,22 @@ _STEP_MIN = 0.1
 """The minimum fraction of retained revisions dropped per compaction, so that a few compactions relieve the pressure."""
 
 
+class ReplicatedState(Protocol):
+    """The part of ``StateMachine`` that the space policy reads."""
+
+    store: Store
+    lessor: Lessor
+    membership: Membership
+    space: SpaceState
+    no_space: bool
+    corrupt: bool
+    reserve_rejections: int
+    now: float
+
+    def as_cluster(self, kind: bytes) -> bytes:
+        """Return ``kind`` with the prefix for internal proposals."""
+
+
 class SpaceManager:
     """The space policy of one member.
 
@@ -38,7 +57,7 @@ class SpaceManager:
         member_id: this member's id.
         settings: the policy, quota and memory budget.
         propose: proposes an entry from any member.
-        propose_duty: proposes a leader-only entry.
+        propose_as_leader: proposes a leader-only entry.
 
     Attributes:
         is_auto: whether the policy is ``auto``.
@@ -47,13 +66,18 @@ class SpaceManager:
     """
 
     def __init__(
-        self, machine: StateMachine, member_id: int, settings: EngineSettings, propose: Propose, propose_duty: Propose
+        self,
+        machine: ReplicatedState,
+        member_id: int,
+        settings: EngineSettings,
+        propose: Propose,
+        propose_as_leader: Propose,
     ) -> None:
         self._machine = machine
         self._member_id = member_id
         self._compacts = settings.compacts_under_pressure
         self._propose = propose
-        self._propose_duty = propose_duty
+        self._propose_as_leader = propose_as_leader
         self.is_auto = settings.space_policy == "auto"
         self._own = Budget(settings.quota_bytes, accounting.store_share(settings.memory_bytes) if self.is_auto else 0)
         self._in_flight: set[bytes] = set()
@@ -173,7 +197,9 @@ class SpaceManager:
         if self.has_reserve and self.usage().live > self.growth_share:
             self._raise_alarm()
         elif machine.now - self._rejected_at >= limits.SPACE_ALARM_QUIET_SECONDS:
-            self._propose_once(log_records.SPACE_ALARM, log_records.encode_alarm(0), done=_log_cleared, is_duty=True)
+            self._propose_once(
+                log_records.SPACE_ALARM, log_records.encode_alarm(0), done=_log_cleared, leader_only=True
+            )
 
     def _raise_alarm(self) -> None:
         if self.has_reserve and not self._machine.space.alarm_member and log_records.SPACE_ALARM not in self._in_flight:
@@ -202,7 +228,7 @@ class SpaceManager:
             self._propose_once(log_records.ALARM, request.SerializeToString(), request)
 
     def _propose_once(
-        self, kind: bytes, raw: bytes, request: object = None, done: Done | None = None, *, is_duty: bool = False
+        self, kind: bytes, raw: bytes, request: object = None, done: Done | None = None, *, leader_only: bool = False
     ) -> None:
         """Propose an entry unless one of its kind is in flight. After a failure, a later tick retries it."""
         if kind in self._in_flight:
@@ -214,7 +240,7 @@ class SpaceManager:
                 done(result)
 
         self._in_flight.add(kind)
-        (self._propose_duty if is_duty else self._propose)(self._machine.as_cluster(kind), raw, request, ended)
+        (self._propose_as_leader if leader_only else self._propose)(self._machine.as_cluster(kind), raw, request, ended)
 
 
 def _log_cleared(result: Result) -> None:
