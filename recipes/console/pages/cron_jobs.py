@@ -17,7 +17,7 @@ async def show(ctx: RequestContext) -> Page:
     if not name:
         listed, pager = paged(ctx, await read_cron_jobs(ctx.recipes))
         others = [] if listed else await elsewhere(ctx, RecipeKind.CRON)
-        return Page("timetables.html", "Cron jobs", {"jobs": listed, "pager": pager, "elsewhere": others}, follows)
+        return Page("cron_jobs.html", "Cron jobs", {"jobs": listed, "pager": pager, "elsewhere": others}, follows)
     found, chosen = await runs(ctx.recipes, name), ctx.query.text("run")
     shown = next((run.report for run in found if run.report and chosen in ("", run.time)), None)
-    return Page("timetable.html", name, {"job": name, "runs": found, "shown": shown}, follows)
+    return Page("cron_job.html", name, {"job": name, "runs": found, "shown": shown}, follows)

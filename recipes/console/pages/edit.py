@@ -142,7 +142,7 @@ async def _review(ctx: RequestContext, draft: Draft, current: KeyValue | None) -
         "warnings": await validation_warnings(ctx, draft, old),
     }
     return Page(
-        "review.html", f"Write {readable(draft.key)}?", details, status=409 if draft.seen != mod_revision else 200
+        "edit_review.html", f"Write {readable(draft.key)}?", details, status=409 if draft.seen != mod_revision else 200
     )
 
 

@@ -142,7 +142,9 @@ async def _review(ctx: RequestContext, store: ConfigStore, draft: Draft, current
         "cancel": address_of(ctx),
     }
     status = 409 if draft.seen != now_at else 200
-    return Page("publishing.html", f"Publish {readable(store.key)}?", details, follows(ctx, store.key), status=status)
+    return Page(
+        "publish_review.html", f"Publish {readable(store.key)}?", details, follows(ctx, store.key), status=status
+    )
 
 
 def _schema_warnings(report: SchemaReport) -> list[str]:
