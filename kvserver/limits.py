@@ -35,9 +35,7 @@ median 20 KB sync from 260 to 140 us. A larger value only slows the batch that w
 """
 
 WAL_FRAME_BYTES_MAX = 64 * 1024 * 1024
-"""Maximum uncompressed size of a WAL frame, and thus of a record. Bounds the memory needed to read the WAL. Larger
-batches are split.
-"""
+"""Maximum raw size of a WAL frame or record. Bounds memory when reading the WAL; larger batches are split."""
 
 ENTRIES_RECORD_BYTES_MAX = 32 * 1024 * 1024
 """Maximum entry data per record. More is split, so that a record with its length prefixes always fits a frame."""
@@ -91,9 +89,7 @@ bomb and closes the connection.
 """
 
 WIRE_CONTINUATIONS_MAX = 64
-"""Maximum CONTINUATION frames per header block. The largest block needs 16; 64 allows for peers that fragment and still
-stops a flood (CVE-2024-27316).
-"""
+"""CONTINUATION frames per header block. 16 suffice; 64 allows fragmentation but stops a flood (CVE-2024-27316)."""
 
 WIRE_RESET_BURST = 2000
 WIRE_RESETS_PER_SECOND = 1000
@@ -125,9 +121,7 @@ WIRE_HANDSHAKE_SECONDS = 10.0
 """Timeout for the client's preface and SETTINGS. Bounds how long a silent connection holds a descriptor."""
 
 WIRE_LINGER_SECONDS = 1.0
-"""How long to keep reading and discarding input after a GOAWAY. Closing a socket with unread data would send a reset,
-and the peer would lose the reason.
-"""
+"""How long to drain input after a GOAWAY. Closing with unread data would send a reset and hide the reason."""
 
 WIRE_IDLE_FRAMES_BASE = 1000
 WIRE_IDLE_FRAMES_PER_WORK = 10
@@ -147,9 +141,7 @@ WIRE_PARTIAL_BYTES_MAX = 64 * 1024 * 1024
 """Maximum buffered bytes of incomplete requests per connection. A stream that would exceed it is refused."""
 
 WIRE_QUEUED_BYTES_MAX = 128 * 1024 * 1024
-"""Maximum queued response bytes for a peer that grants no window or does not read: a few large ranges. Further
-responses fail. A single response may be larger.
-"""
+"""Maximum queued response bytes for a stalled peer: a few large ranges. More fail, but one response may exceed it."""
 
 WIRE_STALL_SECONDS = 60.0
 """A connection is closed if more than twice the high-water mark is queued and the peer reads nothing for this long.
@@ -158,17 +150,13 @@ Otherwise the peer could pin that memory indefinitely.
 
 WIRE_STREAM_HIGH_WATER_BYTES = 1024 * 1024
 WIRE_STREAM_LOW_WATER_BYTES = 256 * 1024
-"""A stream's producer should pause when ``buffered_bytes`` exceeds the high-water mark. ``on_drained`` is called when
-it falls to the low-water mark.
-"""
+"""A producer should pause when ``buffered_bytes`` exceeds the high mark. ``on_drained`` fires at the low mark."""
 
 WIRE_SOCKET_HIGH_WATER_BYTES = 256 * 1024
 """Transport buffer size above which the connection stops producing frames and reading requests."""
 
 WIRE_PUMP_BYTES = 512 * 1024
-"""Maximum bytes framed per connection in one pass, so that a large response stalls neither the event loop nor other
-streams.
-"""
+"""Maximum bytes framed per connection per pass, so a large response stalls neither the loop nor other streams."""
 
 WIRE_GATHERED_BYTES_MAX = 1024
 """Reads up to this size (a call or two) are batched across connections. Larger reads are a batch on their own."""
@@ -181,8 +169,7 @@ WIRE_STATUS_MESSAGE_BYTES_MAX = 4096
 
 WIRE_HEADER_BLOCKS_CACHED = 64
 WIRE_HEADER_BLOCK_CACHED_BYTES_MAX = 1024
-"""Number and maximum size of the header blocks cached per connection. A client uses few methods, all with small blocks.
-"""
+"""Number and maximum size of cached header blocks per connection. Clients use few methods, with small blocks."""
 
 JSON_SCAN_BYTES_MAX = 65_536
 """How far the gateway scans an invalid JSON body to locate the error: about 10 ms of work."""
@@ -197,14 +184,10 @@ TLS_REVOCATION_POLL_SECONDS = 0.5
 """Poll interval for revocation lists, to close open connections that use revoked certificates."""
 
 TLS_HANDSHAKES_SLICE_SECONDS = 0.0003
-"""CPU time for TLS handshakes per event loop iteration (at least one step). A burst of a hundred new clients is served
-quickly, with little delay for established connections.
-"""
+"""CPU time for TLS handshakes per loop iteration (at least one step). Serves bursts without delaying other clients."""
 
 REJECT_LINGER_SECONDS = 1.0
-"""How long to drain a rejected connection. Closing it with unread data would send a reset, and the client would lose
-the reason.
-"""
+"""How long to drain a rejected connection. Closing it with unread data would send a reset and hide the reason."""
 
 HTTP_HEAD_SECONDS = 10.0
 """Timeout from the first to the last byte of HTTP request headers. Stops slowloris; idle connections may stay."""
@@ -290,9 +273,7 @@ PENDING_PROPOSALS_MAX = 100_000
 """Maximum writes waiting for the disk, about one second at full speed. Further writes get "too many requests"."""
 
 FORWARDED_MAX = 4096
-"""Maximum requests on one member waiting for a remote leader or an election: tens of milliseconds of leader work.
-Further requests get "too many requests".
-"""
+"""Maximum requests waiting for a remote leader or an election (tens of ms of work) before "too many requests"."""
 
 READ_RETRY_TICKS = 5
 """Heartbeat intervals before a read index request is retried: half a second by default, as in etcd."""
@@ -373,24 +354,17 @@ JSON_LIST_ITEMS_MAX = 10_000
 """Maximum list length in a JSON request: far above what the protocol allows, and about 10 ms of work."""
 
 WATCHERS_PER_STREAM_MAX = 100_000
-"""Maximum watchers per stream, about 400 bytes each: ten times the most seen from a client library. A client that leaks
-watchers is stopped at tens of megabytes.
-"""
+"""Maximum watchers per stream (400 bytes each), ten times the most seen. Stops a leaking client at tens of MB."""
 
 HTTP_DRAIN_BYTES_MAX = 64 * 1024 * 1024
-"""An oversized body is read and discarded up to this size, because a client that is still sending does not read the
-error. Beyond this, the connection is closed.
-"""
+"""An oversized body is drained up to this size, as a sending client cannot read the error. Then it is disconnected."""
 
 RAFT_MESSAGE_BYTES_MAX = 1024 * 1024
-"""Maximum entry data per append message. A heartbeat queued behind it on a slow link still beats the election timeout.
-"""
+"""Maximum entry data per append. A heartbeat queued behind it on a slow link still beats the election timeout."""
 
 RAFT_INFLIGHT_MESSAGES_MAX = 512
 RAFT_INFLIGHT_BYTES_MAX = 64 * 1024 * 1024
-"""Maximum unacknowledged appends per follower. Enough to fill a high-latency link with small messages, while bounding
-memory for large ones.
-"""
+"""Maximum unacknowledged appends per follower. Fills a long link with small messages; bounds memory for large ones."""
 
 RAFT_COMMITTED_ENTRIES_MAX = 4096
 RAFT_COMMITTED_BYTES_MAX = 8 * 1024 * 1024
@@ -413,9 +387,7 @@ restarts with a newer snapshot. Also capped at 8 times the quota and at 1/8 of t
 """
 
 RAFT_PENDING_READS_MAX = 4096
-"""Maximum read index requests waiting at the leader. Each member batches its clients' reads into one request, so this
-far exceeds members times retries.
-"""
+"""Maximum read index requests at the leader. Members batch their reads, so this far exceeds members times retries."""
 
 PEER_FRAME_BYTES_MAX = 64 * 1024 * 1024
 """Maximum peer frame size: the largest configurable entry or a snapshot chunk, with headroom."""
@@ -424,9 +396,7 @@ PEER_ENCODED_KEPT_BYTES_MAX = 4 * 1024 * 1024
 """Size of the cache of encoded entries shared between followers. Nearly all messages (1 MiB) fit."""
 
 PEER_QUEUED_BYTES_MAX = RAFT_INFLIGHT_BYTES_MAX + 64 * 1024 * 1024
-"""Maximum bytes queued for one peer: Raft's in-flight limit, plus as much for forwarded requests. Excess messages are
-dropped and reported to Raft.
-"""
+"""Send queue limit per peer: Raft's in-flight limit, plus as much for forwarding. Drops are reported to Raft."""
 
 PEER_BUFFER_BYTES_MAX = PEER_FRAME_BYTES_MAX + 1024 * 1024
 """Buffer limit of a snapshot connection: one frame and the start of the next."""
@@ -483,9 +453,7 @@ PEER_DIAL_HURRIED_SECONDS = 0.2
 """Remaining timeout of a pending dial once the peer is known to be up: a few round trips."""
 
 PEER_REDIAL_SECONDS_MIN, PEER_REDIAL_SECONDS_MAX = 0.05, 1.0
-"""Exponential backoff between dials. A recovered peer is reached within an election timeout, or immediately when it
-dials in.
-"""
+"""Exponential redial backoff. A recovered peer is reached within an election timeout, or as soon as it dials in."""
 
 PEER_REFUSED_SECONDS = 5.0
 """Backoff after a peer rejects the connection. Only an operator can fix the cause."""
@@ -516,9 +484,7 @@ DEVELOPMENT_STOP_SECONDS = 10.0
 """How long the members of ``kvserver cluster`` may take to stop before they are killed."""
 
 STUCK_ELECTION_TIMEOUTS = 3
-"""A leader transfers leadership when a WAL write exceeds this many election timeouts: longer than a busy disk takes,
-but shorter than client timeouts.
-"""
+"""A leader hands over if a WAL write takes this many election timeouts: above a busy disk, below client timeouts."""
 
 REMOVED_ELECTION_TIMEOUTS = 5
 """A removed member exits when a peer confirms the removal, or after this many election timeouts. That gives peers that
@@ -529,9 +495,7 @@ RECENT_FORWARD_TICKS = 2
 """A member that forwarded a request within this many ticks is notified of commits immediately."""
 
 PEER_COMMIT_NOTIFY_SECONDS = 0.002
-"""How long a commit notification may wait to piggyback on entries. A sequential writer sends its next request within
-this time.
-"""
+"""How long a commit notification waits to piggyback on entries. A sequential writer's next request comes sooner."""
 
 PEER_SNAPSHOT_PAUSE_SECONDS = 60.0
 """Maximum stall of a snapshot transfer. The receiver pauses periodically to sync."""
@@ -548,9 +512,7 @@ SHUTDOWN_POLL_SECONDS = 0.01
 """How often a stopping server checks whether its clients have disconnected."""
 
 GC_YOUNG_OBJECTS = 50_000
-"""Generation 0 threshold of the garbage collector. A batch of requests allocates thousands of containers and frees them
-by reference counting.
-"""
+"""Generation 0 GC threshold. A batch of requests allocates thousands of containers, freed by reference counting."""
 
 GC_YOUNG_OBJECTS_AT_START = 1_000_000
 """The generation 0 threshold during startup, when nothing being loaded is garbage."""
@@ -679,9 +641,7 @@ CALLERS_KNOWN_MAX = 20_000
 """Size of the token-to-user cache. It is cleared when full."""
 
 PASSWORDS_WAITING_MAX = 1000
-"""Maximum passwords queued for hashing or comparison. Two threads handle about 25 per second, so a login that would
-outlast the client's timeout is rejected.
-"""
+"""Maximum queued password checks. Two threads do about 25 per second, so more would outlast client timeouts."""
 
 PASSWORDS_WRONG_FREE = 5
 """Consecutive wrong passwords allowed without backoff, to tolerate typos."""

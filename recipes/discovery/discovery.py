@@ -230,9 +230,7 @@ class Discovery(Openable):
         return self
 
     def on_change(self, listener: Listener) -> Listener:
-        """Register ``listener(change)`` to run on the event loop for each change. Usable as a decorator; must not
-        block.
-        """
+        """Register ``listener(change)`` to run on the event loop on changes. Usable as a decorator; must not block."""
         self._listeners.append(check_function("listener", listener))
         return listener
 
