@@ -1,8 +1,7 @@
 """All server limits, each with the reason for its value.
 
 Every queue, buffer, retry and request is bounded, and the bounds live here so that operators can find them. Names end
-with their unit. Values that operators can change are the defaults of ``kvserver.config``.
-"""
+with their unit. Values that operators can change are the defaults of ``kvserver.config``."""
 
 from __future__ import annotations
 
@@ -23,16 +22,14 @@ TXN_OPERATIONS_MAX = 128
 
 WAL_SEGMENT_BYTES = 64 * 1024 * 1024
 """Size of a preallocated WAL segment, capped at an eighth of the quota. A snapshot is due once the WAL has grown by one
-segment and by the size of the last snapshot.
-"""
+segment and by the size of the last snapshot."""
 
 LOG_BOUND_BYTES_MIN = 1024 * 1024
 """Lower bound on the WAL segment size and the in-memory log limit, regardless of the quota."""
 
 WAL_ZERO_AHEAD_BYTES = 256 * 1024
 """Zero-fill written past the end of the WAL with a batch. Overwriting a block needs no journal commit, which cuts the
-median 20 KB sync from 260 to 140 us. A larger value only slows the batch that writes the zeros.
-"""
+median 20 KB sync from 260 to 140 us. A larger value only slows the batch that writes the zeros."""
 
 WAL_FRAME_BYTES_MAX = 64 * 1024 * 1024
 """Maximum raw size of a WAL frame or record. Bounds memory when reading the WAL; larger batches are split."""
@@ -45,16 +42,14 @@ REQUEST_BYTES_CONFIGURABLE_MAX = 32 * 1024 * 1024
 
 WAL_COMPRESS_BYTES_MIN = 512
 """Smaller records are stored uncompressed, since compressing them saves no disk block. Must not exceed one sector
-(512): a raw payload must never contain a full sector of zeros. See ``kvserver.storage.segment``.
-"""
+(512): a raw payload must never contain a full sector of zeros. See ``kvserver.storage.segment``."""
 
 WAL_READ_BYTES = 1024 * 1024
 """Read size when scanning the WAL."""
 
 SNAPSHOT_CHUNK_BYTES_MAX = 64 * 1024 * 1024
 """Maximum chunk size in a snapshot file, which bounds the memory needed to read or write any snapshot. Most chunks are
-256 KiB. The largest hold one value of the maximum configurable request size, or two million leases.
-"""
+256 KiB. The largest hold one value of the maximum configurable request size, or two million leases."""
 
 SNAPSHOT_SYNC_BYTES = 8 * 1024 * 1024
 """A snapshot is synced after this many dirty bytes, so that one large flush does not delay WAL syncs."""
@@ -70,14 +65,12 @@ SNAPSHOTS_KEPT = 2
 
 WIRE_MESSAGE_BYTES_MAX = REQUEST_BYTES_MAX + 512 * 1024
 """Maximum received gRPC message size: the maximum request plus etcd's overhead allowance. A slightly oversized request
-gets "request is too large"; a huge one is rejected before it is buffered.
-"""
+gets "request is too large"; a huge one is rejected before it is buffered."""
 
 WIRE_STREAMS_MAX = 32_768
 """Maximum concurrent streams per connection. An open watch costs 2.3 kB, so one peer can pin about 75 MB. As in etcd,
 the limit is not advertised, because a client that knows it would queue calls behind its watches forever. Excess streams
-are refused, and clients retry or report that. ``--max-concurrent-streams`` sets and advertises a different limit.
-"""
+are refused, and clients retry or report that. ``--max-concurrent-streams`` sets and advertises a different limit."""
 
 WIRE_HEADER_LIST_BYTES_MAX = 64 * 1024
 """Maximum decoded header list size; auth tokens are its largest part. Larger requests are reset."""
@@ -85,8 +78,7 @@ WIRE_HEADER_LIST_BYTES_MAX = 64 * 1024
 WIRE_HEADER_BLOCK_BYTES_MAX = 256 * 1024
 """Maximum header block, encoded or decoded, that is still fully decoded for a request that will be reset, because
 skipping would corrupt the HPACK table. That takes at most a third of a second. Anything larger is treated as an HPACK
-bomb and closes the connection.
-"""
+bomb and closes the connection."""
 
 WIRE_CONTINUATIONS_MAX = 64
 """CONTINUATION frames per header block. 16 suffice; 64 allows fragmentation but stops a flood (CVE-2024-27316)."""
@@ -95,8 +87,7 @@ WIRE_RESET_BURST = 2000
 WIRE_RESETS_PER_SECOND = 1000
 """Rate limit on stream resets that a peer sends or provokes (rapid reset, CVE-2023-44487, CVE-2025-8671). The burst
 lets two rounds of a connection's deadlines expire together. The rate costs less than ordinary calls; attacks send tens
-of thousands per second.
-"""
+of thousands per second."""
 
 WIRE_SETTINGS_BURST = 100
 WIRE_SETTINGS_PER_SECOND = 10
@@ -114,8 +105,7 @@ WIRE_PING_STRIKES_MAX = 2
 WIRE_KEEPALIVE_INTERVAL_SECONDS = 7200.0
 WIRE_KEEPALIVE_TIMEOUT_SECONDS = 20.0
 """The server pings an idle connection after the interval and closes it if nothing arrives within the timeout: etcd's
-``--grpc-keepalive-interval`` and ``--grpc-keepalive-timeout``.
-"""
+``--grpc-keepalive-interval`` and ``--grpc-keepalive-timeout``."""
 
 WIRE_HANDSHAKE_SECONDS = 10.0
 """Timeout for the client's preface and SETTINGS. Bounds how long a silent connection holds a descriptor."""
@@ -128,8 +118,7 @@ WIRE_IDLE_FRAMES_PER_WORK = 10
 """Budget for frames that carry no work (WINDOW_UPDATE, PRIORITY, empty DATA, unknown types, resets of closed streams,
 server pings): a base amount, plus credit for each opened stream and each DATA frame in either direction. Clients send
 two or three window updates per message, and grpc-go's server one ping per request. One-byte window updates, ping floods
-and empty-frame floods (CVE-2019-9511, -9512, -9518) exhaust it. One frame per second is always allowed.
-"""
+and empty-frame floods (CVE-2019-9511, -9512, -9518) exhaust it. One frame per second is always allowed."""
 
 WIRE_STREAM_WINDOW_BYTES = 1024 * 1024
 """Receive window of a stream. A maximum-size request needs one WINDOW_UPDATE."""
@@ -145,8 +134,7 @@ WIRE_QUEUED_BYTES_MAX = 128 * 1024 * 1024
 
 WIRE_STALL_SECONDS = 60.0
 """A connection is closed if more than twice the high-water mark is queued and the peer reads nothing for this long.
-Otherwise the peer could pin that memory indefinitely.
-"""
+Otherwise the peer could pin that memory indefinitely."""
 
 WIRE_STREAM_HIGH_WATER_BYTES = 1024 * 1024
 WIRE_STREAM_LOW_WATER_BYTES = 256 * 1024
@@ -316,13 +304,11 @@ SNAPSHOT_CATCHUP_ENTRIES = 5000
 
 SNAPSHOT_SMALL_BYTES = 1_048_576
 """A snapshot is due after ``--snapshot-count`` entries, once the WAL has also grown by the last snapshot's size minus
-this amount. Snapshots then cost at most about as much as the WAL, and small ones are never postponed.
-"""
+this amount. Snapshots then cost at most about as much as the WAL, and small ones are never postponed."""
 
 SNAPSHOT_STATE_SHARE = 4
 """The WAL must also grow by 1/N of the state's size, however well the snapshot compressed, because a snapshot costs
-time per key. Otherwise the time to fill a store would grow much faster than its size.
-"""
+time per key. Otherwise the time to fill a store would grow much faster than its size."""
 
 INLINE_WRITE_SECONDS_MAX = 0.001
 """WAL writes run on the event loop only while they average less than this, so a slow disk does not block requests."""
@@ -378,13 +364,11 @@ STATE_RETRY_TICKS = 10
 
 RAFT_KEPT_BYTES_MAX = 256 * 1024 * 1024
 """Maximum size of the applied entries kept for slow followers. With large values, --snapshot-catchup-entries alone
-would allow gigabytes. Also capped at the quota and at 1/16 of the memory budget.
-"""
+would allow gigabytes. Also capped at the quota and at 1/16 of the memory budget."""
 
 RAFT_CATCHUP_BYTES_MAX = 512 * 1024 * 1024
 """Memory for entries retained while a follower receives a snapshot: a minute of heavy writes. A slower follower
-restarts with a newer snapshot. Also capped at 8 times the quota and at 1/8 of the memory budget.
-"""
+restarts with a newer snapshot. Also capped at 8 times the quota and at 1/8 of the memory budget."""
 
 RAFT_PENDING_READS_MAX = 4096
 """Maximum read index requests at the leader. Members batch their reads, so this far exceeds members times retries."""
@@ -461,8 +445,7 @@ PEER_REFUSED_SECONDS = 5.0
 PEER_PING_SECONDS = 1.0
 PEER_PINGS_LOST_MAX = 5
 """A connection is closed after this many consecutive unanswered pings. A dead path must not swallow messages for the
-minutes that TCP takes, but a briefly stalled peer may keep its connections.
-"""
+minutes that TCP takes, but a briefly stalled peer may keep its connections."""
 
 BOOTSTRAP_PROBE_SECONDS_MAX = 1.0
 """How long a member of a new cluster probes for running peers. They either respond promptly or are not up yet."""
@@ -488,8 +471,7 @@ STUCK_ELECTION_TIMEOUTS = 3
 
 REMOVED_ELECTION_TIMEOUTS = 5
 """A removed member exits when a peer confirms the removal, or after this many election timeouts. That gives peers that
-missed the change time to request its vote and learn of it.
-"""
+missed the change time to request its vote and learn of it."""
 
 RECENT_FORWARD_TICKS = 2
 """A member that forwarded a request within this many ticks is notified of commits immediately."""
@@ -505,8 +487,7 @@ SHUTDOWN_GRACE_SECONDS = 2.0
 
 SHUTDOWN_LINGER_SECONDS = 0.5
 """How long an idle connection stays open at shutdown. A request may be in transit or the last response unread; closing
-would lose it and leave the client unsure whether its write committed.
-"""
+would lose it and leave the client unsure whether its write committed."""
 
 SHUTDOWN_POLL_SECONDS = 0.01
 """How often a stopping server checks whether its clients have disconnected."""
@@ -540,13 +521,11 @@ WATCH_FLUSH_MATCHES_MAX = 1000
 
 WATCH_SYNC_MATCHES = 10_000
 """Maximum records plus (record, watcher group) matches in one catch-up batch before other watchers get a turn. Each
-counts once more per KiB of the record.
-"""
+counts once more per KiB of the record."""
 
 WATCH_RESPONSE_BYTES_MAX = 512 * 1024
 """Maximum size of a watch response that spans several revisions. It keeps assembly fast and stays below gRPC's default
-4 MiB limit. A single revision is split only for watchers that request fragments.
-"""
+4 MiB limit. A single revision is split only for watchers that request fragments."""
 
 WATCH_SYNC_WATCHERS = 2048
 """Number of unsynced watchers that catch up in one batch, sharing a single read of the history."""
@@ -565,8 +544,7 @@ LEASE_CHECKPOINT_FIRST_SHARE = 0.4
 LEASE_CHECKPOINT_NEXT_SHARE = 0.1
 LEASE_CHECKPOINT_SECONDS = 300.0
 """A lease is checkpointed once the first share of its TTL has passed without renewal, then after each further share of
-the remainder, and at least at etcd's interval. Clients renew after a third of the TTL.
-"""
+the remainder, and at least at etcd's interval. Clients renew after a third of the TTL."""
 
 LEASE_CHECKPOINTS_AT_SHUTDOWN_MAX = 50_000
 """Leases that a stopping leader checkpoints, the oldest first: 50 ms of work. The others keep their last checkpoint."""
@@ -628,8 +606,7 @@ HEALING_SPARES_MAX = 8
 
 USERS_WAIT_SECONDS = 3.0
 """How long a user change waits for the members to agree on a version, which takes under a second after bootstrap.
-Shorter than the 5 s client timeout, so that clients see the reason.
-"""
+Shorter than the 5 s client timeout, so that clients see the reason."""
 
 TOKENS_MAX = 100_000
 """Maximum stored auth tokens, about 200 bytes each. The least recently used are evicted first."""
@@ -660,8 +637,7 @@ SLOW_REQUEST_SECONDS = 0.3
 
 REVISION_TIMES_MAX = 240_000
 """Maximum entries in the revision time index, one per second with writes (5 MB). When it is full, the oldest quarter is
-thinned to one per hour, and two days stay exact.
-"""
+thinned to one per hour, and two days stay exact."""
 
 REVISION_TIME_CONFIRM_SECONDS_MAX = 0.5
 """A revision gets no timestamp if the leader took longer than this to confirm it, since it may be stale."""
