@@ -344,7 +344,7 @@ async def test_each_news_waits_its_own_moment_for_entries() -> None:
     async with cluster() as (one, two):
         news = Message(MessageType.APPEND, 2, 1, 1, 5, 1, commit=5)
         one.network.send_soon([news])
-        one.network._send_news()  # the time of earlier news is over, which went along with entries
+        one.network._send_commit_updates()  # the time of earlier news is over, which went along with entries
         one.network.send([Message(MessageType.HEARTBEAT, 2, 1, 1)])
         await eventually(lambda: len(two.messages) == 2)
         assert [message.type for message in two.messages] == [MessageType.HEARTBEAT, MessageType.APPEND]
