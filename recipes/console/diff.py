@@ -29,7 +29,7 @@ class Line:
 
 
 def compare(old: str, new: str) -> list[Line]:
-    r"""Return a diff with context lines, or an empty list if the texts are equal.
+    """Return a diff with context lines, or an empty list if the texts are equal.
 
     >>> [line.sign + line.text for line in compare("a\\nb\\nc", "a\\nB\\nc")]
     [' a', '-b', '+B', ' c']
