@@ -253,8 +253,8 @@ def test_a_backup_is_read_and_compared_unless_it_is_damaged(folder: Folder, tmp_
     assert offline.kvctl(f"snapshot diff {old} @ --to {new}") == difference
     data = old.read_bytes()
     for cause, spoiled in {
-        "damaged": data.replace(b"precious", b"spurious"),
-        "cut short": data[:-99],
+        "corrupt": data.replace(b"precious", b"spurious"),
+        "truncated": data[:-99],
         "empty": b"",
     }.items():
         old.write_bytes(spoiled)
