@@ -42,6 +42,14 @@ test-quick: $(VENV)/.dev ## the inner loop: no processes, simulations or propert
 test-old-etcd: $(VENV)/.dev ## the main recipes on etcd 3.5.1; part of make test
 	TESTS_ETCD=3.5.1 $(PYTEST) -k etcd $(OLD_ETCD_TESTS)
 
+TESTS ?= tests
+
+coverage: $(VENV)/.dev ## the 30 modules with the lowest test coverage: make coverage TESTS=tests/recipes/locks
+	$(BIN)/python -m coverage erase
+	-$(BIN)/python -m coverage run -m pytest -q -n 4 --dist loadfile $(TESTS)
+	$(BIN)/python -m coverage combine -q
+	$(BIN)/python -m coverage report --sort=cover --skip-empty | sed -n '1,32p;$$p'
+
 MINIMUM := .venv-minimum
 
 $(MINIMUM)/.ready: pyproject.toml tests/minimum.py | $(BIN)/python
@@ -130,4 +138,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-quick test-old-etcd test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-kubernetes test-stateful-set test-compose test-guides lint docs pages bench-recipes bench-dns bench sim proto proxies faces
+.PHONY: venv demo test test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-kubernetes test-stateful-set test-compose test-guides lint docs pages bench-recipes bench-dns bench sim proto proxies faces

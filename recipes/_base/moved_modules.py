@@ -153,7 +153,7 @@ MOVED: dict[str, str] = {
     "recipes.sync.hot": "recipes.sync.config.hot_config",
     "recipes.sync.idsequence": "recipes.sync.primitives.id_sequence",
     "recipes.sync.job": "recipes.sync.jobs.queue.job",
-    "recipes.sync.jobs": "recipes.sync.jobs.queue.consumer",
+    "recipes.sync.jobs": "recipes.sync",
     "recipes.sync.latch": "recipes.sync.primitives.latch",
     "recipes.sync.lifecycle": "recipes.sync._base.lifecycle",
     "recipes.sync.lock": "recipes.sync.locks.lock",
@@ -165,7 +165,7 @@ MOVED: dict[str, str] = {
     "recipes.sync.ratelimiter": "recipes.sync.primitives.rate_limiter.rate_limiter",
     "recipes.sync.reader": "recipes.sync.config.reader",
     "recipes.sync.registration": "recipes.sync.discovery.registration",
-    "recipes.sync.registry": "recipes.sync.discovery.registry",
+    "recipes.sync.registry": "recipes.sync",
     "recipes.sync.rwlock": "recipes.sync.locks.rwlock",
     "recipes.sync.semaphore": "recipes.sync.locks.semaphore",
     "recipes.sync.session": "recipes.sync.client.session",
@@ -179,7 +179,7 @@ MOVED: dict[str, str] = {
     "recipes.work": "recipes.jobs.work.work",
     "recipes.work.results": "recipes.jobs.work.results",
 }
-"""Released import path to current module."""
+"""Released import path to current module; to the exporting package where a module was split."""
 
 
 def forward_moved(package: str) -> Callable[[str], object]:
