@@ -62,7 +62,7 @@ class Costs:
         monkeypatch.setattr(WatchHub, "_receive_events", count_events)
         monkeypatch.setattr(Contender, "_sleep", count_sleeper)
         for name in (
-            "_parts.contender.POLL_SECONDS",
+            "locks.contender.POLL_SECONDS",
             "client.watch.LEARN_SECONDS",
             "client.spare_leases.IDLE_SECONDS",
             "client.spare_leases.AGE_SECONDS_MAX",
