@@ -64,8 +64,8 @@ class Costs:
         for name in (
             "locks.contender.POLL_SECONDS",
             "client.watch.LEARN_SECONDS",
-            "client.spare_leases.IDLE_SECONDS",
-            "client.spare_leases.AGE_SECONDS_MAX",
+            "client.lease_reuse.IDLE_SECONDS",
+            "client.lease_reuse.AGE_SECONDS_MAX",
         ):
             monkeypatch.setattr(f"recipes.{name}", 600)
 
