@@ -470,7 +470,7 @@ class Partitioner(Openable):
         """Leave the group. Partitions still in use are lost, and other members take over immediately. Idempotent.
 
         If the cluster is unreachable, this returns after the client's timeout, or soon after cancellation, and
-        continues in the background. Any remaining keys expire with the TTL.
+        continues in the background. Remaining keys expire with the TTL.
         """
         if not self._closing:
             self._closing = True

@@ -156,5 +156,6 @@ async def test_without_http_the_own_clock_counts_with_one_warning(
             shift(HOUR + 10)
             assert await error_of(kv, HOUR + 10) < 0.05
             shift(HOUR)
-    warnings = [one for one in caplog.records if (one.name, one.levelno) == (server_clock.__name__, logging.WARNING)]
+    name = server_clock.logger.name
+    warnings = [one for one in caplog.records if (one.name, one.levelno) == (name, logging.WARNING)]
     assert ["this machine's clock" in record.getMessage() for record in warnings] == [True]
