@@ -41,6 +41,9 @@ SERIALIZERS = {
 SERIALIZES_ITSELF = frozenset({"ConfigStore"})
 """Classes that serialize models in the document's format instead of JSON, through ``call_user_code``."""
 
+REEXPORTED = frozenset({("recipes.discovery.registry", "Registration"), ("recipes.jobs.queue.consumer", "Job")})
+"""Proxies that earlier releases defined in these modules, and that must stay importable from them."""
+
 HELD_VARIABLE = ("recipes.locks.acquirable", "H")
 """The only type variable that ranges over proxies. Its bound is asynchronous, so the bridge has an unbounded copy."""
 
@@ -425,7 +428,8 @@ class ModuleWriter:
         types += [f"from {module} import {name}" for module, name in sorted(self.types - self.runtime)]
         for module, name in sorted(self.proxies):
             if module != self.name:
-                imports = runtime if (module, name) in self.parents else types
+                is_needed = (module, name) in self.parents or (self.name, name) in REEXPORTED
+                imports = runtime if is_needed else types
                 imports.append(f"from {twin_module(module)} import {name}")
         types = [line for line in types if "builtins" not in line]
         return "\n".join(

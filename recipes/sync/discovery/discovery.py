@@ -152,9 +152,7 @@ class Discovery(Openable):
         )
 
     def on_change(self, listener: Callable[[InstanceChange], object]) -> Callable[[InstanceChange], object]:
-        """Register ``listener(change)`` to run on the event loop for each change. Usable as a decorator; must not
-        block.
-        """
+        """Register ``listener(change)`` to run on the event loop on changes. Usable as a decorator; must not block."""
         call(self._inner.on_change, as_listener(listener))
         return listener
 

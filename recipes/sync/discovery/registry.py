@@ -8,6 +8,7 @@ from recipes._base.instance import Status
 from recipes.discovery import registry as source
 from recipes.discovery.health_check import CHECK_FAILURES
 from recipes.sync.bridge import BlockingProxy, as_handler, call, inner_client
+from recipes.sync.discovery.registration import Registration
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -18,7 +19,6 @@ if TYPE_CHECKING:
     from recipes.formats import Format, FormatName
     from recipes.sync.client.client import Client
     from recipes.sync.discovery.discovery import Discovery
-    from recipes.sync.discovery.registration import Registration
 
 
 class Registry(BlockingProxy):

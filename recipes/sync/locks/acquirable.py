@@ -42,7 +42,7 @@ class Acquirable(BlockingProxy, Generic[H]):
         """Acquire, waiting in FIFO order.
 
         Args:
-            blocking: If False or 0, do not wait, and return None if unavailable, like :meth:`try_acquire`. Any other
+            blocking: If False or 0, do not wait, and return None if unavailable, like :meth:`try_acquire`. Another
                 number is treated as ``timeout``.
             timeout: Seconds to wait, including outages. None waits forever, except that the client's timeout limits the
                 first contact with the cluster. The constructor's timeout applies only to ``with``.

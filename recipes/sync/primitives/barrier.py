@@ -42,8 +42,7 @@ class Barrier(BlockingProxy):
         """Hold the barrier, so that waiters block.
 
         Args:
-            lease: A lease or session that releases the barrier when it expires. By default the barrier is held until
-                :meth:`release`.
+            lease: A lease or session that releases the barrier when it expires. By default only :meth:`release` does.
             timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Returns:

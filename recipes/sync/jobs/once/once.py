@@ -67,9 +67,7 @@ class Once(BlockingProxy):
 
     @property
     def held(self) -> HeldLock | None:
-        """The lock held while the operation runs, which provides ``guard()``. None if another process ran the
-        operation.
-        """
+        """The lock held while the operation runs, which provides ``guard()``. None if another process ran it."""
         return cast("HeldLock | None", self._wrap(call(lambda: self._inner.held)))
 
     @property

@@ -7,12 +7,11 @@ from typing import TYPE_CHECKING, cast
 from recipes.jobs.queue import consumer as source
 from recipes.sync._base.lifecycle import Openable
 from recipes.sync.bridge import advance, run
+from recipes.sync.jobs.queue.job import Job
 
 if TYPE_CHECKING:
     from datetime import timedelta
     from typing import Self
-
-    from recipes.sync.jobs.queue.job import Job
 
 
 class Consumer(Openable):
@@ -69,7 +68,6 @@ class Consumer(Openable):
     def close(self) -> None:
         """Close the session, which immediately releases unsettled jobs to other consumers. Idempotent.
 
-        If the cluster is unreachable, this returns within the client's timeout, and the jobs are released after the
-        TTL.
+        If the cluster is unreachable, this returns within the client's timeout; the claims expire with the TTL.
         """
         run(self._inner.close())

@@ -90,8 +90,7 @@ class Queue(BlockingProxy):
     ) -> str:
         """Enqueue an item and return its id.
 
-        If the response is lost, the put is retried without creating a duplicate, even if the item was already
-        processed.
+        If the response is lost, the put is retried without creating a duplicate, even if the item has finished.
 
         Args:
             value: The payload. A pydantic model, dataclass, dict or list is stored as JSON.

@@ -282,8 +282,7 @@ class Worker(Openable):
     def close(self) -> None:
         """Leave the pool, which immediately releases unfinished jobs. Completes even if the caller is cancelled.
 
-        If the cluster is unreachable, this returns within the client's timeout, and the jobs are released after the
-        TTL.
+        If the cluster is unreachable, this returns within the client's timeout; the claims expire with the TTL.
         """
         run(self._inner.close())
 

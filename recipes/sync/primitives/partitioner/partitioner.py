@@ -179,8 +179,7 @@ class Partitioner(Openable):
         """Join the group. Cancellation-safe.
 
         Args:
-            timeout: Seconds to wait, including for an unreachable cluster. By default, requests use the client's
-                timeout.
+            timeout: Seconds to wait, including for an unreachable cluster. By default, the client's timeout applies.
 
         Raises:
             TimeoutError: the group was not joined within the timeout.
@@ -193,6 +192,6 @@ class Partitioner(Openable):
         """Leave the group. Partitions still in use are lost, and other members take over immediately. Idempotent.
 
         If the cluster is unreachable, this returns after the client's timeout, or soon after cancellation, and
-        continues in the background. Any remaining keys expire with the TTL.
+        continues in the background. Remaining keys expire with the TTL.
         """
         run(self._inner.close())

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 class RateLimiter(Openable):
     """Limits the combined call rate of all processes that use the same name.
 
-    Any interval allows at most ``rate`` calls per second, plus ``burst``, plus one call per process. Busy processes get
+    An interval allows at most ``rate`` calls per second, plus ``burst``, plus one call per process. Busy processes get
     the capacity that idle ones leave. A process joins when opened or on its first call, and starts earning tokens half
     a second later, so open it at startup if the first :meth:`try_acquire` must succeed.
 
