@@ -180,7 +180,7 @@ async def test_a_blocking_worker_refuses_async_and_leaves_a_hung_thread(
         worker, put, dead_letters = runner(sync, kv, kind)
         put("hangs")
         for function in (hangs, partial(hangs), AsyncCallable(), generator, None):
-            with pytest.raises(TypeError, match=r"use a plain def|generator function"):
+            with pytest.raises(TypeError, match=r"use a plain def|pass (a|the) function"):
                 worker.run(function)
 
         def handler(item: object) -> None:
