@@ -14,6 +14,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextvars import Context
 from typing import Self, cast
 
 from kvserver.errors import Code
@@ -496,7 +497,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         if self._deadline_timer is not None:
             self._deadline_timer.cancel()
         self._next_deadline = deadline
-        self._deadline_timer = self._loop.call_at(deadline, self._expire)
+        self._deadline_timer = self._loop.call_at(deadline, self._expire, context=Context())
 
     def _expire(self) -> None:
         self._deadline_timer = None

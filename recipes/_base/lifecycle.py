@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
+from contextvars import Context
 from datetime import timedelta
 from types import TracebackType
-from typing import ParamSpec, Self, TypeVar
+from typing import Any, ParamSpec, Self, TypeVar
 
 from recipes._base.arguments import TimeLimit
 
@@ -150,6 +151,15 @@ class Condition:
         """Raise ``error`` in all current and future waiters."""
         self.error = error
         self.notify_all()
+
+
+def start_detached(work: Coroutine[Any, Any, T], *, name: str | None = None) -> asyncio.Task[T]:
+    """Start a task in an empty context. For work that outlives the call that starts it, or serves other callers too.
+
+    Such a task would otherwise log the request id of its first caller, join that caller's trace and keep its objects
+    alive. Timers and done callbacks of this kind pass ``context=Context()`` for the same reason.
+    """
+    return asyncio.get_running_loop().create_task(work, name=name, context=Context())
 
 
 async def first_of(*steps: Awaitable[object]) -> None:

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kvserver.proto import kv_pb2
+from recipes._base.lifecycle import start_detached
 from recipes.client.forking import keep, register_after_fork
 from recipes.client.key_ranges import to_bytes, to_text
 
@@ -82,7 +83,7 @@ class FileCache:
         """Schedule a write of the state."""
         self._waiting = dict(state)
         if self._task is None or self._task.done():
-            self._task = asyncio.get_running_loop().create_task(self._write_waiting())
+            self._task = start_detached(self._write_waiting())
 
     async def close(self) -> None:
         """Wait until the last saved state is on disk."""

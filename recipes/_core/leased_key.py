@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Sequence
+from contextvars import Context
 from typing import TypeAlias
 
 from kvserver.proto import kv_pb2, rpc_pb2
+from recipes._base.lifecycle import start_detached
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import fence
 from recipes.client.key_ranges import to_bytes
@@ -86,7 +88,9 @@ class LeasedKey:
     def _follow(self, revision: int) -> None:
         """Watch for a deletion after ``revision``, at which the key exists."""
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(FOLLOW_AFTER_SECONDS, self._watch, revision)
+            self._timer = asyncio.get_running_loop().call_later(
+                FOLLOW_AFTER_SECONDS, self._watch, revision, context=Context()
+            )
 
     def _watch(self, revision: int) -> None:
         watches = self._client._core.watches
@@ -119,7 +123,7 @@ class LeasedKey:
         if error is None:
             self._own_key_gone()
         elif isinstance(error, CompactedError) and self._checking is None:
-            self._checking = asyncio.get_running_loop().create_task(self._check_own_key())
+            self._checking = start_detached(self._check_own_key())
 
     async def _check_own_key(self) -> None:
         """Read the key and restart its watch, which failed because of a compaction."""

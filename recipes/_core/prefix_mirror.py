@@ -21,6 +21,7 @@ from dataclasses import dataclass
 
 from kvserver.proto import kv_pb2
 from kvserver.proto.conventions import prefix_end
+from recipes._base.lifecycle import start_detached
 from recipes._core.file_cache import Snapshot, State
 from recipes.client.client import Client
 from recipes.client.forking import keep, notice_fork, register_after_fork
@@ -190,7 +191,7 @@ class Mirror(WatchSink):
 
     def relist(self, delay: float = 0.0) -> None:
         """Relist in the background after ``delay`` seconds, with retries. Only for a mirror that has no watch."""
-        self._relisting = asyncio.get_running_loop().create_task(self._relist(delay))
+        self._relisting = start_detached(self._relist(delay))
 
     def cancel_recheck(self) -> None:
         """Cancel the pending post-outage listing. The next watch resumption schedules another."""
@@ -257,7 +258,7 @@ class Mirror(WatchSink):
 
     def _recheck_soon(self) -> None:
         if self._rechecking is None and not self._closed:
-            self._rechecking = asyncio.get_running_loop().create_task(self._recheck())
+            self._rechecking = start_detached(self._recheck())
 
     async def _recheck(self) -> None:
         """Relist once after an outage.

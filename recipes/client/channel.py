@@ -33,7 +33,7 @@ from recipes._base.error_classification import (
     needs_failover,
     needs_new_token,
 )
-from recipes._base.lifecycle import result_of
+from recipes._base.lifecycle import result_of, start_detached
 from recipes.client.background import background_loop, on_background_thread
 from recipes.client.connection_pool import Pool
 from recipes.client.endpoints import Endpoint
@@ -374,7 +374,7 @@ class Channel:
             if connection is not None and not connection.closed:
                 return connection
             if self._connecting is None or self._connecting.done():  # it may have been cancelled before it began
-                self._connecting = asyncio.ensure_future(self._connect())
+                self._connecting = start_detached(self._connect())
                 self._connecting.add_done_callback(_mark_retrieved)
             task = self._connecting
             remaining = deadline - time.monotonic()
@@ -476,7 +476,7 @@ class Channel:
     async def _renew_token(self, connection: GrpcConnection) -> None:
         """Get a new token; concurrent callers share one request."""
         if self._authenticating is None or self._authenticating.done():
-            self._authenticating = asyncio.ensure_future(self._authenticate_again(connection))
+            self._authenticating = start_detached(self._authenticate_again(connection))
             self._authenticating.add_done_callback(_mark_retrieved)
         await result_of(self._authenticating)
 

@@ -20,6 +20,7 @@ import ssl
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from contextvars import Context
 
 from kvserver.wire.client import GrpcConnection, GrpcError
 from recipes.client.endpoints import Endpoint
@@ -219,7 +220,7 @@ class Pool:
     def _spare(self, connection: GrpcConnection) -> None:
         """Keep an unused connection open until its calls in flight have finished."""
         self._spares.add(connection)
-        asyncio.get_running_loop().call_later(SPARE_SECONDS, self._retire, connection)
+        asyncio.get_running_loop().call_later(SPARE_SECONDS, self._retire, connection, context=Context())
 
     def _retire(self, connection: GrpcConnection) -> None:
         if connection not in self._spares:

@@ -19,6 +19,7 @@ import logging
 import random
 from collections import deque
 from collections.abc import Callable
+from contextvars import Context
 from typing import TYPE_CHECKING, ParamSpec
 
 from kvserver.errors import Code
@@ -140,7 +141,7 @@ class KeepaliveHub:
 
     def _call(self, function: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         try:
-            self._loop.call_soon_threadsafe(lambda: function(*args, **kwargs))
+            self._loop.call_soon_threadsafe(lambda: function(*args, **kwargs), context=Context())
         except RuntimeError:  # the loop is closed: its leases expire
             logger.debug("keepalive: the loop is closed")
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict, deque
+from contextvars import Context
 from typing import NamedTuple
 
 from recipes.client.background import lease_loop
@@ -60,7 +61,7 @@ class SpareLeases:
             self._by_ttl[ttl].append(Spare(keeper, granted_at, present))
             if not self._sweeping:
                 self._sweeping = True
-                lease_loop().call_soon_threadsafe(self._sweep_later)
+                lease_loop().call_soon_threadsafe(self._sweep_later, context=Context())
         return True
 
     def revoke(self, idle_seconds: float = 0.0) -> None:

@@ -30,6 +30,7 @@ from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.wire.errors import GrpcError
 from recipes._base.error_classification import needs_new_token
+from recipes._base.lifecycle import start_detached
 from recipes.client.forking import keep, notice_fork, register_after_fork
 from recipes.client.retry import backoff_seconds
 from recipes.client.store_identity import StoreIdentity
@@ -244,7 +245,7 @@ class WatchHub:
         if self._stream is not None:
             self._send_create(self._stream, subscription)
         elif self._task is None or self._task.done():  # it may have been cancelled before it began
-            self._task = asyncio.get_running_loop().create_task(self._run(), name="recipes-watch")
+            self._task = start_detached(self._run(), name="recipes-watch")
 
     def _send_create(self, stream: ClientStream, subscription: Subscription) -> None:
         if self._one_at_a_time and self._creating:
@@ -305,7 +306,7 @@ class WatchHub:
                 except ClientError as error:
                     self._fail_all(error)
                     return
-                learning = asyncio.get_running_loop().create_task(self._learn_record(), name="recipes-watch")
+                learning = start_detached(self._learn_record(), name="recipes-watch")
                 retryable = False
                 try:
                     if self._was_interrupted:
@@ -434,7 +435,7 @@ class WatchHub:
         subscription.created = True
         subscription._refused = False
         if watch_id != asked and subscription.next_revision:
-            task = asyncio.get_running_loop().create_task(self._check_history(subscription))
+            task = start_detached(self._check_history(subscription))
             self._checking.add(task)
             task.add_done_callback(self._checking.discard)
         if watch_id == asked:  # the proxy echoes the requested revision, not the store's

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Generic, TypeAlias
 
 from recipes._base.callables import called_by, check_function, perform, run_in_background
+from recipes._base.lifecycle import start_detached
 from recipes.client.background import call_user_code
 from recipes.client.forking import keep
 from recipes.config.binding import Model
@@ -48,7 +49,7 @@ class Callbacks(Generic[Model]):
 
     def start(self) -> None:
         """Start the task that runs the callbacks."""
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        self._task = start_detached(self._run())
 
     def forget(self) -> None:
         """Drop the parent's task in a forked child."""

@@ -22,6 +22,7 @@ import logging
 import random
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from contextvars import Context
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -30,7 +31,7 @@ from typing import Generic, Literal, Self
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import duration
 from recipes._base.callables import call_listener
-from recipes._base.lifecycle import Condition, Openable
+from recipes._base.lifecycle import Condition, Openable, start_detached
 from recipes._core.file_cache import FileCache, Snapshot, State
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.background import call_user_code
@@ -139,7 +140,7 @@ class Reloader(Openable, Generic[Model]):
 
     def _resume(self) -> None:
         self._start_tasks()
-        self._catching_up = asyncio.get_running_loop().create_task(self._catch_up())
+        self._catching_up = start_detached(self._catch_up())
 
     # mirror callbacks
 
@@ -153,7 +154,7 @@ class Reloader(Openable, Generic[Model]):
         gone = max((change.revision for change in changes if change.new is None), default=0)
         if gone > self._mirror.revision:
             if self._catching_up is None:
-                self._catching_up = asyncio.get_running_loop().create_task(self._catch_up())
+                self._catching_up = start_detached(self._catch_up())
             return
         self._apply_soon()
 
@@ -188,7 +189,7 @@ class Reloader(Openable, Generic[Model]):
         if self._burst_since is None:
             self._burst_since = loop.time()
         delay = min(self._debounce, max(0.0, self._burst_since + self._debounce_max - loop.time()))
-        self._timer = loop.call_later(delay, self._start_applying)
+        self._timer = loop.call_later(delay, self._start_applying, context=Context())
 
     # applying
 
@@ -196,7 +197,7 @@ class Reloader(Openable, Generic[Model]):
         self._timer = self._burst_since = None
         self._is_outdated = True
         if self._applying is None or self._applying.done():
-            self._applying = asyncio.get_running_loop().create_task(self._apply_until_current())
+            self._applying = start_detached(self._apply_until_current())
 
     async def _apply_until_current(self) -> None:
         while self._is_outdated and self._catching_up is None:
@@ -216,7 +217,7 @@ class Reloader(Openable, Generic[Model]):
                 raise
             self._reject_document(error)
             if self._started_offline and revision:
-                self._tasks.append(asyncio.get_running_loop().create_task(self._refresh_fallback(error)))
+                self._tasks.append(start_detached(self._refresh_fallback(error)))
         if revision and staged is None:
             self._started_offline = False
         self._condition.notify_all()
@@ -427,7 +428,7 @@ class Reloader(Openable, Generic[Model]):
             raise
         self._start_tasks()
         if self._is_outdated:
-            self._catching_up = asyncio.get_running_loop().create_task(self._catch_up())
+            self._catching_up = start_detached(self._catch_up())
         return self
 
     async def _start(self, mirror: Mirror, cached: Snapshot | None) -> Snapshot | None:
@@ -445,9 +446,8 @@ class Reloader(Openable, Generic[Model]):
         return cached
 
     def _start_tasks(self) -> None:
-        loop = asyncio.get_running_loop()
         self._callbacks.start()
-        self._tasks = [loop.create_task(run) for run in (self._resync_loop(), self._reports.run(self._fits))]
+        self._tasks = [start_detached(run) for run in (self._resync_loop(), self._reports.run(self._fits))]
 
     async def close(self) -> None:
         """Stop watching. ``current`` keeps its last value. Closing completes even if cancelled."""

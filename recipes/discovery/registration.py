@@ -33,7 +33,7 @@ from typing import Self
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import TimeLimit
 from recipes._base.instance import Instance, Status
-from recipes._base.lifecycle import Condition, Openable
+from recipes._base.lifecycle import Condition, Openable, start_detached
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.forking import Origin, keep, register_after_fork
@@ -392,10 +392,9 @@ class Registration(Openable):
         except BaseException:
             await self._end()
             raise
-        loop = asyncio.get_running_loop()
-        self._task = loop.create_task(self._reconcile(), name=f"recipes-register {self._instance}")
+        self._task = start_detached(self._reconcile(), name=f"recipes-register {self._instance}")
         if self._check is not None:
-            self._checking = loop.create_task(self._check.run())
+            self._checking = start_detached(self._check.run())
 
     def __await__(self) -> Generator[object, None, Self]:
         """Support ``await registry.register(...)`` as a shorthand for :meth:`open`."""

@@ -6,7 +6,6 @@ ownership, timeouts, reentrancy, and cancelling the ``async with`` body on loss.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -15,7 +14,7 @@ from typing import Generic, Literal, TypedDict, TypeVar, overload
 from weakref import WeakSet
 
 from recipes._base.arguments import TimeLimit, check_timeout, default_owner
-from recipes._base.lifecycle import any_thread
+from recipes._base.lifecycle import any_thread, start_detached
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
 from recipes.client.key_ranges import to_text
@@ -241,7 +240,7 @@ class Acquirable(Generic[H]):
             # Lost but never released: allow a retry loop to acquire again.
             self._holdings.remove(mine)
             mine.held._dismiss()
-            ending = asyncio.get_running_loop().create_task(mine.acquisition.leave(), name="recipes-closing a lost one")
+            ending = start_detached(mine.acquisition.leave(), name="recipes-closing a lost one")
             self._client._core.unfinished.adopt(ending)
             mine = None
         in_use = f"this {type(self).__name__} object for {self._what} is in use"

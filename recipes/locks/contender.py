@@ -33,7 +33,7 @@ from typing import Any, TypeVar
 
 from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import prefix_end
-from recipes._base.lifecycle import result_of
+from recipes._base.lifecycle import result_of, start_detached
 from recipes._core.leased_key import LeasedKey, WakeSink
 from recipes._core.wait_until import POLL_SECONDS
 from recipes.client.client import Client
@@ -491,7 +491,7 @@ class Contender(LeasedKey):
                 await attempts.backoff(error)
             else:
                 if self._unknown:
-                    late = asyncio.get_running_loop().create_task(self._remove_late(result.revision))
+                    late = start_detached(self._remove_late(result.revision))
                     self._client._core.unfinished.adopt(late, idle=True)
                 return existed or result.succeeded
         return existed

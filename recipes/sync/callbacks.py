@@ -15,6 +15,7 @@ import queue
 import threading
 from collections import deque
 from collections.abc import Callable
+from contextvars import Context
 
 from recipes._base.callables import perform_blocking
 from recipes.client.forking import after_fork_in_child
@@ -66,7 +67,8 @@ class ListenerPool:
                 if self._free < 0 and self._threads < THREADS_MAX:
                     self._threads += 1
                     self._free += 1
-                    threading.Thread(target=self._serve, name="recipes-callbacks", daemon=True).start()
+                    thread = threading.Thread(target=self._serve, name="recipes-callbacks", daemon=True)
+                    Context().run(thread.start)  # since Python 3.14, threads may inherit the context
                 self._executors.put(executor)
             executor._calls.append(args)
 

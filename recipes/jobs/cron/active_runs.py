@@ -23,6 +23,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from recipes._base.lifecycle import start_detached
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
 from recipes.client.lease_clock import now
@@ -312,7 +313,7 @@ class ActiveRuns:
         for run in runs:
             if not self._take_back(run).session.lost.is_set():
                 logger.warning("job %r at %s was left unfinished and will be retried", self._job, run.time)
-                self._client._core.unfinished.adopt(asyncio.create_task(run.session.close(), name="recipes-closing"))
+                self._client._core.unfinished.adopt(start_detached(run.session.close(), name="recipes-closing"))
 
     def forget(self, name: str) -> None:
         """Reset in a forked child: the runs belong to the parent."""

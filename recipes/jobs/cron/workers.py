@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 
 from recipes._base.arguments import plain_name, unique_owner
+from recipes._base.lifecycle import start_detached
 from recipes._core.deletion import delete_unless_in_use
 from recipes.client.client import Client
 from recipes.client.retry import Retry, is_transient
@@ -26,7 +27,7 @@ logger = logging.getLogger("recipes.cron.workers")
 @asynccontextmanager
 async def registered(client: Client, job: str, ttl: int) -> AsyncIterator[None]:
     """Register this process as a worker of a job for the duration of the body, in the background."""
-    task = asyncio.create_task(_stay_registered(client, job, ttl), name="recipes-cron-worker")
+    task = start_detached(_stay_registered(client, job, ttl), name="recipes-cron-worker")
     try:
         yield
     finally:

@@ -13,6 +13,7 @@ import asyncio
 import logging
 import random
 
+from recipes._base.lifecycle import start_detached
 from recipes.client.session import Session
 from recipes.client.txn import CreateRevision, Delete
 from recipes.client.types import KeyValue
@@ -52,7 +53,7 @@ class IdleConsumers:
         """Join the list and wait to reach its head."""
         if await place.enter():
             return
-        checks = asyncio.create_task(self._check_first(session.lease_id), name="recipes-line-check")
+        checks = start_detached(self._check_first(session.lease_id), name="recipes-line-check")
         try:
             await place.wait_until_first()
         finally:

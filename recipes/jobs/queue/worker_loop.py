@@ -14,9 +14,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextvars import Context
 from typing import Any
 
 from kvserver.errors import Code
+from recipes._base.lifecycle import start_detached
 from recipes._core.crash_isolation import POLL_SECONDS, Suspect, is_isolating, worker_loop
 from recipes._core.handler_runner import drain_jobs, handle_one
 from recipes.client.cancellation import opening
@@ -216,7 +218,7 @@ class WorkerLoop:
         source.awake = False
         if not source.in_line:
             source.in_line = True
-            waiter = asyncio.create_task(self._wait(source, session, pause), name="recipes-in-line")
+            waiter = start_detached(self._wait(source, session, pause), name="recipes-in-line")
             self._waiters.add(waiter)
             waiter.add_done_callback(self._waiters.discard)
 
@@ -337,7 +339,7 @@ class WorkerLoop:
         if (left := self._finished_at + ACK_WAIT_SECONDS - now()) <= 0:
             self._send_alone(self._finished)
         elif self._finished:
-            self._timer = asyncio.get_running_loop().call_later(left, self._send_overdue)
+            self._timer = asyncio.get_running_loop().call_later(left, self._send_overdue, context=Context())
 
     def _send_alone(self, jobs: list[Job], doubt: OutcomeUnknownError | None = None) -> None:
         """Acknowledge each job in its own task, and clear the list."""

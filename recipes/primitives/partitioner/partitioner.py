@@ -32,7 +32,7 @@ from typing import Self
 
 from recipes._base.arguments import TimeLimit, duration, plain_name, unique_owner, whole_number
 from recipes._base.callables import check_function
-from recipes._base.lifecycle import Condition, Openable
+from recipes._base.lifecycle import Condition, Openable, start_detached
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
@@ -295,7 +295,7 @@ class Partitioner(Openable):
             if number not in wanted:
                 self._revoke(partition)
         for number in sorted(wanted - self._claiming.keys() - self._owned.keys()):
-            task = asyncio.get_running_loop().create_task(self._claim(number, self._session))
+            task = start_detached(self._claim(number, self._session))
             self._claiming[number] = task
             task.add_done_callback(partial(self._claimed, number))
 
@@ -306,7 +306,7 @@ class Partitioner(Openable):
             self._drop(partition)
 
     def _drop(self, partition: Partition) -> None:
-        task = asyncio.get_running_loop().create_task(partition.release())
+        task = start_detached(partition.release())
         self._dropping.add(task)
         task.add_done_callback(self._dropping.discard)
 
@@ -441,7 +441,7 @@ class Partitioner(Openable):
         self._origin = Origin()
         async with TimeLimit(timeout, lambda time: f"group {self.name!r} was not joined in {time}"):
             await opening(self._client, self._open(patient=timeout is not None), lambda _: self._undo_open())
-        self._task = asyncio.get_running_loop().create_task(self._keep(), name=f"recipes-partitioner {self.name}")
+        self._task = start_detached(self._keep(), name=f"recipes-partitioner {self.name}")
         return self
 
     async def _open(self, *, patient: bool) -> None:

@@ -17,7 +17,7 @@ from typing import Self
 
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import TimeLimit, number, plain_name, unique_owner, whole_number
-from recipes._base.lifecycle import Condition, Openable
+from recipes._base.lifecycle import Condition, Openable, start_detached
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
@@ -293,7 +293,7 @@ class RateLimiter(Openable):
                 except BaseException:
                     await shielded(self._leave())
                     raise
-                self._task = asyncio.get_running_loop().create_task(self._register(), name=f"recipes-limit {self.name}")
+                self._task = start_detached(self._register(), name=f"recipes-limit {self.name}")
         return self
 
     async def close(self) -> None:

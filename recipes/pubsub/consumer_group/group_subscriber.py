@@ -23,13 +23,14 @@ import logging
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextvars import Context
 from datetime import timedelta
 from types import TracebackType
 from typing import Self
 
 from recipes._base.arguments import TimeLimit, duration, plain_name, whole_number
 from recipes._base.callables import Handler
-from recipes._base.lifecycle import Condition, Openable
+from recipes._base.lifecycle import Condition, Openable, start_detached
 from recipes._core.crash_isolation import POLL_SECONDS, is_isolating, worker_loop
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handler_runner import Stoppable, handle
@@ -491,8 +492,8 @@ class GroupSubscriber(Openable):
         self._origin = Origin()
         await opening(self._client, self._join(), lambda _: self._partitioner.close())
         self._replay = True  # if the store is reset, all its messages are newer than this
-        self._task = asyncio.get_running_loop().create_task(self._run(), name=f"recipes-consume {self._base}")
-        self._task.add_done_callback(self._ended)
+        self._task = start_detached(self._run(), name=f"recipes-consume {self._base}")
+        self._task.add_done_callback(self._ended, context=Context())
 
     async def _join(self) -> None:
         await self._find_begin()

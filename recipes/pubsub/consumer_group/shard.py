@@ -12,10 +12,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from contextvars import Context
 from dataclasses import dataclass
 
 from recipes._base.callables import DRAINED
-from recipes._base.lifecycle import Condition
+from recipes._base.lifecycle import Condition, start_detached
 from recipes._base.serialization import to_value
 from recipes._core.crash_isolation import POLL_SECONDS, Suspect
 from recipes._core.redelivery import is_too_large, retry_seconds
@@ -168,7 +169,9 @@ class Shard:
         self._check(message)
         if self._backlog.failed(message, reason, final=final):
             pause = min(retry_seconds(self._settings.retry_delay(), self._backlog.tries(message)), RETRY_SECONDS_MAX)
-            asyncio.get_running_loop().call_later(pause if delay is None else delay, self._retry, message)
+            asyncio.get_running_loop().call_later(
+                pause if delay is None else delay, self._retry, message, context=Context()
+            )
         self._has_changed()
 
     def _retry(self, message: Message) -> None:
@@ -288,7 +291,7 @@ class Shard:
         self.is_working = False
         self._over = True
         if self._ending is None:
-            self._ending = asyncio.get_running_loop().create_task(self._end())
+            self._ending = start_detached(self._end())
         try:
             await asyncio.wait({self._ending})
         except asyncio.CancelledError as error:
