@@ -10,7 +10,7 @@ from recipes.client.auth import Access, Permission
 from recipes.client.key_ranges import to_bytes
 from recipes.config.keys import REFUSED, SCHEMA, STAGED
 from recipes.discovery.keys import SERVICES
-from recipes.jobs.cron.keys import CRON_WORKERS, LAST_RUN, OPEN_RUNS, RUN_CLAIMS, RUNS
+from recipes.jobs.cron.keys import BEAT_ENTRIES, CRON_WORKERS, LAST_RUN, OPEN_RUNS, RUN_CLAIMS, RUNS
 from recipes.jobs.once.keys import ONCE
 from recipes.jobs.queue.keys import queue_base
 from recipes.jobs.work.keys import POOLS, inboxes_range, results_prefix
@@ -38,6 +38,7 @@ RECIPES: dict[str, tuple[tuple[Access, str], ...]] = {
         (ALL, pattern)
         for pattern in (RUNS + "{}/", LAST_RUN + "{}", OPEN_RUNS + "{}/", RUN_CLAIMS + "{}/", CRON_WORKERS + "{}/")
     ),
+    "celery-beat": ((ALL, BEAT_ENTRIES + "{}/"),),
     "queue": ((ALL, queue_base("{}")),),
     "work": tuple(
         (ALL, pattern) for pattern in (queue_base("{}"), inboxes_range("{}")[0], POOLS + "{}/", results_prefix("{}"))

@@ -63,9 +63,9 @@ under that prefix. 'kvctl role get' shows the granted permissions.
 $ kvctl role grant-recipe app lock jobs/
 $ kvctl role grant-recipe app queue mail
 
-Recipes: barrier, cache, config, config-editor, counter, cron, discovery, doublebarrier,
-election, group, latch, lock, once, partitioner, queue, ratelimiter, rwlock, semaphore,
-service, topic, work."""
+Recipes: barrier, cache, celery-beat, config, config-editor, counter, cron, discovery,
+doublebarrier, election, group, latch, lock, once, partitioner, queue, ratelimiter, rwlock,
+semaphore, service, topic, work."""
 
 
 def grant_recipe() -> Command:

@@ -12,6 +12,9 @@ LAST_RUN = "fires.last/"
 CRON_WORKERS = "fires.workers/"
 """``<root><job>/<worker>``: one key per running worker."""
 
+BEAT_ENTRIES = "beats/"
+"""``<root><application>/<entry>``: the last run of an entry of Celery beat."""
+
 _TIME = r"\d{4}-\d\d-\d\dT[\d:]{8}Z"
 
 CRON_PATTERNS = {RUNS: rf"/(?P<runs>{_TIME})", RUN_CLAIMS: rf"/(?P<claims>{_TIME})"}

@@ -202,8 +202,24 @@ async def test_it_runs_with_these_permissions_alone(
         await use(kv, root)
 
 
+@pytest.mark.asyncio
+async def test_celery_beat_runs_with_its_permissions_alone(guarded: NodeProcess) -> None:
+    app = pytest.importorskip("celery").Celery("shop", broker="memory://", set_as_current=False)
+    app.conf.beat_schedule = {"poll": {"task": "poll", "schedule": 60}}
+    scheduler = importlib.import_module("recipes.integrations.celery").Scheduler(app)
+    async with as_user(guarded, permissions.permissions("celery-beat", "shop")) as kv:
+        await kv.put("beats/shop/removed", '{"last_run": "2020-01-01T00:00:00Z", "next_run": "2020-01-02T00:00:00Z"}')
+        scheduler._client = Client(guarded.endpoint, user=kv._core.config.user, password="pw", timeout=SECONDS_MAX)
+        try:
+            await asyncio.to_thread(scheduler.tick)
+        finally:
+            await asyncio.to_thread(scheduler.close)
+        assert await kv.get("beats/shop/poll")
+        assert not await kv.get("beats/shop/removed")
+
+
 def test_every_recipe_is_tried() -> None:
-    tried = {recipe for recipe, _, _ in EXAMPLES}
+    tried = {recipe for recipe, _, _ in EXAMPLES} | {"celery-beat"}
     rest = {"topic", "cron", "work", "service", "discovery", "cache", "config", "config-editor", "ratelimiter"}
     assert tried | rest == permissions.RECIPES.keys()
 

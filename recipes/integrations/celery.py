@@ -1,0 +1,198 @@
+"""A Celery beat scheduler without a leader: ``beat_scheduler = "recipes.integrations.celery:Scheduler"``.
+
+Every beat process checks every entry. The entry's last run is stored in the cluster, and the process whose
+compare-and-swap advances it sends the task. So a run is sent at most once; it is lost if that process dies, or the
+broker fails, between the two steps. Nothing is sent while the cluster is unreachable. Afterwards each overdue entry is
+sent once, as after a restart of Celery's own scheduler.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import time
+from collections.abc import Coroutine
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from typing import Any, TypeVar
+
+from pydantic import AwareDatetime, BaseModel, ValidationError
+
+from recipes._base.arguments import plain_name
+from recipes.client.background import background_loop
+from recipes.client.client import Client
+from recipes.client.server_clock import clock_of
+from recipes.client.txn import Delete, ModRevision, Put
+from recipes.client.types import KeyValue
+from recipes.errors import ClientError, is_transient
+from recipes.jobs.cron.keys import BEAT_ENTRIES
+
+try:
+    from celery import beat, schedules
+except ModuleNotFoundError as missing:
+    raise ModuleNotFoundError("the beat scheduler needs Celery: pip install celery, or the extra [celery]") from missing
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+RETRY_SECONDS = 1.0
+"""The delay between attempts while the cluster is unreachable."""
+
+ABANDONED_AFTER = timedelta(hours=1)
+"""How long an unknown entry must be overdue to be deleted. Until then a process with another schedule may own it."""
+
+
+class _Record(BaseModel):
+    """What is stored for an entry. ``claim`` lets a process recognize its write after a lost response."""
+
+    last_run: AwareDatetime
+    next_run: AwareDatetime
+    claim: str = ""
+
+
+class Scheduler(beat.Scheduler):  # type: ignore[misc]
+    """Sends each run of ``beat_schedule`` at most once, however many beat processes run.
+
+    It connects as ``Client.from_env()`` does, and uses the cluster's time if the local clock is wrong. Processes share
+    their entries if these Celery settings are equal: ``recipes_beat_name``, which defaults to the application's name,
+    and ``recipes_beat_namespace``, a prefix for the keys.
+    """
+
+    def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:
+        name = plain_name("beat schedule", app.conf.get("recipes_beat_name") or app.main or "celery")
+        self._prefix = f"{BEAT_ENTRIES}{name}/"
+        self._client = Client.from_env(namespace=app.conf.get("recipes_beat_namespace") or "")  # connects on first use
+        self._id = secrets.token_hex(8)
+        self._started: datetime | None = None
+        self._unconfirmed: dict[str, str] = {}  # by entry: a claim whose response was lost
+        self._check_at: dict[str, float] = {}
+        self._prune_at = 0.0
+        self._is_failing = False
+        super().__init__(app, *args, **kwargs)
+
+    def setup_schedule(self) -> None:
+        """Load the entries. The base class's order of these steps would drop ``celery.backend_cleanup``."""
+        self.merge_inplace(self.app.conf.beat_schedule)
+        self.install_default_entries(self.schedule)
+
+    def tick(self) -> float:
+        """Send the entries that are due, and return the seconds until the next check.
+
+        Celery's heap is not used: it is ordered by the local clock and local runs, and in Celery 5.4 an entry that
+        another process has sent stays on top and blocks the rest.
+
+        Raises:
+            ClientError: The cluster rejected a request permanently, such as for a missing permission.
+        """
+        try:
+            for name, entry in list(self.schedule.items()):
+                if self._check_at.get(name, 0.0) <= time.monotonic():
+                    self._check(entry)
+            if self._prune_at <= time.monotonic():
+                self._prune()
+                self._prune_at = time.monotonic() + ABANDONED_AFTER.total_seconds()
+        except ClientError as error:
+            if not is_transient(error):
+                raise
+            if not self._is_failing:
+                logger.warning("beat sends nothing until the cluster accepts its requests: %s", error)
+            self._is_failing = True
+            return RETRY_SECONDS
+        self._is_failing = False
+        next_check = min([self._prune_at, *(self._check_at.get(name, 0.0) for name in self.schedule)])
+        return float(min(max(next_check - time.monotonic(), 0.0), self.max_interval))
+
+    def _check(self, entry: beat.ScheduleEntry) -> None:
+        producer = self.producer  # connect first, so that a process without a broker claims nothing
+        began = time.monotonic()
+        try:
+            is_due, seconds = self.is_due(entry)
+        except ClientError:
+            raise
+        except Exception:  # a custom schedule must not stop the other entries
+            logger.exception("beat cannot calculate the next run of %r", entry.name)
+            is_due, seconds = False, None
+        self._check_at[entry.name] = began + min(self.max_interval if seconds is None else seconds, self.max_interval)
+        if is_due:
+            self.apply_entry(entry, producer=producer)
+
+    def is_due(self, entry: beat.ScheduleEntry) -> tuple[bool, float | None]:
+        """Claim the entry if it is due. Return whether this process must send it, and the seconds to the next check."""
+        stored = _run(self._client.get(self._prefix + entry.name))
+        cluster_time = _run(self._cluster_time()).astimezone(self.app.timezone)
+        own_clock = entry.schedule.nowfun
+        entry.schedule.nowfun = own_clock or (lambda: cluster_time)
+        try:
+            return self._claim_if_due(entry, stored)
+        finally:
+            entry.schedule.nowfun = own_clock
+
+    def _claim_if_due(self, entry: beat.ScheduleEntry, stored: KeyValue | None) -> tuple[bool, float | None]:
+        key, schedule = self._prefix + entry.name, entry.schedule
+        now = schedule.maybe_make_aware(schedule.now())
+        self._started = self._started or now
+        record = None if stored is None else _parse(stored)
+        if record is not None:
+            last_run = record.last_run
+            if record.next_run > self._started and isinstance(schedule, schedules.crontab | schedules.solar):
+                last_run = max(last_run, self._started)  # nothing was missed, so a changed schedule has no catch-up
+            entry.last_run_at = last_run.astimezone(now.tzinfo)
+            is_due, seconds = entry.is_due()
+            if not is_due:
+                is_own = self._unconfirmed.get(entry.name) == record.claim
+                if is_own:
+                    del self._unconfirmed[entry.name]
+                return is_own, seconds
+
+        # Either the entry is due, or it is new and gets a start time that all processes share.
+        revision = 0 if stored is None else stored.mod_revision
+        seconds = schedule.is_due(now)[1]
+        claim = "" if record is None else f"{self._id}-{revision}"
+        update = _Record(last_run=now, next_run=now + timedelta(seconds=seconds or 0), claim=claim)
+        if claim:
+            self._unconfirmed[entry.name] = claim
+        if not _run(self._client.txn(when=[ModRevision(key) == revision], then=[Put(key, update.model_dump_json())])):
+            return False, 0.0  # read the winner's record, which may be from an earlier attempt of this process
+        self._unconfirmed.pop(entry.name, None)
+        return bool(claim), seconds
+
+    async def _cluster_time(self) -> datetime:
+        clock = clock_of(self._client)
+        await clock.servers_reached()
+        return datetime.fromtimestamp(await clock.time(), UTC)
+
+    def _prune(self) -> None:
+        """Delete the records of entries that were renamed or removed."""
+        found = _run(self._client.range(self._prefix, prefix=True))
+        now = _run(self._cluster_time())
+        for stored in found:
+            if stored.key.removeprefix(self._prefix) in self.schedule:
+                continue
+            record = _parse(stored)
+            if record is None or now - record.next_run > ABANDONED_AFTER:
+                _run(self._client.txn(when=[ModRevision(stored.key) == stored.mod_revision], then=[Delete(stored.key)]))
+
+    def close(self) -> None:
+        """Close the connections to the broker and the cluster."""
+        try:
+            super().close()
+        finally:
+            _run(self._client.close())
+
+    @property
+    def info(self) -> str:
+        """The scheduler's line in beat's startup banner."""
+        return f"    . keys -> {self._client.namespace.decode(errors='replace')}{self._prefix}"
+
+
+def _parse(stored: KeyValue) -> _Record | None:
+    with suppress(ValidationError):
+        return _Record.model_validate_json(stored.value)
+    logger.warning("beat is discarding the unreadable record %r", stored.key)
+    return None
+
+
+def _run(call: Coroutine[Any, Any, T]) -> T:
+    return asyncio.run_coroutine_threadsafe(call, background_loop()).result()
