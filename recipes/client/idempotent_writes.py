@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any, TypeVar
@@ -26,6 +26,7 @@ from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.retry import Retry, is_outage
 from recipes.client.txn import Compare, CreateRevision, Get, Operation
+from recipes.client.types import RangeResult
 from recipes.errors import (
     NO_SPACE_TEXT,
     ClientError,
@@ -77,6 +78,7 @@ async def commit_once(
     when: Sequence[Compare] = (),
     timeout: float | timedelta | None = None,
     id: str = "",
+    variants: str = "",
     verify: Callable[[], Awaitable[int | None]] | None = None,
 ) -> int | None:
     """Run a txn that creates ``marker`` at most once, retrying if the response is lost.
@@ -85,6 +87,7 @@ async def commit_once(
         marker: A unique key; ``then`` must put it.
         timeout: Seconds to keep retrying. Defaults to the client's timeout.
         id: The idempotency key with which the caller can retry, for the error.
+        variants: Another key that counts as the marker, together with the keys below it after a slash.
         verify: Required if ``marker`` may be deleted while ``when`` stays true. Called after each lost response, before
             the retry. Returns a revision if the txn was applied and None if it is safe to retry. Raises
             ``CompactedError`` if that can no longer be determined.
@@ -100,28 +103,32 @@ async def commit_once(
     retry: Retry | None = None
     doubt: ClientError | None = None
     unverified = False
+    markers = [Get(marker, keys_only=True)]
+    if variants:
+        markers = [Get(variants, keys_only=True), Get(f"{variants}/", prefix=True, keys_only=True)]
+    absent = [CreateRevision(read.key, prefix=read.prefix) == 0 for read in markers]
     while True:
         try:
             if unverified and verify is not None and (revision := await verify()) is not None:
                 return revision
             unverified = False
-            result = await client.txn(
-                when=[CreateRevision(marker) == 0, *when],
-                then=then,
-                otherwise=[Get(marker, keys_only=True)],
-                timeout=seconds_until(deadline),
-            )
+            result = await client.txn([*absent, *when], then, markers, timeout=seconds_until(deadline))
         except ClientError as error:
             if isinstance(error, OutcomeUnknownError):
                 doubt, unverified = error, True
             elif error.message == NO_SPACE_TEXT:
                 try:
-                    done = await client.range(marker, keys_only=True, timeout=seconds_until(deadline))
+                    done = [  # a full store may reject even read-only txns
+                        await client.range(
+                            read.key, prefix=read.prefix, keys_only=True, timeout=seconds_until(deadline)
+                        )
+                        for read in markers
+                    ]
                 except ClientError:
                     doubt = doubt or error
                 else:
-                    if done.first is not None:
-                        return done.first.create_revision
+                    if (revision := _created_at(done)) is not None:
+                        return revision
             if doubt is None:
                 raise
             if is_outage(error):
@@ -132,8 +139,11 @@ async def commit_once(
             raise _unknown(doubt, id, error) from error
         if result.succeeded:
             return result.revision
-        earlier = result.range(0).first
-        return None if earlier is None else earlier.create_revision
+        return _created_at(map(result.range, range(len(markers))))
+
+
+def _created_at(reads: Iterable[RangeResult]) -> int | None:
+    return next((item.create_revision for found in reads for item in found), None)
 
 
 def seconds_until(deadline: float) -> float:

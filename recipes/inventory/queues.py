@@ -133,6 +133,6 @@ async def dead_letters(client: Client, queue: str, after: str = "") -> tuple[lis
     letters, last = [], ""
     for place, item in enumerate(page):
         last, tries = item.key.removeprefix(dead), Tries.decode(records.range(place).first)
-        letter = QueueItem(id_in(last), item.value, int(last.partition("/")[0]), tries.count, tries.error)
+        letter = QueueItem._of(id_in(last), item.value, int(last.partition("/")[0]), tries)
         letters.append((letter, tries.dead_at))
     return letters, last if page.more else ""

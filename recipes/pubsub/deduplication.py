@@ -44,13 +44,16 @@ async def recent_revision(client: Client, key: str, timeout: float | timedelta |
 async def published_at(client: Client, keys: TopicKeys, key: str, since: int, deadline: float) -> int | None:
     """Return the offset of the message with this key, or None if it was not published after revision ``since``.
 
+    The key has no metadata, and matches a message with any.
+
     Raises:
         CompactedError: the message may have been deleted, and the history is compacted.
         ClientError: a request was rejected, or the cluster was unreachable until ``deadline``.
     """
     reads = [Get(key, keys_only=True), Get(keys.floor), Get(keys.buckets, prefix=True, keys_only=True)]
+    reads.append(Get(f"{key}/", prefix=True, keys_only=True))
     found = await client.txn(then=reads, timeout=seconds_until(deadline))
-    if (message := found.range(0).first) is not None:
+    if (message := found.range(0).first or found.range(3).first) is not None:
         return message.mod_revision
     gone = keys.gone(found.range(1).first, found.range(2))
     if gone <= since:
@@ -62,7 +65,7 @@ async def published_at(client: Client, keys: TopicKeys, key: str, since: int, de
         ):
             while True:  # ``gone`` is the offset of a message, so an event ends this
                 event = await events.next()
-                if any(one.key == key for one in (event, *events.rest(event.revision))):
+                if any(f"{one.key}/".startswith(f"{key}/") for one in (event, *events.rest(event.revision))):
                     return event.revision
                 if event.revision >= gone:
                     return None

@@ -40,7 +40,7 @@ TOPIC_PATTERNS = {
 }
 """By root: matches what follows ``<root><topic>``."""
 
-TOPIC_BOOKKEEPING = rf"{TOPICS}[^/]+/[0-9a-f]{{8}}[^/]+-\d{{2,3}}\Z|" + "|".join(
+TOPIC_BOOKKEEPING = rf"{TOPICS}[^/]+/[0-9a-f]{{8}}[^/]+-\d{{2,3}}(?:/@[^/]+)?\Z|" + "|".join(
     root.replace(".", r"\.") for root in (FLOORS, BUCKETS, CONSUMER_GROUPS, DEAD_LETTERS, DEAD_VALUES, REVIVED)
 )
 """Matches the keys that a topic trims, moves or overwrites in normal operation."""

@@ -154,7 +154,7 @@ class Retention:
         stored, seen = await self._read_policy()
         segments = [segment for segment in stored.segments if segment[0] < seen]  # the rest predate a store reset
         async for message in Subscriber(self._client, self._keys, after=segments[-1][0] if segments else 0)._stored():
-            size = len(message.value)
+            size = len(message.value) + len(message._metadata)
             if segments and (segments[-1][1] < self._check_bytes or segments[-1][0] == message.offset):
                 size += segments.pop()[1]
             segments.append((message.offset, size))

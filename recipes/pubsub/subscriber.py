@@ -11,16 +11,18 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 from collections import deque
 from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass
-from datetime import timedelta
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, NoReturn, Self, overload
 
 from recipes._base.arguments import TimeLimit
 from recipes._base.callables import check_function, perform
 from recipes._base.lifecycle import Reader
 from recipes._base.serialization import Model, parse_model
+from recipes._core.metadata import STAMP_PATTERN, headers_in, key_in, time_in
 from recipes.client.client import Client
 from recipes.client.forking import Origin
 from recipes.client.retry import Retry
@@ -41,6 +43,8 @@ PAGE_MESSAGES_FIRST = 16
 PAGE_BYTES = 4 * 1024 * 1024
 """Target page size, estimated from the messages of the previous page."""
 
+_GENERATED_ID = re.compile(rf"[0-9a-f]{{24}}({STAMP_PATTERN})-\d\d")
+
 
 @dataclass(frozen=True, slots=True)
 class Message:
@@ -57,6 +61,41 @@ class Message:
     id: str
     offset: int
     value: bytes
+    _metadata: str = field(default="", repr=False, compare=False)
+
+    @classmethod
+    def _of(cls, topic: str, name: str, offset: int, value: bytes) -> Message:
+        """Return the message stored under a :attr:`_name`."""
+        message_id, _, metadata = name.partition("/")
+        return cls(topic, message_id, offset, value, metadata)
+
+    @property
+    def _name(self) -> str:
+        """The end of the message's key, also as a dead letter. Earlier releases take all of it for the id."""
+        return f"{self.id}/{self._metadata}" if self._metadata else self.id
+
+    @property
+    def _stamp(self) -> str:
+        found = _GENERATED_ID.fullmatch(self.id)
+        return self._metadata if found is None else found[1]
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """A copy of the headers that the message was published with."""
+        return headers_in(self._metadata)
+
+    @property
+    def published_at(self) -> datetime | None:
+        """When the message was published, in UTC on the publisher's clock.
+
+        None if a release before 0.4.0 published it, or if it has a custom id and no ``headers`` argument was passed.
+        """
+        return time_in(self._stamp)
+
+    @property
+    def key(self) -> str | None:
+        """The ordering key. None if it has none, if it exceeds 256 bytes URL-encoded, or as :attr:`published_at`."""
+        return key_in(self._stamp)
 
     @property
     def text(self) -> str:
@@ -98,14 +137,14 @@ class Resync:
 
         def __getattr__(self, name: str) -> NoReturn:
             hint = ""
-            if name in Message.__slots__ or name in ("text", "json"):
+            if name in Message.__slots__ or name in ("text", "json", "headers", "key", "published_at"):
                 hint = ": messages were lost here; to receive only messages, iterate over subscriber.messages()"
             raise AttributeError(f"'Resync' object has no attribute {name!r}{hint}")
 
 
 def to_message(keys: TopicKeys, item: KeyValue) -> Message:
     """Return the message that a key stores."""
-    return Message(keys.name, item.key[len(keys.messages) :], item.mod_revision, item.value)
+    return Message._of(keys.name, item.key[len(keys.messages) :], item.mod_revision, item.value)
 
 
 class Subscriber(Reader):

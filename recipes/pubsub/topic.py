@@ -4,6 +4,7 @@ Keys, below the client's namespace:
 
 ===========================  ===================================================================================
 ``topics/<topic>/<id>``      one per message; the first 8 hexadecimal digits of the id select the shard
+``topics/<topic>/<id>/..``   the same for a message with headers: :mod:`recipes._core.metadata`
 ``topics.floor/<topic>``     the highest offset that was trimmed
 ``topics.buckets/<topic>/``  time buckets, and the retention limits as ``policy/live``
 ``topics.groups/<topic>/``   consumer group offsets: :mod:`recipes.pubsub.consumer_group.group_subscriber`
@@ -21,8 +22,9 @@ up. So a message has a size limit, and the oldest messages are deleted when the 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from hashlib import blake2b
@@ -30,6 +32,7 @@ from hashlib import blake2b
 from recipes._base.arguments import duration, in_seconds, plain_name, whole_number
 from recipes._base.serialization import Storable, to_value
 from recipes._core.deletion import delete_unless_in_use
+from recipes._core.metadata import encode_metadata, stamp
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import commit_once
 from recipes.client.lease_clock import now
@@ -57,6 +60,23 @@ DELETED_GROUPS = 100
 
 ID_BYTES = 8
 """Random bytes in a message's id."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Batch:
+    """The messages of one publish.
+
+    Attributes:
+        id: The idempotency key.
+        marker: The key of the first message, without its metadata.
+        messages: The payloads by key.
+        size: The bytes of the payloads and the metadata.
+    """
+
+    id: str
+    marker: str
+    messages: dict[str, bytes]
+    size: int
 
 
 class Topic:
@@ -108,6 +128,7 @@ class Topic:
         *,
         key: str | None = None,
         id: str | None = None,
+        headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
         """Publish a message and return its offset.
@@ -120,13 +141,14 @@ class Topic:
             id: An idempotency key. If a message with this id is stored, its offset is returned and nothing is
                 published. Pass the id of an ``OutcomeUnknownError``, with the same ``key``, to retry that call, or your
                 own id, without slashes.
+            headers: String metadata such as a trace id, up to 4 KiB URL-encoded. Consumers read ``message.headers``.
             timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
             OutcomeUnknownError: the message may or may not have been published. Retrying with the error's ``id`` is
                 safe for as long as the topic would retain the message.
         """
-        return await self.publish_many([value], key=key, id=id, timeout=timeout)
+        return await self.publish_many([value], key=key, id=id, headers=headers, timeout=timeout)
 
     async def publish_many(
         self,
@@ -134,6 +156,7 @@ class Topic:
         *,
         key: str | None = None,
         id: str | None = None,
+        headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
         """Publish several messages atomically and in order. Return the offset that they share.
@@ -142,8 +165,35 @@ class Topic:
             values: Up to 60 payloads.
             key: The ordering key; see :meth:`publish`.
             id: An idempotency key for the whole batch; see :meth:`publish`.
+            headers: The headers of each message; see :meth:`publish`.
             timeout: Deadline in seconds. Defaults to the client's timeout.
         """
+        batch = self._batch(values, key, id, headers)
+        first, variants = next(iter(batch.messages)), "" if id is None else batch.marker
+        while True:
+            lease_id = await self._retention.bucket(timeout)
+            puts = self._puts(batch, lease_id)
+            since = await recent_revision(self._client, batch.marker, timeout)
+            seconds = self._client._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
+            verify = partial(published_at, self._client, self._keys, batch.marker, since, now() + seconds)
+            try:
+                offset = await commit_once(
+                    self._client, first, puts, timeout=seconds, id=batch.id, variants=variants, verify=verify
+                )
+            except LeaseNotFoundError:
+                if not lease_id:
+                    raise
+                self._retention.drop_bucket(lease_id)  # revoked, or this process was paused until it expired
+                continue
+            assert offset is not None, "a publication has no conditions"
+            if offset > since:  # otherwise the offset is from an earlier call with this id
+                note_revision(self._client, offset)
+            await self._retention.published(len(values), batch.size)
+            return offset
+
+    def _batch(
+        self, values: Sequence[Storable], key: str | None, id: str | None, headers: Mapping[str, str] | None
+    ) -> _Batch:
         if isinstance(values, dict):
             raise TypeError("publish_many would publish the keys of a dict: pass a list, or call publish")
         if not 0 < len(values) <= BATCH_MESSAGES_MAX:
@@ -155,28 +205,19 @@ class Topic:
                 f"{size} bytes to topic {self.name!r}: the limit is {MESSAGE_BYTES_MAX} per publish; store "
                 "large data elsewhere and publish a reference"
             )
-        id = secrets.token_hex(ID_BYTES) if id is None else plain_name("message", id)
-        unique = f"{self._keys.messages}{_hash(id if key is None else key):08x}{id}"
-        names = [f"{unique}-{place:02d}" for place in range(len(values))]
-        while True:
-            lease_id = await self._retention.bucket(timeout)
-            puts: list[Operation] = [Put(self._keys.bucket(lease_id), "")] if lease_id else []
-            puts += [Put(name, value, lease=lease_id or None) for name, value in zip(names, stored, strict=True)]
-            since = await recent_revision(self._client, names[0], timeout)
-            seconds = self._client._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
-            verify = partial(published_at, self._client, self._keys, names[0], since, now() + seconds)
-            try:
-                offset = await commit_once(self._client, names[0], puts, timeout=seconds, id=id, verify=verify)
-            except LeaseNotFoundError:
-                if not lease_id:
-                    raise
-                self._retention.drop_bucket(lease_id)  # revoked, or this process was paused until it expired
-                continue
-            assert offset is not None, "a publication has no conditions"
-            if offset > since:  # otherwise the offset is from an earlier call with this id
-                note_revision(self._client, offset)
-            await self._retention.published(len(values), size)
-            return offset
+        # A custom id alone keeps the key that earlier releases use, so that they recognise it as a duplicate.
+        metadata = encode_metadata(headers, key=key, in_id=id is None)
+        id = secrets.token_hex(ID_BYTES) + stamp(key) if id is None else plain_name("message", id)
+        unique, suffix = (
+            f"{self._keys.messages}{_hash(id if key is None else key):08x}{id}",
+            metadata and f"/{metadata}",
+        )
+        messages = {f"{unique}-{place:02d}{suffix}": value for place, value in enumerate(stored)}
+        return _Batch(id, f"{unique}-00", messages, size + len(stored) * len(metadata))
+
+    def _puts(self, batch: _Batch, lease_id: int) -> list[Operation]:
+        puts: list[Operation] = [Put(self._keys.bucket(lease_id), "")] if lease_id else []
+        return puts + [Put(name, value, lease=lease_id or None) for name, value in batch.messages.items()]
 
     def subscribe(self, *, after: int | None = None, replay: bool = False, last: int | None = None) -> Subscriber:
         """Return a subscriber. Iterate over its ``messages()``, or over the subscriber to also get ``Resync`` gaps.

@@ -14,6 +14,7 @@ from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.topics import ShardState, lost_by_group, read_topic, shards, topic_names
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter, DeadLetters
 from recipes.pubsub.keys import CONSUMER_GROUPS, TOPICS, TopicKeys
+from recipes.pubsub.subscriber import to_message
 
 LATEST = 10
 """The number of messages shown, and of dead letters per group."""
@@ -66,7 +67,7 @@ async def show(ctx: RequestContext) -> Page:
         "keys": keys,
         "groups": groups,
         "dead": {group.name: await _dead_letters(ctx, keys, group.name) for group in groups if group.dead},
-        "latest": [(item, values.brief(item.value)) for item in latest],
+        "latest": [(to_message(keys, item), values.brief(item.value)) for item in latest],
     }
     return Page("topic.html", name, details, _follows(ctx, f"{name}/"), every=5.0)
 

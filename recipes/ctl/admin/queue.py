@@ -23,7 +23,7 @@ def run(invocation: Invocation) -> None:
         counts = ("ready", "delayed", "claimed", "dead", "waiting")
         show(invocation, listed(invocation, RecipeKind.QUEUE, _queues), ("queue", *counts))
     else:
-        columns = ("id", "priority", "tries", "error", "value")
+        columns = ("id", "priority", "tries", "error", "value", "headers")
         show(invocation, listed(invocation, RecipeKind.QUEUE, lambda client: _dead(client, name), name), columns)
 
 
@@ -65,6 +65,8 @@ async def _dead(client: Client, name: str) -> list[Record]:
             "tries": item.tries,
             "error": item.error,
             "value": item.value.decode(errors="replace"),
+            "headers": {**item.headers},
+            "enqueued_at": item.enqueued_at.isoformat() if item.enqueued_at else None,
         }
         for item in await Queue(client, name).dead_letters()
     ]

@@ -38,7 +38,7 @@ def dead(invocation: Invocation) -> None:
         raise bad_args("topics dead requires a topic and a consumer group")
     name, group = invocation.words
     found = connected(invocation, lambda client: _dead(client, name, group))
-    show(invocation, found, ("id", "offset", "tries", "error", "value"))
+    show(invocation, found, ("id", "offset", "tries", "error", "value", "headers"))
 
 
 def retry(invocation: Invocation) -> None:
@@ -74,6 +74,9 @@ async def _dead(client: Client, name: str, group: str) -> list[Record]:
             "tries": letter.tries,
             "error": letter.error,
             "value": letter.message.value.decode(errors="replace"),
+            "headers": {**letter.message.headers},
+            "key": letter.message.key,
+            "published_at": letter.message.published_at.isoformat() if letter.message.published_at else None,
         }
         for letter in await Topic(client, name).consume(group).dead_letters()
     ]

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from recipes._base.arguments import whole_number
 from recipes.client.client import Client
 from recipes.ctl.core.application import connected, print_json
-from recipes.ctl.core.arguments import seconds_of
+from recipes.ctl.core.arguments import pairs_of, seconds_of
 from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_NOT_FREE, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.errors import OutcomeUnknownError, QueueFullError
@@ -20,11 +20,14 @@ def push(invocation: Invocation) -> None:
     """Enqueue an item and print its ID."""
     flags, delay = invocation.flags, seconds_of(invocation, "delay")
     name, value = _name_and_value(invocation)
+    headers = pairs_of(invocation, "header") or None
 
     async def send(client: Client) -> str:
         queue = Queue(client, name, max_items=whole_number("--max-items", flags.number("max-items"), least=0) or None)
         try:
-            return await queue.put(value, priority=flags.number("priority"), delay=delay, id=_id(invocation))
+            return await queue.put(
+                value, priority=flags.number("priority"), delay=delay, id=_id(invocation), headers=headers
+            )
         except QueueFullError as error:
             raise CommandError(EXIT_NOT_FREE, str(error)) from None
 
@@ -35,12 +38,13 @@ def publish(invocation: Invocation) -> None:
     """Publish a message, and print its offset."""
     flags, keep = invocation.flags, seconds_of(invocation, "keep")
     name, value = _name_and_value(invocation)
+    headers = pairs_of(invocation, "header") or None
 
     async def send(client: Client) -> int:
         most = whole_number("--keep-messages", flags.number("keep-messages"), least=0)
         size = whole_number("--keep-bytes", flags.number("keep-bytes"), least=0)
         topic = Topic(client, name, keep_messages=most or None, keep_bytes=size or None, keep_seconds=keep or None)
-        return await topic.publish(value, key=flags.text("ordering-key") or None, id=_id(invocation))
+        return await topic.publish(value, key=flags.text("ordering-key") or None, id=_id(invocation), headers=headers)
 
     _send_and_print(invocation, "offset", send)
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from recipes.ctl.core.commands import Command
-from recipes.ctl.core.flags import DURATION, KILL_AFTER, STOP_SIGNAL, Flag
+from recipes.ctl.core.flags import DURATION, KILL_AFTER, SLICE, STOP_SIGNAL, Flag
 
 _SECOND = 1_000_000_000
 _ID = Flag("id", "", "deduplication ID: nothing is added while an entry with this ID is stored")
+_HEADER = Flag("header", [], "headers for the consumer (name=value,...)", kind=SLICE)
 
 _RULES = """Exit code 0 acknowledges the item, and 65 dead-letters it immediately. 126 or 127 stops the
 worker without counting the attempt. Any other code schedules a retry."""
@@ -52,6 +53,7 @@ def queue_commands() -> tuple[Command, ...]:
                 Flag("priority", 100, "0 to 999; lower values are delivered first"),
                 Flag("delay", 0, "delay before the item is delivered", kind=DURATION),
                 Flag("max-items", 0, "exit with 75 if the queue has this many unfinished items; 0 for no limit"),
+                _HEADER,
                 _ID,
             ),
             bare_is_name=True,
@@ -79,6 +81,7 @@ def topic_commands() -> tuple[Command, ...]:
                 Flag("keep-messages", 100_000, "maximum number of messages to retain; 0 for no limit"),
                 Flag("keep-bytes", 0, "maximum total size of the messages to retain; 0 for no limit"),
                 Flag("keep", 0, "how long this message is retained (default: forever)", kind=DURATION),
+                _HEADER,
                 _ID,
             ),
             bare_is_name=True,

@@ -9,7 +9,7 @@ One txn acknowledges finished jobs and claims the next ones::
             else if the second one is: ...
     under contention: read which other candidates are still free
 
-For a redelivered item, a second txn counts the attempt before the job is delivered. A suspect
+For an item that is redelivered or has headers, a second txn counts the attempt before the job is delivered. A suspect
 (:mod:`recipes._core.crash_isolation`) may have to wait for its turn, and its attempt is counted only then.
 
 A txn whose response was lost is not retried: a retry would claim other items, and the original may still arrive. The
@@ -46,7 +46,7 @@ from recipes.jobs.queue.candidates import Candidates
 from recipes.jobs.queue.job import Claim, Job, QueueItem
 from recipes.jobs.queue.keys import CLAIMS, READY, TRIES, id_in, segment_end
 from recipes.jobs.queue.scan import QueueLike, QueueScanner, keys_of
-from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries
+from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries, is_generated
 
 logger = logging.getLogger("recipes.queue.claims")
 
@@ -63,6 +63,7 @@ UNIQUE_BYTES = 6
 
 _FIRST_TRY = Tries(1, running=True)
 _FIRST_TRY_RECORD = _FIRST_TRY.encode().encode()
+_BLANK_RECORD = Tries().encode().encode()
 
 
 @dataclass(slots=True)
@@ -89,9 +90,7 @@ class Claimed:
         """Return the job for this item."""
         place, tries = self.place, self.tries
         claim = Claim(session.client, queue._store.claim_key(place.id), self.token)
-        job = kind(
-            queue, claim, session, place, QueueItem(place.id, self.value, place.priority, tries.count, tries.error)
-        )
+        job = kind(queue, claim, session, place, QueueItem._of(place.id, self.value, place.priority, tries))
         job._is_suspect = self.is_suspect
         return job
 
@@ -250,9 +249,11 @@ class Claimer:
         then().request_range.key = key
         then(request_put={"key": claim, "value": name, "lease": lease})
         count = then().request_txn
-        # A record written with a ready item has no attempts; one written with a delayed item may record a failure.
-        newest = place.create_revision if place.undelayed else 0
-        count.compare.add(key=tries, target=Compare.MOD, result=Compare.LESS, mod_revision=newest + 1)
+        # Overwrite only what a put without headers leaves: no record, or a blank one that reserves a custom id.
+        if is_generated(place.id):
+            count.compare.add(key=tries, target=Compare.CREATE, create_revision=0)
+        else:
+            count.compare.add(key=tries, target=Compare.VALUE, value=_BLANK_RECORD)
         count.success.add(request_put={"key": tries, "value": _FIRST_TRY_RECORD})
         count.failure.add().request_range.key = tries
 

@@ -19,14 +19,15 @@ import logging
 import math
 import time
 from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import dataclass, replace
-from datetime import timedelta
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
 from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
 from recipes._base.serialization import Model, parse_model
+from recipes._core.metadata import headers_in, time_in, to_datetime
 from recipes._core.redelivery import is_too_large, retry_seconds
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
@@ -46,7 +47,7 @@ from recipes.errors import (
     may_have_written,
 )
 from recipes.jobs.queue.scan import QueueLike
-from recipes.jobs.queue.store import ItemPosition, Tries
+from recipes.jobs.queue.store import ItemPosition, Tries, time_ms_in
 from recipes.locks.fencing import Held
 from recipes.locks.lock_loss import LossScope
 
@@ -91,6 +92,24 @@ class QueueItem:
     priority: int
     tries: int = 0
     error: str = ""
+    _metadata: str = field(default="", repr=False, compare=False)
+
+    @classmethod
+    def _of(cls, item_id: str, value: bytes, priority: int, record: Tries) -> QueueItem:
+        return cls(item_id, value, priority, record.count, record.error, record.metadata)
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """A copy of the headers that the item was enqueued with."""
+        return headers_in(self._metadata)
+
+    @property
+    def enqueued_at(self) -> datetime | None:
+        """When the item was first enqueued, in UTC on the producer's clock.
+
+        None if a release before 0.4.0 enqueued it, or if it has a custom id and no ``headers`` argument was passed.
+        """
+        return to_datetime(time_ms) if (time_ms := time_ms_in(self.id)) else time_in(self._metadata)
 
     @property
     def text(self) -> str:
@@ -202,6 +221,18 @@ class Job(Held):
         """The attempt number, starting at 1."""
         return self.item.tries
 
+    @property
+    @any_thread
+    def headers(self) -> dict[str, str]:
+        """A copy of the headers that the item was enqueued with."""
+        return self.item.headers
+
+    @property
+    @any_thread
+    def enqueued_at(self) -> datetime | None:
+        """When the item was first enqueued; see :attr:`QueueItem.enqueued_at`."""
+        return self.item.enqueued_at
+
     async def ack(self, then: Sequence[Operation] = ()) -> int:
         """Acknowledge the job and remove it from the queue. Completes even if the caller is cancelled.
 
@@ -286,7 +317,7 @@ class Job(Held):
         Raises:
             SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
-        await self._settle(Tries(self.tries - 1, self.item.error, running=self._is_suspect), 0)
+        await self._settle(replace(self._record(self.item.error), count=self.tries - 1, running=self._is_suspect), 0)
 
     @property
     def _has_tries_left(self) -> bool:
@@ -299,7 +330,7 @@ class Job(Held):
     def _record(self, error: str) -> Tries:
         if not isinstance(error, str):
             raise TypeError(f"error={error!r}: expected a string")
-        return Tries(self.tries, error)
+        return Tries(self.tries, error, metadata=self.item._metadata)
 
     def _begin_settling(self, how: str) -> None:
         if self._settled:

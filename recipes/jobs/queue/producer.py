@@ -12,12 +12,13 @@ An item's key is only short-lived proof of the put: a consumer may finish the it
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
+from recipes._core.metadata import encode_metadata
 from recipes.client.idempotent_writes import commit_once, seconds_until
 from recipes.client.lease_clock import now
-from recipes.client.txn import CreateRevision, Get, ModRevision, Put
+from recipes.client.txn import CreateRevision, Get, ModRevision, Operation, Put, Txn
 from recipes.errors import ClientError, CompactedError, DeadlineExceededError, OutcomeUnknownError
 from recipes.jobs.queue.capacity import Capacity, Usage
 from recipes.jobs.queue.key_history import key_existed
@@ -33,6 +34,7 @@ class Enqueue:
         store: The queue.
         capacity: The queue's size limit, if any.
         id: The caller's id for the items, or the generated id of an earlier call that is being retried.
+        headers: The headers of each item.
         timeout: Deadline in seconds.
         result_key: For a worker pool, maps an item id to its result key.
     """
@@ -42,6 +44,7 @@ class Enqueue:
         store: QueueStore,
         capacity: Capacity | None,
         id: str | None,
+        headers: Mapping[str, str] | None,
         timeout: float,
         result_key: Callable[[str], str] | None = None,
     ) -> None:
@@ -51,6 +54,7 @@ class Enqueue:
         self._id = id
         self._earlier = None if id is None else Origin.of(id)
         self._is_named = id is not None and self._earlier is None
+        self._metadata = encode_metadata(headers, in_id=not self._is_named)
         self._deadline = now() + timeout
         self._result_key = result_key
         self._marker = ""  # the key that the put creates
@@ -66,16 +70,7 @@ class Enqueue:
         if origin is None:
             since, usage = await self._read(len(values))
             origin = Origin(priority, since, await store.due_ms(delay) if delay else 0)
-        name = origin.new_id() if self._id is None else self._id
-        ids = [name] if len(values) == 1 else [f"{name}-{place:02d}" for place in range(len(values))]
-        puts = [Put(store.origin_key(origin, item_id), value) for item_id, value in zip(ids, values, strict=True)]
-        self._traces = [] if self._result_key is None else [self._result_key(name)]
-        if self._is_named:  # a custom id determines the key of the attempt record, but not of the item
-            self._marker = store.tries_key(ids[0])
-            puts.append(Put(self._marker, Tries().encode()))
-        else:
-            self._marker = store.origin_key(origin, ids[0])
-            self._traces.append(store.tries_key(ids[0]))
+        name, ids, puts = self._compose(origin, values)
         if self._earlier is not None:
             if await self._earlier_call_succeeded(name, origin.revision):
                 return ids
@@ -100,6 +95,29 @@ class Enqueue:
             if now() >= self._deadline:
                 raise DeadlineExceededError(f"queue {store.name!r}: the put timed out; nothing was stored")
             since, usage = await self._read(None)
+
+    def _compose(self, origin: Origin, values: Sequence[bytes]) -> tuple[str, list[str], list[Operation]]:
+        """Return the id of the call, the ids of its items, and the writes. Set the keys that prove them."""
+        store = self._store
+        name = origin.new_id() if self._id is None else self._id
+        ids = [name] if len(values) == 1 else [f"{name}-{place:02d}" for place in range(len(values))]
+        puts: list[Operation] = [
+            Put(store.origin_key(origin, item_id), value) for item_id, value in zip(ids, values, strict=True)
+        ]
+        self._traces = [] if self._result_key is None else [self._result_key(name)]
+        if self._is_named:  # a custom id determines the key of the attempt record, but not of the item
+            self._marker = store.tries_key(ids[0])
+        else:
+            self._marker = store.origin_key(origin, ids[0])
+            self._traces.append(store.tries_key(ids[0]))
+        if self._metadata:
+            record = Tries(metadata=self._metadata).encode()
+            records = [Put(store.tries_key(item_id), record) for item_id in ids]
+            # The limit on operations applies to each nested txn separately.
+            puts = [*puts, *records] if len(ids) == 1 else [Txn(then=puts), Txn(then=records)]
+        elif self._is_named:
+            puts.append(Put(self._marker, Tries().encode()))
+        return name, ids, puts
 
     async def _read(self, count: int | None) -> tuple[int, Usage | None]:
         """Return the revision and, for a bounded queue, its usage: cached if that has room for ``count`` items."""

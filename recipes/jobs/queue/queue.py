@@ -6,8 +6,8 @@ This module has the producer and administration API; consumers are in :mod:`reci
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import timedelta
 
 from recipes._base.arguments import duration, in_seconds, plain_name, whole_number
@@ -119,6 +119,7 @@ class Queue:
         priority: int = 100,
         delay: float | timedelta = 0,
         id: str | None = None,
+        headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> str:
         """Enqueue an item and return its id.
@@ -132,13 +133,16 @@ class Queue:
             id: An idempotency key. Pass the id of an ``OutcomeUnknownError`` to retry that call: the item is enqueued
                 only if that call did not enqueue it, even if it has finished since. Or pass your own id, without
                 slashes: the item is enqueued unless the queue or its dead letters contain that id.
+            headers: String metadata such as a trace id, up to 4 KiB URL-encoded. Consumers read ``job.headers``.
             timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
             QueueFullError: the queue has reached ``max_items``.
             OutcomeUnknownError: the item may or may not have been enqueued. Retry safely with the error's ``id``.
         """
-        (item_id,) = await self.put_many([value], priority=priority, delay=delay, id=id, timeout=timeout)
+        (item_id,) = await self.put_many(
+            [value], priority=priority, delay=delay, id=id, headers=headers, timeout=timeout
+        )
         return item_id
 
     async def put_many(
@@ -148,15 +152,16 @@ class Queue:
         priority: int = 100,
         delay: float | timedelta = 0,
         id: str | None = None,
+        headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> list[str]:
         """Enqueue several items atomically and in order. Return their ids.
 
         Args:
             values: Up to 100 payloads.
-            priority: See :meth:`put`, also for the other arguments. One ``id`` covers the whole batch.
+            priority: See :meth:`put`, also for the other arguments. ``id`` and ``headers`` cover the whole batch.
         """
-        return await self._put(values, priority, delay, id, timeout)
+        return await self._put(values, priority, delay, id, headers, timeout)
 
     async def _put(
         self,
@@ -164,6 +169,7 @@ class Queue:
         priority: int,
         delay: float | timedelta,
         id: str | None,
+        headers: Mapping[str, str] | None,
         timeout: float | timedelta | None,
         result_key: Callable[[str], str] | None = None,
     ) -> list[str]:
@@ -179,7 +185,7 @@ class Queue:
         if id is not None and len(to_bytes(plain_name("item", id))) > ID_BYTES_MAX:
             raise ValueError(f"id={id[:40]!r}...: must be at most {ID_BYTES_MAX} bytes")
         seconds = self._client._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
-        return await Enqueue(self._store, self._capacity, id, seconds, result_key).run(
+        return await Enqueue(self._store, self._capacity, id, headers, seconds, result_key).run(
             list(map(to_value, values)), priority, delay
         )
 
@@ -294,7 +300,7 @@ class Queue:
                 deleted = result.responses[0]
                 assert isinstance(deleted, DeleteResult)
                 tries = Tries.decode(result.range(1).first)
-                return QueueItem(place.id, deleted.previous[0].value, place.priority, tries.count, tries.error)
+                return QueueItem._of(place.id, deleted.previous[0].value, place.priority, tries)
         return None
 
     # administration
@@ -318,7 +324,9 @@ class Queue:
             items.append(QueueItem(item_id, item.value, int(priority)))
         records = await self._client.txn(then=[Get(self._store.tries_key(item.id)) for item in items], timeout=timeout)
         counted = [Tries.decode(records.range(place).first) for place in range(len(items))]
-        return [replace(item, tries=tries.count, error=tries.error) for item, tries in zip(items, counted, strict=True)]
+        return [
+            QueueItem._of(one.id, one.value, one.priority, tries) for one, tries in zip(items, counted, strict=True)
+        ]
 
     async def revive(self, item: QueueItem, *, timeout: float | timedelta | None = None) -> None:
         """Requeue a dead letter behind the other items of its priority, and reset its attempt count.
@@ -326,10 +334,11 @@ class Queue:
         Raises:
             NotHeldError: the item is not a dead letter.
         """
-        revision = (await self._client.range(self._store.base, timeout=timeout)).revision
+        found = await self._client.range(self._store.tries_key(item.id), timeout=timeout)
+        revision, tries = found.revision, Tries(metadata=Tries.decode(found.first).metadata)
         removal = Delete(self._store.dead_key(item.priority, item.id))
         move: list[Operation] = [removal, Put(self._store.ready_key(item.priority, revision, item.id), item.value)]
-        record = Put(self._store.tries_key(item.id), Tries().encode())  # keeps the id reserved
+        record = Put(self._store.tries_key(item.id), tries.encode())  # keeps the id reserved, and the headers
         try:
             await self._if_dead(item, [*move, record], timeout)
         except ClientError as error:
@@ -382,18 +391,20 @@ class Queue:
         moved = 0
         while free := (await self._scanner.scan(timeout=in_seconds(timeout))).free:
             for place in free:
-                found = await self._client.range(place.key, timeout=timeout)
-                if found.first is None:
+                reads = [Get(place.key), Get(self._store.tries_key(place.id))]
+                found = await self._client.txn(then=reads, timeout=timeout)
+                if (item := found.range(0).first) is None:
                     continue
+                tries = Tries(metadata=Tries.decode(found.range(1).first).metadata)
                 target = other._store.ready_key(place.priority, found.revision, place.id)
                 record = other._store.tries_key(place.id)
-                keep_id = Txn([CreateRevision(record) == 0], [Put(record, Tries().encode())])
+                keep_id = Txn([CreateRevision(record) == 0], [Put(record, tries.encode())])
                 result = await self._client.txn(
                     when=self._store.is_free(place),
                     then=[
                         Delete(place.key),
                         Delete(self._store.tries_key(place.id)),
-                        Put(target, found.first.value),
+                        Put(target, item.value),
                         keep_id,
                     ],
                     timeout=timeout,

@@ -6,7 +6,7 @@ Keys, under ``queues/<name>/``:
   keep their order without relying on a clock;
 - ``delayed/<due>/<priority>/<id>``: an item that is not delivered before ``due``, in Unix milliseconds of server time;
 - ``claims/<id>``: the consumer that holds the item; leased, so the item is released if the consumer dies;
-- ``tries/<id>``: the item's attempt count, its last error, and whether the last attempt is unsettled;
+- ``tries/<id>``: the item's attempt count, its last error, whether the last attempt is unsettled, and its headers;
 - ``dead/<priority>/<id>``: a dead letter;
 - ``waiting/..``: the wait list of idle or crowded-out consumers (:mod:`recipes.jobs.queue.idle_consumers`);
 - ``skip``: where the claimed items end; leased, and written only if they are many (:mod:`recipes.jobs.queue.scan`);
@@ -31,6 +31,7 @@ from typing import NamedTuple
 
 from kvserver.proto import kv_pb2
 from recipes._core.expiry import Expiry
+from recipes._core.metadata import now_ms
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
@@ -78,12 +79,12 @@ class Origin:
     due_ms: int = 0
 
     def new_id(self) -> str:
-        """Return a new unique id.
+        """Return a new unique id. It ends in the current time, which earlier releases take for a position in a batch.
 
         >>> Origin.of(Origin(100, 77).new_id())
         Origin(priority=100, revision=77, due_ms=0)
         """
-        return f"{self.priority}-{self.revision:x}-{self.due_ms:x}-{secrets.token_hex(ID_BYTES)}"
+        return f"{self.priority}-{self.revision:x}-{self.due_ms:x}-{secrets.token_hex(ID_BYTES)}-{now_ms():011x}"
 
     @classmethod
     def of(cls, item_id: str) -> Origin | None:
@@ -92,7 +93,19 @@ class Origin:
         return None if parts is None else cls(int(parts[1]), int(parts[2], 16), int(parts[3], 16))
 
 
-_ID = re.compile(rf"(\d{{1,3}})-([0-9a-f]{{1,16}})-([0-9a-f]{{1,12}})-[0-9a-f]{{{2 * ID_BYTES}}}")
+_ID = re.compile(rf"(\d{{1,3}})-([0-9a-f]{{1,16}})-([0-9a-f]{{1,12}})-[0-9a-f]{{{2 * ID_BYTES}}}(?:-([0-9a-f]{{11}}))?")
+_BATCH_ID = re.compile(rf"{_ID.pattern}(?:-\d\d)?")
+
+
+def is_generated(item_id: str) -> bool:
+    """Return whether an id was generated, for a single item or for one of a batch."""
+    return _BATCH_ID.fullmatch(item_id) is not None
+
+
+def time_ms_in(item_id: str) -> int:
+    """Return the Unix milliseconds at which an id was generated, or 0 for a custom id or one of an earlier release."""
+    parts = _BATCH_ID.fullmatch(item_id)
+    return int(parts[4], 16) if parts and parts[4] else 0
 
 
 class ItemPosition(NamedTuple):
@@ -125,6 +138,7 @@ class Tries:
         mod_revision: The record's mod revision, or 0 if none is stored.
         running: Whether the last attempt is unsettled. Without a claim, this means that its consumer died.
         dead_at: When the item was dead-lettered, in Unix seconds on the consumer's clock, or 0 if unknown.
+        metadata: The item's headers; see :mod:`recipes._core.metadata`. Earlier releases drop them when they claim it.
     """
 
     count: int = 0
@@ -132,12 +146,15 @@ class Tries:
     mod_revision: int = 0
     running: bool = False
     dead_at: int = 0
+    metadata: str = ""
 
     def encode(self) -> str:
         """Return the record as JSON."""
         record = {"tries": self.count, "error": self.error[:ERROR_CHARS_MAX]}
         if self.dead_at:
             record["dead_at"] = self.dead_at
+        if self.metadata:
+            record["metadata"] = self.metadata
         return json.dumps({**record, "running": True} if self.running else record)
 
     @classmethod
@@ -148,7 +165,8 @@ class Tries:
         try:
             record = json.loads(item.value)
             count, error_text = int(record["tries"]), str(record["error"])
-            return cls(count, error_text, item.mod_revision, "running" in record, int(record.get("dead_at", 0)))
+            dead_at, metadata = int(record.get("dead_at", 0)), str(record.get("metadata", ""))
+            return cls(count, error_text, item.mod_revision, "running" in record, dead_at, metadata)
         except (ValueError, KeyError, TypeError, OverflowError) as error:
             logger.warning("invalid attempt record %s, counting from 0: %r", item.key, error)
             return cls(mod_revision=item.mod_revision)

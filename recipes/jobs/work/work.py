@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Self
@@ -171,6 +171,7 @@ class Work:
         worker: str | None = None,
         priority: int = 100,
         id: str | None = None,
+        headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> str:
         """Submit a job and return its id.
@@ -182,6 +183,7 @@ class Work:
             id: An idempotency key. Pass the id of an ``OutcomeUnknownError``, with the same ``worker``, to retry that
                 call without creating a duplicate. Or pass your own id, without slashes: the job is submitted unless a
                 job with that id is pending, running, dead-lettered or has a result.
+            headers: String metadata such as a trace id, up to 4 KiB URL-encoded. Workers read ``job.headers``.
             timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
@@ -189,7 +191,7 @@ class Work:
             OutcomeUnknownError: the job may or may not have been submitted. Retry safely with the error's ``id``.
         """
         queue = self.queue if worker is None else self._inbox(worker)
-        (job_id,) = await queue._put([value], priority, 0, id, timeout, self._result_key)
+        (job_id,) = await queue._put([value], priority, 0, id, headers, timeout, self._result_key)
         return job_id
 
     async def result(self, job_id: str, *, timeout: float | timedelta | None = None) -> bytes:

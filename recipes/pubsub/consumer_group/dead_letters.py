@@ -1,6 +1,6 @@
 """A consumer group's dead letters, and their redelivery.
 
-Keys, each followed by ``<topic>/<group>/<id>``:
+Keys, each followed by ``<topic>/<group>/<id>``, and by ``/<metadata>`` if the message has headers:
 
 - ``topics.dead/``: a dead letter: the message and its last error, as JSON;
 - ``topics.dead.values/``: the message's value, if it does not fit in the dead letter;
@@ -84,12 +84,12 @@ class DeadLetters:
     def letter(self, dead: PendingLetter) -> list[Put]:
         """Return the writes that store a dead letter."""
         message, error = dead.message, dead.reason[:REASON_CHARACTERS_MAX]
-        key = f"{self._letters}{message.id}"
+        key = f"{self._letters}{message._name}"
         letter = _record(dead, error, value=to_text(message.value))
         if len(letter) <= LETTER_BYTES_MAX:  # JSON escapes what is not ASCII
             return [Put(key, letter)]
         letter = _record(dead, error, value="", value_apart=True)
-        return [Put(key, letter), Put(f"{self._values}{message.id}", message.value)]
+        return [Put(key, letter), Put(f"{self._values}{message._name}", message.value)]
 
     async def write_singly(self, dead: PendingLetter, guard: Compare) -> None:
         """Write a letter in the smallest possible requests, for servers with a lower size limit than the default."""
@@ -99,13 +99,13 @@ class DeadLetters:
             return self._client.txn(when=[guard], then=puts)
 
         try:
-            await self.write([Put(f"{self._values}{message.id}", message.value)], commit)
+            await self.write([Put(f"{self._values}{message._name}", message.value)], commit)
         except ClientError as rejected:
             if not is_too_large(rejected):
                 raise
             error = f"{error} (the value is too large for a dead letter, and is left out)"
         await self.write(
-            [Put(f"{self._letters}{message.id}", _record(dead, error, value="", value_apart=True))], commit
+            [Put(f"{self._letters}{message._name}", _record(dead, error, value="", value_apart=True))], commit
         )
 
     async def write(self, letters: Sequence[Put], commit: Callable[[Sequence[Put]], Awaitable[T]]) -> T:
@@ -123,26 +123,26 @@ class DeadLetters:
 
     async def _letter(self, item: KeyValue, timeout: float | timedelta | None) -> DeadLetter:
         record = json.loads(item.value)
-        message_id = item.key.removeprefix(self._letters)
+        name = item.key.removeprefix(self._letters)
         value = to_bytes(record["value"])
         if record.get("value_apart"):
-            apart = await self._client.get(f"{self._values}{message_id}", timeout=timeout)
+            apart = await self._client.get(f"{self._values}{name}", timeout=timeout)
             value = b"" if apart is None else apart.value
-        message = Message(self._keys.name, message_id, record["offset"], value)
+        message = Message._of(self._keys.name, name, record["offset"], value)
         return DeadLetter(message, record["tries"], record["error"], record.get("dead_at", 0))
 
     async def revive(self, ids: Sequence[str], timeout: float | timedelta | None) -> int:
         """Requeue the dead letters with these ids, or all if ``ids`` is empty. Return how many were requeued."""
         count = 0
         async for item in self._client.scan(self._letters, timeout=timeout):
-            if ids and item.key.removeprefix(self._letters) not in ids:
+            if ids and item.key.removeprefix(self._letters).partition("/")[0] not in ids:
                 continue
             message = (await self._letter(item, timeout)).message
             result = await self._client.txn(
                 when=[ModRevision(item.key) == item.mod_revision],
                 then=[
                     Delete(item.key),
-                    Delete(f"{self._values}{message.id}"),
+                    Delete(f"{self._values}{message._name}"),
                     Put(self._revived_key(message), message.value),
                 ],
                 timeout=timeout,
@@ -153,7 +153,7 @@ class DeadLetters:
     # revived messages
 
     def _revived_key(self, message: Message) -> str:
-        return f"{self._revived}{message.id}/{message.offset}"
+        return f"{self._revived}{message._name}/{message.offset}"
 
     def revived_in(self, span: Span) -> Span:
         """Return the key range of a shard's revived messages, given the range of its messages."""
@@ -165,8 +165,8 @@ class DeadLetters:
 
     def revived(self, item: KeyValue) -> Message:
         """Return the revived message stored in a key."""
-        message_id, _, offset = item.key.removeprefix(self._revived).rpartition("/")
-        return Message(self._keys.name, message_id, int(offset), item.value)
+        name, _, offset = item.key.removeprefix(self._revived).rpartition("/")
+        return Message._of(self._keys.name, name, int(offset), item.value)
 
     def ending(self, message: Message) -> Delete:
         """Return the deletion of a revived message that was acknowledged or dead-lettered again."""

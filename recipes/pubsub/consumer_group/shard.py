@@ -514,7 +514,7 @@ class Shard:
             dead = backlog.dead[0]
             message = dead.message
             letter = self._settings.letters.letter(dead)
-            size += sum(len(to_value(put.value)) for put in letter)
+            size += sum(len(put.key) + len(to_value(put.value)) for put in letter)
             if self._letters and size > LETTER_BYTES_MAX:
                 return
             self._letters += letter

@@ -12,7 +12,7 @@ from recipes.sync.bridge import BlockingProxy, call, inner_client, run
 from recipes.sync.serializing import serialized_values
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
     from datetime import timedelta
 
     from recipes._base.serialization import Storable
@@ -77,6 +77,7 @@ class Topic(BlockingProxy):
         *,
         key: str | None = None,
         id: str | None = None,
+        headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
         """Publish a message and return its offset.
@@ -89,13 +90,14 @@ class Topic(BlockingProxy):
             id: An idempotency key. If a message with this id is stored, its offset is returned and nothing is
                 published. Pass the id of an ``OutcomeUnknownError``, with the same ``key``, to retry that call, or your
                 own id, without slashes.
+            headers: String metadata such as a trace id, up to 4 KiB URL-encoded. Consumers read ``message.headers``.
             timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
             OutcomeUnknownError: the message may or may not have been published. Retrying with the error's ``id`` is
                 safe for as long as the topic would retain the message.
         """
-        return run(self._inner.publish(to_value(value), key=key, id=id, timeout=timeout))
+        return run(self._inner.publish(to_value(value), key=key, id=id, headers=headers, timeout=timeout))
 
     def publish_many(
         self,
@@ -103,6 +105,7 @@ class Topic(BlockingProxy):
         *,
         key: str | None = None,
         id: str | None = None,
+        headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
         """Publish several messages atomically and in order. Return the offset that they share.
@@ -111,9 +114,12 @@ class Topic(BlockingProxy):
             values: Up to 60 payloads.
             key: The ordering key; see :meth:`publish`.
             id: An idempotency key for the whole batch; see :meth:`publish`.
+            headers: The headers of each message; see :meth:`publish`.
             timeout: Deadline in seconds. Defaults to the client's timeout.
         """
-        return run(self._inner.publish_many(serialized_values(values), key=key, id=id, timeout=timeout))
+        return run(
+            self._inner.publish_many(serialized_values(values), key=key, id=id, headers=headers, timeout=timeout)
+        )
 
     def subscribe(self, *, after: int | None = None, replay: bool = False, last: int | None = None) -> Subscriber:
         """Return a subscriber. Iterate over its ``messages()``, or over the subscriber to also get ``Resync`` gaps.

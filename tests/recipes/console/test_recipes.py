@@ -230,7 +230,7 @@ async def test_locks(kv: Client, connect: Callable[[], Awaitable[Client]], ann: 
 
 async def test_queues(kv: Client, ann: Person, look: Open) -> None:
     queue = Queue(kv, "mail", max_tries=1)
-    await queue.put_many(["to <b>ada</b>", "to bob", "to cy", "to dan"])
+    await queue.put_many(["to <b>ada</b>", "to bob", "to cy", "to dan"], headers={"<u>": "<s>acme</s>"})
     async with queue.consumer(ttl=600, owner="mailer") as jobs:
         for _ in range(3):
             await (await jobs.claim(timeout=SECONDS)).nack("no such <i>user</i>\r\n  at line 2\n")
@@ -241,7 +241,8 @@ async def test_queues(kv: Client, ann: Person, look: Open) -> None:
         letters = await queue.dead_letters()
         ids = [item.id for item in letters]
         for item in letters:
-            assert re.search(f"{item.id} {item.text} {TIME} 1 no such <i>user</i> at line 2 Retry Drop", page)
+            shown = f"{item.id} {item.text} <u> ?: <s>acme</s>"
+            assert re.search(f"{shown} {TIME} 1 no such <i>user</i> at line 2 Retry Drop", page)
         assert "user&lt;/i&gt;\n  at line 2</pre>" in ann.body
         await ann.send(ann.form("/queues"), retry=ids[0])
         assert "1 item requeued" in ann.text
@@ -326,13 +327,14 @@ async def test_a_missed_run_is_shown(kv: Client, look: Open, namespace: str) -> 
 async def test_topics_work_timetables_and_partitions(kv: Client, look: Open) -> None:
     orders = Topic(kv, "orders")
     for number in range(3):
-        await orders.publish(f"order {number}")
+        await orders.publish(f"order {number}", key="<i>ada</i>", headers={"tenant": "<s>acme</s>"})
     async with orders.consume("billing", shards=1, ttl=600) as deliveries:
         await (await deliveries.next(timeout=SECONDS)).done()
         assert "orders 3 " in await look("/topics")
         page = await look("/topics", topic="orders")
         assert "billing 2 0 0 0 1 of 1" in page
-        assert "order 2" in page
+        assert "<i>ada</i> order 2" in page
+        assert "<s>acme</s>" in page
     work = Work(kv, "thumbnails")
     await work.submit("cat.png")
     async with work.worker("ada", data="4 cores", ttl=600) as ada:

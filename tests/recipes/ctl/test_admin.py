@@ -138,7 +138,7 @@ async def test_topics_shows_lost_messages_and_deletes(kv: Client, kvctl: Kvctl) 
 async def test_queue(kv: Client, kvctl: Kvctl) -> None:
     await Queue(kv, "mail").put("later", delay=3600)
     jobs = Queue(kv, "mail-out", max_tries=1)
-    await jobs.put("broken")
+    await kvctl("queue", "push", "mail-out", "broken", "--header", "tenant=\x1b[2Jacme")
     await jobs.put("fine")
     async with jobs.consumer(ttl=600) as consumer:
         await (await consumer.claim(timeout=SECONDS)).nack("by the test")
@@ -149,6 +149,8 @@ async def test_queue(kv: Client, kvctl: Kvctl) -> None:
     ]
     (dead,) = json.loads(await kvctl("queue", "mail-out", "-w", "json"))
     assert (dead["value"], dead["tries"], dead["error"]) == ("broken", 1, "by the test")
+    assert dead["headers"] == {"tenant": "\x1b[2Jacme"}
+    assert "tenant=\\x1b[2Jacme" in await kvctl("queue", "dead", "mail-out")
 
 
 async def test_config(kv: Client, kvctl: Kvctl, tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from recipes.sync.serializing import serialized_operations
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from datetime import timedelta
+    from datetime import datetime, timedelta
     from types import TracebackType
     from typing import Self
 
@@ -76,6 +76,16 @@ class Job(Held):
     def tries(self) -> int:
         """The attempt number, starting at 1."""
         return self._inner.tries
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """A copy of the headers that the item was enqueued with."""
+        return self._inner.headers
+
+    @property
+    def enqueued_at(self) -> datetime | None:
+        """When the item was first enqueued; see :attr:`QueueItem.enqueued_at`."""
+        return self._inner.enqueued_at
 
     def ack(self, then: Sequence[Operation] = ()) -> int:
         """Acknowledge the job and remove it from the queue. Completes even if the caller is cancelled.

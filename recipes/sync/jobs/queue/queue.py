@@ -11,7 +11,7 @@ from recipes.sync.bridge import BlockingProxy, as_handler, call, inner_client, r
 from recipes.sync.serializing import serialized_values
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from datetime import timedelta
 
     from recipes._base.serialization import Storable
@@ -86,6 +86,7 @@ class Queue(BlockingProxy):
         priority: int = 100,
         delay: float | timedelta = 0,
         id: str | None = None,
+        headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> str:
         """Enqueue an item and return its id.
@@ -99,13 +100,16 @@ class Queue(BlockingProxy):
             id: An idempotency key. Pass the id of an ``OutcomeUnknownError`` to retry that call: the item is enqueued
                 only if that call did not enqueue it, even if it has finished since. Or pass your own id, without
                 slashes: the item is enqueued unless the queue or its dead letters contain that id.
+            headers: String metadata such as a trace id, up to 4 KiB URL-encoded. Consumers read ``job.headers``.
             timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
             QueueFullError: the queue has reached ``max_items``.
             OutcomeUnknownError: the item may or may not have been enqueued. Retry safely with the error's ``id``.
         """
-        return run(self._inner.put(to_value(value), priority=priority, delay=delay, id=id, timeout=timeout))
+        return run(
+            self._inner.put(to_value(value), priority=priority, delay=delay, id=id, headers=headers, timeout=timeout)
+        )
 
     def put_many(
         self,
@@ -114,16 +118,19 @@ class Queue(BlockingProxy):
         priority: int = 100,
         delay: float | timedelta = 0,
         id: str | None = None,
+        headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> list[str]:
         """Enqueue several items atomically and in order. Return their ids.
 
         Args:
             values: Up to 100 payloads.
-            priority: See :meth:`put`, also for the other arguments. One ``id`` covers the whole batch.
+            priority: See :meth:`put`, also for the other arguments. ``id`` and ``headers`` cover the whole batch.
         """
         return run(
-            self._inner.put_many(serialized_values(values), priority=priority, delay=delay, id=id, timeout=timeout)
+            self._inner.put_many(
+                serialized_values(values), priority=priority, delay=delay, id=id, headers=headers, timeout=timeout
+            )
         )
 
     def cancel(self, item_id: str, *, timeout: float | timedelta | None = None) -> bool:

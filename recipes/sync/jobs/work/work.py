@@ -13,7 +13,7 @@ from recipes.sync.jobs.queue.job import Job
 from recipes.sync.primitives.cache import CacheView
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
     from datetime import timedelta
     from typing import Self
 
@@ -118,6 +118,7 @@ class Work(BlockingProxy):
         worker: str | None = None,
         priority: int = 100,
         id: str | None = None,
+        headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> str:
         """Submit a job and return its id.
@@ -129,13 +130,18 @@ class Work(BlockingProxy):
             id: An idempotency key. Pass the id of an ``OutcomeUnknownError``, with the same ``worker``, to retry that
                 call without creating a duplicate. Or pass your own id, without slashes: the job is submitted unless a
                 job with that id is pending, running, dead-lettered or has a result.
+            headers: String metadata such as a trace id, up to 4 KiB URL-encoded. Workers read ``job.headers``.
             timeout: Deadline in seconds. Defaults to the client's timeout.
 
         Raises:
             QueueFullError: the queue or the inbox has reached ``max_items``.
             OutcomeUnknownError: the job may or may not have been submitted. Retry safely with the error's ``id``.
         """
-        return run(self._inner.submit(to_value(value), worker=worker, priority=priority, id=id, timeout=timeout))
+        return run(
+            self._inner.submit(
+                to_value(value), worker=worker, priority=priority, id=id, headers=headers, timeout=timeout
+            )
+        )
 
     def result(self, job_id: str, *, timeout: float | timedelta | None = None) -> bytes:
         """Wait for a job to finish and return its result.

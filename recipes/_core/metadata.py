@@ -1,0 +1,95 @@
+"""The metadata of queue items and topic messages: headers, the time of sending and the ordering key. No I/O.
+
+The stored value is the payload and nothing else, so metadata travels elsewhere, as one line of URL-safe text::
+
+    @<Unix milliseconds, hex>[@<ordering key>]?<headers as a query string>
+
+A queue stores it in the item's attempt record, and a topic appends it to the message's key. Every release deletes both
+with the item or message, so nothing is left behind. Generated ids contain the time and the ordering key, so the text is
+stored only if there are headers, or if a caller that chose the id asks for it. It is parsed only on access.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from urllib.parse import parse_qsl, quote, unquote, urlencode
+
+HEADER_BYTES_MAX = 4096
+"""Maximum size of the headers of one item or message, URL-encoded. A full batch repeats them and fits in a request."""
+
+ORDERING_KEY_BYTES_MAX = 256
+"""A longer ordering key, URL-encoded, still orders its messages, but consumers do not see it."""
+
+STAMP_PATTERN = r"@([0-9a-f]{11})(?:@([^@?]*))?"
+_STAMP = re.compile(STAMP_PATTERN)
+
+
+def now_ms() -> int:
+    """Return the sender's wall-clock time in Unix milliseconds."""
+    return time.time_ns() // 1_000_000
+
+
+def to_datetime(time_ms: int) -> datetime:
+    """Return Unix milliseconds as a time in UTC."""
+    return datetime.fromtimestamp(time_ms / 1000, UTC)
+
+
+def stamp(key: str | None = None) -> str:
+    """Return the current time and an ordering key as text."""
+    if key is not None and len(quoted := quote(key, safe="", errors="surrogateescape")) <= ORDERING_KEY_BYTES_MAX:
+        return f"@{now_ms():011x}@{quoted}"
+    return f"@{now_ms():011x}"
+
+
+def encode_metadata(headers: Mapping[str, str] | None, *, key: str | None = None, in_id: bool) -> str:
+    """Return the metadata to store, or "" if there is none.
+
+    Args:
+        headers: The caller's headers.
+        key: The ordering key.
+        in_id: Whether the id contains the time and the ordering key.
+
+    Raises:
+        TypeError: the headers are not a mapping of strings.
+        ValueError: they are too large.
+    """
+    if headers is None:
+        return ""
+    if not isinstance(headers, Mapping):
+        raise TypeError(f"headers: expected a dict of strings, not {type(headers).__name__}")
+    for name, value in headers.items():
+        if not isinstance(name, str) or not isinstance(value, str):
+            raise TypeError(f"header {name!r}: names and values must be strings; convert with str() or json.dumps()")
+    query = urlencode(headers, errors="surrogateescape")
+    if len(query) > HEADER_BYTES_MAX:
+        raise ValueError(
+            f"the headers take {len(query)} bytes, URL-encoded, and the limit is {HEADER_BYTES_MAX}: move large data "
+            "into the payload"
+        )
+    return "" if in_id and not query else f"{stamp(key)}?{query}"
+
+
+def headers_in(metadata: str) -> dict[str, str]:
+    """Return the headers.
+
+    >>> headers_in(encode_metadata({"tenant": "a/b & c", "empty": ""}, in_id=True))
+    {'tenant': 'a/b & c', 'empty': ''}
+    """
+    if not metadata:
+        return {}
+    return dict(parse_qsl(metadata.partition("?")[2], keep_blank_values=True, errors="surrogateescape"))
+
+
+def time_in(metadata: str) -> datetime | None:
+    """Return the time of sending, if there is one."""
+    found = _STAMP.match(metadata)
+    return None if found is None else to_datetime(int(found[1], 16))
+
+
+def key_in(metadata: str) -> str | None:
+    """Return the ordering key, if there is one."""
+    found = _STAMP.match(metadata)
+    return None if found is None or found[2] is None else unquote(found[2], errors="surrogateescape")
