@@ -60,6 +60,7 @@ subtrees:
       - file: reference/index
         subtrees:
           - entries:
+              - file: reference/service
               - file: reference/recipes
               - file: reference/client
               - file: reference/sync

@@ -101,6 +101,8 @@ if TYPE_CHECKING:
     from recipes.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber
     from recipes.pubsub.subscriber import Message, Resync, Subscriber
     from recipes.pubsub.topic import Topic
+    from recipes.service.service import Service
+    from recipes.service.task import Task
 
 __all__ = [
     "STM",
@@ -200,6 +202,7 @@ __all__ = [
     "RoundRobin",
     "SchemaReport",
     "Semaphore",
+    "Service",
     "Session",
     "SessionLostError",
     "SessionState",
@@ -209,6 +212,7 @@ __all__ = [
     "StoreReplacedError",
     "Strategy",
     "Subscriber",
+    "Task",
     "Tls",
     "Topic",
     "Transaction",
@@ -328,6 +332,7 @@ _MODULES = {
     "STM": "recipes.primitives.stm",
     "SchemaReport": "recipes.config.schema",
     "Semaphore": "recipes.locks.semaphore",
+    "Service": "recipes.service.service",
     "Session": "recipes.client.session",
     "SessionLostError": "recipes.errors",
     "SessionState": "recipes.client.lease_clock",
@@ -337,6 +342,7 @@ _MODULES = {
     "StoreReplacedError": "recipes.errors",
     "Strategy": "recipes.discovery.load_balancing",
     "Subscriber": "recipes.pubsub.subscriber",
+    "Task": "recipes.service.task",
     "Tls": "recipes.client.tls",
     "Topic": "recipes.pubsub.topic",
     "Transaction": "recipes.primitives.stm",

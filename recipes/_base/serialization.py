@@ -112,10 +112,22 @@ _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(","
 
 
 def _write_model(value: object) -> bytes:
-    """Serialize a model to JSON that round-trips, trying field aliases first and then field names."""
+    return write_verified(value, _adapter(type(value)), type(value).__name__)  # type: ignore[arg-type]
+
+
+def validation_summary(error: ValueError) -> str:
+    """Return a validation error in one line. The input is left out, since it may be large or secret."""
     import pydantic
 
-    adapter = _adapter(type(value))  # type: ignore[arg-type]
+    if not isinstance(error, pydantic.ValidationError):
+        return str(error)
+    return "; ".join(f"{'.'.join(map(str, line['loc'])) or 'the value'}: {line['msg']}" for line in error.errors())
+
+
+def write_verified(value: Model, adapter: TypeAdapter[Model], what: str) -> bytes:
+    """Serialize a value to JSON that round-trips, trying field aliases first and then field names."""
+    import pydantic
+
     faults: list[list[str]] = []
     for by_alias in (True, False):
         written = adapter.dump_json(value, by_alias=by_alias, round_trip=True, warnings=False)
@@ -128,7 +140,7 @@ def _write_model(value: object) -> bytes:
         faults.append(changed)
     fewest = min(faults, key=len)
     raise ValueError(
-        f"{type(value).__name__} does not round-trip through JSON for {', '.join(fewest)}: check these fields "
+        f"{what} does not round-trip through JSON for {', '.join(fewest)}: check these fields "
         "for aliases, secrets, validators and unions without a discriminator, or pass a JSON string"
     )
 

@@ -73,9 +73,10 @@ class Retry:
         on: Which errors :meth:`after` and :meth:`call` retry.
         seconds: How long to keep retrying; no limit by default.
         stop: Cuts the backoff short when set. The loop has to check it too.
+        max_backoff: The longest backoff in seconds.
     """
 
-    __slots__ = ("_deadline", "_failures", "_level", "_logger", "_on", "_stop", "_warned", "_what")
+    __slots__ = ("_deadline", "_failures", "_level", "_logger", "_max_backoff", "_on", "_stop", "_warned", "_what")
 
     def __init__(
         self,
@@ -86,6 +87,7 @@ class Retry:
         on: Callable[[BaseException], bool] = is_transient,
         seconds: float | None = None,
         stop: asyncio.Event | None = None,
+        max_backoff: float = BACKOFF_SECONDS_MAX,
     ) -> None:
         self._logger = logger
         self._what = what
@@ -93,6 +95,7 @@ class Retry:
         self._on = on
         self._deadline = math.inf if seconds is None else now() + seconds
         self._stop = stop
+        self._max_backoff = max_backoff
         self._failures = 0
         self._warned = False
 
@@ -126,7 +129,7 @@ class Retry:
         if error is not None:
             self._log(error)
         self._failures += 1
-        seconds = max(0.0, min(backoff_seconds(self._failures), self.remaining))
+        seconds = max(0.0, min(backoff_seconds(self._failures, most=self._max_backoff), self.remaining))
         if self._stop is None:
             await asyncio.sleep(seconds)
             return

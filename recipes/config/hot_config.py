@@ -52,6 +52,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
         on_deleted: What to use if the configuration is deleted. ``"default"`` switches to the default and logs a
             warning. ``"keep"`` keeps the last good version and sets ``last_error``; new processes load it from the
             history or the cache. Without a default, a running process always keeps the last good version.
+        wait: With False and a ``default``, opening waits two seconds for the cluster instead of the client's timeout.
 
     Attributes:
         store: The editing API for this configuration: history, diff, rollback, promote and abort.
@@ -86,6 +87,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
         resync: float | timedelta = RESYNC_SECONDS,
         store_schema: bool = True,
         on_deleted: Literal["default", "keep"] = "default",
+        wait: bool = True,
     ) -> None:
         if not key:
             raise ValueError("the key is empty")
@@ -105,6 +107,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
             resync=resync,
             store_schema=store_schema,
             on_deleted=on_deleted,
+            wait=wait,
         )
         self._model = model
 
@@ -118,7 +121,9 @@ class HotConfig(Reloader[Model], Generic[Model]):
             RuntimeError: The configuration has not been opened.
         """
         if self._current is None:
-            raise RuntimeError("the configuration is not open: enter it as a context manager, or call open() first")
+            raise RuntimeError(
+                "the configuration is not open: enter it as a context manager, call open(), or start its Service"
+            )
         self._mirror.wake()
         return self._current
 

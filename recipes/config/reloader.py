@@ -75,9 +75,11 @@ class Reloader(Openable, Generic[Model]):
         resync: float | timedelta,
         store_schema: bool,
         on_deleted: Literal["default", "keep"],
+        wait: bool,
     ) -> None:
         if on_deleted not in ("default", "keep"):
             raise ValueError(f'on_deleted={on_deleted!r}: must be "default" or "keep"')
+        self._wait_for_cluster = wait
         self._keeps = on_deleted == "keep"
         self._was_stored = False  # distinguishes a deleted configuration from one that never existed
         self._debounce = duration("debounce", debounce, zero=True)
@@ -403,6 +405,8 @@ class Reloader(Openable, Generic[Model]):
             ClientError: The initial read failed, and there is no cache or default.
         """
         cached = None if self._cache is None else self._cache.load()
+        if cached is None and not self._wait_for_cluster and self._default is not None:
+            cached = Snapshot({}, 0.0)
         try:
             # Order matters: a rollout promoted between the two reads shows up in the document.
             cached = await self._start(self._release, cached)

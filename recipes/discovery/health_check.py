@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeAlias
 
 from recipes._base.callables import check_function, perform
+from recipes.discovery.network_check import CHECK_SHARE_MAX, NetworkCheck
 
 logger = logging.getLogger("recipes.registration.healthcheck")
 
@@ -26,6 +27,16 @@ FIRST_CHECK_SECONDS = 1.0
 
 RECHECK_SECONDS_MIN = 0.05
 """Initial delay between checks. It doubles each time until the first success."""
+
+
+def check_of(check: Check | str | None, address: str, interval: float) -> Check | None:
+    """Return the function for a ``check=`` argument, which may be ``"tcp"`` or a URL."""
+    if not isinstance(check, str):
+        return check
+    try:
+        return NetworkCheck(check, address, interval * CHECK_SHARE_MAX).passes
+    except ValueError as error:
+        raise ValueError(f"check={check!r}: {error}") from None
 
 
 class HealthCheck:

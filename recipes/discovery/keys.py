@@ -9,8 +9,16 @@ from recipes import formats
 
 SERVICES = formats.ROOT
 
-SERVICE_PATTERNS = {SERVICES: r"/(?P<instances>[^/]+)"}
+WORKERS = "services.workers/"
+"""``services.workers/<service>/<instance id>/<lease>``: a leased key for each process that shares a record."""
+
+SERVICE_PATTERNS = {SERVICES: r"/(?P<instances>[^/]+)", WORKERS: r"/(?P<workers>[^/]+/[0-9a-f]+)"}
 """By root: matches what follows ``<root><service>``."""
+
+
+def workers_prefix(service: str, instance_id: str) -> str:
+    """Return the prefix of the keys of the processes that share an instance's record."""
+    return f"{WORKERS}{service}/{instance_id}/"
 
 
 def split_instance_key(key: str) -> tuple[str, str]:

@@ -289,12 +289,17 @@ class Registration(Openable):
             then: list[Operation] = [Delete(self._key)]
         else:
             then = [Put(self._key, value, lease=session)]
-        if isinstance(self._format, SkyDns):
-            name, text = self._format.encode_text(instance, self._ttl)
-            key = self._format.prefix(instance.service) + name
-            then.append(Delete(key) if text is None else Put(key, text, lease=session))
+        then += self._companion_writes(instance, session)
         when = [Lease(self._key) == session.lease_id] if value is None else []
         return (await self._client.txn(when=when, then=then)).revision
+
+    def _companion_writes(self, instance: Instance, session: Session) -> list[Operation]:
+        """Return what is written in the same txn as the record."""
+        if not isinstance(self._format, SkyDns):
+            return []
+        name, text = self._format.encode_text(instance, self._ttl)
+        key = self._format.prefix(instance.service) + name
+        return [Delete(key) if text is None else Put(key, text, lease=session)]
 
     async def _withdraw(self) -> None:
         """Close the session, which deletes the record, until the health check passes again."""
@@ -431,8 +436,8 @@ class Registration(Openable):
         except RuntimeError as error:  # the client is already closed
             logger.info("registration of %s: %s", self._instance, error)
 
-    async def _end(self) -> None:
-        self._state = RegistrationState.CLOSED
+    async def _stop_maintaining(self) -> None:
+        """Stop watching, checking and rewriting the record; the session stays open."""
         self._unwatch()
         if self._check is not None:
             self._check.stop()
@@ -441,6 +446,10 @@ class Registration(Openable):
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
+
+    async def _end(self) -> None:
+        self._state = RegistrationState.CLOSED
+        await self._stop_maintaining()
         session, self._session = self._session, None
         if session is not None:
             # Revoking the lease deletes the key only if it is still ours. Another process may have taken over the ID.

@@ -18,7 +18,7 @@ from recipes._base.instance import Instance, Status
 from recipes.client.client import Client
 from recipes.client.session import check_ttl
 from recipes.discovery.discovery import Discovery
-from recipes.discovery.health_check import CHECK_FAILURES, Check
+from recipes.discovery.health_check import CHECK_FAILURES, Check, check_of
 from recipes.discovery.load_balancing import Ejection, Strategy
 from recipes.discovery.registration import ID_BYTES, Registration
 from recipes.formats import Format, FormatName, SkyDns, format_of
@@ -49,7 +49,7 @@ class Registry:
         version: str = "",
         status: Status | str = Status.UP,
         ttl: int | timedelta = 10,
-        check: Check | None = None,
+        check: Check | str | None = None,
         check_interval: float | timedelta | None = None,
         check_failures: int = CHECK_FAILURES,
         wait: bool = True,
@@ -71,9 +71,9 @@ class Registry:
             version: The software version.
             status: ``up``, ``draining`` or ``down``.
             ttl: Seconds until the record expires after the process dies.
-            check: An ``async`` function that returns whether the instance is healthy. The instance is registered only
-                while healthy. Startup does not wait for the first success, so the check may call the application's own
-                address.
+            check: ``"tcp"`` (the address accepts connections), a URL that must respond with 2xx, or an ``async``
+                function that returns whether the instance is healthy. The instance is registered only while healthy.
+                Startup does not wait for the first success, so the check may call the application's own address.
             check_interval: Seconds between checks; also the timeout of each check. Defaults to a third of ``ttl``.
             check_failures: Consecutive failed checks before the instance is deregistered.
             wait: If True, entering waits until the record is stored, and fails if the cluster is unreachable. If False,
@@ -107,7 +107,7 @@ class Registry:
             instance,
             ttl,
             self._format,
-            check,
+            check_of(check, address, interval),
             interval,
             wait=wait,
             drain=drain,

@@ -9,7 +9,7 @@ from __future__ import annotations
 from recipes.client.auth import Access, Permission
 from recipes.client.key_ranges import to_bytes
 from recipes.config.keys import REFUSED, SCHEMA, STAGED
-from recipes.discovery.keys import SERVICES
+from recipes.discovery.keys import SERVICES, WORKERS
 from recipes.jobs.cron.keys import BEAT_ENTRIES, CRON_WORKERS, LAST_RUN, OPEN_RUNS, RUN_CLAIMS, RUNS
 from recipes.jobs.once.keys import ONCE
 from recipes.jobs.queue.keys import queue_base
@@ -48,7 +48,7 @@ RECIPES: dict[str, tuple[tuple[Access, str], ...]] = {
         *((ALL, pattern) for pattern in _TOPIC.dead_letters()),
         (ALL, PARTITIONS + _TOPIC.partitioner("")),
     ),
-    "service": ((ALL, SERVICES + "{}/"),),
+    "service": ((ALL, SERVICES + "{}/"), (ALL, WORKERS + "{}/")),
     "discovery": ((READ, SERVICES + "{}/"),),
     "group": ((ALL, GROUPS + "{}/"),),
     "partitioner": ((ALL, partitioner_base("{}")),),

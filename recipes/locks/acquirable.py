@@ -15,6 +15,7 @@ from weakref import WeakSet
 
 from recipes._base.arguments import TimeLimit, check_timeout, default_owner
 from recipes._base.lifecycle import any_thread, start_detached
+from recipes._core.owner import current_caller, is_running
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
 from recipes.client.key_ranges import to_text
@@ -31,7 +32,6 @@ from recipes.errors import (
 from recipes.locks.acquisition import Acquisition
 from recipes.locks.contender import Contender
 from recipes.locks.lock_loss import HeldObject, LossScope, OnLost, check_on_lost
-from recipes.locks.owner import current_caller, is_running
 
 OWNERS_MAX = 3
 """The maximum number of holders listed in an error message."""

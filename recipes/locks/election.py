@@ -6,29 +6,40 @@ Keys and ordering follow :mod:`recipes.locks.contender`; each key holds its cand
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from collections import deque
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from datetime import timedelta
 from types import TracebackType
 from typing import Unpack
 
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import check_client
+from recipes._base.callables import Handler
 from recipes._base.lifecycle import Condition
 from recipes._base.serialization import Storable, to_value
+from recipes._core.handler_runner import Stoppable
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
-from recipes.client.session import Session
+from recipes.client.lease_clock import now
+from recipes.client.retry import Retry
+from recipes.client.session import LostEvent, Session
 from recipes.client.txn import Put
 from recipes.client.types import KeyValue
-from recipes.errors import LeaseNotFoundError, NotLeaderError
+from recipes.errors import ClientError, LeaseNotFoundError, NotLeaderError, SessionLostError
 from recipes.locks.acquirable import Acquirable, HoldOptions
 from recipes.locks.contender import Contender
 from recipes.locks.fencing import Held
 from recipes.locks.keys import queue_prefix
 from recipes.locks.leased_range import oldest_leased
 from recipes.locks.lock_loss import OnLost
+
+logger = logging.getLogger(__name__)
+
+RECAMPAIGN_SECONDS_MAX = 30.0
+"""The longest backoff after a leader's handler has failed. A term that lasted this long resets the backoff."""
 
 
 class Leader:
@@ -74,11 +85,17 @@ class Leader:
 
 
 class Leadership(Held):
-    """The handle of an elected leader, returned by :class:`Election`."""
+    """The handle of an elected leader, returned by :class:`Election`.
+
+    Attributes:
+        revoked: Set when the leader should stop working: the leadership is lost, or :meth:`Election.run` is ending.
+    """
 
     def __init__(self, candidacy: _Candidacy, contender: Contender, session: Session, what: str) -> None:
         super().__init__(contender, session, what=what)
         self._candidacy = candidacy
+        self.revoked = LostEvent(self.lost.is_set)
+        self.lost.add_callback(self.revoked.set)
 
     async def proclaim(self, value: Storable) -> None:
         """Update the leader's value without a new election.
@@ -159,6 +176,7 @@ class Election:
         self._ttl = ttl
         self._session = session
         self._on_lost = on_lost
+        self._runs = Stoppable()
         self._candidacy()  # validates the arguments early
 
     def _candidacy(self, value: Storable | None = None, timeout: float | timedelta | None = None) -> _Candidacy:
@@ -193,6 +211,56 @@ class Election:
         """
         return LeadContext(self._candidacy(value, timeout))
 
+    async def run(
+        self, handler: Callable[[Leadership], Awaitable[None] | None], *, value: Storable | None = None
+    ) -> None:
+        """Campaign, and run ``handler(leadership)`` in each term, until :meth:`stop`, a cancellation or Ctrl-C.
+
+        When the leadership is lost, ``leadership.revoked`` is set and the handler is cancelled; once it has ended, this
+        process campaigns again. A handler that raises is logged, and the process resigns and campaigns again after a
+        backoff. A handler that returns leaves the process leader for the rest of the term. Outages are waited out.
+
+        Args:
+            handler: The leader's work. A blocking one cannot be cancelled and must return once ``revoked`` is set.
+            value: The value to proclaim. Defaults to the host name and process id.
+
+        Raises:
+            ClientError: A permanent error, such as a missing permission.
+            SessionLostError: The ``session`` that the election was given has ended.
+        """
+        await self._runs.run(self._lead_repeatedly(Handler(handler), value))
+
+    def stop(self) -> None:
+        """End every :meth:`run` of this object: its handler is cancelled and awaited, and then it resigns.
+
+        Safe to call from a signal handler. If nothing is running, the next :meth:`run` returns immediately.
+        """
+        self._runs.stop()
+
+    async def _lead_repeatedly(self, handler: Handler[Leadership], value: Storable | None) -> None:
+        outages = Retry(logger, repr(self), level=logging.WARNING)
+        failures = Retry(logger, repr(self), max_backoff=RECAMPAIGN_SECONDS_MAX)
+        while True:
+            candidacy = self._candidacy(value)
+            candidacy._on_lost = "cancel"
+            try:
+                async with candidacy as leadership:
+                    outages.reset()
+                    elected_at = now()
+                    error = await _serve_term(handler, leadership)
+                    logger.error("%r: the leader's handler failed; resigning", self, exc_info=error)
+                    if now() - elected_at > RECAMPAIGN_SECONDS_MAX:
+                        failures.reset()
+            except SessionLostError as lost:
+                if self._session is not None:
+                    self._session.check()
+                logger.warning("%s; campaigning again", lost)
+                await outages.backoff()
+            except ClientError as failure:
+                await outages.after(failure)
+            else:
+                await failures.backoff()
+
     async def leader(self, *, timeout: float | timedelta | None = None) -> Leader | None:
         """Return the current leader, or None if there is none."""
         item = await oldest_leased(self._client, self._prefix, timeout=timeout)
@@ -214,6 +282,27 @@ class Election:
 
     def __repr__(self) -> str:
         return f"Election({self.name!r})"
+
+
+async def _serve_term(handler: Handler[Leadership], leadership: Leadership) -> BaseException:
+    """Run a leader's handler, and return its error if it fails. Otherwise this ends only by cancellation."""
+    # A task of its own, so that `revoked` is set before the cancellation waits for a handler on a thread.
+    work = asyncio.ensure_future(handler(leadership))
+    try:
+        await asyncio.wait({work})
+        if (failure := work.exception()) is not None:
+            return failure
+        return await asyncio.Future[BaseException]()
+    finally:
+        leadership.revoked.set()
+        if work.cancel():
+            while not work.done():
+                try:
+                    await asyncio.wait({work})
+                except asyncio.CancelledError:  # such as a loss during the stop: the handler must still end first
+                    work.cancel()
+            if not work.cancelled() and (error := work.exception()) is not None:
+                logger.error("%r: the handler failed while it was stopping", leadership, exc_info=error)
 
 
 class LeadContext:

@@ -82,6 +82,7 @@ if TYPE_CHECKING:
         Status,
         StoreReplacedError,
         Strategy,
+        Task,
         Tls,
         TwoChoices,
         Txn,
@@ -131,6 +132,7 @@ if TYPE_CHECKING:
     from recipes.sync.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber
     from recipes.sync.pubsub.subscriber import Subscriber
     from recipes.sync.pubsub.topic import Topic
+    from recipes.sync.service import Service
 __all__ = [
     "STM",
     "Acquirable",
@@ -230,6 +232,7 @@ __all__ = [
     "RoundRobin",
     "SchemaReport",
     "Semaphore",
+    "Service",
     "Session",
     "SessionLostError",
     "SessionState",
@@ -239,6 +242,7 @@ __all__ = [
     "StoreReplacedError",
     "Strategy",
     "Subscriber",
+    "Task",
     "Tls",
     "Topic",
     "Transaction",
@@ -305,6 +309,7 @@ _MODULES = {
     "Registry": "recipes.sync.discovery.registry",
     "STM": "recipes.sync.primitives.stm",
     "Semaphore": "recipes.sync.locks.semaphore",
+    "Service": "recipes.sync.service",
     "Session": "recipes.sync.client.session",
     "Subscriber": "recipes.sync.pubsub.subscriber",
     "Topic": "recipes.sync.pubsub.topic",

@@ -31,25 +31,20 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, cast
 
 from recipes._base.arguments import in_seconds
-from recipes._base.callables import ABANDONED, DRAINED, call_inline, called_by, check_plain, perform_blocking
+from recipes._base.callables import call_inline, check_plain
+from recipes._core.owner import blocking_caller, caller
+from recipes._core.threads import call_on_thread
 from recipes.client.background import background_loop, is_process_exiting, on_background_thread, post
 from recipes.client.cancellation import past_deadline
 from recipes.client.forking import Origin
 from recipes.client.lease_clock import now
-from recipes.locks.owner import blocking_caller, caller
 from recipes.sync.callbacks import SerialExecutor
 from recipes.sync.proxy_table import PROXIED
-from recipes.sync.threads import run_on_thread
 
 if TYPE_CHECKING:
     from recipes.client.client import Client
 
 logger = logging.getLogger(__name__)
-
-REMIND_SECONDS = 5.0
-"""How long a handler thread may keep running after cancellation before a warning is logged."""
-
-_STILL_RUNNING = "waiting for %r to return: it should check 'revoked' or 'lost'; a second interrupt stops waiting"
 
 _NOT_ASYNC = "use a plain def, or import the recipe from recipes instead of recipes.sync"
 
@@ -482,69 +477,19 @@ def as_inline(function: Callable[..., T]) -> Callable[..., T]:
 
 
 def as_handler(function: Callable[..., T]) -> Callable[..., Awaitable[T]]:
-    """Adapt a blocking function for use as an async handler. Each call runs on its own thread.
-
-    A thread cannot be cancelled. On cancellation the recipes wait for the function to return; it should check ``lost``
-    or ``revoked`` on its argument. Only a handler with a timeout is abandoned. A handler is not notified when its drain
-    period ends, so its outcome still counts in that case.
-    """
+    """Adapt a blocking function for use as an async handler. Each call runs on its own thread."""
     check_plain("function", function, _NOT_ASYNC)
 
     async def work(*args: object) -> T:
-        loop = asyncio.get_running_loop()
-        done = asyncio.Event()
-        results: list[T] = []
-        errors: list[BaseException] = []
-        origin = called_by.get()
-
-        def body() -> bool:
-            called_by.set(origin)
-            try:
-                results.append(perform_blocking(function, *(wrap(argument) for argument in args)))
-            except BaseException as error:
-                errors.append(error)
-            return not errors
-
-        def ended() -> None:
-            try:
-                loop.call_soon_threadsafe(done.set)
-            except RuntimeError:
-                logger.debug("%r returned after the event loop was closed", function)
-
-        run_on_thread(body, ended)
         served = _served.get()
         if served is not None:
             served.functions += 1
-        cancelled: asyncio.CancelledError | None = None
-        reminder: asyncio.TimerHandle | None = None
-        while not done.is_set():
-            try:
-                await done.wait()
-            except asyncio.CancelledError as error:
-                if DRAINED in error.args and (task := asyncio.current_task()) is not None:
-                    task.uncancel()
-                    logger.warning("%r runs on a thread, which cannot be cancelled: waiting for its outcome", function)
-                    continue
-                cancelled = error
-                if ABANDONED in error.args:
-                    logger.warning("abandoning %r; its thread keeps running until the function returns", function)
-                    break
-                reminder = reminder or loop.call_later(REMIND_SECONDS, logger.warning, _STILL_RUNNING, function)
-        if served is not None:
-            served.functions -= 1
-            served.worked_at = now()
-        if reminder is not None:
-            reminder.cancel()
-        if cancelled is not None:
-            raise cancelled
-        if errors:
-            if isinstance(errors[0], Exception):
-                raise errors[0]
-            # Re-raising an exit here would stop the loop and lose everything that the process holds.
-            raise RuntimeError(f"{function!r} raised {errors[0]!r}, which ends a thread, not the program") from errors[
-                0
-            ]
-        return results[0]
+        try:
+            return await call_on_thread(function, *map(wrap, args))
+        finally:
+            if served is not None:
+                served.functions -= 1
+                served.worked_at = now()
 
     return work
 

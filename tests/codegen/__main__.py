@@ -82,7 +82,9 @@ def write_init(proxies: set[Name]) -> str:
     blocking, shared = [], []
     for name in recipes.__all__:
         where = definition(recipes._MODULES[name], name)
-        if where in proxies:
+        if name == "Service":  # written by hand
+            blocking.append((name, "recipes.sync.service"))
+        elif where in proxies:
             blocking.append((name, twin_module(where[0])))
         else:
             shared.append(name)

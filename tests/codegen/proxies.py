@@ -157,6 +157,8 @@ class ClassWriter:
             how = kind_of(function)
             self.module.bridge.add(how)
             text = f"{how}({name})"
+            if "str" in ast.unparse(plain).split(" | "):  # a function, or the name of a built-in one
+                return f"{name} if {name} is None or isinstance({name}, str) else {text}"
         elif (serializer := SERIALIZERS.get(ast.unparse(plain))) and self.name[1] not in SERIALIZES_ITSELF:
             self.module.runtime.add(serializer)
             text = f"{serializer[1]}({name})"

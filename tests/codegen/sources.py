@@ -12,7 +12,7 @@ import recipes
 
 ROOT = Path(recipes.__file__).parent.parent
 
-NO_PROXY = frozenset({"Rpc", "Strategy"})
+NO_PROXY = frozenset({"Rpc", "Service", "Strategy", "Task"})
 """Excluded: the raw protocol, which is asynchronous only, and classes that users implement."""
 
 HIDDEN = frozenset({"after_fork", "rpc", "add_callback", "is_held_by", "loss"})

@@ -28,10 +28,11 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import Child, ProgramExit, ProgramStartError
 from recipes.ctl.process.command import supervised
 from recipes.ctl.process.supervisor import Supervisor
-from recipes.ctl.sidecar.health_checks import ExternalCheck
+from recipes.ctl.sidecar.health_checks import external_check
 from recipes.ctl.sidecar.readiness import ReadinessListener
 from recipes.ctl.sidecar.serving import when_reachable
 from recipes.ctl.sidecar.variables import variables_from
+from recipes.discovery.network_check import Probe
 from recipes.errors import ClientError, ConfigInvalidError, SessionLostError
 from recipes.locks.lock import Lock
 
@@ -229,9 +230,9 @@ class Restarter:
         environ = variables | self._readiness.next_program()
         return await self._programs.start(self._program, environ=environ, kill_after=self._kill_after)
 
-    def _check(self, variables: dict[str, str]) -> ExternalCheck | None:
+    def _check(self, variables: dict[str, str]) -> Probe | None:
         text = self._check_text
-        return ExternalCheck(text, "", self._check_seconds, self._programs, variables) if text else None
+        return external_check(text, "", self._check_seconds, self._programs, variables) if text else None
 
     async def _wait_healthy(self, variables: dict[str, str], seconds: float | None) -> None:
         """Wait until the program is ready, or raise ``TimeoutError``; then wait for ``--settle``."""

@@ -6,36 +6,29 @@ The program never depends on the cluster: it starts and runs during an outage, a
 from __future__ import annotations
 
 import asyncio
-import ipaddress
-import logging
 import signal
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
 
 from recipes._base.instance import Status
 from recipes._base.lifecycle import first_of
 from recipes.client.client import Client
-from recipes.client.endpoints import Endpoint, parse_endpoints
-from recipes.client.retry import Retry
+from recipes.client.endpoints import parse_endpoints
 from recipes.ctl.core.arguments import pairs_of, seconds_of, split_program
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.process.child import ProgramExit
 from recipes.ctl.process.command import supervised
 from recipes.ctl.process.supervisor import Supervisor
-from recipes.ctl.sidecar.health_checks import ExternalCheck
-from recipes.ctl.sidecar.readiness import LOOPBACK, notify
+from recipes.ctl.sidecar.health_checks import external_check
+from recipes.ctl.sidecar.readiness import notify
+from recipes.discovery.network_check import CHECK_SHARE_MAX
+from recipes.discovery.own_address import LOOPBACK, PORT_MAX, join_host_port, wait_for_own_host
 from recipes.discovery.registration import Registration
 from recipes.discovery.registry import Registry
 from recipes.formats import format_of
-
-logger = logging.getLogger(__name__)
-
-PORT_MAX = 65535
-CHECK_SHARE_MAX = 0.9
-"""Maximum check timeout as a fraction of the interval. At 1, the recipe would cancel it without logging a reason."""
 
 
 def run(invocation: Invocation) -> None:
@@ -100,7 +93,7 @@ class _Registrar:
         if self._port is not None:
             host = await _own_host(self._invocation)
             await self._registration.close()
-            self._registration = self._registration_at(_joined(host, self._port))
+            self._registration = self._registration_at(join_host_port(host, self._port))
         await self._registration.open()
         await self._registration.registered()
         on_registered()
@@ -129,7 +122,7 @@ def _registration(
     check = None
     if text := _with_port(flags.text("check"), environ):
         seconds = min(seconds_of(invocation, "check-timeout", zero=False), interval * CHECK_SHARE_MAX)
-        check = ExternalCheck(text, address, seconds, programs, environ).passes
+        check = external_check(text, address, seconds, programs, environ).passes
     try:
         weight = float(flags.text("weight"))
     except ValueError:
@@ -169,47 +162,12 @@ def _address(invocation: Invocation) -> tuple[str, dict[str, str]]:
         with socket.socket() as probe:
             probe.bind(("", 0))
             port = probe.getsockname()[1]
-    return _joined(host.strip("[]"), str(port)) if host else "", {"PORT": str(port)}
-
-
-def _joined(host: str, port: str) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return join_host_port(host.strip("[]"), str(port)) if host else "", {"PORT": str(port)}
 
 
 async def _own_host(invocation: Invocation) -> str:
-    """Return the local IP address used to reach the cluster. Retries until the endpoints resolve."""
-    endpoints = parse_endpoints(invocation.flags.texts("endpoints"))
-    retry = Retry(logger, "not registered yet", level=logging.WARNING)
-    while True:
-        try:
-            host = await asyncio.to_thread(_source_host, endpoints)
-        except OSError as error:
-            await retry.backoff(error)
-            continue
-        if host == LOOPBACK:
-            invocation.eprint("registering 127.0.0.1, which other machines cannot reach; use --address to change it")
-        return host
-
-
-def _source_host(endpoints: Sequence[Endpoint]) -> str:
-    """Return the source address of the route to a server. It is loopback only if all servers are local.
-
-    Raises:
-        OSError: An endpoint cannot be resolved or routed, and no other endpoint yields an address.
-    """
-    failure = None
-    for endpoint in endpoints:
-        try:
-            found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_DGRAM)
-            family, kind, _, _, target = min(found, key=lambda one: one[0] != socket.AF_INET)
-            with socket.socket(family, kind) as probe:
-                probe.connect(target)  # chooses a route, and sends nothing
-                host: str = probe.getsockname()[0]
-        except OSError as error:
-            failure = f"{endpoint}: {error}"
-            continue
-        if not ipaddress.ip_address(host).is_loopback:
-            return host
-    if failure is not None:
-        raise OSError(f"cannot detect the local address without a route to the cluster; use --address ({failure})")
-    return LOOPBACK
+    """Return the local IP address used to reach the cluster."""
+    host = await wait_for_own_host(parse_endpoints(invocation.flags.texts("endpoints")))
+    if host == LOOPBACK:
+        invocation.eprint("registering 127.0.0.1, which other machines cannot reach; use --address to change it")
+    return host

@@ -34,6 +34,13 @@ $ kvctl run web --port 8080 --check http://127.0.0.1:8080/health -- ./server
 
 On SIGTERM the instance is drained first; the program receives the signal after --drain."""
 
+_SERVE_LONG = """Runs the handlers of a Service without a web server, and without registering it.
+
+$ kvctl serve shop.orders:svc
+
+The module is imported from the current directory. At SIGTERM or SIGINT running handlers finish
+first. Connection flags replace the environment's settings, but not Service(endpoints=...)."""
+
 _ENV_LONG = """Runs a program with environment variables from the configuration at the key, or else from the
 keys under it. A change triggers a rolling restart, one machine at a time. Without a program,
 prints the variables as shell exports.
@@ -75,6 +82,13 @@ def sidecar_commands() -> tuple[Command, ...]:
                 STOP_SIGNAL,
             ),
             long=_RUN_LONG,
+            group=SIDECARS,
+        ),
+        Command(
+            "serve <module>:<object>",
+            "Runs the tasks, subscriptions, cron jobs and leaders of a Python Service",
+            "recipes.ctl.sidecar.serve:run",
+            long=_SERVE_LONG,
             group=SIDECARS,
         ),
         Command(

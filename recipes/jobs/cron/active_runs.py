@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from recipes._base.lifecycle import start_detached
+from recipes._core.owner import current_caller
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
 from recipes.client.lease_clock import now
@@ -34,7 +35,6 @@ from recipes.client.types import KeyValue
 from recipes.errors import NO_SPACE_TEXT, ClientError, LeaseNotFoundError
 from recipes.jobs.cron.keys import OPEN_RUNS, RUN_CLAIMS, RUNS
 from recipes.jobs.cron.run_report import RunReport
-from recipes.locks.owner import current_caller
 
 logger = logging.getLogger("recipes.cron.begun_runs")
 

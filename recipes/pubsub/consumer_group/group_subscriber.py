@@ -381,8 +381,13 @@ class GroupSubscriber(Openable):
             self._retry_delay = duration("retry_delay", retry_delay, zero=True)
 
         work = Handler(handler, timeout)
-
         seconds = duration("drain", drain, zero=True)
+        await self._run_deliveries(lambda delivery: work(delivery.message), concurrency, seconds)
+
+    async def _run_deliveries(
+        self, work: Callable[[Delivery], Awaitable[None]], concurrency: int, seconds: float
+    ) -> None:
+        """Do what :meth:`run` does, with a handler that takes the delivery and a drain period in seconds."""
         if self._closed and not self._opened_by_run:
             raise RuntimeError(f"{self!r} was closed: open it again, or create a new one with Topic.consume")
 
@@ -391,7 +396,7 @@ class GroupSubscriber(Openable):
             assert task is not None, "a handler runs in a task"
             handlers.add(task)
             task.add_done_callback(handlers.discard)
-            return work(delivery.message)
+            return work(delivery)
 
         async def open_and_handle() -> None:
             async with self._joining:

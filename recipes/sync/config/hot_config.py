@@ -46,6 +46,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
         on_deleted: What to use if the configuration is deleted. ``"default"`` switches to the default and logs a
             warning. ``"keep"`` keeps the last good version and sets ``last_error``; new processes load it from the
             history or the cache. Without a default, a running process always keeps the last good version.
+        wait: With False and a ``default``, opening waits two seconds for the cluster instead of the client's timeout.
 
     Attributes:
         store: The editing API for this configuration: history, diff, rollback, promote and abort.
@@ -82,6 +83,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
         resync: float | timedelta = RESYNC_SECONDS,
         store_schema: bool = True,
         on_deleted: Literal["default", "keep"] = "default",
+        wait: bool = True,
     ) -> None:
         self._inner = call(
             source.HotConfig,
@@ -99,6 +101,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
             resync=resync,
             store_schema=store_schema,
             on_deleted=on_deleted,
+            wait=wait,
         )
 
     @property

@@ -47,7 +47,7 @@ class Registry(BlockingProxy):
         version: str = "",
         status: Status | str = Status.UP,
         ttl: int | timedelta = 10,
-        check: Callable[[], bool] | None = None,
+        check: Callable[[], bool] | str | None = None,
         check_interval: float | timedelta | None = None,
         check_failures: int = CHECK_FAILURES,
         wait: bool = True,
@@ -69,9 +69,9 @@ class Registry(BlockingProxy):
             version: The software version.
             status: ``up``, ``draining`` or ``down``.
             ttl: Seconds until the record expires after the process dies.
-            check: A function that returns whether the instance is healthy. The instance is registered only
-                while healthy. Startup does not wait for the first success, so the check may call the application's own
-                address.
+            check: ``"tcp"`` (the address accepts connections), a URL that must respond with 2xx, or an ``async``
+                function that returns whether the instance is healthy. The instance is registered only while healthy.
+                Startup does not wait for the first success, so the check may call the application's own address.
             check_interval: Seconds between checks; also the timeout of each check. Defaults to a third of ``ttl``.
             check_failures: Consecutive failed checks before the instance is deregistered.
             wait: If True, entering waits until the record is stored, and fails if the cluster is unreachable. If False,
@@ -98,7 +98,7 @@ class Registry(BlockingProxy):
                     version=version,
                     status=status,
                     ttl=ttl,
-                    check=None if check is None else as_handler(check),
+                    check=check if check is None or isinstance(check, str) else as_handler(check),
                     check_interval=check_interval,
                     check_failures=check_failures,
                     wait=wait,

@@ -6,10 +6,11 @@ from typing import TYPE_CHECKING, cast
 
 from recipes._base.serialization import to_value
 from recipes.locks import election as source
-from recipes.sync.bridge import BlockingProxy, Stream, call, enter, inner_client, leave, run
+from recipes.sync.bridge import BlockingProxy, Event, Stream, as_handler, call, enter, inner_client, leave, run
 from recipes.sync.locks.fencing import Held
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from datetime import timedelta
     from types import TracebackType
 
@@ -21,9 +22,18 @@ if TYPE_CHECKING:
 
 
 class Leadership(Held):
-    """The handle of an elected leader, returned by :class:`Election`."""
+    """The handle of an elected leader, returned by :class:`Election`.
+
+    Attributes:
+        revoked: Set when the leader should stop working: the leadership is lost, or :meth:`Election.run` is ending.
+    """
 
     _inner: source.Leadership
+
+    @property
+    def revoked(self) -> Event:
+        """Set when the leader should stop working: the leadership is lost, or :meth:`Election.run` is ending."""
+        return cast("Event", self._wrap(self._inner.revoked))
 
     def proclaim(self, value: Storable) -> None:
         """Update the leader's value without a new election.
@@ -114,6 +124,30 @@ class Election(BlockingProxy):
             "LeadContext",
             self._wrap(call(self._inner.lead, None if value is None else to_value(value), timeout=timeout)),
         )
+
+    def run(self, handler: Callable[[Leadership], None], *, value: Storable | None = None) -> None:
+        """Campaign, and run ``handler(leadership)`` in each term, until :meth:`stop`, a cancellation or Ctrl-C.
+
+        When the leadership is lost, ``leadership.revoked`` is set and the handler is cancelled; once it has ended, this
+        process campaigns again. A handler that raises is logged, and the process resigns and campaigns again after a
+        backoff. A handler that returns leaves the process leader for the rest of the term. Outages are waited out.
+
+        Args:
+            handler: The leader's work. A blocking one cannot be cancelled and must return once ``revoked`` is set.
+            value: The value to proclaim. Defaults to the host name and process id.
+
+        Raises:
+            ClientError: A permanent error, such as a missing permission.
+            SessionLostError: The ``session`` that the election was given has ended.
+        """
+        run(self._inner.run(as_handler(handler), value=None if value is None else to_value(value)))
+
+    def stop(self) -> None:
+        """End every :meth:`run` of this object: its handler is cancelled and awaited, and then it resigns.
+
+        Safe to call from a signal handler. If nothing is running, the next :meth:`run` returns immediately.
+        """
+        call(self._inner.stop)
 
     def leader(self, *, timeout: float | timedelta | None = None) -> Leader | None:
         """Return the current leader, or None if there is none."""

@@ -6,9 +6,9 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 from unittest import mock
 
+from recipes._core import owner
 from recipes.jobs.queue.producer import Enqueue
 from recipes.jobs.queue.store import Tries
-from recipes.locks import owner
 
 _decode = Tries.decode
 

@@ -15,7 +15,8 @@ from subprocess import PIPE
 import pytest
 
 import recipes
-from recipes.sync import Client, Lock, Registry, Session, SessionState, threads
+from recipes._core import threads
+from recipes.sync import Client, Lock, Registry, Session, SessionState
 from recipes.sync.bridge import as_handler, as_listener, run
 from recipes.sync.callbacks import THREADS_MAX
 from tests.support.platforms import needs_signals

@@ -60,7 +60,7 @@ def parameters(function: object) -> list[tuple[str, object, object]]:
 @pytest.mark.parametrize("name", PROXIES)
 def test_the_same_members_with_the_same_parameters(name: str) -> None:
     original, proxy = getattr(recipes, name), getattr(recipes.sync, name)
-    assert issubclass(proxy, BlockingProxy)
+    assert issubclass(proxy, BlockingProxy) or name == "Service"
     assert inspect.getdoc(proxy)
     if "__init__" in vars(proxy):
         assert parameters(proxy.__init__) == parameters(original.__init__)

@@ -1,0 +1,146 @@
+"""The thread pool for blocking handlers, such as a queue's.
+
+A handler never waits for a thread: it gets the most recently idle one, or a new one. Starting a thread per call would
+cost the loop as much as a request. ``ThreadPoolExecutor`` is unsuitable because its threads block process exit and
+never time out when idle.
+
+A handler inherits neither the context variables nor the locks of the previous one. ``threading.local`` state, such as a
+database connection, is kept. After a failure, which may have broken that state, the thread exits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable
+from contextvars import Context
+from queue import Empty, SimpleQueue
+from typing import TypeVar
+
+from recipes._base.callables import ABANDONED, DRAINED, called_by, perform_blocking
+from recipes._core.owner import this_thread
+from recipes.client.forking import after_fork_in_child
+
+logger = logging.getLogger("recipes.sync.bridge")
+
+T = TypeVar("T")
+
+REMIND_SECONDS = 5.0
+"""How long a handler thread may keep running after cancellation before a warning is logged."""
+
+_STILL_RUNNING = "waiting for %r to return: it should check 'revoked' or 'lost'; a second interrupt stops waiting"
+
+IDLE_SECONDS = 2.0
+"""A thread exits after this much idle time, which also frees its ``threading.local`` state."""
+
+_Inbox = SimpleQueue[tuple[Callable[[], bool], Callable[[], None]]]
+
+_idle: dict[_Inbox, bool] = {}
+"""The inboxes of idle threads, oldest first. Removing one is atomic and gives the remover control of its thread."""
+
+after_fork_in_child(_idle.clear)
+
+
+class _CallOwner(threading.Thread):
+    """A placeholder thread that owns the locks acquired during one call. It is never started."""
+
+    def __init__(self) -> None:
+        super().__init__(name="recipes-work")
+        self.thread: threading.Thread | None = threading.current_thread()
+
+    def is_alive(self) -> bool:
+        return self.thread is not None
+
+    def perform(self, function: Callable[[], bool]) -> bool:
+        this_thread.stand_in = self
+        try:
+            return function()
+        finally:
+            self.thread = this_thread.stand_in = None
+
+
+async def call_on_thread(function: Callable[..., T], *args: object) -> T:
+    """Call a blocking function on a thread of its own, and return its result.
+
+    A thread cannot be cancelled. On cancellation the recipes wait for the function to return; it should check ``lost``
+    or ``revoked`` on its argument. Only a handler with a timeout is abandoned. A handler is not notified when its drain
+    period ends, so its outcome still counts in that case.
+    """
+    loop = asyncio.get_running_loop()
+    done = asyncio.Event()
+    results: list[T] = []
+    errors: list[BaseException] = []
+    origin = called_by.get()
+
+    def body() -> bool:
+        called_by.set(origin)
+        try:
+            results.append(perform_blocking(function, *args))
+        except BaseException as error:
+            errors.append(error)
+        return not errors
+
+    def ended() -> None:
+        try:
+            loop.call_soon_threadsafe(done.set)
+        except RuntimeError:
+            logger.debug("%r returned after the event loop was closed", function)
+
+    run_on_thread(body, ended)
+    cancelled: asyncio.CancelledError | None = None
+    reminder: asyncio.TimerHandle | None = None
+    while not done.is_set():
+        try:
+            await done.wait()
+        except asyncio.CancelledError as error:
+            if DRAINED in error.args and (task := asyncio.current_task()) is not None:
+                task.uncancel()
+                logger.warning("%r runs on a thread, which cannot be cancelled: waiting for its outcome", function)
+                continue
+            cancelled = error
+            if ABANDONED in error.args:
+                logger.warning("abandoning %r; its thread keeps running until the function returns", function)
+                break
+            reminder = reminder or loop.call_later(REMIND_SECONDS, logger.warning, _STILL_RUNNING, function)
+    if reminder is not None:
+        reminder.cancel()
+    if cancelled is not None:
+        raise cancelled
+    if errors:
+        if isinstance(errors[0], Exception):
+            raise errors[0]
+        # Re-raising an exit here would stop the loop and lose everything that the process holds.
+        raise RuntimeError(f"{function!r} raised {errors[0]!r}, which ends a thread, not the program") from errors[0]
+    return results[0]
+
+
+def run_on_thread(function: Callable[[], bool], ended: Callable[[], None]) -> None:
+    """Call a function on a dedicated thread, in an empty context.
+
+    Args:
+        function: Returns whether it succeeded. Must not raise.
+        ended: Called afterwards, once the thread can accept the next function.
+    """
+    try:
+        inbox, _ = _idle.popitem()
+    except KeyError:
+        inbox = SimpleQueue()
+        threading.Thread(target=_serve, args=(inbox,), name="recipes-work", daemon=True).start()
+    inbox.put((function, ended))
+
+
+def _serve(inbox: _Inbox) -> None:
+    while True:
+        try:
+            function, ended = inbox.get(timeout=IDLE_SECONDS)
+        except Empty:
+            if _idle.pop(inbox, False):
+                return
+            continue
+        if not Context().run(_CallOwner().perform, function):
+            ended()
+            return
+        _idle[inbox] = True
+        ended()
+        del function, ended  # an idle thread keeps no item and no result alive

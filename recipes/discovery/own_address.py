@@ -1,0 +1,57 @@
+"""This machine's routable address: the source address of its route to the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import logging
+import socket
+from collections.abc import Sequence
+
+from recipes.client.endpoints import Endpoint
+from recipes.client.retry import Retry
+
+logger = logging.getLogger(__name__)
+
+LOOPBACK = "127.0.0.1"
+PORT_MAX = 65535
+"""The highest TCP port."""
+
+
+def join_host_port(host: str, port: int | str) -> str:
+    """Return ``HOST:PORT``, with an IPv6 address in brackets."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+async def wait_for_own_host(endpoints: Sequence[Endpoint]) -> str:
+    """Return :func:`source_host`, retrying until the endpoints' names resolve."""
+    retry = Retry(logger, "not registered yet", level=logging.WARNING)
+    while True:
+        try:
+            return await asyncio.to_thread(source_host, endpoints)
+        except OSError as error:
+            await retry.backoff(error)
+
+
+def source_host(endpoints: Sequence[Endpoint]) -> str:
+    """Return this machine's address on the route to an endpoint; loopback only if all endpoints are local.
+
+    Raises:
+        OSError: A name does not resolve or has no route, and no other endpoint yields an address.
+    """
+    failure = None
+    for endpoint in endpoints:
+        try:
+            found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_DGRAM)
+            family, kind, _, _, target = min(found, key=lambda one: one[0] != socket.AF_INET)
+            with socket.socket(family, kind) as probe:
+                probe.connect(target)  # selects a route without sending anything
+                host: str = probe.getsockname()[0]
+        except OSError as error:
+            failure = f"{endpoint}: {error}"
+            continue
+        if not ipaddress.ip_address(host).is_loopback:
+            return host
+    if failure is not None:
+        raise OSError(f"cannot detect the local address without a route to the cluster; specify it ({failure})")
+    return LOOPBACK

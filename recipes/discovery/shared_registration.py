@@ -1,0 +1,100 @@
+"""One instance record for all worker processes of a server.
+
+The workers register the same id, their address, and the record is attached to the lease of whichever wrote it last.
+Each worker also keeps a key under its own lease (see :mod:`recipes.discovery.keys`). A worker that exits uses these to
+tell a restart of one worker from the end of the server: while a sibling remains it hands the record to that sibling's
+lease, so callers see no gap. Only the last worker marks the record as draining.
+
+When the worker that has the record is killed, the record expires with its lease and a sibling writes it again.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import replace
+from datetime import timedelta
+from types import MappingProxyType
+
+from recipes._base.instance import Instance, Status
+from recipes.client.client import Client
+from recipes.client.retry import Retry
+from recipes.client.session import Session, check_ttl
+from recipes.client.txn import CreateRevision, Delete, Get, Lease, Operation, Put
+from recipes.discovery.health_check import Check, check_of
+from recipes.discovery.keys import workers_prefix
+from recipes.discovery.registration import Registration, RegistrationState
+from recipes.errors import ClientError, is_transient
+from recipes.formats import Native
+
+logger = logging.getLogger("recipes.registration.shared")
+
+
+class SharedRegistration(Registration):
+    """A registration that the worker processes of one server share."""
+
+    @classmethod
+    def of(
+        cls,
+        service: str,
+        client: Client,
+        address: str,
+        *,
+        ttl: int | timedelta,
+        check: Check | str | None,
+        metadata: Mapping[str, str] | None,
+        tags: tuple[str, ...],
+        weight: float,
+        version: str,
+    ) -> SharedRegistration:
+        """Return an unopened registration; the arguments are those of ``Registry.register``."""
+        instance_id = address.rpartition("://")[2].replace("/", "-")
+        instance = Instance(
+            service, instance_id, address, MappingProxyType(dict(metadata or {})), weight, tags, version
+        )
+        ttl = check_ttl(ttl)
+        return cls(client, instance, ttl, Native(), check_of(check, address, ttl / 3), ttl / 3, wait=False)
+
+    def discard(self) -> None:
+        """Drop an unopened registration without a warning."""
+        self._state = RegistrationState.CLOSED
+
+    @property
+    def _workers(self) -> str:
+        return workers_prefix(self._instance.service, self._instance.id)
+
+    def _companion_writes(self, instance: Instance, session: Session) -> list[Operation]:
+        return [Put(f"{self._workers}{session.lease_id:x}", "", lease=session)]
+
+    async def leave(self) -> None:
+        """Stop maintaining the record: hand it to a sibling, or mark it as draining. Retries during an outage."""
+        await self._stop_maintaining()
+        session = self._session
+        if session is None:
+            return
+        retry = Retry(logger, f"registration of {self._instance}")
+        while True:
+            try:
+                if await self._hand_over_or_drain(session):
+                    return
+            except ClientError as error:
+                if not is_transient(error):  # such as an expired lease; the record then ends with its lease
+                    logger.info("registration of %s: %s", self._instance, error)
+                    return
+                await retry.backoff(error)
+
+    async def _hand_over_or_drain(self, session: Session) -> bool:
+        """Make one attempt; return False if a sibling arrived or left in between."""
+        own_key = f"{self._workers}{session.lease_id:x}"
+        found = await self._client.txn(then=[Delete(own_key), Get(self._workers, prefix=True, limit=1), Get(self._key)])
+        sibling, record = found.range(1).first, found.range(2).first
+        if sibling is None:
+            draining = replace(self.instance, status=self.instance.status.at_most(Status.DRAINING))
+            when = [CreateRevision(self._workers, prefix=True) == 0]
+            put = Put(self._key, self._format.encode(draining, self._ttl) or b"", lease=session)
+        elif record is not None and record.lease_id == session.lease_id:
+            when = [CreateRevision(sibling.key) > 0, Lease(self._key) == session.lease_id]
+            put = Put(self._key, record.value, lease=sibling.lease_id)
+        else:
+            return True
+        return (await self._client.txn(when=when, then=[put])).succeeded

@@ -1,0 +1,120 @@
+"""Reading a handler's parameters: which one receives the job, lock or leadership, and which ones are its arguments."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, ForwardRef, Protocol, get_type_hints
+
+from recipes._base.callables import check_function
+from recipes.client.txn import Compare
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
+
+    _signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+else:
+    _signature = inspect.signature
+
+_PROVIDERS = {"Job": "task", "Delivery": "subscribe", "Fire": "cron", "Leadership": "leader"}
+_PROVIDERS.update(dict.fromkeys(("Held", "HeldLock", "HeldPermit"), "locked"))
+"""The decorator that provides each context type. They go by name, since async and blocking classes differ."""
+
+
+class Fenced(Protocol):
+    """How type checkers recognize a parameter that receives a job or a lock."""
+
+    @property
+    def fencing_token(self) -> int: ...
+
+    def guard(self) -> Compare: ...
+
+
+class HandlerSignature:
+    """A handler's signature, split into the injected context and the remaining parameters.
+
+    Args:
+        function: The handler.
+        decorator: The name of the decorator that is being applied.
+
+    Attributes:
+        label: The decorator and the function, for error messages.
+        context: The parameter that receives the context, if there is one.
+        public: The signature without that parameter. Annotations are resolved where possible.
+
+    Raises:
+        TypeError: The function is a generator or not callable, or asks for a context twice.
+    """
+
+    def __init__(self, function: Callable[..., object], decorator: str) -> None:
+        check_function(f"@{decorator}", function)
+        self.label = f"@{decorator} {getattr(function, '__qualname__', None) or repr(function)}"
+        self.is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
+        namespace = getattr(inspect.unwrap(function), "__globals__", {})
+        declared = _signature(function)
+        parameters = [
+            one.replace(annotation=_resolve(one.annotation, namespace)) for one in declared.parameters.values()
+        ]
+        self._full = declared.replace(
+            parameters=parameters, return_annotation=_resolve(declared.return_annotation, namespace)
+        )
+        contexts = [one.name for one in parameters if _provider(one) == decorator]
+        if len(contexts) > 1:
+            raise TypeError(f"{self.label}: {' and '.join(contexts)} ask for the same object; remove one")
+        self.context = contexts[0] if contexts else None
+        self.public = self._full.replace(parameters=[one for one in parameters if one.name != self.context])
+
+    def arguments(self) -> Collection[inspect.Parameter]:
+        """Return the parameters that are filled from stored data.
+
+        Raises:
+            TypeError: One is variadic, has an unresolvable annotation, or asks for another decorator's context.
+        """
+        for one in self.public.parameters.values():
+            if provider := _provider(one):
+                fix = "apply @locked below this decorator" if provider == "locked" else "remove it"
+                raise TypeError(f"{self.label}: only @{provider} provides the parameter {one.name!r}; {fix}")
+            if one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD):
+                raise TypeError(f"{self.label}: '{one}' cannot be validated; declare each parameter by name")
+            if isinstance(one.annotation, str | ForwardRef):
+                raise TypeError(
+                    f"{self.label}: cannot resolve the annotation of '{one}'; define or import the type at module "
+                    "level, above the function and outside TYPE_CHECKING"
+                )
+        return self.public.parameters.values()
+
+    def check_no_arguments(self) -> None:
+        """Raise ``TypeError`` if the handler requires arguments."""
+        for one in self.arguments():
+            if one.default is one.empty:
+                raise TypeError(f"{self.label}: nothing provides {one.name!r}; remove it or give it a default")
+
+    def bind(self, context: object, values: Mapping[str, Any]) -> inspect.BoundArguments:
+        """Return the arguments of a call: values by parameter name, and the context if the handler asks for it."""
+        bound = inspect.BoundArguments(self._full, dict(values))
+        if self.context is not None:
+            bound.arguments[self.context] = context
+        bound.apply_defaults()
+        return bound
+
+
+def _resolve(annotation: object, namespace: dict[str, Any]) -> object:
+    """Return an annotation with its names resolved, or unchanged if one of them is not defined yet."""
+    try:
+        holder = SimpleNamespace(__annotations__={"value": annotation})
+        return get_type_hints(holder, namespace, include_extras=True)["value"]
+    except NameError:
+        return annotation
+
+
+def _provider(parameter: inspect.Parameter) -> str | None:
+    """Return the decorator that provides a parameter, or None for an ordinary one."""
+    annotation = getattr(parameter.annotation, "__forward_arg__", parameter.annotation)
+    if isinstance(annotation, str):  # imported under TYPE_CHECKING
+        return _PROVIDERS.get(annotation.rpartition(".")[2])
+    if isinstance(annotation, type) and annotation.__module__.startswith("recipes."):
+        return _PROVIDERS.get(annotation.__name__)
+    return None

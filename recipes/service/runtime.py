@@ -1,0 +1,224 @@
+"""Starting and stopping what a service has declared. Everything here runs on the service's event loop.
+
+Start: connect, open the resources (settings, discovery views), register, start one task per handler loop.
+Stop: drain the registration and remove it, let running handlers finish, close the resources and the client.
+
+A forked child inherits an open service that runs nothing: it can enqueue, lock and read settings. Starting the service
+there adds the child's own handler loops and registration.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from contextvars import Context
+from typing import NoReturn, Protocol, TypeVar
+
+from recipes.client.client import Client
+from recipes.client.forking import keep, register_after_fork
+from recipes.client.lease_clock import now
+from recipes.client.retry import Retry
+from recipes.service.announcer import Announcer
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+RESTART_SECONDS_MAX = 30.0
+"""The longest backoff before a failed handler loop is restarted. A loop that ran this long resets the backoff."""
+
+
+class Resource(Protocol):
+    """Something that is open while the service runs. It is opened again when the service restarts."""
+
+    async def open(self) -> object: ...
+
+    async def close(self) -> None: ...
+
+
+class Runtime:
+    """The running side of a service.
+
+    Attributes:
+        connect: Returns a new client from the current settings; called at each start.
+        handler_loops: By a unique description, a function that handles work until it is cancelled.
+        resources: Opened before the handlers start, and closed after they finish.
+        announcer: The service's registration, if it has one.
+        loop: The event loop while the service is open.
+    """
+
+    def __init__(self, name: str, connect: Callable[[], Client]) -> None:
+        self._name = name
+        self.connect = connect
+        self.handler_loops: dict[str, Callable[[], Awaitable[None]]] = {}
+        self.resources: list[Resource] = []
+        self.announcer: Announcer | None = None
+        self.loop: asyncio.AbstractEventLoop | None = None
+        self._client: Client | None = None
+        self._opened = AsyncExitStack()
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._is_started = self._consumes = False
+        self._stopping: asyncio.Lock | None = None
+        register_after_fork(self)
+
+    def after_fork(self) -> None:
+        """Leave the handler loops to the parent."""
+        keep(self._tasks)
+        self._tasks = {}
+        self._is_started = self._consumes = False
+        self._stopping = None
+
+    @property
+    def client(self) -> Client:
+        """The service's client. The object stays the same across restarts, so recipes built on it stay valid."""
+        if self._client is None:
+            self._client = self.connect()
+        return self._client
+
+    def per_connection(self, create: Callable[[Client], T]) -> Callable[[], T]:
+        """Return a getter for a recipe that is created now, and again whenever a start has replaced the connection."""
+        core, recipe = self.client._core, create(self.client)
+
+        def current() -> T:
+            nonlocal core, recipe
+            if core is not self.client._core:
+                recipe, core = create(self.client), self.client._core
+            return recipe
+
+        return current
+
+    def running_loop(self, action: str) -> asyncio.AbstractEventLoop:
+        """Return the event loop, or raise ``RuntimeError`` if the service is not open."""
+        if self.loop is None:
+            raise RuntimeError(
+                f"cannot {action}: service {self._name!r} is not running; call start(), enter it as a context "
+                "manager, or pass lifespan=svc.lifespan to the ASGI application"
+            )
+        return self.loop
+
+    def add_handler_loop(self, description: str, run: Callable[[], Awaitable[None]], fix: str) -> None:
+        """Declare a handler loop. On a running service it starts now: Django imports views after the start."""
+        if description in self.handler_loops:
+            raise ValueError(f"service {self._name!r} already has the {description}; {fix}")
+        self.handler_loops[description] = run
+        if self._consumes and self.loop is not None:
+            self.loop.call_soon_threadsafe(self._start_handler_loops)
+
+    def check_not_running(self, declaration: str) -> None:
+        """Raise ``RuntimeError`` for a declaration that comes too late to take effect."""
+        if self.loop is not None:
+            raise RuntimeError(f"service {self._name!r} is already running: call {declaration}() before starting it")
+
+    async def start(self, *, consume: bool, register: bool) -> None:
+        """Start the service; after a failure nothing stays open."""
+        if self._is_started:
+            raise RuntimeError(f"service {self._name!r} is already running: start it once per process")
+        self._is_started = True
+        self._stopping = asyncio.Lock()
+        try:
+            if self.loop is None:
+                await self._open()
+            self.loop = asyncio.get_running_loop()
+            if register and self.announcer is not None:
+                self.announcer.start(self.client)
+        except BaseException:
+            await self.stop()
+            raise
+        self._consumes = consume
+        self._start_handler_loops()
+
+    async def _open(self) -> None:
+        client, fresh = self.client, self.connect()
+        if client._core.channel.closed or client._core.config != fresh._core.config:
+            await client.close()
+            vars(client).update(vars(fresh))
+        self._opened.push_async_callback(client.close)
+
+        async def open_resource(resource: Resource) -> None:
+            await resource.open()
+            self._opened.push_async_callback(resource.close)
+
+        try:
+            async with asyncio.TaskGroup() as group:  # concurrently, since each may wait briefly for the cluster
+                for resource in self.resources:
+                    group.create_task(open_resource(resource))
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+
+    def add_resource(self, resource: Resource) -> None:
+        """Declare a resource that needs no opening before its first use, so it may be added to a running service."""
+        self.resources.append(resource)
+        if self.loop is not None:
+            self._opened.push_async_callback(resource.close)
+
+    def _start_handler_loops(self) -> None:
+        for description, run in list(self.handler_loops.items()):
+            if self._consumes and description not in self._tasks:
+                supervised = self._supervise(description, run)
+                self._tasks[description] = asyncio.create_task(supervised, name=description, context=Context())
+
+    async def _supervise(self, description: str, run: Callable[[], Awaitable[None]]) -> NoReturn:
+        retry = Retry(logger, description, max_backoff=RESTART_SECONDS_MAX)
+        while True:
+            began = now()
+            try:
+                await run()
+            except Exception:
+                logger.exception("service %s: the %s failed; restarting it", self._name, description)
+            if not self._consumes:  # an error during shutdown replaced the cancellation
+                raise asyncio.CancelledError
+            if now() - began > RESTART_SECONDS_MAX:
+                retry.reset()
+            await retry.backoff()
+
+    async def stop(self) -> None:
+        """Stop the service. Idempotent; a cancellation cuts the draining short, and the rest is still released."""
+        if self._stopping is None:
+            self._stopping = asyncio.Lock()
+        async with self._stopping, AsyncExitStack() as steps:
+            steps.push_async_callback(self._close)
+            steps.push_async_callback(self._stop_handler_loops)
+            if self.announcer is not None:
+                await self.announcer.stop()
+
+    async def _stop_handler_loops(self) -> None:
+        self._consumes = False
+        tasks, self._tasks = list(self._tasks.values()), {}
+        for task in tasks:
+            task.cancel()  # each recipe then waits for its running handlers
+        await asyncio.gather(*tasks, return_exceptions=True)  # all end cancelled; cancelling this cancels them again
+
+    async def _close(self) -> None:
+        self.loop = None
+        self._is_started = False
+        await self._opened.aclose()
+
+
+class ReopenableView:
+    """Makes a ``HotConfig`` or ``Discovery`` a :class:`Resource`, although each can be opened only once.
+
+    The application holds on to the object, so it is initialized again in place at each start.
+
+    Args:
+        view: The object.
+        initialize: Runs its constructor on it.
+        callbacks: The attributes that hold the application's callbacks, which are preserved.
+    """
+
+    def __init__(self, view: Resource, initialize: Callable[[], None], *callbacks: str) -> None:
+        self._view = view
+        self._initialize = initialize
+        self._callbacks = callbacks
+
+    async def open(self) -> None:
+        """Reset the view and open it."""
+        preserved = {name: getattr(self._view, name) for name in self._callbacks}
+        self._initialize()
+        vars(self._view).update(preserved)
+        await self._view.open()
+
+    async def close(self) -> None:
+        """Close the view."""
+        await self._view.close()

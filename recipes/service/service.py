@@ -1,0 +1,172 @@
+"""The service for asyncio programs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, Self, TypeVar, Unpack
+
+from recipes._base.serialization import Storable
+from recipes.client.client import Client
+from recipes.config.binding import Model
+from recipes.config.hot_config import HotConfig
+from recipes.discovery.discovery import Discovery
+from recipes.discovery.load_balancing import Ejection, Strategy
+from recipes.locks.lock import Lock
+from recipes.locks.semaphore import Semaphore
+from recipes.service.base import BaseService, ConfigOptions
+from recipes.service.stop_signals import on_stop_signals
+
+T = TypeVar("T")
+
+
+class Service(BaseService[Coroutine[Any, Any, str]]):
+    """Declares what a program does in the cluster, and runs it.
+
+    It does no I/O and needs no event loop until it starts, so it can be created at module level. Async handlers run on
+    the event loop and plain functions on threads.
+
+    Args:
+        name: The service's name: for discovery, its consumer groups, and the names of its tasks and cron jobs.
+        endpoints: The cluster's members. They default to the environment, which also has the TLS settings and the
+            user; see :meth:`recipes.Client.from_env`.
+        namespace: A prefix for every key.
+        workers: Whether this process runs tasks, subscriptions, cron jobs and leaders. With False it only enqueues and
+            publishes, and ``kvctl serve`` runs the handlers.
+        ttl: Seconds after which other instances take over when this process dies.
+        drain: Seconds that running handlers get to finish at shutdown.
+
+    ::
+
+        svc = Service("orders")
+        svc.register(port=8000)
+        app = FastAPI(lifespan=svc.lifespan)
+
+        @svc.task(max_tries=5)
+        async def send_receipt(order_id: int) -> None: ...
+
+        @svc.cron("0 3 * * *")
+        async def nightly_report() -> None: ...
+    """
+
+    @property
+    def client(self) -> Client:
+        """The underlying client, for txns and for the recipes themselves."""
+        return self._runtime.client
+
+    def config(
+        self, key: str, model: type[Model], *, default: Model | None = None, **options: Unpack[ConfigOptions]
+    ) -> HotConfig[Model]:
+        """Declare hot-reloaded settings. Read ``current`` once the service runs.
+
+        Args:
+            key: The document's key.
+            model: A pydantic model or a dataclass.
+            default: Used while nothing valid is stored, or until the cluster is reachable. Without it, or a ``cache``,
+                the service does not start in those cases.
+            options: Further arguments of :class:`~recipes.HotConfig`.
+        """
+        return self._config(key, model, {"default": default, **options})
+
+    def discover(
+        self,
+        service: str,
+        *,
+        strategy: Strategy | None = None,
+        tags: Iterable[str] = (),
+        ejection: Ejection | None = None,
+        cache: str | Path | None = None,
+    ) -> Discovery:
+        """Declare a live view of another service's instances; see :meth:`recipes.Registry.discover`."""
+        return self._discover(service, strategy, tags, ejection, cache)
+
+    async def publish(self, topic: str, value: Storable, *, key: str | None = None, id: str | None = None) -> int:
+        """Publish a message and return its offset; see :meth:`recipes.Topic.publish`."""
+        return await self._publish(topic, value, key, id)
+
+    async def start(self) -> None:
+        """Open the settings and views, register, and start the handlers.
+
+        It waits at most two seconds for the stored settings and instances. If the cluster is unreachable it starts
+        without them, and catches up in the background.
+
+        Raises:
+            RuntimeError: It is already running.
+            ClientError: Settings without a default could not be read.
+        """
+        await self._runtime.start(consume=self._workers, register=True)
+        if self._runtime.announcer is not None:
+            self._runtime.announcer.intercept_sigterm(asyncio.get_running_loop())
+
+    async def drain(self) -> None:
+        """Mark the instance as draining and wait until callers have noticed. Then the port can be closed.
+
+        Under uvicorn and gunicorn this happens at SIGTERM. Call it yourself if your program handles that signal.
+        """
+        if self._runtime.announcer is not None:
+            await asyncio.wait({self._runtime.announcer.drain()})
+
+    async def stop(self) -> None:
+        """Drain and deregister, let running handlers finish, and close the client. It can be started again."""
+        try:
+            await self._runtime.stop()
+        finally:
+            if self._runtime.announcer is not None:
+                self._runtime.announcer.restore_sigterm()
+
+    async def serve(self) -> None:
+        """Run the handlers, even with ``workers=False``, until SIGTERM or SIGINT. It does not register."""
+        stopped, loop = asyncio.Event(), asyncio.get_running_loop()
+        try:
+            with on_stop_signals(lambda: loop.call_soon_threadsafe(stopped.set)):
+                await self._runtime.start(consume=True, register=False)
+                await stopped.wait()
+        finally:
+            await self.stop()
+
+    @asynccontextmanager
+    async def lifespan(self, app: object = None) -> AsyncIterator[None]:
+        """Run the service as the lifespan of a FastAPI, Starlette or Litestar application."""
+        async with self:
+            yield
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.stop()
+
+    def from_thread(self, call: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine on the service's event loop from a plain handler, and return its result.
+
+        ``svc.from_thread(send_receipt.enqueue(7))``
+
+        Raises:
+            RuntimeError: The service is not running, or this is the loop's own thread.
+        """
+        try:
+            loop = self._runtime.running_loop("call it from a thread")
+            if asyncio._get_running_loop() is loop:
+                raise RuntimeError("this call would block the service's event loop: use an async def, and await it")
+        except RuntimeError:
+            call.close()
+            raise
+        return asyncio.run_coroutine_threadsafe(call, loop).result()
+
+    def _submit(self, enqueue: Coroutine[Any, Any, str]) -> Coroutine[Any, Any, str]:
+        return enqueue
+
+    def _expose(self, context: object) -> object:
+        return context
+
+    def _hold_blocking(self, lock: Lock | Semaphore, body: Callable[[object], T]) -> T:
+        held = self.from_thread(lock.acquire(timeout=lock._timeout))
+        try:
+            result = body(held)
+            held.check()
+            return result
+        finally:
+            self.from_thread(lock.release())

@@ -1,0 +1,156 @@
+"""Tasks: functions whose calls go through a queue.
+
+A queue item is a JSON object of the call's arguments by name, so ``kvctl queue push`` can enqueue a call too. Defaults
+are not stored: the worker applies its own.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from copy import copy
+from datetime import timedelta
+from functools import update_wrapper
+from typing import Any, Concatenate, Generic, NotRequired, ParamSpec, Protocol, Self, TypeVar, overload
+
+from recipes._base.serialization import validation_summary, write_verified
+from recipes.client.background import call_user_code
+from recipes.jobs.queue.job import Job
+from recipes.jobs.queue.queue import Queue
+from recipes.service.handler_signature import Fenced, HandlerSignature
+
+P = ParamSpec("P")
+R = TypeVar("R")
+F = TypeVar("F")
+C = TypeVar("C", bound=Fenced)
+Enqueued = TypeVar("Enqueued")
+"""What ``enqueue`` returns: the job id in a blocking service, a coroutine for it in an async one."""
+
+
+class TaskArguments:
+    """Validates and serializes the arguments of a task by their annotations.
+
+    Raises:
+        TypeError: A parameter cannot be stored as JSON.
+    """
+
+    def __init__(self, signature: HandlerSignature) -> None:
+        import pydantic
+        from typing_extensions import TypedDict
+
+        self._signature = signature
+        fields: dict[str, Any] = {}
+        for one in signature.arguments():
+            annotation = Any if one.annotation is one.empty else one.annotation
+            fields[one.name] = annotation if one.default is one.empty else NotRequired[annotation]
+        try:
+            self._adapter: pydantic.TypeAdapter[dict[str, Any]] = pydantic.TypeAdapter(TypedDict("Arguments", fields))  # type: ignore[operator]
+        except pydantic.PydanticSchemaGenerationError as error:
+            raise TypeError(
+                f"{signature.label}: a parameter cannot be stored as JSON; pass an id, a dataclass or a pydantic model"
+            ) from error
+
+    def encode(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
+        """Return the queue item of a call.
+
+        Raises:
+            TypeError: The arguments do not match the signature.
+            ValueError: An argument does not match its annotation, or would be read back changed.
+        """
+        label = self._signature.label
+        try:
+            values = self._adapter.validate_python(self._signature.public.bind(*args, **kwargs).arguments)
+        except TypeError as error:
+            raise TypeError(f"{label}: {error}") from None
+        except ValueError as error:
+            raise ValueError(f"{label}: invalid arguments: {validation_summary(error)}") from None
+        return write_verified(values, self._adapter, label)
+
+    def decode(self, item: bytes) -> dict[str, Any]:
+        """Return the arguments in a queue item.
+
+        Raises:
+            ValueError: They do not match the signature.
+        """
+        values = self._adapter.validate_json(item)
+        if unknown := json.loads(item).keys() - values.keys():
+            raise ValueError(f"{', '.join(sorted(unknown))}: no such parameter")
+        return values
+
+
+class Task(Generic[P, F, Enqueued]):
+    """A function declared with ``@svc.task``. Calling it runs the function directly; :meth:`enqueue` queues the call.
+
+    Attributes:
+        name: The name of the task and of its queue.
+        function: The undecorated function.
+    """
+
+    def __init__(
+        self,
+        function: F,
+        signature: HandlerSignature,
+        queue: Callable[[], Queue],
+        invoke: Callable[[object, Mapping[str, Any]], Awaitable[object]],
+        submit: Callable[[Coroutine[Any, Any, str]], Enqueued],
+        name: str,
+    ) -> None:
+        update_wrapper(self, function, updated=())  # type: ignore[arg-type]
+        self.name = name
+        self.function = function
+        self._arguments = TaskArguments(signature)
+        self._queue = queue
+        self._invoke = invoke
+        self._submit = submit
+        self._options: dict[str, Any] = {}
+
+    @property
+    def __call__(self) -> F:  # a property, so that type checkers see the function's own signature
+        return self.function
+
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Enqueued:
+        """Queue a call and return its job id. Await it in an async service.
+
+        Raises:
+            TypeError: The arguments do not match the signature.
+            ValueError: An argument does not match its annotation.
+            RuntimeError: The service is not running.
+            OutcomeUnknownError: The call may have been queued. Repeat it with ``options(id=error.id)``.
+        """
+        return self._submit(self._queue().put(self._arguments.encode(args, kwargs), **self._options))
+
+    def options(self, *, delay: float | timedelta = 0, priority: int = 100, id: str | None = None) -> Self:
+        """Return the task with other options for :meth:`enqueue`: ``remind.options(delay=3600).enqueue(7)``.
+
+        Args:
+            delay: Seconds before the call may run.
+            priority: 0 to 999; lower numbers run first.
+            id: The job id. Nothing is queued while an unfinished or dead-lettered job has the same id.
+        """
+        task = copy(self)
+        task._options = {"delay": delay, "priority": priority, "id": id}
+        return task
+
+    async def _handle(self, job: Job) -> None:
+        """Run one job. Invalid arguments are dead-lettered immediately, since a retry cannot succeed."""
+        try:
+            values = await call_user_code(self._arguments.decode, job.value)
+        except ValueError as error:
+            await job.reject(f"invalid arguments: {validation_summary(error)}")
+        else:
+            await self._invoke(job, values)
+
+    def __repr__(self) -> str:
+        return f"Task({self.name!r})"
+
+
+class TaskDecorator(Protocol[Enqueued]):
+    """The type of ``svc.task(...)``: a leading ``Job`` parameter is not an argument of ``enqueue``."""
+
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[C, P], R], /
+    ) -> Task[P, Callable[Concatenate[C, P], R], Enqueued]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> Task[P, Callable[P, R], Enqueued]: ...

@@ -1,0 +1,149 @@
+"""The service for blocking programs: Django, Flask, gunicorn, Celery. Hand-written, since it is used as a decorator."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING, Self, TypeVar, Unpack, cast
+
+from recipes._base.serialization import Storable
+from recipes.client.background import background_loop
+from recipes.config.binding import Model
+from recipes.discovery.load_balancing import Ejection, Strategy
+from recipes.locks.lock import Lock
+from recipes.locks.semaphore import Semaphore
+from recipes.service.base import BaseService, ConfigOptions
+from recipes.service.handler_signature import HandlerSignature
+from recipes.service.stop_signals import on_stop_signals
+from recipes.sync.bridge import Within, run, wrap
+
+if TYPE_CHECKING:
+    from contextlib import AbstractAsyncContextManager
+
+    from recipes.sync.client.client import Client
+    from recipes.sync.config.hot_config import HotConfig
+    from recipes.sync.discovery.discovery import Discovery
+
+T = TypeVar("T")
+
+SIGNAL_POLL_SECONDS = 0.5
+"""How often ``serve`` wakes up: on Windows a signal does not interrupt a wait."""
+
+
+class Service(BaseService[str]):
+    """Declares what a blocking program does in the cluster, and runs it; see :class:`recipes.Service`.
+
+    It does no I/O and starts no thread until it starts, so it can be created at module level. Handlers are plain
+    functions that run on threads. With Django, stale database connections are closed around each of them.
+
+    A forked child of a running service can enqueue, lock and read settings, but runs no handlers until it calls
+    :meth:`start` itself.
+
+    ::
+
+        svc = Service("billing")
+
+        @svc.task(max_tries=5)
+        def charge(order_id: int) -> None: ...
+
+        svc.start()    # in wsgi.py; or `with svc:`, or `kvctl serve billing:svc`
+    """
+
+    @property
+    def client(self) -> Client:
+        """The underlying client, for txns and for the recipes themselves."""
+        return cast("Client", wrap(self._runtime.client))
+
+    def config(
+        self, key: str, model: type[Model], *, default: Model | None = None, **options: Unpack[ConfigOptions]
+    ) -> HotConfig[Model]:
+        """Declare hot-reloaded settings; see :meth:`recipes.Service.config`."""
+        return cast("HotConfig[Model]", wrap(self._config(key, model, {"default": default, **options})))
+
+    def discover(
+        self,
+        service: str,
+        *,
+        strategy: Strategy | None = None,
+        tags: Iterable[str] = (),
+        ejection: Ejection | None = None,
+        cache: str | Path | None = None,
+    ) -> Discovery:
+        """Declare a live view of another service's instances; see :meth:`recipes.Registry.discover`."""
+        return cast("Discovery", wrap(self._discover(service, strategy, tags, ejection, cache)))
+
+    def publish(self, topic: str, value: Storable, *, key: str | None = None, id: str | None = None) -> int:
+        """Publish a message and return its offset; see :meth:`recipes.Topic.publish`."""
+        return run(self._publish(topic, value, key, id))
+
+    def start(self) -> None:
+        """Start the service as :meth:`recipes.Service.start` does. It is stopped when the process exits."""
+        self._start(consume=self._workers, register=True)
+        if self._runtime.announcer is not None:
+            self._runtime.announcer.intercept_sigterm(background_loop())
+
+    def _start(self, *, consume: bool, register: bool) -> None:
+        run(self._runtime.start(consume=consume, register=register), lambda _: self._runtime.stop())
+        atexit.unregister(self.stop)  # inherited through a fork
+        atexit.register(self.stop)
+
+    def drain(self) -> None:
+        """Mark the instance as draining and wait until callers have noticed; see :meth:`recipes.Service.drain`."""
+
+        async def drained() -> None:
+            if self._runtime.announcer is not None:
+                await asyncio.wait({self._runtime.announcer.drain()})
+
+        run(drained())
+
+    def stop(self) -> None:
+        """Drain and deregister, let running handlers finish, and close the client. It can be started again."""
+        if self._runtime.loop is None:
+            return
+        try:
+            run(self._runtime.stop())
+        finally:
+            atexit.unregister(self.stop)
+            if self._runtime.announcer is not None:
+                self._runtime.announcer.restore_sigterm()
+
+    def serve(self) -> None:
+        """Run the handlers, even with ``workers=False``, until SIGTERM or SIGINT. It does not register.
+
+        This is all that a Django management command needs in its ``handle``.
+        """
+        signals: SimpleQueue[bool] = SimpleQueue()  # safe to use in a signal handler, unlike threading.Event
+        try:
+            with on_stop_signals(lambda: signals.put(True)):
+                self._start(consume=True, register=False)
+                while True:
+                    with suppress(Empty):
+                        signals.get(timeout=SIGNAL_POLL_SECONDS)
+                        break
+        finally:
+            self.stop()
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    def _submit(self, enqueue: Coroutine[object, object, str]) -> str:
+        return run(enqueue)
+
+    def _expose(self, context: object) -> object:
+        return wrap(context)
+
+    def _check_handler(self, signature: HandlerSignature) -> None:
+        if signature.is_async:
+            raise TypeError(f"{signature.label} is async: use a plain def, or import Service from recipes")
+
+    def _hold_blocking(self, lock: Lock | Semaphore, body: Callable[[object], T]) -> T:
+        with Within(cast("AbstractAsyncContextManager[object]", lock)) as held:
+            return body(held)

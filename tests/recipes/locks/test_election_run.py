@@ -1,0 +1,62 @@
+"""``Election.run``: the leader's loop."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from recipes import Client, Election, Leadership, Session, SessionLostError
+
+pytestmark = pytest.mark.asyncio
+
+
+async def test_a_loss_cancels_the_handler_and_a_failure_resigns_and_both_campaign_again(kv: Client, caplog):
+    election, terms, ends = Election(kv, "reports", on_lost="event"), asyncio.Queue(), []
+
+    async def lead(leadership: Leadership):
+        terms.put_nowait(leadership)
+        if len(ends) == 1:
+            ends.append("failed")
+            raise OSError("disk full")
+        try:
+            await asyncio.Future()
+        finally:
+            ends.append((leadership.lost.is_set(), leadership.revoked.is_set()))
+
+    running = asyncio.create_task(election.run(lead, value="me"))
+    first = await terms.get()
+    assert not first.revoked
+    await kv.delete(first.key)
+    second, third = await terms.get(), await terms.get()
+    assert first.fencing_token < second.fencing_token < third.fencing_token
+    assert (await election.leader()).text == "me"
+    election.stop()
+    await running
+    assert ends == [(True, True), "failed", (False, True)]
+    assert "disk full" in caplog.text
+    assert await election.leader() is None
+
+
+async def test_a_handler_that_returns_stays_leader(kv: Client):
+    election, terms = Election(kv, "reports"), asyncio.Queue()
+    running = asyncio.create_task(election.run(terms.put))
+    leadership = await terms.get()
+    assert (await election.leader()).fencing_token == leadership.fencing_token
+    assert not leadership.revoked
+    running.cancel()
+    await asyncio.wait({running})
+    assert running.cancelled()
+    assert terms.empty()
+    assert await election.leader() is None
+
+
+async def test_it_ends_with_the_session_that_it_was_given(kv: Client):
+    terms = asyncio.Queue()
+    async with Session(kv) as session:
+        running = asyncio.create_task(Election(kv, "reports", session=session).run(terms.put))
+        await terms.get()
+        await kv.revoke_lease(session.lease_id)
+        session.probe()
+        with pytest.raises(SessionLostError):
+            await running

@@ -1,0 +1,170 @@
+"""A bad declaration fails where it is made, with the fix in the message. None of this needs a cluster."""
+
+from __future__ import annotations
+
+import inspect
+import subprocess
+import sys
+import threading
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import pydantic
+import pytest
+
+import recipes.sync
+from recipes import Delivery, Fire, HeldLock, Job, Service
+from recipes.service.handler_signature import HandlerSignature
+from recipes.service.lock_name import LockNameTemplate
+from recipes.service.task import TaskArguments
+
+if TYPE_CHECKING:
+    from decimal import Decimal
+
+
+@dataclass
+class Order:
+    id: int
+
+
+@pytest.fixture(params=[Service, recipes.sync.Service], ids=["async", "blocking"])
+def svc(request):
+    return request.param("orders")
+
+
+def pay(order_id: int): ...
+def nothing(): ...
+def variadic(*ids: int): ...
+def unresolved(amount: Decimal): ...
+def unstorable(lock: threading.Thread): ...
+def wrong_context(fire: Fire): ...
+def unlocked(held: HeldLock): ...
+def two_jobs(one: Job, other: Job): ...
+def two_messages(one: Order, other: Order): ...
+def only_delivery(delivery: Delivery): ...
+def generator():
+    yield
+
+
+@pytest.mark.parametrize(
+    ("declare", "message"),
+    [
+        (lambda svc: svc.locked("orders/{id}")(pay), r"unknown placeholder \{id\}; use one of \{order_id\}"),
+        (lambda svc: svc.locked("orders/{}")(pay), r"unknown placeholder \{\}"),
+        (lambda svc: svc.locked("orders/{order_id")(pay), "expected '}'"),
+        (lambda svc: svc.locked("a", limit=0)(pay), "limit"),
+        (lambda svc: svc.locked("a", timeout=-1)(pay), "timeout"),
+        (lambda svc: svc.locked(pay), "takes a lock name"),
+        (lambda svc: svc.locked("a")(generator), "generator|yields"),
+        (
+            lambda svc: [svc.task(pay), svc.task(pay)],
+            "already has the task 'orders.pay'; give one of them another name=",
+        ),
+        (lambda svc: svc.task("pay"), r"@svc.task\(name='pay'\)"),
+        (lambda svc: svc.task(generator), "generator|yields"),
+        (lambda svc: svc.task(lambda: None), "no stable name; give name="),
+        (lambda svc: svc.task(variadic), "declare each parameter by name"),
+        (lambda svc: svc.task(unresolved), "outside TYPE_CHECKING"),
+        (lambda svc: svc.task(unstorable), "cannot be stored as JSON"),
+        (lambda svc: svc.task(wrong_context), "only @cron provides"),
+        (lambda svc: svc.task(unlocked), "apply @locked below"),
+        (lambda svc: svc.task(two_jobs), "ask for the same object"),
+        (lambda svc: svc.task(max_tries=0)(pay), "max_tries"),
+        (lambda svc: svc.task(concurrency=0)(pay), "concurrency"),
+        (lambda svc: svc.task(name="a/b")(pay), "slash"),
+        (lambda svc: svc.cron("0 25 * * *")(nothing), "25"),
+        (lambda svc: svc.cron(nothing), "takes a schedule"),
+        (lambda svc: svc.cron("@daily")(pay), "nothing provides 'order_id'"),
+        (lambda svc: svc.cron("@daily", overlap="never"), "overlap"),
+        (lambda svc: [svc.cron("@daily")(nothing), svc.cron("@hourly")(nothing)], "already has the cron job"),
+        (lambda svc: svc.subscribe("events")(nothing), "one parameter for the message"),
+        (lambda svc: svc.subscribe("events")(two_messages), "one parameter for the message"),
+        (lambda svc: svc.subscribe("events")(unstorable), "cannot be read from JSON"),
+        (lambda svc: [svc.subscribe("events")(pay), svc.subscribe("events")(only_delivery)], "another group="),
+        (lambda svc: svc.leader("janitor")(nothing), "return once leadership.revoked is set"),
+        (lambda svc: svc.leader(nothing), "takes a name"),
+        (lambda svc: svc.register(), "needs port=8000"),
+        (lambda svc: svc.register(port=70000), "port"),
+        (lambda svc: svc.register(port=80, address="10.0.0.5:80"), "give only the host"),
+        (lambda svc: svc.register(port=80, check="/health"), "check='/health': expected http://"),
+        (lambda svc: [svc.register(port=80), svc.register(port=81)], "already registered"),
+    ],
+)
+def test_a_bad_declaration_names_the_fix(svc, declare, message):
+    with pytest.raises((TypeError, ValueError), match=message):
+        declare(svc)
+
+
+def test_a_blocking_service_rejects_async_handlers():
+    async def handler(): ...
+
+    with pytest.raises(TypeError, match="import Service from recipes"):
+        recipes.sync.Service("orders").task(handler)
+
+
+def test_use_before_the_start_names_the_fix(svc):
+    settings = svc.config("config/shop", Order, default=Order(1))
+    for use in (lambda: svc.task(pay).enqueue(7), svc.locked("a")(nothing)):
+        with pytest.raises(RuntimeError, match=r"service 'orders' is not running; call start\(\)"):
+            use()
+    with pytest.raises(RuntimeError, match="start its Service"):
+        _ = settings.current
+
+
+def test_decorated_functions_keep_their_name_and_signature(svc):
+    def ship(held: HeldLock, order: Order, express: bool = False) -> str:
+        """Ship it."""
+
+    locked = svc.locked("orders/{order.id}")(ship)
+    assert (locked.__name__, locked.__doc__) == ("ship", "Ship it.")
+    parameters = inspect.signature(locked).parameters
+    assert [(name, one.annotation) for name, one in parameters.items()] == [("order", Order), ("express", bool)]
+    task = svc.task(name="double")(lambda number: 2 * number)
+    assert (task(21), task.name) == (42, "double")
+
+
+@pytest.mark.parametrize(("value", "name"), [(7, "orders/7"), ("a/b", "orders/a%2Fb"), ("a%2Fb", "orders/a%252Fb")])
+def test_lock_names_escape_their_arguments(value, name):
+    assert LockNameTemplate("orders/{order_id}", HandlerSignature(pay, "locked")).fill({"order_id": value}) == name
+
+
+def test_a_lock_name_is_never_a_memory_address():
+    with pytest.raises(TypeError, match="no stable text"):
+        LockNameTemplate("{order_id}", HandlerSignature(pay, "locked")).fill({"order_id": object()})
+
+
+def test_task_arguments_are_stored_by_name_without_defaults():
+    def ship(job: Job, order: Order, /, express: bool = False, *, note: str = ""): ...
+
+    arguments = TaskArguments(HandlerSignature(ship, "task"))
+    item = arguments.encode((Order(7),), {"note": "fragile"})
+    assert item == b'{"order":{"id":7},"note":"fragile"}'
+    assert arguments.decode(item) == {"order": Order(7), "note": "fragile"}
+    with pytest.raises(TypeError, match="missing a required argument: 'order'"):
+        arguments.encode((), {})
+    with pytest.raises(ValueError, match="invalid arguments: express: Input should be a valid boolean"):
+        arguments.encode((Order(7), "perhaps"), {})
+
+
+def test_a_secret_is_not_enqueued_as_asterisks():
+    def log_in(password: pydantic.SecretStr): ...
+
+    with pytest.raises(ValueError, match="does not round-trip through JSON for password"):
+        TaskArguments(HandlerSignature(log_in, "task")).encode(("hunter2",), {})
+
+
+def test_declaring_starts_no_thread_and_a_lock_imports_no_service():
+    program = """
+import sys, threading
+from recipes import Lock
+assert not [name for name in sys.modules if name.startswith(("recipes.service", "recipes.integrations"))]
+from recipes.sync import Service
+svc = Service("orders")
+svc.register(port=8000)
+svc.discover("billing")
+svc.task(name="a")(lambda: None)
+svc.cron("@daily", name="b")(lambda: None)
+svc.subscribe("events")(lambda event: None)
+assert threading.active_count() == 1
+"""
+    subprocess.run([sys.executable, "-W", "error", "-c", program], check=True, timeout=60)

@@ -1,0 +1,102 @@
+"""A service's registration: its check, the record that workers share, and draining before the port closes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from recipes import Client, Registry, Service, Status, sync
+from tests.support.platforms import needs_signals
+from tests.support.processes import free_port, refusing_port
+from tests.support.waiting import eventually
+
+
+async def listen(port):
+    return await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", port)
+
+
+@pytest.mark.asyncio
+async def test_it_is_listed_only_while_its_port_accepts_connections(kv: Client, endpoint, namespace):
+    svc, port = Service("orders", endpoints=endpoint, namespace=namespace, ttl=2), free_port()
+    svc.register(port=port, tags=["blue"], drain=3600)
+    async with svc, Registry(kv).discover("orders") as view:
+        await eventually(lambda: svc._runtime.announcer.registration is not None)
+        assert not svc._runtime.announcer.registration.healthy
+        assert view.instances == ()
+        async with await listen(port):
+            instance = (await view.wait_for()).pick()
+            assert (instance.address, instance.tags) == (f"127.0.0.1:{port}", ("blue",))
+        await view.wait_for(lambda view: not view.instances)
+    # The stop did not wait for the drain period, since the port was closed.
+
+
+@pytest.mark.asyncio
+async def test_workers_share_one_record_and_only_the_last_one_drains_it(kv: Client, endpoint, namespace):
+    workers, changes = [Service("orders", endpoints=endpoint, namespace=namespace) for _ in range(3)], []
+    async with Registry(kv).discover("orders") as view:
+        view.on_change(lambda change: changes.append((change.kind, change.instance.status)))
+        for worker in workers:
+            worker.register(port=refusing_port(), check=None)
+            await worker.start()
+            await eventually(lambda worker=worker: getattr(worker._runtime.announcer.registration, "registrations", 0))
+        for worker in reversed(workers):  # the last writer has the record
+            await worker.stop()
+        await view.wait_for(lambda view: len(changes) >= 3)
+    assert changes == [("added", Status.UP), ("changed", Status.DRAINING), ("removed", Status.DRAINING)]
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("scheme", ["tcp", "http"])
+async def test_the_registry_takes_a_tcp_or_http_check(kv: Client, scheme):
+    port, status = free_port(), b"503"
+
+    async def respond(reader, writer):
+        if await reader.read(4096):
+            writer.write(b"HTTP/1.1 %s X\r\nContent-Length: 0\r\n\r\n" % status)
+        writer.close()
+
+    check = "tcp" if scheme == "tcp" else f"http://127.0.0.1:{port}/health"
+    async with Registry(kv).register("web", f"127.0.0.1:{port}", check=check) as registration:
+        assert not registration.healthy
+        async with await asyncio.start_server(respond, "127.0.0.1", port):
+            assert await registration._check._check() is (scheme == "tcp")
+            status = b"200"
+            await registration.registered()
+
+
+SERVER = """
+import signal, socket, sys
+from recipes.sync import Service
+port = socket.create_server(("127.0.0.1", int(sys.argv[1])))
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(print("status at SIGTERM:", view.instances[0].status.value)))
+svc = Service("web", namespace=sys.argv[2])
+svc.register(port=int(sys.argv[1]), drain=2)
+view = svc.discover("web")
+svc.start()
+while True:
+    port.accept()[0].close()
+"""
+
+
+@needs_signals
+@pytest.mark.processes
+def test_the_server_gets_sigterm_only_after_the_instance_is_draining(node, namespace):
+    command = [sys.executable, "-c", SERVER, str(free_port()), namespace]
+    environ = {**os.environ, "KVCTL_ENDPOINTS": node.endpoint}
+    with (
+        sync.Client(node.endpoint, namespace=namespace, timeout=30) as kv,
+        sync.Registry(kv).discover("web") as view,
+        subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, text=True) as server,
+    ):
+        try:
+            view.wait_for(timeout=60)
+            server.send_signal(signal.SIGTERM)
+            assert server.communicate(timeout=60)[0] == "status at SIGTERM: draining\n"
+        finally:
+            server.kill()
+        assert not kv.range("services", prefix=True), "it deregisters at exit, without waiting for its lease"
