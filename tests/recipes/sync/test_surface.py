@@ -23,6 +23,8 @@ BLOCKING_NAMES = {
     "__anext__": "__next__",
 }
 
+ASYNC_ONLY = {"from_thread", "lifespan"}
+
 PROXIES = [name for name in recipes.__all__ if getattr(recipes.sync, name) is not getattr(recipes, name)]
 
 
@@ -34,7 +36,7 @@ def test_the_same_names() -> None:
 
 def members(kind: type) -> Iterator[tuple[str, object]]:
     for name, value in inspect.getmembers(kind):
-        if name in BLOCKING_NAMES or not (name.startswith("_") or name in HIDDEN):
+        if name in BLOCKING_NAMES or not (name.startswith("_") or name in HIDDEN or name in ASYNC_ONLY):
             yield name, value
 
 
