@@ -124,13 +124,13 @@ def test_histories_are_cut_before_very_many_keys_wait_for_it(monkeypatch: pytest
         for number in range(100):
             store.put(b"%d" % number, value)
     waiting = []
-    cut_all = CompactionJob._cut_all
+    trim_all = CompactionJob._trim_all
 
     def counted(job: CompactionJob, places: dict[bytes, int], target: int) -> Generator[None, None, None]:
         waiting.append(len(places))
-        return cut_all(job, places, target)
+        return trim_all(job, places, target)
 
-    monkeypatch.setattr(CompactionJob, "_cut_all", counted)
+    monkeypatch.setattr(CompactionJob, "_trim_all", counted)
     run(store.compact(store.revision))
     assert len(waiting) > 10
     assert max(waiting) <= 30

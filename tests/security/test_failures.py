@@ -47,7 +47,7 @@ def kvctl_tries_once(monkeypatch: pytest.MonkeyPatch) -> None:
     def give_up(self: transport.Client, deadline: float | None = None) -> None:
         raise transport.CallError(Code.DEADLINE_EXCEEDED, transport.DEADLINE_TEXT)
 
-    monkeypatch.setattr(transport.Client, "pause", give_up)
+    monkeypatch.setattr(transport.Client, "backoff", give_up)
 
 
 async def refusals(url: str, tls: Tls) -> tuple[str, str]:
