@@ -1,13 +1,14 @@
 """The tests, and the benchmarks.
 
-The programs that they start find compiled modules, as those of an installed package do. Where no bytecode may be
-written beside the sources (``PYTHONDONTWRITEBYTECODE``), each start would compile the modules anew, which takes longer
+They and the programs that they start find compiled modules, as an installed package does. Where no bytecode may be
+written beside the sources (``PYTHONDONTWRITEBYTECODE``), each start would compile the modules again, which takes longer
 than all the rest of it.
 """
 
 from __future__ import annotations
 
 import os
+import sys
 from pathlib import Path
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvserver-tests"
@@ -15,3 +16,7 @@ CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvse
 
 if os.environ.get("PYTHONDONTWRITEBYTECODE"):
     os.environ |= {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(CACHE / "compiled")}
+    sys.dont_write_bytecode, sys.pycache_prefix = False, os.environ["PYTHONPYCACHEPREFIX"]
+
+# Hypothesis parses all our modules for constants, and by default caches them per working directory.
+os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", str(CACHE / "hypothesis"))
