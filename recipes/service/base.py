@@ -211,7 +211,7 @@ class BaseService(Generic[Enqueued]):
         lock is lost, an async function is cancelled, and either kind of call raises ``SessionLostError``.
 
         Args:
-            name: The lock's name, with ``{placeholders}`` for the function's parameters, such as ``"orders/{id}"``.
+            name: The lock's name, with placeholders for the function's parameters, such as ``"orders/{id}"``.
             timeout: Seconds to wait for the lock before raising ``AcquireTimeoutError``. Defaults to no limit.
             limit: How many calls may run concurrently in the cluster. Above 1 the lock is a semaphore.
         """
