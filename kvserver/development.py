@@ -89,7 +89,9 @@ def places_of(directory: Path, size: int | None, client_port_base: int | None, s
     note = directory / "cluster.json"
     if not note.exists():
         if any(directory.iterdir()):
-            raise StartupError(f"--data-dir={directory}: is not empty and holds no cluster; choose another directory")
+            raise StartupError(
+                f"--data-dir={directory}: is not empty and contains no cluster; choose another directory"
+            )
         places = choose_places(size or 3, client_port_base, secure)
         note.write_text(json.dumps([asdict(place) for place in places], indent=1))
         return places

@@ -145,7 +145,7 @@ class Server:
             credentials = Credentials(self.config.peer_tls, connects=True)
             expiries = ExpiryWatch(_tls_credentials(self.config, credentials))
             await expiries.poll()  # check first: with an expired certificate, a member cannot reach its peers
-            self._watching = start_background_task(expiries.run(), "watches the ends of its certificates")
+            self._watching = start_background_task(expiries.run(), "monitors certificate expiry")
             config = await self._open_member(credentials, identity)
             network = self._network
             assert network is not None
@@ -236,7 +236,7 @@ class Server:
                 await checks.check_before_serving()
             compact_check_seconds = config.compact_hash_check_time if config.compact_hash_check else 0.0
             comparing = checks.watch(config.corrupt_check_time, compact_check_seconds)
-            self._checking = start_background_task(comparing, "compares the members' data")
+            self._checking = start_background_task(comparing, "checks for data corruption")
             if config.backup_dir:
                 from kvserver.node.scheduled_backups import Backups
 
@@ -249,11 +249,11 @@ class Server:
                     snapshot=service.snapshot,
                 )
                 metrics.add_source(backups.samples)
-                self._backing_up = start_background_task(backups.run(), "makes backups")
-            self._indexing_times = start_background_task(revision_times.run(), "notes when revisions were written")
+                self._backing_up = start_background_task(backups.run(), "creates scheduled backups")
+            self._indexing_times = start_background_task(revision_times.run(), "records revision timestamps")
             runner.check()
             if engine.knows_removed and self._given.join:
-                raise MemberRemovedError("the member was removed while it started")
+                raise MemberRemovedError("the member was removed from the cluster during startup")
             web.start()
         except BaseException:
             await self._stop_member()
@@ -405,7 +405,7 @@ class Server:
                     config, engine, self._network, self._web.metrics, self._runner.end_removed
                 )
             except (StartupError, OSError):
-                log.exception("this member no longer looks after its cluster; restart it")
+                log.exception("cluster management stopped on this member; restart it")
 
     def _accept_join(self, sock: socket.socket, peer: str) -> None:
         self._start_manager_if_needed(is_asked=True)

@@ -134,7 +134,7 @@ class LeaseNotFoundError(ClientError):
 
 
 class SessionLostError(RecipeError):
-    """The session ended and all its keys are gone, including its locks and leaderships."""
+    """The session ended. Its keys were deleted, releasing its locks and any leadership."""
 
 
 class ForkedError(RecipeError):
@@ -146,7 +146,7 @@ class NotHeldError(RecipeError):
 
 
 class AcquireTimeoutError(RecipeError, TimeoutError):
-    """Acquiring or campaigning timed out. No key is left behind."""
+    """Timed out acquiring a lock or waiting to be elected. No key is left behind."""
 
 
 class AcquireUnavailableError(AcquireTimeoutError, UnavailableError):
@@ -177,7 +177,7 @@ class UnfinishedError(RecipeError):
 
 
 class NoResultError(RecipeError):
-    """A job has no result and will get none: the result has expired, or the job was cancelled or has failed."""
+    """No result is available: it has expired, or the job was cancelled or failed."""
 
 
 class JobFailedError(NoResultError):

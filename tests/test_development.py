@@ -107,7 +107,7 @@ def test_a_directory_keeps_its_cluster(tmp_path: Path) -> None:
 def test_a_foreign_directory_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "holiday.jpg").touch()
     assert main([f"--data-dir={tmp_path}"]) == 1
-    assert "is not empty and holds no cluster" in capsys.readouterr().err
+    assert "is not empty and contains no cluster" in capsys.readouterr().err
     (tmp_path / "cluster.json").write_text(json.dumps([{"name": "m1"}]))
     assert main([f"--data-dir={tmp_path}"]) == 1
     assert "cluster.json cannot be read" in capsys.readouterr().err

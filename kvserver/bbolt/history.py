@@ -189,7 +189,7 @@ def check_values(batch: Batch) -> None:
         message = _key_value(value, batch.name)
         is_whole = message.mod_revision == main and message.version > 0 and 0 < message.create_revision <= main
         if value and not (message.key and (is_whole or len(key) > PUT_KEY_BYTES)):
-            raise DatabaseError(f"{batch.name}: corrupt: the value at revision {main} does not match that revision")
+            raise DatabaseError(f"{batch.name}: corrupt: revision mismatch in the record at revision {main}")
 
 
 def _key_value(value: bytes, name: str) -> KeyValue:

@@ -72,7 +72,7 @@ class LocalMember:
         path = _data_path(options)
         if path is None or not (path / "member" / "snap").exists():
             raise StartupError(
-                f"{f'{path} has no data of a member' if path else 'no member is named'}: run this on a member's "
+                f"{f'{path} contains no member data' if path else 'no member specified'}: run this on a member's "
                 "machine, with its --data-dir or after 'source admin.env'"
             )
         self.home = ClusterDir(path)

@@ -167,14 +167,14 @@ class ClusterManager:
             listener()
             engine.machine.settings_listeners.append(listener)
         self._channel = ChannelServer(home.path, join_server.verifiers, join_server.answer)
-        self._tasks = [start_background_task(work, "looks after its cluster") for work in (healer.run(), renewer.run())]
+        self._tasks = [start_background_task(work, "manages its cluster") for work in (healer.run(), renewer.run())]
 
     def watch_for_clones(self, config: Config, engine: Engine, fence: Callable[[str], None]) -> None:
         """Start polling ``--join`` for another process with this member's ID. Call it after :meth:`start`."""
         assert self._join_server is not None
         own_urls, process_id = config.initial_advertise_peer_urls, self._join_server.process_id
         work = watch_for_clones(self._given, own_urls, engine, process_id, fence)
-        self._tasks.append(start_background_task(work, "looks for clones"))
+        self._tasks.append(start_background_task(work, "detects clones"))
 
     async def finish_bootstrap(self) -> None:
         """Wait until a cluster bootstrapped by this member has its initial settings, or the member stops."""

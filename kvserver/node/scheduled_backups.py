@@ -238,5 +238,5 @@ def _check(path: Path, digest: bytes) -> int:
     with path.open("rb", buffering=0) as file:
         contents = Contents(file, str(path))
         if contents.database.digest() != digest:
-            raise DatabaseError(f"{path}: damaged: the checksum does not match the data that was written")
+            raise DatabaseError(f"{path}: the backup is corrupt: checksum mismatch")
     return path.stat().st_size

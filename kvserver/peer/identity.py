@@ -112,8 +112,8 @@ class Identity(NamedTuple):
         if to_id != self.member_id:
             raise RefusedError(
                 412,
-                f"this is member {self.member_id:x}, not {to_id:x}; unless it is replacing that one, check the peer "
-                "URLs of both",
+                f"member ID mismatch: this is member {self.member_id:x}, not {to_id:x}; check both peer URLs unless "
+                "this is a replacement",
             )
         if is_removed(from_id):
             raise RefusedError(GONE, f"member {from_id:x} was removed from the cluster")

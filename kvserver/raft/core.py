@@ -299,7 +299,7 @@ class Raft:
     def step(self, message: Message) -> None:
         """Process a message from another member."""
         if message.to_id != self.id:
-            self._logger.warning("%x ignored a message to %x", self.id, message.to_id)
+            self._logger.warning("%x ignored a message addressed to %x", self.id, message.to_id)
             return
         term = message.term
         if term == 0:
@@ -482,11 +482,11 @@ class Raft:
         if self._election_elapsed >= self.config.election_ticks:
             self._election_elapsed = 0
             if self.config.check_quorum and not self._quorum_is_active():
-                self._logger.warning("%x heard no quorum for an election timeout", self.id)
+                self._logger.warning("%x stepped down: no quorum was active within the election timeout", self.id)
                 self._become_follower(self.term, 0)
                 return
             if self.lead_transferee:
-                self._logger.warning("%x gave up handing over to %x", self.id, self.lead_transferee)
+                self._logger.warning("%x aborted the leadership transfer to %x", self.id, self.lead_transferee)
                 self._abort_transfer()
         if self._heartbeat_elapsed >= self.config.heartbeat_ticks:
             self._heartbeat_elapsed = 0
@@ -700,7 +700,7 @@ class Raft:
         self._follow(message.from_id)
         snapshot = message.snapshot
         if snapshot is None:
-            self._logger.warning("%x ignored a snapshot message of %x without one", self.id, message.from_id)
+            self._logger.warning("%x ignored an empty snapshot message from %x", self.id, message.from_id)
             return
         self._maybe_restore(snapshot)
         # After a restore this is the snapshot's index, and the acknowledgement waits until the snapshot is durable.
@@ -932,7 +932,7 @@ class Raft:
 
     def _take_read(self, from_id: int, context: bytes) -> bool:
         if len(self._reads) >= self.config.pending_reads_max:
-            self._logger.warning("%x dropped a read of %x: too many wait", self.id, from_id)
+            self._logger.warning("%x dropped a read index request from %x: too many are pending", self.id, from_id)
             return False
         self._reads.waiting.append((from_id, context))
         if self._is_only_voter():

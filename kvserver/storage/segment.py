@@ -119,7 +119,7 @@ class SegmentReader:
                 raise CorruptionError(self._path, 0, expected, "zeros")
             raise WalError(
                 f"{self._path}: not a WAL segment: expected magic {MAGIC_BYTES.hex()} at byte 0, found "
-                f"{start[:4].hex()}; if this is the right data directory, the file is corrupt or from another "
+                f"{start[:4].hex()}; if the data directory is correct, the file is corrupt or from another "
                 "program"
             )
         if version != FORMAT_VERSION and intact:

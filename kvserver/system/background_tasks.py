@@ -14,7 +14,7 @@ def start_background_task(work: Coroutine[None, None, None], what: str) -> async
 
     Args:
         work: the coroutine to run.
-        what: a verb phrase for the log message, such as "makes backups".
+        what: a verb phrase for the log message, such as "creates scheduled backups".
     """
 
     def ended(task: asyncio.Task[None]) -> None:

@@ -134,7 +134,7 @@ async def drain_jobs(running: Mapping[asyncio.Task[None], object], seconds: floa
     finally:
         late = {task for task in running if not task.done()}
         for task in late:
-            logger.warning("cancelling %r: not finished in time", running[task])
+            logger.warning("cancelling %r: the drain timeout expired", running[task])
             task.cancel(DRAINED)
         while left := {task for task in late if not task.done()}:
             await asyncio.wait(left)

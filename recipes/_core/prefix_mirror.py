@@ -209,7 +209,7 @@ class Mirror(WatchSink):
         if self._closed or known <= revision < self.revision:
             return False
         if revision < known:
-            logger.warning("mirror of %r: the store went back to revision %d from %d", self._key, revision, known)
+            logger.warning("mirror of %r: the revision decreased to %d from %d", self._key, revision, known)
         self.apply_listing(state, revision)
         return True
 

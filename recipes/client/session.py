@@ -126,7 +126,7 @@ class Session(Openable):
 
     Args:
         client: The client.
-        ttl: Whole seconds that the lease lives after its last renewal; at least 2.
+        ttl: The lease's time to live, in whole seconds; at least 2.
         tied_to_loop: Renew on the application's event loop instead of a separate thread.
 
     Attributes:
@@ -189,7 +189,7 @@ class Session(Openable):
     @property
     @any_thread
     def remaining(self) -> float:
-        """Seconds that the session is guaranteed to live without another renewal; 0 if lost."""
+        """The guaranteed remaining lifetime in seconds without another renewal; 0 if lost."""
         clock = self._clock
         if clock is None or clock.reason is not None:
             return 0.0
@@ -213,7 +213,7 @@ class Session(Openable):
     @property
     @any_thread
     def loss(self) -> str:
-        """Why the session is lost, as a clause for error messages."""
+        """The reason the session was lost, for use in error messages."""
         if self._clock is None:
             return "its session was never opened"
         self._clock.state(now())  # detects an expired deadline
@@ -221,7 +221,7 @@ class Session(Openable):
 
     @any_thread
     def lost_error(self) -> SessionLostError:
-        """Return an error that says why the session is lost."""
+        """Return an exception describing why the session was lost."""
         if self._clock is None:
             return SessionLostError("the session was never opened")
         return SessionLostError(f"{self.loss}; {self._advice}")

@@ -346,7 +346,7 @@ class Txn:
 
     @property
     def read_only(self) -> bool:
-        """Whether no branch writes."""
+        """True if the txn contains no write operations."""
         return all(
             isinstance(operation, Get) or (isinstance(operation, Txn) and operation.read_only)
             for operation in (*self.then, *self.otherwise)

@@ -97,7 +97,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             if not is_transient(error):
                 raise
             if not self._is_failing:
-                logger.warning("beat sends nothing until the cluster accepts its requests: %s", error)
+                logger.warning("beat is paused until the cluster accepts its requests: %s", error)
             self._is_failing = True
             return RETRY_SECONDS
         self._is_failing = False

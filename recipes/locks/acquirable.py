@@ -108,7 +108,7 @@ class Acquirable(Generic[H]):
         register_after_fork(self)
 
     def after_fork(self) -> None:
-        """Reset in a forked child; existing holdings belong to the parent."""
+        """Reset state after a fork. Locks that are already held belong to the parent."""
         keep(self._holdings)
         self._inherited = bool(self._holdings)
         self._acquiring = 0
@@ -133,7 +133,7 @@ class Acquirable(Generic[H]):
     @property
     @any_thread
     def held(self) -> H | None:
-        """The calling task's handle, or else that of the most recent holder; None if not held."""
+        """The handle of the calling task, falling back to the most recent holder's. None if not held."""
         holding = self._holding_of(current_caller())
         return None if holding is None else holding.held
 
@@ -156,13 +156,13 @@ class Acquirable(Generic[H]):
     async def acquire(
         self, blocking: bool | float | timedelta | None = True, timeout: float | timedelta | None = None
     ) -> H | None:
-        """Acquire, waiting in FIFO order.
+        """Acquire the lock or permit. Waiters are served in FIFO order.
 
         Args:
             blocking: If False or 0, do not wait, and return None if unavailable, like :meth:`try_acquire`. Another
                 number is treated as ``timeout``.
             timeout: Seconds to wait, including outages. None waits forever, except that the client's timeout limits the
-                first contact with the cluster. The constructor's timeout applies only to ``async with``.
+                initial connection. The constructor's timeout applies only to ``async with``.
 
         Raises:
             AcquireTimeoutError: the timeout expired. The caller leaves the queue immediately, or in the background if

@@ -142,7 +142,7 @@ class _Candidacy(Acquirable[Leadership]):
 
 
 class Election:
-    """A leader election on a name.
+    """A named leader election.
 
     Args:
         client: The client.
@@ -218,7 +218,7 @@ class Election:
 
         When the leadership is lost, ``leadership.revoked`` is set and the handler is cancelled; once it has ended, this
         process campaigns again. A handler that raises is logged, and the process resigns and campaigns again after a
-        backoff. A handler that returns leaves the process leader for the rest of the term. Outages are waited out.
+        backoff. If the handler returns, the process stays leader. Requests are retried during outages.
 
         Args:
             handler: The leader's work. A blocking one cannot be cancelled and must return once ``revoked`` is set.
@@ -231,7 +231,7 @@ class Election:
         await self._runs.run(self._lead_repeatedly(Handler(handler), value))
 
     def stop(self) -> None:
-        """End every :meth:`run` of this object: its handler is cancelled and awaited, and then it resigns.
+        """Stop every :meth:`run` call gracefully: cancel the handler, wait for it, and resign.
 
         Safe to call from a signal handler. If nothing is running, the next :meth:`run` returns immediately.
         """

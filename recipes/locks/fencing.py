@@ -115,7 +115,7 @@ class Held:
 
     @any_thread
     def lost_error(self) -> SessionLostError:
-        """Return an error that says what was lost and why."""
+        """Return an exception describing what was lost and why."""
         why = self._why_ended if self._given_up else self._loss()
         return SessionLostError(f"{self._what} is no longer held: {why}")
 

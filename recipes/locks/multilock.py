@@ -74,7 +74,7 @@ class HeldLocks:
 
     @any_thread
     def lost_error(self) -> SessionLostError:
-        """Return an error that says what was lost and why."""
+        """Return an exception describing what was lost and why."""
         return next((lock for lock in self if lock.lost.is_set()), next(iter(self))).lost_error()
 
     def __repr__(self) -> str:
@@ -82,7 +82,7 @@ class HeldLocks:
 
 
 class MultiLock(Acquirable[HeldLocks]):
-    """Locks on several names, acquired together.
+    """Several named locks, acquired together.
 
     Tasks may share one object; each acquires all the locks separately and waits for the others.
 

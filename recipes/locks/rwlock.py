@@ -26,7 +26,7 @@ from recipes.locks.wait_rules import Exclusive
 
 
 class RWLock:
-    """A fair read-write lock on a name. Acquire it through :meth:`read_lock` or :meth:`write_lock`.
+    """A fair, named read-write lock. Acquire it through :meth:`read_lock` or :meth:`write_lock`.
 
     A task that holds either side must release it before acquiring again, or it would deadlock. Trying that through
     the same ``RWLock`` raises ``RuntimeError``. A read lock cannot be upgraded to a write lock.

@@ -70,4 +70,6 @@ async def published_at(client: Client, keys: TopicKeys, key: str, since: int, de
                 if event.revision >= gone:
                     return None
     except TimeoutError as error:
-        raise DeadlineExceededError(f"the history of topic {keys.name!r} was not read in time") from error
+        raise DeadlineExceededError(
+            f"the history of topic {keys.name!r} could not be read before the timeout"
+        ) from error

@@ -111,7 +111,7 @@ class Retention:
         try:
             await self._enforce()
         except ClientError as error:  # the message is published; the next check trims
-            logger.warning("topic %s was not trimmed: %s", self._keys.name, error)
+            logger.warning("could not trim topic %s: %s", self._keys.name, error)
 
     async def _enforce(self) -> None:
         policy, deleted = self._policy, 0

@@ -94,7 +94,7 @@ class Message:
 
     @property
     def key(self) -> str | None:
-        """The ordering key. None if it has none, if it exceeds 256 bytes URL-encoded, or as :attr:`published_at`."""
+        """The ordering key. None if unset, longer than 256 bytes URL-encoded, or :attr:`published_at` is None."""
         return key_in(self._stamp)
 
     @property
@@ -122,7 +122,7 @@ class Message:
 
 @dataclass(frozen=True, slots=True)
 class Resync:
-    """A gap: messages were trimmed or expired before the subscriber read them.
+    """Signals a gap: messages were trimmed or expired before the subscriber read them.
 
     Attributes:
         after: The last offset that the subscriber read, or was asked to resume after.

@@ -114,7 +114,7 @@ def test_an_old_token_founds_nothing_but_restores_with_new_authorities(tmp_path:
         etcdctl(m1, "put", "greeting", "hello")
         etcdctl(m1, "snapshot", "save", tmp_path / "backup.db")
         restore = ("restore", tmp_path / "backup.db", "--data-dir", m1.data_dir)
-        assert "has the data of a member" in kvserver(*restore, code=1)
+        assert "already contains member data" in kvserver(*restore, code=1)
         m1.wipe()
         machines.token_file.write_text(JoinToken(int(time.time()) - 2 * 86_400).text())
         m1.start(wait=False).wait_logged("it is lost")

@@ -129,7 +129,7 @@ async def test_a_spare_is_refused_the_keys_of_the_authorities(pair: Pair) -> Non
     spare_id, answers = pair.spare_server.service.member_id, []
     engine = pair.voter_server.service._engine
     engine.answer(spare_id, leader_calls.WANT_KEYS, orjson.dumps({"id": spare_id}), answers.append)
-    assert "voters only" in str(answers)
+    assert "only to voters" in str(answers)
 
 
 @pytest.mark.asyncio

@@ -91,5 +91,5 @@ def test_hashes_that_should_be_equal_are_pointed_at() -> None:
         code, _, errors = kvctl(both, "endpoint", "hashkv")
     assert (code, errors) == (
         0,
-        f"{other.endpoint} and {one.endpoint} differ at revision 3: one of them has damaged data\n",
+        f"{other.endpoint} and {one.endpoint} differ at revision 3: one of them is corrupt\n",
     )

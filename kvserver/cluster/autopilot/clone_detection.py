@@ -37,7 +37,9 @@ async def watch_for_clones(
             fence(f"{problem}, and the one at {original} remains the member")
             return
         if twins and twins != reported:
-            log.error("%s; stop this one or that at %s, and empty its --data-dir", problem, ", ".join(twins))
+            log.error(
+                "%s; stop either this process or the one at %s, and empty its --data-dir", problem, ", ".join(twins)
+            )
         reported = twins
         await asyncio.sleep(limits.JOIN_CLONE_CHECK_SECONDS)
 

@@ -193,7 +193,7 @@ class HealingPolicy:
         if known is not None and set(known.peer_urls) == set(applicant.peer_urls):
             return None
         if not self._may_decide:
-            raise KvError("kvserver: the leader has another change to finish first", Code.UNAVAILABLE)
+            raise KvError("kvserver: another membership change is in progress", Code.UNAVAILABLE)
         rivals = [one for one in self._voters + self._spares if one is not known and _is_same_machine(one, applicant)]
         if known is not None:
             self._moves[applicant.id] = applicant, self._now
@@ -207,7 +207,7 @@ class HealingPolicy:
             words = f"{_named(known)} has moved to {','.join(applicant.peer_urls)}"
             return MemberDecision(DecisionKind.MOVE, move(applicant.id, applicant.name, applicant.peer_urls), words)
         if not rivals and len(self._spares) >= limits.HEALING_SPARES_MAX:
-            raise KvError(f"kvserver: the cluster has {len(self._spares)} spares already", Code.RESOURCE_EXHAUSTED)
+            raise KvError(f"kvserver: the cluster has {len(self._spares)} spares, the maximum", Code.RESOURCE_EXHAUSTED)
         member = Member(applicant.id, applicant.peer_urls, applicant.name, is_learner=True)
         words = f"admitted {_named(member)} at {','.join(member.peer_urls)} as a spare"
         return MemberDecision(DecisionKind.ADMIT, addition(member), words)

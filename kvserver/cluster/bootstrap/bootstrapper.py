@@ -172,7 +172,10 @@ class Bootstrapper:
             via = step.via[self._rng.randrange(0, len(step.via))]  # any one of them may be partitioned from the others
             await self._join(machine, step.cluster_id, via, answers[via])
             if beginning.backup and home.record.cluster_id:
-                log.warning("the backup is not used: a cluster runs at --join, and this machine gets its data from it")
+                log.warning(
+                    "ignoring the backup: a cluster is already running at --join, and this machine will "
+                    "replicate its data"
+                )
         elif size or any(one.cluster_id for one in standings.values()):
             return step.reason
         else:

@@ -62,7 +62,9 @@ def stage(home: ClusterDir, backup: Path, authorities: Path | None) -> None:
     """
     home.load()
     if home.record.cluster_id or (home.path.parent / "snap").exists():
-        raise DataDirError(f"{home.data_path} has the data of a member; stop its server, and move that away first")
+        raise DataDirError(
+            f"{home.data_path} already contains member data; stop its server and move the directory first"
+        )
     files = {}
     if authorities is not None:
         files = read_files(authorities, SAVED)

@@ -220,7 +220,7 @@ class CertRenewer:
         _keep(self.home, files)
         if due_request(self.config, self.home):
             self._paused_until = asyncio.get_running_loop().time() + limits.JOIN_RENEWAL_PAUSE_SECONDS
-            _warn("new certificates have wrong dates for this machine: the members' clocks differ")
+            _warn("new certificates are not valid by this machine's clock: the members' clocks differ")
 
     def _token_problem(self) -> str:
         path = self.given.token_file

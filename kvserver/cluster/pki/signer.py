@@ -65,7 +65,7 @@ class Signer:
         holders = [holder_of(one, rest) for one in ([kind] if kind else ["clients", "members"])]
         found = [entry for entry in self._ledger.issued() if entry[1] in holders]
         if len({holder for _, holder, _ in found}) > 1:
-            raise KvError(f"there is a client and a member of that name: say clients/{name} or members/{name}")
+            raise KvError(f"both a client and a member have that name: use clients/{name} or members/{name}")
         members = self._engine.machine.membership.members()
         in_use = {one for member in members for one in (member.member_id, holder_of("members", member.name))}
         serials = [serial for serial, holder, member_id in found if (member_id or holder) not in in_use]
@@ -122,7 +122,7 @@ class Signer:
     def _send_keys(self, order: Json) -> PemFiles:
         member = self._engine.machine.membership.get(order["id"])
         if member is None or member.is_learner or any(are_plain([url]) for url in member.peer_urls):
-            raise KvError("the CA keys go to voters only, and only over TLS", Code.PERMISSION_DENIED)
+            raise KvError("CA keys are sent only to voters, and only over TLS", Code.PERMISSION_DENIED)
         self._engine.transport.call(member.member_id, leader_calls.TAKE_KEYS, orjson.dumps(self._keys()), _note)
         return {}
 

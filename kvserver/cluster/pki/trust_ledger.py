@@ -129,7 +129,7 @@ class TrustLedger:
         members = self._engine.machine.membership.members()
         others = [member for member in members if member.member_id != self._engine.member_id]
         if reasons := list(filter(None, await asyncio.gather(*map(self._unsupported_reason, others)))):
-            raise KvError(f"all members have to run this release first: {'; '.join(reasons)}", Code.FAILED_PRECONDITION)
+            raise KvError(f"upgrade all members to this release first: {'; '.join(reasons)}", Code.FAILED_PRECONDITION)
         await self.begin(changes)
 
     async def _unsupported_reason(self, member: Member) -> str:

@@ -82,7 +82,7 @@ def force_new_cluster(data_dir: DataDir, initial: InitialState) -> InitialState:
     written = [(log_records.ENTRIES, payload) for payload in log_records.encode_entries(entries)]
     data_dir.wal.write([*written, (log_records.HARD_STATE, log_records.encode_hard_state(hard_state))])
     log.warning(
-        "forced a new cluster of member %x alone, with all entries up to %d; removed: %s",
+        "forced a new single-member cluster of %x, with all entries up to %d; removed: %s",
         member_id,
         last,
         ", ".join(f"{other:x}" for other in sorted({*state.voters, *state.learners} - {member_id})) or "nobody",

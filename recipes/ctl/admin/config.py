@@ -155,7 +155,7 @@ def _change(
     if refusals:
         details = "".join(f"\n  {refusal.instance}: {refusal.reason}" for refusal in refusals)
         raise CommandError(
-            EXIT_ERROR, f"version {version} was rejected; these instances keep their previous one:{details}"
+            EXIT_ERROR, f"version {version} was rejected; these instances still use the previous version:{details}"
         )
 
 

@@ -200,5 +200,5 @@ def _warn_of_hash_mismatch(invocation: Invocation, answers: Sequence[tuple[str, 
         known, value = first.setdefault((answer.compact_revision, answer.hash_revision), (endpoint, answer.hash))
         if value != answer.hash:
             invocation.eprint(
-                f"{endpoint} and {known} differ at revision {answer.hash_revision}: one of them has damaged data"
+                f"{endpoint} and {known} differ at revision {answer.hash_revision}: one of them is corrupt"
             )

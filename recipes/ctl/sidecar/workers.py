@@ -205,9 +205,7 @@ class _ProgramWorker:
         elif ended.code == EXIT_BAD_ITEM:
             await item.reject(reason)
         elif ended.code in (EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND):
-            await self._stop_worker(
-                item, CommandError(ended.code, f"{reason}: it cannot start a command that it needs")
-            )
+            await self._stop_worker(item, CommandError(ended.code, f"{reason}: it cannot start a required command"))
         else:
             await self._fail(item, reason)
         return None

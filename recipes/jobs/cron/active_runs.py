@@ -203,7 +203,7 @@ class ActiveRuns:
             return None
         run = await self.begin(time, [*unchanged, *when], tries=tries + 1)
         if run is not None:
-            logger.warning("job %r at %s is being retried: %s did not finish it", self._job, time, owner)
+            logger.warning("job %r at %s is being retried: %s did not complete the run", self._job, time, owner)
         return run
 
     def _log_abandoned(self, time: str, owner: str, tries: int) -> None:

@@ -190,7 +190,7 @@ class Cron(Reader):
         retry_delay: float | timedelta = 5.0,
         drain: float | timedelta = 30.0,
     ) -> None:
-        """Run ``handler(fire)`` for each time this process claims, until :meth:`stop`, cancellation or Ctrl-C.
+        """Run ``handler(fire)`` for each run that this process claims, until :meth:`stop`, cancellation or Ctrl-C.
 
         If the handler raises, the traceback is logged and the run is recorded as failed. With ``retry``, any process
         may then retry it. Requests are retried while the cluster is unreachable.
@@ -528,7 +528,7 @@ class Cron(Reader):
     # administration and lifecycle
 
     async def history(self, *, timeout: float | timedelta | None = None) -> list[tuple[datetime, str]]:
-        """Return the recently claimed times and their owners, newest first."""
+        """Return the recent scheduled runs and the workers that claimed them, newest first."""
         records = await self._client.range(self._prefix, prefix=True, descending=True, timeout=timeout)
         taken = (item for item in records if not is_missed(item))
         return [(datetime.fromisoformat(item.key.rpartition("/")[2]), item.text.partition(" ")[0]) for item in taken]

@@ -95,7 +95,7 @@ class Once:
         keep: Minimum seconds for which the operation counts as done; afterwards it may run again. Defaults to forever.
 
     Attributes:
-        mine: Whether this process must run the operation. Valid inside the body.
+        mine: True if this process must run the operation. Valid inside the ``async with`` block.
 
     ::
 

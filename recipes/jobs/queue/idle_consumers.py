@@ -84,7 +84,7 @@ class IdleConsumers:
         if not await self._client.txn(when=[CreateRevision(first.raw_key) == first.create_revision], then=places):
             return False
         logger.warning(
-            "queue %r: idle consumer %r does not respond and was evicted from the wait list",
+            "queue %r: idle consumer %r is unresponsive and was evicted from the wait list",
             self._store.name,
             first.value.decode(errors="replace"),
         )

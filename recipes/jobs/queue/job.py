@@ -370,7 +370,7 @@ class Job(Held):
             raise
         except ClientError as error:
             seconds = PARK_SECONDS if delay is None else math.ceil(delay)
-            logger.warning("%s cannot be moved, and stays claimed for %d s: %s", self._what, seconds, error)
+            logger.warning("%s could not be requeued and stays claimed for %d s: %s", self._what, seconds, error)
             await self._park(record, seconds)
 
     async def _move(self, puts: Sequence[Put]) -> None:

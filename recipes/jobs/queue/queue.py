@@ -130,8 +130,8 @@ class Queue:
             value: The payload. A pydantic model, dataclass, dict or list is stored as JSON.
             priority: 0 to 999. Lower numbers are delivered first.
             delay: Seconds before the item can be delivered.
-            id: An idempotency key. Pass the id of an ``OutcomeUnknownError`` to retry that call: the item is enqueued
-                only if that call did not enqueue it, even if it has finished since. Or pass your own id, without
+            id: An idempotency key. Pass the id of an ``OutcomeUnknownError`` to retry that call without
+                creating a duplicate, even if the item was already processed. Or pass your own id, without
                 slashes: the item is enqueued unless the queue or its dead letters contain that id.
             headers: String metadata such as a trace id, up to 4 KiB URL-encoded. Consumers read ``job.headers``.
             timeout: Deadline in seconds. Defaults to the client's timeout.

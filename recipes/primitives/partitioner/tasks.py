@@ -52,7 +52,7 @@ async def work_on_all(partitions: AsyncIterator[P], work: Callable[[P], Awaitabl
         try:
             await _work_on(partition, work, drain)
         except Exception:
-            logger.exception("the work on %r failed", partition)  # it is only raised after the other tasks exit
+            logger.exception("the task for %r failed", partition)  # it is only raised after the other tasks exit
             raise
         finally:
             worked_on.discard(partition)
@@ -93,7 +93,7 @@ async def _work_on(partition: P, work: Callable[[P], Awaitable[None]], drain: fl
             except TimeoutError:
                 if not limit.expired():
                     raise
-                logger.warning("%r was cancelled: not finished %g s after it was revoked", partition, drain)
+                logger.warning("%r was cancelled: still running %g s after the partition was revoked", partition, drain)
             else:
                 await partition.revoked.wait()
     except SessionLostError as error:

@@ -533,7 +533,9 @@ class GroupSubscriber(Openable):
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
-            logger.warning("group %r of topic %r no longer gets messages here: %s", self.group, self._keys.name, error)
+            logger.warning(
+                "group %r of topic %r stopped consuming in this process: %s", self.group, self._keys.name, error
+            )
 
     async def _work(self, partition: Partition) -> None:
         settings = ShardSettings(

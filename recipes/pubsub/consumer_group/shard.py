@@ -257,7 +257,9 @@ class Shard:
                 while self._backlog.in_flight and not writer.done():
                     await self._settled.wait()
         except TimeoutError:
-            logger.warning("%r: messages were not finished %g s after it was revoked", self.partition, seconds)
+            logger.warning(
+                "%r: messages are still in progress %g s after the shard was revoked", self.partition, seconds
+            )
             for task in self.handlers:
                 task.cancel(DRAINED)
             if self.handlers:
@@ -342,7 +344,7 @@ class Shard:
             try:
                 await shielded(fold_expired(self._client, settings.keys))  # before the record moves past the gap
             except ClientError as error:
-                logger.warning("topic %s: lost messages were not counted: %s", settings.keys.name, error)
+                logger.warning("topic %s: could not count lost messages: %s", settings.keys.name, error)
 
     async def _read_revived(self) -> None:
         """Watch for revived dead letters and deliver them."""

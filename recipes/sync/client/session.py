@@ -23,7 +23,7 @@ class Session(Openable):
 
     Args:
         client: The client.
-        ttl: Whole seconds that the lease lives after its last renewal; at least 2.
+        ttl: The lease's time to live, in whole seconds; at least 2.
         tied_to_loop: Renew on the application's event loop instead of a separate thread.
 
     Attributes:
@@ -47,7 +47,7 @@ class Session(Openable):
 
     @property
     def ttl(self) -> int:
-        """Whole seconds that the lease lives after its last renewal; at least 2."""
+        """The lease's time to live, in whole seconds; at least 2."""
         return self._inner.ttl
 
     @property
@@ -71,7 +71,7 @@ class Session(Openable):
 
     @property
     def remaining(self) -> float:
-        """Seconds that the session is guaranteed to live without another renewal; 0 if lost."""
+        """The guaranteed remaining lifetime in seconds without another renewal; 0 if lost."""
         return self._inner.remaining
 
     def check(self) -> None:
@@ -87,7 +87,7 @@ class Session(Openable):
         call(self._inner.probe)
 
     def lost_error(self) -> SessionLostError:
-        """Return an error that says why the session is lost."""
+        """Return an exception describing why the session was lost."""
         return self._inner.lost_error()
 
     def add_listener(self, listener: Callable[[SessionState], object]) -> None:

@@ -25,7 +25,7 @@ class Acquirable(BlockingProxy, Generic[H]):
 
     @property
     def held(self) -> H | None:
-        """The calling thread's handle, or else that of the most recent holder; None if not held."""
+        """The handle of the calling thread, falling back to the most recent holder's. None if not held."""
         return cast("H | None", self._wrap(self._inner.held))
 
     @overload
@@ -39,13 +39,13 @@ class Acquirable(BlockingProxy, Generic[H]):
     def acquire(
         self, blocking: bool | float | timedelta | None = True, timeout: float | timedelta | None = None
     ) -> H | None:
-        """Acquire, waiting in FIFO order.
+        """Acquire the lock or permit. Waiters are served in FIFO order.
 
         Args:
             blocking: If False or 0, do not wait, and return None if unavailable, like :meth:`try_acquire`. Another
                 number is treated as ``timeout``.
             timeout: Seconds to wait, including outages. None waits forever, except that the client's timeout limits the
-                first contact with the cluster. The constructor's timeout applies only to ``with``.
+                initial connection. The constructor's timeout applies only to ``with``.
 
         Raises:
             AcquireTimeoutError: the timeout expired. The caller leaves the queue immediately, or in the background if

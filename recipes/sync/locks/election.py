@@ -54,7 +54,7 @@ class Leadership(Held):
 
 
 class Election(BlockingProxy):
-    """A leader election on a name.
+    """A named leader election.
 
     Args:
         client: The client.
@@ -130,7 +130,7 @@ class Election(BlockingProxy):
 
         When the leadership is lost, ``leadership.revoked`` is set and the handler is cancelled; once it has ended, this
         process campaigns again. A handler that raises is logged, and the process resigns and campaigns again after a
-        backoff. A handler that returns leaves the process leader for the rest of the term. Outages are waited out.
+        backoff. If the handler returns, the process stays leader. Requests are retried during outages.
 
         Args:
             handler: The leader's work. A blocking one cannot be cancelled and must return once ``revoked`` is set.
@@ -143,7 +143,7 @@ class Election(BlockingProxy):
         run(self._inner.run(as_handler(handler), value=None if value is None else to_value(value)))
 
     def stop(self) -> None:
-        """End every :meth:`run` of this object: its handler is cancelled and awaited, and then it resigns.
+        """Stop every :meth:`run` call gracefully: cancel the handler, wait for it, and resign.
 
         Safe to call from a signal handler. If nothing is running, the next :meth:`run` returns immediately.
         """

@@ -65,5 +65,5 @@ class Held(BlockingProxy):
         self._inner.check()
 
     def lost_error(self) -> SessionLostError:
-        """Return an error that says what was lost and why."""
+        """Return an exception describing what was lost and why."""
         return self._inner.lost_error()

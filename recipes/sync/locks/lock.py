@@ -25,7 +25,7 @@ class HeldLock(Held):
 
 
 class Lock(Acquirable[HeldLock]):
-    """A fair distributed lock on a name.
+    """A fair, named distributed lock.
 
     Tasks may share one object; each acquires separately and waits for the others. Unless ``reentrant`` is set, a thread
     must release before it acquires again. It then rejoins the end of the queue and gets a new fencing token.
@@ -39,11 +39,11 @@ class Lock(Acquirable[HeldLock]):
             :class:`~recipes.errors.SessionLostError`; ``"event"`` only sets ``held.lost``.
         owner: A label stored in the key to identify the holder. Defaults to the host name and process ID.
         timeout: Seconds that ``with`` waits for the lock, including outages. None waits forever, except that the
-            client's timeout limits the first contact with the cluster.
+            client's timeout applies to the initial connection.
         reentrant: Allow the holding thread to acquire again. The outermost release frees the lock.
 
-    Names must not nest: lock "a" also waits for locks whose names start with "a/", as in other clients that use this
-    layout. Do not put another lock or any other leased key under a lock's name. Keys without a lease, such as
+    Names must not nest: lock "a" also waits for locks whose names start with "a/", as in other clients with the same
+    key layout. Do not put another lock or any other leased key under a lock's name. Keys without a lease, such as
     "a/status", are data and do not affect the lock.
 
     ::

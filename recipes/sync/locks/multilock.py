@@ -67,12 +67,12 @@ class HeldLocks(BlockingProxy):
         self._inner.check()
 
     def lost_error(self) -> SessionLostError:
-        """Return an error that says what was lost and why."""
+        """Return an exception describing what was lost and why."""
         return self._inner.lost_error()
 
 
 class MultiLock(Acquirable[HeldLocks]):
-    """Locks on several names, acquired together.
+    """Several named locks, acquired together.
 
     Tasks may share one object; each acquires all the locks separately and waits for the others.
 

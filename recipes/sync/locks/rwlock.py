@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class RWLock(BlockingProxy):
-    """A fair read-write lock on a name. Acquire it through :meth:`read_lock` or :meth:`write_lock`.
+    """A fair, named read-write lock. Acquire it through :meth:`read_lock` or :meth:`write_lock`.
 
     A thread that holds either side must release it before acquiring again, or it would deadlock. Trying that through
     the same ``RWLock`` raises ``RuntimeError``. A read lock cannot be upgraded to a write lock.

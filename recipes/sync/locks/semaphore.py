@@ -25,7 +25,7 @@ class HeldPermit(Held):
 
 
 class Semaphore(Acquirable[HeldPermit]):
-    """A fair distributed semaphore on a name.
+    """A fair, named distributed semaphore.
 
     Tasks may share one object; each acquires its own permit.
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Participation(Held):
-    """A member's place in an admitted group. Created by :class:`DoubleBarrier`."""
+    """The handle of a member that has entered the barrier. Created by :class:`DoubleBarrier`."""
 
     _inner: source.Participation
 
@@ -100,13 +100,13 @@ class DoubleBarrier(BlockingProxy):
         return cast("Participation", self._wrap(run(self._inner.enter(timeout=timeout))))
 
     def leave(self, *, timeout: float | timedelta | None = None) -> bool:
-        """Wait until all members of the group have left or died. This member's place is released in any case.
+        """Wait until all members of the group have left or died. This member is always removed.
 
         Args:
             timeout: Seconds to wait. Defaults to no limit.
 
         Returns:
-            True if this member held its place until the end, False if the place was lost.
+            True if this member stayed registered until it left, False if its key was lost.
 
         Raises:
             TimeoutError: other members did not leave within the timeout.

@@ -62,7 +62,7 @@ async def test_a_document_that_does_not_fit_the_programs_schema_is_not_stored(
         assert await kv.get(key) is None
         assert config.refused == 0
         told = await kvctl("config", "publish", key, "--unchecked", stdin=documents[key] % 0, code=1)
-        assert "these instances keep their previous one" in told
+        assert "these instances still use the previous version" in told
         assert config.refused == 1
 
 

@@ -146,7 +146,7 @@ def test_an_outage_warns_once_and_is_caught_up_once(fleet: Fleet, caplog: pytest
     scheduler._client = SimpleNamespace(get=fail)
     try:
         assert fleet.advance(600, scheduler) == []
-        assert [each.levelno for each in caplog.records if "sends nothing" in each.message] == [logging.WARNING]
+        assert [each.levelno for each in caplog.records if "is paused" in each.message] == [logging.WARNING]
         error = ClientError(Code.PERMISSION_DENIED, "etcdserver: permission denied")
         with pytest.raises(ClientError, match="permission denied"):
             scheduler.tick()

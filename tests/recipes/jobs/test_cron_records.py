@@ -268,7 +268,7 @@ async def test_a_blocking_run_that_outlasts_drain_and_succeeds_is_not_repeated(
 
             def report(fire: Fire) -> None:
                 cron.stop()
-                until(lambda: "not finished in time" in caplog.text)
+                until(lambda: "the drain timeout expired" in caplog.text)
 
             cron.run(report, drain=0)
 

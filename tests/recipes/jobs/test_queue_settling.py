@@ -163,7 +163,7 @@ def test_the_outcome_of_a_blocking_handler_counts_after_drain(
 
         def charge(job: sync.Job) -> None:
             recipe.stop()
-            until(lambda: "not finished in time" in caplog.text)
+            until(lambda: "the drain timeout expired" in caplog.text)
             if not succeeds:
                 raise ValueError("declined")
 

@@ -152,7 +152,7 @@ class FileRenderer:
             self._kept.discard(call)
         elif last := (self._last_lists or {}).get(call):
             if call not in self._kept:
-                logger.warning("%s is empty: %s keeps its last entries", call, self._target.destination)
+                logger.warning("%s is empty: keeping the previous entries in %s", call, self._target.destination)
             self._kept.add(call)
             entries = cast(Entries, last)
         self._lists[call] = entries

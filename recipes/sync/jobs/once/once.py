@@ -27,7 +27,7 @@ class Once(BlockingProxy):
         keep: Minimum seconds for which the operation counts as done; afterwards it may run again. Defaults to forever.
 
     Attributes:
-        mine: Whether this process must run the operation. Valid inside the body.
+        mine: True if this process must run the operation. Valid inside the ``with`` block.
 
     ::
 
@@ -59,9 +59,9 @@ class Once(BlockingProxy):
 
     @property
     def mine(self) -> bool:
-        """Whether this process must run the operation.
+        """True if this process must run the operation.
 
-        Valid inside the body.
+        Valid inside the ``async with`` block.
         """
         return self._inner.mine
 

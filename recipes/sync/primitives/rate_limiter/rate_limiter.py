@@ -19,12 +19,12 @@ class RateLimiter(Openable):
     """Limits the combined call rate of all processes that use the same name.
 
     An interval allows at most ``rate`` calls per second, plus ``burst``, plus one call per process. Busy processes get
-    the capacity that idle ones leave. A process joins when opened or on its first call, and starts earning tokens half
-    a second later, so open it at startup if the first :meth:`try_acquire` must succeed.
+    the capacity that idle ones leave. A process joins when opened or on its first call, and starts receiving tokens
+    half a second later, so open it at startup if the first :meth:`try_acquire` must succeed.
 
     Args:
         client: The client. Limits are stored under its namespace.
-        name: The limit's name, without slashes.
+        name: The limiter's name, without slashes.
         rate: Calls per second across all processes. If they disagree, the lowest rate applies, with a warning.
         burst: The burst size across all processes. Defaults to a tenth of ``rate``.
         ttl: Seconds until the share of a dead process is redistributed.
@@ -46,7 +46,7 @@ class RateLimiter(Openable):
 
     @property
     def name(self) -> str:
-        """The limit's name, without slashes."""
+        """The limiter's name, without slashes."""
         return self._inner.name
 
     @property
@@ -86,7 +86,7 @@ class RateLimiter(Openable):
         return call(lambda: self._inner.share)
 
     def open(self) -> Self:
-        """Join the limit. The first call does this automatically.
+        """Register this process with the limiter. The first call does this automatically.
 
         Raises:
             ClientError: the cluster is unreachable.
@@ -95,5 +95,5 @@ class RateLimiter(Openable):
         return cast("Self", self._wrap(run(self._inner.open())))
 
     def close(self) -> None:
-        """Leave the limit and release this process's share. Pending calls raise RuntimeError."""
+        """Deregister this process and release its share. Pending calls raise RuntimeError."""
         run(self._inner.close())
