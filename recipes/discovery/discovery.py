@@ -3,12 +3,15 @@
 The view lists the instances, then watches from that revision (:mod:`recipes._core.prefix_mirror`). Reads never contact
 a server. Invalid records are skipped, logged and counted. With a file cache, the view can be opened during an outage:
 it serves the last known instances, reports their age, and catches up automatically.
+
+The blocking clients of :mod:`recipes.integrations` pick and report on their own threads, so a lock guards that state.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+import threading
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -101,6 +104,7 @@ class Discovery(Openable):
         self._ready: tuple[Instance, ...] | None = None
         self._tagged: dict[frozenset[str], tuple[Instance, ...]] = {}
         self._outstanding: dict[str, int] = {}
+        self._lock = threading.RLock()
         self._listeners: list[Listener] = []
         self._condition = Condition()
         self._mirror = Mirror(client, prefix, on_change=self._changed, on_failed=self._failed)
@@ -109,6 +113,8 @@ class Discovery(Openable):
     def after_fork(self) -> None:
         """Reset the in-flight counts, which belong to the parent. The mirror resumes on its own."""
         self._outstanding = {}
+        self._lock = threading.RLock()
+        self._ready, self._tagged = None, {}  # the fork may have interrupted an update
 
     # reading
 
@@ -116,14 +122,17 @@ class Discovery(Openable):
     def instances(self) -> tuple[Instance, ...]:
         """All known instances regardless of status, sorted by ID."""
         self._mirror.check_started()
-        return tuple(self._instances[key] for key in sorted(self._instances))
+        with self._lock:
+            return tuple(self._instances[key] for key in sorted(self._instances))
 
     @property
     def available(self) -> tuple[Instance, ...]:
         """The instances with status ``up``, sorted by ID."""
-        if self._ready is None:
-            self._ready = tuple(instance for instance in self.instances if instance.status is Status.UP)
-        return self._ready
+        self._mirror.check_started()
+        with self._lock:
+            if self._ready is None:
+                self._ready = tuple(instance for instance in self.instances if instance.status is Status.UP)
+            return self._ready
 
     @property
     def revision(self) -> int:
@@ -135,32 +144,50 @@ class Discovery(Openable):
         """Seconds since the view lost contact with the cluster, or 0 while connected."""
         return self._mirror.stale_seconds
 
-    def pick(self, *, strategy: Strategy | None = None, key: str | None = None, tags: Iterable[str] = ()) -> Instance:
+    def pick(
+        self,
+        *,
+        strategy: Strategy | None = None,
+        key: str | None = None,
+        tags: Iterable[str] = (),
+        exclude: Collection[Instance] = (),
+    ) -> Instance:
         """Select an instance for a call.
 
         Args:
             strategy: Overrides the view's strategy for this call.
             key: The routing key for :class:`~recipes.discovery.load_balancing.Rendezvous`.
             tags: Consider only instances that have all of these tags.
+            exclude: Instances to avoid, such as those that a retried call has already attempted. If only ejected
+                instances remain, one of them is selected.
 
         Raises:
             NoInstanceError: No matching instance is up.
         """
-        candidates: Sequence[Instance] = self.available
-        wanted = frozenset(tags)
-        if wanted:
-            candidates = self._with_tags(wanted)
-        if not candidates:
-            raise NoInstanceError(self._no_instance_message(wanted))
-        if self._outliers is not None:
-            candidates = self._outliers.keep(candidates)
-        return call_inline((strategy or self._strategy).pick, candidates, self._outstanding, key)
+        self._mirror.check_started()
+        with self._lock:
+            return self._select(exclude, strategy, key, frozenset(tags))
+
+    def _select(
+        self, exclude: Collection[Instance], strategy: Strategy | None, key: str | None, tags: frozenset[str]
+    ) -> Instance:
+        matching = self._with_tags(tags) if tags else self._ready or self.available
+        if not matching:
+            raise NoInstanceError(self._no_instance_message(tags))
+        candidates = matching if self._outliers is None else self._outliers.keep(matching)
+        if exclude:
+            candidates = _without(candidates, exclude) or _without(matching, exclude)
+            if not candidates:
+                raise NoInstanceError(f"service {self.service!r} has no instance besides the excluded ones")
+        chosen = (strategy or self._strategy).pick(candidates, self._outstanding, key)
+        return chosen if type(chosen) is Instance else call_inline(lambda: chosen)  # rejects an async strategy
 
     def _with_tags(self, tags: frozenset[str]) -> tuple[Instance, ...]:
+        available = self.available
         if tags not in self._tagged:
             if len(self._tagged) >= TAG_SETS_MAX:
                 self._tagged.clear()
-            self._tagged[tags] = tuple(instance for instance in self.available if tags.issubset(instance.tags))
+            self._tagged[tags] = tuple(instance for instance in available if tags.issubset(instance.tags))
         return self._tagged[tags]
 
     def _no_instance_message(self, tags: frozenset[str]) -> str:
@@ -174,7 +201,12 @@ class Discovery(Openable):
 
     @asynccontextmanager
     async def borrow(
-        self, *, strategy: Strategy | None = None, key: str | None = None, tags: Iterable[str] = ()
+        self,
+        *,
+        strategy: Strategy | None = None,
+        key: str | None = None,
+        tags: Iterable[str] = (),
+        exclude: Collection[Instance] = (),
     ) -> AsyncIterator[Instance]:
         """Select an instance, count the block as an in-flight call to it, and record the outcome.
 
@@ -183,21 +215,42 @@ class Discovery(Openable):
         Raises:
             NoInstanceError: No matching instance is up.
         """
-        instance = self.pick(strategy=strategy, key=key, tags=tags)
-        counts = self._outstanding
-        counts[instance.id] = counts.get(instance.id, 0) + 1
+        instance, counts = self._acquire(exclude, strategy, key, frozenset(tags))
+        failed: bool | None = None
         try:
             yield instance
+            failed = False
         except BaseException as error:
-            if self._ejection is not None and self._ejection.counts(error):
-                self.report(instance, failed=True)
+            failed = self._is_failure(error)
             raise
-        else:
-            self.report(instance, failed=False)
         finally:
+            self._release(instance, counts, failed)
+
+    def _acquire(
+        self,
+        exclude: Collection[Instance],
+        strategy: Strategy | None = None,
+        key: str | None = None,
+        tags: frozenset[str] = frozenset(),
+    ) -> tuple[Instance, dict[str, int]]:
+        """Pick an instance and count a call to it as in flight. Also return the counts, which a fork replaces."""
+        self._mirror.check_started()
+        with self._lock:
+            instance, counts = self._select(exclude, strategy, key, tags), self._outstanding
+            counts[instance.id] = counts.get(instance.id, 0) + 1
+        return instance, counts
+
+    def _release(self, instance: Instance, counts: dict[str, int], failed: bool | None) -> None:
+        """End a call. ``failed`` is None if it says nothing about the instance."""
+        with self._lock:
             counts[instance.id] -= 1
             if not counts[instance.id]:
                 del counts[instance.id]
+        if failed is not None:
+            self.report(instance, failed=failed)
+
+    def _is_failure(self, error: BaseException) -> Literal[True] | None:
+        return (self._ejection is not None and self._ejection.counts(error)) or None
 
     def report(self, instance: Instance, *, failed: bool) -> None:
         """Record the outcome of a call for ``ejection``. Not needed with :meth:`borrow`.
@@ -206,7 +259,9 @@ class Discovery(Openable):
             instance: The instance that was called.
             failed: Whether the call failed because of the instance.
         """
-        if self._outliers is not None and self._outliers.report(instance.id, failed=failed):
+        with self._lock:
+            is_ejected = self._outliers is not None and self._outliers.report(instance.id, failed=failed)
+        if is_ejected:
             logger.warning(
                 "service %s: calls to %s are failing; ejecting it temporarily", self.service, instance.address
             )
@@ -237,6 +292,16 @@ class Discovery(Openable):
     # watching
 
     def _changed(self, changes: list[Change]) -> None:
+        with self._lock:
+            events = self._apply(changes)
+        if self._cache is not None:
+            self._cache.save(self._mirror.state)
+        for happened in events:
+            for listener in list(self._listeners):
+                call_listener(f"service {self.service}: a listener", listener, happened)
+        self._condition.notify_all()
+
+    def _apply(self, changes: list[Change]) -> list[InstanceChange]:
         events = []
         for change in changes:
             instance_id = to_text(change.key[self._cut :])
@@ -253,12 +318,7 @@ class Discovery(Openable):
                 events.append(InstanceChange("removed", before, change.revision))
         self._ready = None
         self._tagged.clear()
-        if self._cache is not None:
-            self._cache.save(self._mirror.state)
-        for happened in events:
-            for listener in list(self._listeners):
-                call_listener(f"service {self.service}: a listener", listener, happened)
-        self._condition.notify_all()
+        return events
 
     def _read(self, instance_id: str, value: bytes) -> Instance | None:
         try:
@@ -301,3 +361,8 @@ class Discovery(Openable):
 
 def _has_available(view: Discovery) -> bool:
     return bool(view.available)
+
+
+def _without(instances: Sequence[Instance], excluded: Collection[Instance]) -> list[Instance]:
+    ids = {instance.id for instance in excluded}
+    return [instance for instance in instances if instance.id not in ids]

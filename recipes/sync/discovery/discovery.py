@@ -9,7 +9,7 @@ from recipes.sync._base.lifecycle import Openable
 from recipes.sync.bridge import Within, as_inline, as_listener, call, inner_client, run
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Collection, Iterable
     from datetime import timedelta
     from pathlib import Path
     from typing import Self
@@ -100,21 +100,35 @@ class Discovery(Openable):
         """Seconds since the view lost contact with the cluster, or 0 while connected."""
         return call(lambda: self._inner.stale_seconds)
 
-    def pick(self, *, strategy: Strategy | None = None, key: str | None = None, tags: Iterable[str] = ()) -> Instance:
+    def pick(
+        self,
+        *,
+        strategy: Strategy | None = None,
+        key: str | None = None,
+        tags: Iterable[str] = (),
+        exclude: Collection[Instance] = (),
+    ) -> Instance:
         """Select an instance for a call.
 
         Args:
             strategy: Overrides the view's strategy for this call.
             key: The routing key for :class:`~recipes.discovery.load_balancing.Rendezvous`.
             tags: Consider only instances that have all of these tags.
+            exclude: Instances to avoid, such as those that a retried call has already attempted. If only ejected
+                instances remain, one of them is selected.
 
         Raises:
             NoInstanceError: No matching instance is up.
         """
-        return call(self._inner.pick, strategy=strategy, key=key, tags=tags)
+        return call(self._inner.pick, strategy=strategy, key=key, tags=tags, exclude=exclude)
 
     def borrow(
-        self, *, strategy: Strategy | None = None, key: str | None = None, tags: Iterable[str] = ()
+        self,
+        *,
+        strategy: Strategy | None = None,
+        key: str | None = None,
+        tags: Iterable[str] = (),
+        exclude: Collection[Instance] = (),
     ) -> Within[Instance]:
         """Select an instance, count the block as an in-flight call to it, and record the outcome.
 
@@ -123,7 +137,7 @@ class Discovery(Openable):
         Raises:
             NoInstanceError: No matching instance is up.
         """
-        return Within(call(self._inner.borrow, strategy=strategy, key=key, tags=tags))
+        return Within(call(self._inner.borrow, strategy=strategy, key=key, tags=tags, exclude=exclude))
 
     def report(self, instance: Instance, *, failed: bool) -> None:
         """Record the outcome of a call for ``ejection``. Not needed with :meth:`borrow`.
