@@ -21,6 +21,7 @@ subtrees:
               - file: how-to/use-with-django
               - file: how-to/use-with-celery
               - file: how-to/use-with-gunicorn
+              - file: how-to/call-a-service
               - file: how-to/test-your-code
               - file: how-to/work-through-a-queue
               - file: how-to/fence-a-database-write
@@ -64,6 +65,7 @@ subtrees:
               - file: reference/recipes
               - file: reference/client
               - file: reference/sync
+              - file: reference/integrations
               - file: reference/testing
               - file: reference/server
               - file: reference/flags

@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, S
 from contextlib import AbstractAsyncContextManager
 from datetime import UTC, timedelta, tzinfo
 from functools import partial, wraps
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Concatenate, Generic, Literal, ParamSpec, Protocol, TypedDict, TypeVar, cast, overload
 
@@ -98,6 +100,7 @@ class BaseService(Generic[Enqueued]):
         self._subscriptions: dict[tuple[str, str], MessageHandler] = {}
         self._cron_jobs: dict[Callable[..., object], tuple[str, Invoke]] = {}
         self._topics: dict[str, Callable[[], Topic]] = {}
+        self._http_clients: Any = None
 
     def _connect(self) -> Client:
         """Return a new client. ``kvctl serve`` passes its flags as overrides of the environment."""
@@ -201,6 +204,16 @@ class BaseService(Generic[Enqueued]):
         initialize()
         self._runtime.resources.append(ReopenableView(view, initialize, "_listeners"))
         return view
+
+    def _http_client(self, library: str, client: object, services: Iterable[object], options: dict[str, Any]) -> Any:
+        """Create a client with :mod:`recipes.integrations`, which is an optional layer above and is loaded by name."""
+        if library == "httpx" and find_spec("httpx") is None and find_spec("httpx2") is not None:
+            library = "httpx2"
+        if self._http_clients is None:
+            self._http_clients = import_module("recipes.integrations.service_clients").ServiceClients(
+                self._runtime, client
+            )
+        return self._http_clients.create(library, services, options)
 
     # Locks
 

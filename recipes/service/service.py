@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, cast
 
 from recipes._base.serialization import Storable
 from recipes.client.client import Client
@@ -18,6 +18,10 @@ from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
 from recipes.service.base import BaseService, ConfigOptions
 from recipes.service.stop_signals import on_stop_signals
+
+if TYPE_CHECKING:
+    import httpx
+    import httpx2
 
 T = TypeVar("T")
 
@@ -81,6 +85,23 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
     ) -> Discovery:
         """Declare a live view of another service's instances; see :meth:`recipes.Registry.discover`."""
         return self._discover(service, strategy, tags, ejection, cache)
+
+    def httpx(self, *, services: Iterable[str | Discovery] = (), **options: object) -> httpx.AsyncClient:
+        """Return an httpx client that balances and retries calls to ``http://SERVICE/``; other URLs pass through.
+
+        Create it once, before or after the start. The service closes its connections when it stops, and it works again
+        after a restart or a fork. If only httpx2 is installed, that is used.
+
+        Args:
+            services: Names, or views from :meth:`discover`, that always count as services, for all clients of this
+                service. Other hosts count if they are a single label with registered instances.
+            options: Arguments of ``httpx.AsyncClient``, such as ``timeout``, ``base_url`` and ``verify``.
+        """
+        return cast("httpx.AsyncClient", self._http_client("httpx", self.client, services, options))
+
+    def httpx2(self, *, services: Iterable[str | Discovery] = (), **options: object) -> httpx2.AsyncClient:
+        """Like :meth:`httpx`, with httpx2."""
+        return cast("httpx2.AsyncClient", self._http_client("httpx2", self.client, services, options))
 
     async def publish(self, topic: str, value: Storable, *, key: str | None = None, id: str | None = None) -> int:
         """Publish a message and return its offset; see :meth:`recipes.Topic.publish`."""

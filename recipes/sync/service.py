@@ -24,6 +24,9 @@ from recipes.sync.bridge import Within, run, wrap
 if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
 
+    import httpx
+    import httpx2
+
     from recipes.sync.client.client import Client
     from recipes.sync.config.hot_config import HotConfig
     from recipes.sync.discovery.discovery import Discovery
@@ -75,6 +78,14 @@ class Service(BaseService[str]):
     ) -> Discovery:
         """Declare a live view of another service's instances; see :meth:`recipes.Registry.discover`."""
         return cast("Discovery", wrap(self._discover(service, strategy, tags, ejection, cache)))
+
+    def httpx(self, *, services: Iterable[str | Discovery] = (), **options: object) -> httpx.Client:
+        """Return an httpx client that balances and retries calls to services; see :meth:`recipes.Service.httpx`."""
+        return cast("httpx.Client", self._http_client("httpx", self.client, services, options))
+
+    def httpx2(self, *, services: Iterable[str | Discovery] = (), **options: object) -> httpx2.Client:
+        """Like :meth:`httpx`, with httpx2."""
+        return cast("httpx2.Client", self._http_client("httpx2", self.client, services, options))
 
     def publish(self, topic: str, value: Storable, *, key: str | None = None, id: str | None = None) -> int:
         """Publish a message and return its offset; see :meth:`recipes.Topic.publish`."""

@@ -25,7 +25,17 @@ def test_every_exported_name_exists_once() -> None:
 @pytest.mark.parametrize("names", ["recipes import Client, Lock", "recipes.sync import Client, Lock"])
 def test_importing_a_lock_is_quick(names: str) -> None:
     """What takes long to load waits until it is used: HTTP/2 for the first client, pydantic for the first model."""
-    later = {"hpack", "orjson", "pydantic", "recipes.client.core", "recipes.config", "secrets", "tornado", "yaml"}
+    later = {
+        "hpack",
+        "orjson",
+        "pydantic",
+        "recipes.client.core",
+        "recipes.config",
+        "recipes.integrations",
+        "secrets",
+        "tornado",
+        "yaml",
+    }
     program = f"import sys; from {names}; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
     loaded = set(done.stdout.split())

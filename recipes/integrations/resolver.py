@@ -1,0 +1,161 @@
+"""Which hosts are services, and a live view of each.
+
+A host is a service if it was listed, or if it is a single label with registered instances. The first call to such a
+host opens a view on the client's event loop. Later calls only read that view, on the caller's own thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Coroutine, Iterable
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
+
+from recipes.client.background import background_loop, is_process_exiting
+from recipes.client.client import Client
+from recipes.client.forking import keep, notice_fork, register_after_fork
+from recipes.client.lease_clock import now
+from recipes.discovery.discovery import Discovery
+from recipes.discovery.load_balancing import Ejection
+from recipes.errors import ClientError
+from recipes.formats import Native
+from recipes.integrations.upstream import Upstream
+from recipes.sync.bridge import BlockingProxy, run
+
+if TYPE_CHECKING:
+    from recipes import sync
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+AnyClient: TypeAlias = "Client | sync.Client"
+Listed: TypeAlias = "str | Discovery | sync.Discovery"
+"""A service's name, or an open view with its own strategy, tags, ejection policy or cache."""
+
+UNKNOWN_HOSTS_MAX = 32
+"""How many single-label hosts without instances are watched in case they become services. The oldest is dropped."""
+
+REOPEN_SECONDS = 5.0
+"""How long after the cluster rejected a view, for example for lack of permission, it is requested again."""
+
+
+class Resolver:
+    """Maps hosts to services. It can be used again after it was closed, and in a forked child.
+
+    Args:
+        client: An async or a blocking client.
+        services: Hosts that always count as services.
+        blocking: Whether :meth:`resolve_blocking` will be used.
+    """
+
+    def __init__(self, client: AnyClient, services: Iterable[Listed] = (), *, blocking: bool = False) -> None:
+        self._is_blocking = isinstance(client, BlockingProxy)
+        self._client = cast(Client, _unwrap(client))
+        if not isinstance(self._client, Client):
+            raise TypeError(f"client={client!r}: pass a Client, such as svc.client")
+        if blocking and not self._is_blocking:
+            raise TypeError("a blocking integration needs a blocking client: import Client from recipes.sync")
+        self._core = self._client._core
+        self._names: dict[str, str] = {}  # by host, which is lowercase in URLs
+        self._given: dict[str, Upstream] = {}  # the application opens and closes these views
+        self._opened: dict[str, Upstream] = {}
+        self._opening: dict[str, asyncio.Task[Upstream]] = {}
+        self.add(services)
+        register_after_fork(self)
+
+    def after_fork(self) -> None:
+        """Leave the views that are being opened to the parent. Open ones resume on their own."""
+        keep(self._opening)
+        self._opening = {}
+
+    def add(self, services: Iterable[Listed]) -> None:
+        """List further services."""
+        if isinstance(services, str):
+            raise TypeError(f"services={services!r}: pass a list of names")
+        for service in map(_unwrap, services):
+            if isinstance(service, Discovery):
+                self._given[service.service.lower()] = Upstream(service, is_listed=True)
+            elif isinstance(service, str):
+                Native().prefix(service)  # validates the name now
+                self._names[service.lower()] = service
+                if (upstream := self._opened.get(service)) is not None:
+                    upstream.is_listed = True
+            else:
+                raise TypeError(f"services has {service!r}: each must be a name or a Discovery")
+
+    async def resolve(self, host: str) -> Upstream | None:
+        """Return the upstream of a host, or None if it cannot be a service. Check its ``is_service``."""
+        upstream = self._find(host)
+        if upstream is None and self._may_be_service(host):
+            return await self._on_loop(self._open_once(host))
+        return upstream
+
+    def resolve_blocking(self, host: str) -> Upstream | None:
+        """Like :meth:`resolve`. It blocks only the first time that it sees a host."""
+        upstream = self._find(host)
+        if upstream is None and self._may_be_service(host):
+            return run(self._open_once(host))
+        return upstream
+
+    def _find(self, host: str) -> Upstream | None:
+        if host in self._given:
+            return self._given[host]
+        if self._core is not self._client._core:  # the client of a restarted Service: its views have ended
+            self._opened, self._core = {}, self._client._core
+        upstream = self._opened.get(host)
+        if upstream is None or (upstream.error is not None and now() - upstream.created > REOPEN_SECONDS):
+            notice_fork()  # reading a view does this too
+            return None
+        return upstream
+
+    def _may_be_service(self, host: str) -> bool:
+        return host in self._names or (host != "localhost" and host.replace("-", "").replace("_", "").isalnum())
+
+    async def _on_loop(self, work: Coroutine[Any, Any, T]) -> T:
+        if self._is_blocking:
+            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, background_loop()))
+        return await work
+
+    async def _open_once(self, host: str) -> Upstream:
+        if (upstream := self._find(host)) is not None:
+            return upstream
+        if host not in self._opening:
+            self._opening[host] = asyncio.create_task(self._open(host), name=f"recipes-resolve {host}")
+            self._opening[host].add_done_callback(lambda _: self._opening.pop(host))
+        return await asyncio.shield(self._opening[host])
+
+    async def _open(self, host: str) -> Upstream:
+        view = Discovery(self._client, self._names.get(host, host), ejection=Ejection(), wait=False)
+        error = None
+        try:
+            await view.open()
+        except ClientError as rejection:
+            error = rejection
+            if host not in self._opened:
+                logger.warning("service %s: cannot read its instances: %s", view.service, error)
+        upstream = self._opened[host] = Upstream(view, is_listed=host in self._names, error=error)
+        unknown = [name for name, each in self._opened.items() if not each.is_service]
+        for dropped in [self._opened.pop(name) for name in unknown[:-UNKNOWN_HOSTS_MAX]]:
+            await dropped.view.close()
+        return upstream
+
+    async def close(self) -> None:
+        """Close the views that it opened."""
+        await self._on_loop(self._close())
+
+    def close_blocking(self) -> None:
+        """Like :meth:`close`."""
+        if (self._opened or self._opening) and not is_process_exiting():
+            run(self._close())
+
+    async def _close(self) -> None:
+        while self._opening:  # not cancelled, since callers wait for them; each takes two seconds at most
+            await asyncio.wait(self._opening.values())
+        opened, self._opened = self._opened, {}
+        for upstream in opened.values():
+            await upstream.view.close()
+
+
+def _unwrap(value: object) -> object:
+    return value._inner if isinstance(value, BlockingProxy) else value

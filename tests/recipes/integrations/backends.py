@@ -1,0 +1,180 @@
+"""An HTTP server whose failures a test scripts, and one blocking interface over all the HTTP clients."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from importlib import import_module
+from typing import Any
+
+import aiohttp
+import requests
+
+from recipes.integrations.aiohttp import Middleware
+from recipes.integrations.requests import Adapter
+
+LIBRARIES = ["httpx", "httpx-async", "httpx2", "httpx2-async", "requests", "aiohttp"]
+
+
+class Backend(ThreadingHTTPServer):
+    """Responds with its address. ``behavior`` is ``ok``, ``drop``, ``drop-once``, ``truncate`` or a status."""
+
+    def __init__(self, behavior: str = "ok", tls: ssl.SSLContext | None = None) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler, bind_and_activate=False)
+        self.socket.bind(self.server_address)
+        self.socket.listen()
+        if tls is not None:
+            self.socket = tls.wrap_socket(self.socket, server_side=True)
+        self.address = f"127.0.0.1:{self.socket.getsockname()[1]}"
+        self.behavior = behavior
+        self.received: list[tuple[str, str, str, bytes]] = []
+        self.peers: list[int] = []
+        threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
+
+    def handle_error(self, request: object, client_address: object) -> None:
+        """Clients reset connections that they close early."""
+
+    def stop(self) -> None:
+        self.shutdown()
+        self.server_close()
+
+
+class _Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+    server: Backend
+
+    def respond(self) -> None:
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self.server.received.append((self.command, self.headers["Host"], self.path, body))
+        self.server.peers.append(self.client_address[1])
+        behavior, text = self.server.behavior, self.server.address.encode()
+        if behavior == "drop-once":
+            self.server.behavior = "ok"
+        if not behavior.startswith("drop"):
+            self.send_response(307 if self.path == "/moved" else int(behavior) if behavior.isdigit() else 200)
+            self.send_header("Location", "/target")
+            if self.path == "/endless":
+                self.send_header("Transfer-Encoding", "chunked")
+                text = b"1\r\nx\r\n"
+            else:
+                self.send_header("Content-Length", str(len(text) + (behavior == "truncate")))
+            self.end_headers()
+            self.wfile.write(text)
+        if behavior.startswith(("drop", "truncate")):
+            self.close_connection = True
+            self.connection.shutdown(socket.SHUT_RDWR)
+
+    do_GET = do_PUT = do_POST = respond  # noqa: N815
+
+    def log_message(self, *_: object, **__: object) -> None:
+        pass
+
+
+@dataclass
+class Caller:
+    """``send`` returns status, text and final URL. ``stream`` opens a response and returns how to close it."""
+
+    send: Callable[..., tuple[int, str, str]]
+    stream: Callable[[str], Callable[[], object]]
+    connect_error: type[Exception]
+    error: type[Exception]
+
+
+async def _async_parts(parts: Iterator[bytes]) -> AsyncIterator[bytes]:
+    for part in parts:
+        yield part
+
+
+def _headers(body: object) -> dict[str, str]:
+    return {"Content-Length": "4"} if isinstance(body, Iterator) else {}
+
+
+class _Sized:
+    """A one-shot body whose length requests knows."""
+
+    def __init__(self, parts: Iterator[bytes]) -> None:
+        self._parts, self.len = parts, 4
+
+    def __iter__(self) -> Iterator[bytes]:
+        return self._parts
+
+
+@contextmanager
+def calling(library: str, client: Any, services: Any = (), ca: str | None = None) -> Iterator[Caller]:
+    """Yield a caller that uses a library. A body is bytes, or an iterator over four bytes."""
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # loading the system's CAs is slow
+    if ca is not None:
+        tls.load_verify_locations(ca)
+    with asyncio.Runner() as runner:
+        if library == "requests":
+            yield from _requests(Adapter(client, services=services), ca)
+        elif library == "aiohttp":
+            yield from _aiohttp(runner, Middleware(client, services=services), tls)
+        else:
+            yield from _httpx(runner, library, client, services=services, verify=tls)
+
+
+def _requests(adapter: Adapter, ca: str | None) -> Iterator[Caller]:
+    def send(method: str, url: str, body: Any = None) -> tuple[int, str, str]:
+        response = session.request(method, url, data=_Sized(body) if _headers(body) else body, verify=ca or True)
+        return response.status_code, response.text, response.url
+
+    with requests.Session() as session:
+        session.mount("http://", adapter)
+        session.mount("https://", adapter)
+        yield Caller(send, lambda url: session.get(url, stream=True).close, requests.ConnectionError, OSError)
+
+
+def _aiohttp(runner: asyncio.Runner, middleware: Middleware, tls: ssl.SSLContext) -> Iterator[Caller]:
+    async def create() -> aiohttp.ClientSession:
+        connector = aiohttp.TCPConnector(ssl=tls, resolver=aiohttp.ThreadedResolver())
+        return aiohttp.ClientSession(middlewares=[middleware], connector=connector, trust_env=True)
+
+    async def send(method: str, url: str, body: Any = None) -> tuple[int, str, str]:
+        data = _async_parts(body) if _headers(body) else body
+        async with session.request(method, url, data=data, headers=_headers(body)) as response:
+            return response.status, (await response.content.read()).decode(), str(response.url)
+
+    async def stream(url: str) -> Callable[[], object]:
+        return (await session.get(url)).close
+
+    session = runner.run(create())
+    try:
+        yield Caller(
+            lambda *args: runner.run(send(*args)),
+            lambda url: runner.run(stream(url)),
+            aiohttp.ClientConnectorError,
+            aiohttp.ClientError,
+        )
+    finally:
+        runner.run(session.close())
+        runner.run(middleware.close())
+
+
+def _httpx(runner: asyncio.Runner, library: str, client: Any, **options: Any) -> Iterator[Caller]:
+    name, _, is_async = library.partition("-")
+    httpx, integration = import_module(name), import_module(f"recipes.integrations.{name}")
+    transport = (integration.AsyncTransport if is_async else integration.Transport)(client, **options)
+    http = (httpx.AsyncClient if is_async else httpx.Client)(transport=transport, follow_redirects=True, timeout=60)
+    wait: Callable[[Any], Any] = runner.run if is_async else lambda result: result
+
+    def send(method: str, url: str, body: Any = None) -> tuple[int, str, str]:
+        content = _async_parts(body) if is_async and _headers(body) else body
+        response = wait(http.request(method, url, content=content, headers=_headers(body)))
+        return response.status_code, response.text, str(response.url)
+
+    def stream(url: str) -> Callable[[], object]:
+        response = wait(http.send(http.build_request("GET", url), stream=True))
+        return lambda: wait(response.aclose() if is_async else response.close())
+
+    try:
+        yield Caller(send, stream, httpx.ConnectError, httpx.TransportError)
+    finally:
+        wait(http.aclose() if is_async else http.close())

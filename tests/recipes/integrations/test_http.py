@@ -1,0 +1,122 @@
+"""The same rules hold through every HTTP client."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+import trustme
+
+from recipes import LeastOutstanding, sync
+from tests.recipes.integrations.backends import LIBRARIES, Backend, Caller, calling
+from tests.recipes.integrations.conftest import register
+from tests.support.processes import refusing_port
+
+Start = Callable[..., Backend]
+URL = "http://payments/charge?a=%26"
+
+pytestmark = pytest.mark.parametrize("library", LIBRARIES)
+
+
+@pytest.fixture
+def caller(library: str, cluster: sync.Client) -> Iterator[Caller]:
+    with calling(library, cluster, ["listed"]) as opened:
+        yield opened
+
+
+def test_calls_are_balanced_and_keep_their_url(caller: Caller, cluster: sync.Client, backend: Start) -> None:
+    one, other = backend(), backend()
+    register(cluster, one.address, other.address)
+    assert [caller.send("GET", URL) for _ in range(2)] == [(200, one.address, URL), (200, other.address, URL)]
+    assert caller.send("POST", "http://payments/moved", b"body") == (200, other.address, "http://payments/target")
+    assert one.received == [("GET", "payments", "/charge?a=%26", b""), ("POST", "payments", "/moved", b"body")]
+    assert other.received[-1] == ("POST", "payments", "/target", b"body")
+
+
+def test_a_failed_connect_is_retried_for_any_method_and_body(
+    caller: Caller, cluster: sync.Client, backend: Start
+) -> None:
+    good = backend()
+    register(cluster, f"127.0.0.1:{refusing_port()}", "127.0.0.1:no-port", good.address)
+    assert caller.send("POST", URL, iter([b"bo", b"dy"]))[:2] == (200, good.address)
+    assert [body for *_, body in good.received] == [b"body"]
+
+
+@pytest.mark.parametrize("failure", ["drop", "truncate"])
+def test_a_later_failure_is_retried_only_if_repeatable(
+    caller: Caller, cluster: sync.Client, backend: Start, failure: str
+) -> None:
+    bad, good = backend(failure), backend()
+    register(cluster, bad.address, good.address)
+    assert caller.send("PUT", URL, b"body")[:2] == (200, good.address)
+    for method, body in (("POST", b"body"), ("PUT", iter([b"body"]))):
+        with pytest.raises(caller.error):
+            caller.send(method, URL, body)
+        assert caller.send("GET", URL)[1] == good.address
+    assert [method for method, *_ in bad.received] == ["PUT", "POST", "PUT"]
+    assert [(method, body) for method, *_, body in good.received] == [("PUT", b"body"), ("GET", b""), ("GET", b"")]
+
+
+def test_a_stale_connection_to_the_only_instance_is_replaced(
+    caller: Caller, cluster: sync.Client, backend: Start
+) -> None:
+    only = backend()
+    register(cluster, only.address)
+    caller.send("GET", URL)
+    only.behavior = "drop-once"
+    assert caller.send("GET", URL)[0] == 200
+    assert only.peers[0] == only.peers[1] != only.peers[2]
+
+
+def test_503_is_returned_and_ejects_but_500_does_not(caller: Caller, cluster: sync.Client, backend: Start) -> None:
+    register(cluster, backend("503").address, backend("500").address)
+    assert [caller.send("GET", URL)[0] for _ in range(13)] == [503, 500] * 5 + [500] * 3
+
+
+def test_other_hosts_pass_through_and_missing_services_are_named(caller: Caller, backend: Start) -> None:
+    direct = backend()
+    assert caller.send("GET", f"http://{direct.address}/")[1] == direct.address
+    assert caller.send("GET", f"http://{direct.address.replace('127.0.0.1', 'legacy')}/")[1] == direct.address
+    with pytest.raises(caller.connect_error, match=r"service 'payments' has no available instance.*DNS"):
+        caller.send("GET", URL)
+    with pytest.raises(caller.connect_error, match="service 'listed' has no available instance: 0 registered") as info:
+        caller.send("POST", "http://listed/")
+    assert "DNS" not in str(info.value)
+
+
+def test_the_environment_s_proxy_is_used_only_for_other_hosts(
+    caller: Caller, cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    proxy, instance = backend(), backend()
+    monkeypatch.setenv("http_proxy", f"http://{proxy.address}")
+    register(cluster, instance.address)
+    assert caller.send("GET", URL)[1] == instance.address
+    assert caller.send("GET", "http://elsewhere.invalid/")[1] == proxy.address
+
+
+def test_a_streamed_response_is_outstanding_until_closed(library: str, cluster: sync.Client, backend: Start) -> None:
+    register(cluster, backend().address)
+    view = sync.Registry(cluster).discover("payments", strategy=LeastOutstanding())
+    with view, calling(library, cluster, [view]) as caller:
+        close = caller.stream("http://payments/endless")
+        caller.send("POST", URL)
+        assert view._inner._outstanding == {"0": 1}
+        close()
+        assert view._inner._outstanding == {}
+
+
+def test_certificates_are_verified_against_the_service_name(
+    library: str, cluster: sync.Client, backend: Start, tmp_path: Path
+) -> None:
+    ca = trustme.CA()
+    ca.cert_pem.write_to_path(tmp_path / "ca.pem")
+    for service, name in (("payments", "payments"), ("billing", "127.0.0.1")):
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        ca.issue_cert(name).configure_cert(tls)
+        register(cluster, backend("ok", tls).address, service=service)
+    with calling(library, cluster, ca=str(tmp_path / "ca.pem")) as caller:
+        assert caller.send("GET", "https://payments/")[0] == 200
+        with pytest.raises(caller.connect_error, match="not valid for 'billing'"):
+            caller.send("GET", "https://billing/")
