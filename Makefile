@@ -78,6 +78,9 @@ BUDGET_MIB ?= 16
 test-storage-soak: $(VENV)/.dev ## three members write 50 times their budget unattended: make test-storage-soak BUDGET_MIB=8
 	$(BIN)/python -m tests.campaigns.storage_soak --budget-mib $(BUDGET_MIB)
 
+test-calls: $(VENV)/.dev ## each client library calls instances that are restarted and killed; takes 3 minutes
+	$(BIN)/python -m tests.campaigns.calls
+
 test-kubernetes: $(VENV)/.dev ## a control plane of Kubernetes on the node and on etcd; needs Go and micromamba
 	$(BIN)/python -m tests.foreign.control_plane
 	$(BIN)/python -m tests.foreign.build kubernetes
@@ -121,9 +124,13 @@ bench-recipes: $(VENV)/.bench ## locks and queues beside etcd, redis-py and Dram
 bench-dns: $(VENV)/.dev ## kvctl dns beside CoreDNS; needs dnsperf and coredns
 	$(BIN)/python -m tests.bench.names
 
+bench-transport: $(VENV)/.dev ## what discovery adds to an httpx call; fails above 10 %
+	$(BIN)/python -m tests.bench.transport
+
 bench: bench-recipes bench-dns ## those, and the node beside genuine etcd on this machine; takes 30 minutes
 	$(BIN)/python -m tests.bench --json bench-1.json
 	$(BIN)/python -m tests.bench --members 3 --json bench-3.json
+	$(MAKE) bench-transport
 
 SEEDS ?= 200
 
@@ -138,4 +145,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-kubernetes test-stateful-set test-compose test-guides lint docs pages bench-recipes bench-dns bench sim proto proxies faces
+.PHONY: venv demo test test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-kubernetes test-stateful-set test-compose test-guides lint docs pages bench-recipes bench-dns bench-transport bench sim proto proxies faces

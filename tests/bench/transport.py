@@ -1,0 +1,94 @@
+"""What the discovery transport adds to an httpx call on loopback: ``make bench-transport``.
+
+Calls with and without it alternate, so that other load on the machine hits both alike. The server is uvicorn with an
+empty handler, in another process. CPU time is that of the calling thread, where all of the transport's work happens.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import inspect
+import socket
+import subprocess
+import sys
+import time
+from importlib import import_module
+from statistics import median
+from typing import Any
+
+from recipes import sync
+from recipes.testing import EmbeddedNode
+from tests.support.processes import free_port
+from tests.support.waiting import until
+
+OVERHEAD_MAX = 0.10
+CALLS_PER_ROUND = 10
+
+
+async def app(scope: object, receive: object, send: Any) -> None:
+    await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"2")]})
+    await send({"type": "http.response.body", "body": b"ok"})
+
+
+async def finish(result: Any) -> Any:
+    return await result if inspect.isawaitable(result) else result
+
+
+async def measure(library: str, is_async: bool, kv: sync.Client, address: str, rounds: int) -> float:
+    """Print the medians of one client, and return the larger of its overheads in wall time and CPU time."""
+    httpx, integration = import_module(library), import_module(f"recipes.integrations.{library}")
+    client = httpx.AsyncClient if is_async else httpx.Client
+    transport = (integration.AsyncTransport if is_async else integration.Transport)(kv)
+    sides = [(client(trust_env=False), f"http://{address}/x"), (client(transport=transport), "http://bench/x")]
+    wall: tuple[list[float], ...] = ([], [])
+    cpu: tuple[list[float], ...] = ([], [])
+    for number in range(rounds):
+        for side in (0, 1) if number % 2 else (1, 0):
+            http, url = sides[side]
+            began, used = time.perf_counter(), time.thread_time()
+            for _ in range(CALLS_PER_ROUND):
+                assert (await finish(http.get(url))).content == b"ok"
+            wall[side].append((time.perf_counter() - began) / CALLS_PER_ROUND)
+            cpu[side].append((time.thread_time() - used) / CALLS_PER_ROUND)
+    for http, _ in sides:
+        await finish(http.aclose() if is_async else http.close())
+    overheads = [median(ours / plain for plain, ours in zip(*times, strict=True)) - 1 for times in (wall, cpu)]
+    print(
+        f"{library:6} {'async' if is_async else 'blocking':8}",
+        f"wall {median(wall[0]) * 1e6:5.0f} µs {overheads[0]:+6.1%}",
+        f"CPU {median(cpu[0]) * 1e6:5.0f} µs {overheads[1]:+6.1%}",
+    )
+    return max(overheads)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=200)
+    rounds = parser.parse_args().rounds
+    port = free_port()
+    address = f"127.0.0.1:{port}"
+    options = ["--host=127.0.0.1", f"--port={port}", "--lifespan=off", "--log-level=warning"]
+    server = subprocess.Popen([sys.executable, "-m", "uvicorn", "tests.bench.transport:app", *options])
+    try:
+        until(lambda: is_listening(port), "uvicorn did not start")
+        with EmbeddedNode() as node, sync.Client(node.endpoint) as kv, sync.Registry(kv).register("bench", address):
+            overheads = [
+                asyncio.run(measure(library, is_async, kv, address, rounds))
+                for library in ("httpx", "httpx2")
+                for is_async in (False, True)
+            ]
+    finally:
+        server.terminate()
+        server.wait()
+    print(f"largest overhead: {max(overheads):.1%}; the limit is {OVERHEAD_MAX:.0%}")
+    return max(overheads) > OVERHEAD_MAX
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
