@@ -8,8 +8,10 @@ import logging
 import socket
 from collections.abc import Sequence
 
-from recipes.client.endpoints import Endpoint
+from recipes.client.client import Client
+from recipes.client.endpoints import Endpoint, parse_endpoints
 from recipes.client.retry import Retry
+from recipes.errors import ClientError
 
 logger = logging.getLogger(__name__)
 
@@ -31,6 +33,23 @@ async def wait_for_own_host(endpoints: Sequence[Endpoint]) -> str:
             return await asyncio.to_thread(source_host, endpoints)
         except OSError as error:
             await retry.backoff(error)
+
+
+async def routable_host(client: Client) -> str:
+    """Return the address under which other machines reach this one; loopback only if the whole cluster is local.
+
+    A client may know only a member or a proxy on its own machine. The route to the other members then decides.
+    """
+    host = await wait_for_own_host(client.endpoints)
+    if host != LOOPBACK:
+        return host
+    try:
+        members = await Retry(logger, "not registered yet", level=logging.WARNING).call(client.cluster.members)
+        peers = parse_endpoints([url for member in members for url in member.peer_urls])
+        return await asyncio.to_thread(source_host, peers)
+    except (ClientError, OSError, ValueError) as error:
+        logger.warning("registering 127.0.0.1, which other machines cannot reach; pass address= (%s)", error)
+        return LOOPBACK
 
 
 def source_host(endpoints: Sequence[Endpoint]) -> str:

@@ -18,7 +18,7 @@ from recipes._base.callables import run_in_background
 from recipes.client.client import Client
 from recipes.client.forking import Origin, keep, register_after_fork
 from recipes.discovery.network_check import NetworkCheck
-from recipes.discovery.own_address import join_host_port, wait_for_own_host
+from recipes.discovery.own_address import join_host_port, routable_host
 from recipes.discovery.shared_registration import SharedRegistration
 
 logger = logging.getLogger(__name__)
@@ -61,7 +61,7 @@ class Announcer:
         self._opening = asyncio.create_task(self._open(client), name="recipes-announce")
 
     async def _open(self, client: Client) -> None:
-        address = self._address or join_host_port(await wait_for_own_host(client.endpoints), self._port)
+        address = self._address or join_host_port(await routable_host(client), self._port)
         self.registration = self._create(client, address)
         await self.registration.open()
 

@@ -11,6 +11,8 @@ import sys
 import pytest
 
 from recipes import Client, Registry, Service, Status, sync
+from recipes.client.cluster import Cluster, Member
+from recipes.discovery import own_address
 from tests.support.platforms import needs_signals
 from tests.support.processes import free_port, refusing_port
 from tests.support.waiting import eventually
@@ -67,6 +69,19 @@ async def test_the_registry_takes_a_tcp_or_http_check(kv: Client, scheme):
             assert await registration._check._check() is (scheme == "tcp")
             status = b"200"
             await registration.registered()
+
+
+@pytest.mark.asyncio
+async def test_behind_a_local_endpoint_the_route_to_the_other_members_gives_the_address(node, monkeypatch):
+    async def members(_):
+        return [Member(1, "far", ("https://far.example:2380",), (), False)]
+
+    routes = {"127.0.0.1": "127.0.0.1", "far.example": "10.0.0.5"}
+    async with node.client() as client:
+        assert await own_address.routable_host(client) == "127.0.0.1"
+        monkeypatch.setattr(Cluster, "members", members)
+        monkeypatch.setattr(own_address, "source_host", lambda endpoints: routes[endpoints[0].host])
+        assert await own_address.routable_host(client) == "10.0.0.5"
 
 
 SERVER = """
