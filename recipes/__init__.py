@@ -21,6 +21,7 @@ from recipes._base.moved_modules import MOVED
 if TYPE_CHECKING:
     from recipes._base.instance import Instance, Status
     from recipes._base.lifecycle import Openable, Reader
+    from recipes._core.handoff import Handoff
     from recipes.client.client import Client
     from recipes.client.lease_clock import SessionState
     from recipes.client.session import Session
@@ -145,6 +146,7 @@ __all__ = [
     "Group",
     "GroupSubscriber",
     "GroupView",
+    "Handoff",
     "Held",
     "HeldLock",
     "HeldLocks",
@@ -274,6 +276,7 @@ _MODULES = {
     "Group": "recipes.primitives.group",
     "GroupSubscriber": "recipes.pubsub.consumer_group.group_subscriber",
     "GroupView": "recipes.primitives.group",
+    "Handoff": "recipes._core.handoff",
     "Held": "recipes.locks.fencing",
     "HeldLock": "recipes.locks.lock",
     "HeldLocks": "recipes.locks.multilock",

@@ -100,6 +100,19 @@ class SharedLease:
                 cached.id, cached.until = lease_id, until
             return cached.id
 
+    async def verified(
+        self, *, prepare: Callable[[int], Awaitable[None]] | None = None, timeout: float | timedelta | None = None
+    ) -> int:
+        """Like :meth:`get`, but check that the lease exists: for callers that never learn that a write was rejected."""
+        while True:
+            lease_id = await self.get(prepare=prepare, timeout=timeout)
+            try:
+                await self._client.lease_ttl(lease_id, timeout=timeout)
+            except LeaseNotFoundError:
+                self.drop(lease_id)
+            else:
+                return lease_id
+
     async def _find(self, salt: str, timeout: float | timedelta | None) -> tuple[int, float]:
         """Return the first lease from the current slot on that has enough TTL, and the deadline for using it."""
         slot = int(time.time() // self._slot_seconds)

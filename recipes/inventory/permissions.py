@@ -12,7 +12,7 @@ from recipes.config.keys import REFUSED, SCHEMA, STAGED
 from recipes.discovery.keys import SERVICES, WORKERS
 from recipes.jobs.cron.keys import BEAT_ENTRIES, CRON_WORKERS, LAST_RUN, OPEN_RUNS, RUN_CLAIMS, RUNS
 from recipes.jobs.once.keys import ONCE
-from recipes.jobs.queue.keys import queue_base
+from recipes.jobs.queue.keys import HOOK_QUEUE, QUEUES, queue_base
 from recipes.jobs.work.keys import POOLS, inboxes_range, results_prefix
 from recipes.primitives.keys import GROUPS, PARTITIONS, RATE_LIMITS, partitioner_base
 from recipes.pubsub.keys import TopicKeys
@@ -22,6 +22,7 @@ ALL: Access = "readwrite"
 
 
 _TOPIC = TopicKeys("{}")
+_HOOK = queue_base(HOOK_QUEUE + "{}")
 
 RECIPES: dict[str, tuple[tuple[Access, str], ...]] = {
     "lock": ((ALL, "{}/"),),
@@ -39,14 +40,17 @@ RECIPES: dict[str, tuple[tuple[Access, str], ...]] = {
         for pattern in (RUNS + "{}/", LAST_RUN + "{}", OPEN_RUNS + "{}/", RUN_CLAIMS + "{}/", CRON_WORKERS + "{}/")
     ),
     "celery-beat": ((ALL, BEAT_ENTRIES + "{}/"),),
-    "queue": ((ALL, queue_base("{}")),),
+    "queue": ((ALL, queue_base("{}")), (ALL, _HOOK)),
     "work": tuple(
-        (ALL, pattern) for pattern in (queue_base("{}"), inboxes_range("{}")[0], POOLS + "{}/", results_prefix("{}"))
+        (ALL, pattern)
+        for pattern in (queue_base("{}"), inboxes_range("{}")[0], POOLS + "{}/", results_prefix("{}"), _HOOK)
     ),
     "topic": (
         *((ALL, pattern) for pattern in (_TOPIC.messages, _TOPIC.floor, _TOPIC.buckets, _TOPIC.groups)),
         *((ALL, pattern) for pattern in _TOPIC.dead_letters()),
         (ALL, PARTITIONS + _TOPIC.partitioner("")),
+        (ALL, _TOPIC.receipts),
+        (ALL, QUEUES + HOOK_QUEUE + _TOPIC.partitioner("")),
     ),
     "service": ((ALL, SERVICES + "{}/"), (ALL, WORKERS + "{}/")),
     "discovery": ((READ, SERVICES + "{}/"),),

@@ -20,6 +20,7 @@ CONSUMER_GROUPS = "topics.groups/"
 DEAD_LETTERS = "topics.dead/"
 DEAD_VALUES = "topics.dead.values/"
 REVIVED = "topics.revived/"
+RECEIPTS = "topics.receipts/"
 
 # Under a consumer group's prefix:
 SHARDS = "shards/"
@@ -80,6 +81,11 @@ class TopicKeys:
         return f"{self.buckets}policy/live"
 
     @property
+    def receipts(self) -> str:
+        """The prefix of the leased proofs of publishes in the caller's own txn."""
+        return f"{RECEIPTS}{self.name}/"
+
+    @property
     def groups(self) -> str:
         """The prefix of all consumer groups."""
         return f"{CONSUMER_GROUPS}{self.name}/"
@@ -97,7 +103,7 @@ class TopicKeys:
         return self.group(group) + LOST
 
     def partitioner(self, group: str) -> str:
-        """Return the name of the partitioner that assigns shards to a group's members."""
+        """Return the name of the partitioner that assigns a group's shards, which also names its hook's queue."""
         return f"{self.name}@{group}"
 
     def partitions(self, group: str) -> str:

@@ -73,16 +73,17 @@ class Retention:
 
     # expiry
 
-    async def bucket(self, timeout: float | timedelta | None) -> int:
-        """Return the lease for new messages, or 0 if they do not expire.
+    async def bucket(self, timeout: float | timedelta | None, *, verify: bool = False) -> int:
+        """Return the lease for new messages, or 0 if they do not expire. With ``verify``, check that it exists.
 
         Raises:
             UnavailableError: the lease could not be granted.
         """
         if self._lease is None:
             return 0
+        get = self._lease.verified if verify else self._lease.get
         try:
-            return await self._lease.get(prepare=partial(self._open_bucket, timeout=timeout), timeout=timeout)
+            return await get(prepare=partial(self._open_bucket, timeout=timeout), timeout=timeout)
         except OutcomeUnknownError as error:  # anything it left behind expires
             raise UnavailableError(f"no lease for messages of topic {self._keys.name!r}: {error}") from error
 

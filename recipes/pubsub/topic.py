@@ -2,14 +2,15 @@
 
 Keys, below the client's namespace:
 
-===========================  ===================================================================================
-``topics/<topic>/<id>``      one per message; the first 8 hexadecimal digits of the id select the shard
-``topics/<topic>/<id>/..``   the same for a message with headers: :mod:`recipes._core.metadata`
-``topics.floor/<topic>``     the highest offset that was trimmed
-``topics.buckets/<topic>/``  time buckets, and the retention limits as ``policy/live``
-``topics.groups/<topic>/``   consumer group offsets: :mod:`recipes.pubsub.consumer_group.group_subscriber`
-``topics.dead/<topic>/``     dead letters of consumer groups: :mod:`recipes.pubsub.consumer_group.dead_letters`
-===========================  ===================================================================================
+============================  ==================================================================================
+``topics/<topic>/<id>``       one per message; the first 8 hexadecimal digits of the id select the shard
+``topics/<topic>/<id>/..``    the same for a message with headers: :mod:`recipes._core.metadata`
+``topics.floor/<topic>``      the highest offset that was trimmed
+``topics.buckets/<topic>/``   time buckets, and the retention limits as ``policy/live``
+``topics.receipts/<topic>/``  leased proofs of publishes in the caller's own txn: :mod:`recipes._core.handoff`
+``topics.groups/<topic>/``    consumer group offsets: :mod:`recipes.pubsub.consumer_group.group_subscriber`
+``topics.dead/<topic>/``      dead letters of consumer groups: :mod:`recipes.pubsub.consumer_group.dead_letters`
+============================  ==================================================================================
 
 A message's offset is its mod revision, so all subscribers see one total order, and an offset is all that a subscriber
 has to remember. :mod:`recipes.pubsub.subscriber` reads.
@@ -32,11 +33,12 @@ from hashlib import blake2b
 from recipes._base.arguments import duration, in_seconds, plain_name, whole_number
 from recipes._base.serialization import Storable, to_value
 from recipes._core.deletion import delete_unless_in_use
+from recipes._core.handoff import Handoff, prepare_handoff
 from recipes._core.metadata import encode_metadata, stamp
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import commit_once
 from recipes.client.lease_clock import now
-from recipes.client.txn import Delete, Operation, Put
+from recipes.client.txn import CreateRevision, Delete, Operation, Put
 from recipes.errors import LeaseNotFoundError
 from recipes.primitives.keys import MEMBERS
 from recipes.pubsub.consumer_group.group_subscriber import DEFAULT_TRIES, GroupSubscriber
@@ -190,6 +192,45 @@ class Topic:
                 note_revision(self._client, offset)
             await self._retention.published(len(values), batch.size)
             return offset
+
+    async def prepare_publish(
+        self,
+        value: Storable,
+        *,
+        key: str | None = None,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: float | timedelta | None = None,
+    ) -> Handoff:
+        """Return an operation that publishes a message as part of a txn or of ``job.ack(then=...)``.
+
+        Nothing is published until that txn commits; its revision is the message's offset. Use one operation per topic
+        in a txn, and :meth:`prepare_publish_many` for several messages. Retention applies as for :meth:`publish`.
+
+        Args:
+            value: The payload. See :meth:`publish`, also for the other arguments.
+            id: The operation does nothing if a message with this id and ``key`` is stored, or if an operation with them
+                was applied in the last ten minutes.
+        """
+        return await self.prepare_publish_many([value], key=key, id=id, headers=headers, timeout=timeout)
+
+    async def prepare_publish_many(
+        self,
+        values: Sequence[Storable],
+        *,
+        key: str | None = None,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: float | timedelta | None = None,
+    ) -> Handoff:
+        """Return an operation that publishes up to 60 messages in order; see :meth:`prepare_publish`."""
+        batch = self._batch(values, key, id, headers)
+        puts = self._puts(batch, await self._retention.bucket(timeout, verify=True))
+        unless = [] if id is None else [CreateRevision(batch.marker), CreateRevision(f"{batch.marker}/", prefix=True)]
+        receipt = self._keys.receipts + batch.marker.removeprefix(self._keys.messages)
+        handoff = await prepare_handoff(self._client, batch.id, receipt, puts, unless=unless, timeout=timeout)
+        await self._retention.published(len(values), batch.size)  # the commit is not observed, so count them now
+        return handoff
 
     def _batch(
         self, values: Sequence[Storable], key: str | None, id: str | None, headers: Mapping[str, str] | None

@@ -16,6 +16,7 @@ from typing import Any, Concatenate, Generic, Literal, ParamSpec, Protocol, Type
 from recipes._base.arguments import duration, plain_name, whole_number
 from recipes._base.callables import Handler
 from recipes._base.serialization import Storable, to_value
+from recipes._core.handoff import Handoff
 from recipes._core.threads import call_on_thread
 from recipes.client.client import Client
 from recipes.config.binding import Model
@@ -27,10 +28,13 @@ from recipes.discovery.load_balancing import Ejection, Strategy
 from recipes.discovery.own_address import LOOPBACK, PORT_MAX, join_host_port
 from recipes.discovery.shared_registration import SharedRegistration
 from recipes.jobs.cron.cron import Cron
+from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.queue import Queue
 from recipes.locks.election import Election
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
+from recipes.pubsub.consumer_group.dead_letters import DeadLetter
+from recipes.pubsub.consumer_group.group_subscriber import GroupSubscriber
 from recipes.pubsub.topic import Topic
 from recipes.service.announcer import Announcer
 from recipes.service.handler_signature import HandlerSignature
@@ -289,6 +293,7 @@ class BaseService(Generic[Enqueued]):
         timeout: float | timedelta | None = None,
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
         max_items: int | None = None,
+        on_dead_letter: Callable[[QueueItem], object] | None = None,
     ) -> TaskDecorator[Enqueued]: ...
 
     def task(
@@ -303,6 +308,7 @@ class BaseService(Generic[Enqueued]):
         timeout: float | timedelta | None = None,
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
         max_items: int | None = None,
+        on_dead_letter: Callable[[QueueItem], object] | None = None,
     ) -> object:
         """Declare a background task: ``send_receipt.enqueue(7)`` runs it on some instance, at least once.
 
@@ -318,6 +324,7 @@ class BaseService(Generic[Enqueued]):
             timeout: Seconds after which an attempt fails. Defaults to no limit.
             keep: How long dead letters are kept; None keeps them forever.
             max_items: ``enqueue`` raises ``QueueFullError`` above this many unfinished calls. Defaults to no limit.
+            on_dead_letter: Called at least once with each dead-lettered call, as a ``QueueItem``.
         """
         if isinstance(function, str):
             raise TypeError(f"@task takes the queue's name as a keyword: write @svc.task(name={function!r})")
@@ -331,6 +338,7 @@ class BaseService(Generic[Enqueued]):
             queue = self._runtime.per_connection(create)
             whole_number("concurrency", concurrency)
             Handler(function, timeout)  # validates the timeout now
+            hook = self._dead_letter_hook(on_dead_letter)
 
             def running_queue() -> Queue:
                 self._runtime.running_loop(f"enqueue {task_name!r}")
@@ -338,7 +346,7 @@ class BaseService(Generic[Enqueued]):
 
             def run() -> Awaitable[None]:
                 options: dict[str, Any] = {"ttl": self._ttl, "drain": self._drain, "timeout": timeout}
-                return queue().run(task._handle, concurrency=concurrency, **options)
+                return queue().run(task._handle, concurrency=concurrency, on_dead_letter=hook, **options)
 
             invoke = self._invoker(function, signature)
             task: Task[Any, Any, Enqueued] = Task(function, signature, running_queue, invoke, self._submit, task_name)
@@ -359,6 +367,7 @@ class BaseService(Generic[Enqueued]):
         timeout: float | timedelta | None = None,
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
         replay: bool = True,
+        on_dead_letter: Callable[[DeadLetter], object] | None = None,
     ) -> Callable[[F], F]:
         """Handle a topic's messages with the decorated function: each one on one instance, at least once.
 
@@ -374,6 +383,7 @@ class BaseService(Generic[Enqueued]):
             timeout: Seconds after which an attempt fails. Defaults to no limit.
             keep: How long dead letters are kept; None keeps them forever.
             replay: Whether a new group starts at the oldest retained message instead of the next one.
+            on_dead_letter: Called at least once with each ``DeadLetter``.
         """
         if not isinstance(topic, str):
             raise TypeError('@subscribe takes a topic: write @svc.subscribe("order-events")')
@@ -386,13 +396,18 @@ class BaseService(Generic[Enqueued]):
             whole_number("concurrency", concurrency)
             options: dict[str, Any] = {"max_tries": max_tries, "retry_delay": retry_delay, "keep": keep}
 
-            def join() -> Any:
+            def join() -> GroupSubscriber:
                 return Topic(self._runtime.client, topic).consume(group, replay=replay, ttl=self._ttl, **options)
 
+            def run() -> Awaitable[None]:
+                member = join()
+                return member._run_deliveries(handler, concurrency, self._drain, member._hook(hook, timeout))
+
+            hook = self._dead_letter_hook(on_dead_letter)
             join()  # validates the arguments now
             self._runtime.add_handler_loop(
                 f"subscription to {topic!r} in group {group!r}",
-                lambda: join()._run_deliveries(handler, concurrency, self._drain),
+                run,
                 "the two would split the messages, so give one of them another group=",
             )
             self._subscriptions[topic, group] = messages
@@ -479,11 +494,39 @@ class BaseService(Generic[Enqueued]):
 
         return decorate
 
-    def _publish(self, topic: str, value: Storable, key: str | None, id: str | None) -> Coroutine[Any, Any, int]:
+    def _publish(
+        self, topic: str, value: Storable, key: str | None, id: str | None, headers: Mapping[str, str] | None
+    ) -> Coroutine[Any, Any, int]:
+        return self._topic(topic).publish(to_value(value), key=key, id=id, headers={} if headers is None else headers)
+
+    def _prepare_publish(
+        self, topic: str, value: Storable, key: str | None, id: str | None, headers: Mapping[str, str] | None
+    ) -> Coroutine[Any, Any, Handoff]:
+        return self._topic(topic).prepare_publish(
+            to_value(value), key=key, id=id, headers={} if headers is None else headers
+        )
+
+    def _topic(self, topic: str) -> Topic:
         self._runtime.running_loop(f"publish to {topic!r}")
         if topic not in self._topics:
             self._topics[topic] = self._runtime.per_connection(partial(Topic, name=topic))
-        return self._topics[topic]().publish(to_value(value), key=key, id=id)
+        return self._topics[topic]()
+
+    def _dead_letter_hook(self, function: Callable[[Any], object] | None) -> Callable[[object], Awaitable[None]] | None:
+        """Return an ``on_dead_letter`` function that runs as handlers do."""
+        if function is None:
+            return None
+        signature = HandlerSignature(function, "on_dead_letter")
+        try:
+            signature.public.bind(None)
+        except TypeError:
+            raise TypeError(f"on_dead_letter={function!r}: declare one parameter for the dead letter") from None
+        invoke = self._invoker(function, signature)
+
+        async def hook(letter: object) -> None:
+            await invoke(None, signature.public.bind(letter).arguments)
+
+        return hook
 
     def _name_of(self, function: Callable[..., object], signature: HandlerSignature, name: str | None) -> str:
         if name is not None:

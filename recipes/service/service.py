@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, cast
 
 from recipes._base.serialization import Storable
+from recipes._core.handoff import Handoff
 from recipes.client.client import Client
 from recipes.config.binding import Model
 from recipes.config.hot_config import HotConfig
@@ -103,9 +104,29 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         """Like :meth:`httpx`, with httpx2."""
         return cast("httpx2.AsyncClient", self._http_client("httpx2", self.client, services, options))
 
-    async def publish(self, topic: str, value: Storable, *, key: str | None = None, id: str | None = None) -> int:
+    async def publish(
+        self,
+        topic: str,
+        value: Storable,
+        *,
+        key: str | None = None,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> int:
         """Publish a message and return its offset; see :meth:`recipes.Topic.publish`."""
-        return await self._publish(topic, value, key, id)
+        return await self._publish(topic, value, key, id, headers)
+
+    async def prepare_publish(
+        self,
+        topic: str,
+        value: Storable,
+        *,
+        key: str | None = None,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Handoff:
+        """Return an operation that publishes as part of a txn; see :meth:`recipes.Topic.prepare_publish`."""
+        return await self._prepare_publish(topic, value, key, id, headers)
 
     async def start(self) -> None:
         """Open the settings and views, register, and start the handlers.

@@ -14,6 +14,7 @@ from functools import update_wrapper
 from typing import Any, Concatenate, Generic, NotRequired, ParamSpec, Protocol, Self, TypeVar, overload
 
 from recipes._base.serialization import validation_summary, write_verified
+from recipes._core.handoff import Handoff
 from recipes.client.background import call_user_code
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.queue import Queue
@@ -92,7 +93,7 @@ class Task(Generic[P, F, Enqueued]):
         signature: HandlerSignature,
         queue: Callable[[], Queue],
         invoke: Callable[[object, Mapping[str, Any]], Awaitable[object]],
-        submit: Callable[[Coroutine[Any, Any, str]], Enqueued],
+        submit: Callable[[Coroutine[Any, Any, Any]], Enqueued],
         name: str,
     ) -> None:
         update_wrapper(self, function, updated=())  # type: ignore[arg-type]
@@ -102,7 +103,7 @@ class Task(Generic[P, F, Enqueued]):
         self._queue = queue
         self._invoke = invoke
         self._submit = submit
-        self._options: dict[str, Any] = {}
+        self._options: dict[str, Any] = {"headers": {}}  # so that a custom id does not omit the time
 
     @property
     def __call__(self) -> F:  # a property, so that type checkers see the function's own signature
@@ -119,16 +120,39 @@ class Task(Generic[P, F, Enqueued]):
         """
         return self._submit(self._queue().put(self._arguments.encode(args, kwargs), **self._options))
 
-    def options(self, *, delay: float | timedelta = 0, priority: int = 100, id: str | None = None) -> Self:
-        """Return the task with other options for :meth:`enqueue`: ``remind.options(delay=3600).enqueue(7)``.
+    @overload
+    def prepare(self: Task[P, F, str], /, *args: P.args, **kwargs: P.kwargs) -> Handoff: ...
+
+    @overload
+    def prepare(
+        self: Task[P, F, Coroutine[Any, Any, str]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, Handoff]: ...
+
+    def prepare(self, /, *args: Any, **kwargs: Any) -> object:
+        """Return an operation that queues the call as part of a txn or of ``job.ack(then=...)``.
+
+        Await it in an async service. See :meth:`recipes.Queue.prepare_put`.
+        """
+        return self._submit(self._queue().prepare_put(self._arguments.encode(args, kwargs), **self._options))
+
+    def options(
+        self,
+        *,
+        delay: float | timedelta = 0,
+        priority: int = 100,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Self:
+        """Return the task with other options: ``remind.options(delay=3600).enqueue(7)``.
 
         Args:
             delay: Seconds before the call may run.
             priority: 0 to 999; lower numbers run first.
             id: The job id. Nothing is queued while an unfinished or dead-lettered job has the same id.
+            headers: String metadata, which the task reads as ``job.headers``.
         """
         task = copy(self)
-        task._options = {"delay": delay, "priority": priority, "id": id}
+        task._options = {"delay": delay, "priority": priority, "id": id, "headers": {} if headers is None else headers}
         return task
 
     async def _handle(self, job: Job) -> None:

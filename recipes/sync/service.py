@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Self, TypeVar, Unpack, cast
 
 from recipes._base.serialization import Storable
+from recipes._core.handoff import Handoff
 from recipes.client.background import background_loop
 from recipes.config.binding import Model
 from recipes.discovery.load_balancing import Ejection, Strategy
@@ -87,9 +88,29 @@ class Service(BaseService[str]):
         """Like :meth:`httpx`, with httpx2."""
         return cast("httpx2.Client", self._http_client("httpx2", self.client, services, options))
 
-    def publish(self, topic: str, value: Storable, *, key: str | None = None, id: str | None = None) -> int:
+    def publish(
+        self,
+        topic: str,
+        value: Storable,
+        *,
+        key: str | None = None,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> int:
         """Publish a message and return its offset; see :meth:`recipes.Topic.publish`."""
-        return run(self._publish(topic, value, key, id))
+        return run(self._publish(topic, value, key, id, headers))
+
+    def prepare_publish(
+        self,
+        topic: str,
+        value: Storable,
+        *,
+        key: str | None = None,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> Handoff:
+        """Return an operation that publishes as part of a txn; see :meth:`recipes.Topic.prepare_publish`."""
+        return run(self._prepare_publish(topic, value, key, id, headers))
 
     def start(self) -> None:
         """Start the service as :meth:`recipes.Service.start` does. It is stopped when the process exits."""

@@ -237,9 +237,9 @@ class Job(Held):
         """Acknowledge the job and remove it from the queue. Completes even if the caller is cancelled.
 
         Args:
-            then: Other operations for the same txn, such as storing a result. They are applied if and only if this
-                consumer still holds the job, and so exactly once. If they are rejected, the attempt fails: the item is
-                retried or dead-lettered, and the error is raised.
+            then: Other operations for the same txn, such as a ``Put`` or the result of ``Queue.prepare_put``. They are
+                applied if and only if this consumer still holds the job, and so exactly once. If they are rejected, the
+                attempt fails: the item is retried or dead-lettered, and the error is raised.
 
         Returns:
             The revision at which the item was removed.
@@ -360,7 +360,9 @@ class Job(Held):
             return
         try:
             if delay is None:
-                await store.kept.write([Put(store.dead_key(priority, self.id), self.value), record], self._move)
+                key = store.dead_key(priority, self.id)
+                calls = [] if store.hook_call is None else [store.hook_call(key, self.fencing_token)]
+                await store.kept.write([Put(key, self.value), record, *calls], self._move)
                 logger.warning("%s is dead-lettered after %d attempts: %s", self._what, tries.count, tries.error)
             else:
                 await self._move(
@@ -374,16 +376,16 @@ class Job(Held):
             await self._park(record, seconds)
 
     async def _move(self, puts: Sequence[Put]) -> None:
-        """End the claim, and replace the item's key and its record."""
-        item, record = puts
+        """End the claim, and replace the item's key and its record. ``puts`` begins with the item."""
+        item, *records = puts
         move: list[Operation] = [Delete(self._place.key), item]
         try:
-            await self._end([*move, record])
+            await self._end([*move, *records])
         except ClientError as error:
             if not is_too_large(error):
                 raise
             # The move alone is a smaller request than the put that stored the item.
-            await self._commit([record])
+            await self._commit(records)
             await self._commit(move)
             await self._end([])
 

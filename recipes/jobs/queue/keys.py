@@ -6,6 +6,9 @@ from recipes.locks.keys import CONTENDER_PATTERN
 
 QUEUES = "queues/"
 
+HOOK_QUEUE = "on_dead_letter."
+"""Starts the name of a queue of pending ``on_dead_letter`` calls."""
+
 READY = "ready/"
 DELAYED = "delayed/"
 CLAIMS = "claims/"
@@ -14,6 +17,7 @@ DEAD = "dead/"
 IDLE_CONSUMERS = "waiting/"
 ADMITTED = "admitted/"
 VOIDED = "voided/"
+RECEIPTS = "receipts/"
 BOOKMARK = "skip"
 
 COUNTED_SEGMENTS = (READY, DELAYED, CLAIMS, DEAD, IDLE_CONSUMERS)

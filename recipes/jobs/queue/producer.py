@@ -15,6 +15,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
+from recipes._core.handoff import Handoff, prepare_handoff
 from recipes._core.metadata import encode_metadata
 from recipes.client.idempotent_writes import commit_once, seconds_until
 from recipes.client.lease_clock import now
@@ -22,13 +23,14 @@ from recipes.client.txn import CreateRevision, Get, ModRevision, Operation, Put,
 from recipes.errors import ClientError, CompactedError, DeadlineExceededError, OutcomeUnknownError
 from recipes.jobs.queue.capacity import Capacity, Usage
 from recipes.jobs.queue.key_history import key_existed
+from recipes.jobs.queue.keys import RECEIPTS
 from recipes.jobs.queue.store import Origin, QueueStore, Tries
 
 logger = logging.getLogger("recipes.queue.producer")
 
 
 class Enqueue:
-    """One call of ``put``.
+    """One call of ``put`` or ``prepare_put``.
 
     Args:
         store: The queue.
@@ -95,6 +97,18 @@ class Enqueue:
             if now() >= self._deadline:
                 raise DeadlineExceededError(f"queue {store.name!r}: the put timed out; nothing was stored")
             since, usage = await self._read(None)
+
+    async def prepare(self, value: bytes, priority: int, delay: float) -> Handoff:
+        """Return the put as an operation. It cannot fail the caller's txn, so ``max_items`` is checked now."""
+        store = self._store
+        since, usage = await self._read(1)
+        if self._capacity is not None and usage is not None and self._capacity.admission(usage, 1) is None:
+            raise self._capacity.full(usage)
+        origin = self._earlier or Origin(priority, since, await store.due_ms(delay) if delay else 0)
+        name, _, puts = self._compose(origin, [value])
+        unless = [] if self._id is None else [CreateRevision(key) for key in (self._marker, *self._traces)]
+        receipt = f"{store.base}{RECEIPTS}{name}"
+        return await prepare_handoff(self._client, name, receipt, puts, unless=unless, timeout=self._timeout)
 
     def _compose(self, origin: Origin, values: Sequence[bytes]) -> tuple[str, list[str], list[Operation]]:
         """Return the id of the call, the ids of its items, and the writes. Set the keys that prove them."""

@@ -9,12 +9,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 
 from recipes._base.arguments import duration, in_seconds, plain_name, whole_number
 from recipes._base.callables import Handler
 from recipes._base.serialization import Storable, to_value
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handler_runner import Stoppable
+from recipes._core.handoff import Handoff
 from recipes._core.redelivery import is_too_large
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
@@ -23,6 +25,7 @@ from recipes.client.types import DeleteResult
 from recipes.errors import ClientError, CompactedError, NotHeldError
 from recipes.jobs.queue.capacity import BATCH_ITEMS_MAX, Capacity
 from recipes.jobs.queue.consumer import Consumer
+from recipes.jobs.queue.dead_letter_hook import DeadLetterHook, read_dead_item
 from recipes.jobs.queue.job import DELAY_SECONDS_MAX, Job, QueueItem
 from recipes.jobs.queue.keys import COUNTED_SEGMENTS, DEAD
 from recipes.jobs.queue.producer import Enqueue
@@ -163,6 +166,32 @@ class Queue:
         """
         return await self._put(values, priority, delay, id, headers, timeout)
 
+    async def prepare_put(
+        self,
+        value: Storable,
+        *,
+        priority: int = 100,
+        delay: float | timedelta = 0,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: float | timedelta | None = None,
+    ) -> Handoff:
+        """Return an operation that enqueues an item as part of a txn or of ``job.ack(then=...)``.
+
+        Nothing is enqueued until that txn commits. The item's place in the order and its delay count from now.
+
+        Args:
+            value: The payload. See :meth:`put`, also for the other arguments.
+            id: The operation does nothing if the queue contains this id, or if an operation with it was applied in the
+                last ten minutes.
+
+        Raises:
+            QueueFullError: the queue has reached ``max_items``. The txn does not check again, so operations that are
+                prepared concurrently can exceed the limit.
+        """
+        seconds = _delay_seconds(priority, delay)
+        return await self._enqueue(id, headers, timeout).prepare(to_value(value), priority, seconds)
+
     async def _put(
         self,
         values: Sequence[Storable],
@@ -174,20 +203,26 @@ class Queue:
         result_key: Callable[[str], str] | None = None,
     ) -> list[str]:
         """Put items, unless they were put before or have a result."""
-        whole_number("priority", priority, least=0, most=PRIORITY_MAX)
-        delay = duration("delay", delay, zero=True, most=DELAY_SECONDS_MAX)
+        delay = _delay_seconds(priority, delay)
         if isinstance(values, str | bytes | dict) or not 0 < len(values) <= BATCH_ITEMS_MAX:
             raise ValueError(f"expected a list of 1 to {BATCH_ITEMS_MAX} items")
         if self._capacity is not None and len(values) > self._capacity.max_items:
             raise ValueError(
                 f"a batch of {len(values)} items exceeds max_items={self._capacity.max_items}: use a smaller batch"
             )
+        return await self._enqueue(id, headers, timeout, result_key).run(list(map(to_value, values)), priority, delay)
+
+    def _enqueue(
+        self,
+        id: str | None,
+        headers: Mapping[str, str] | None,
+        timeout: float | timedelta | None,
+        result_key: Callable[[str], str] | None = None,
+    ) -> Enqueue:
         if id is not None and len(to_bytes(plain_name("item", id))) > ID_BYTES_MAX:
             raise ValueError(f"id={id[:40]!r}...: must be at most {ID_BYTES_MAX} bytes")
         seconds = self._client._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
-        return await Enqueue(self._store, self._capacity, id, headers, seconds, result_key).run(
-            list(map(to_value, values)), priority, delay
-        )
+        return Enqueue(self._store, self._capacity, id, headers, seconds, result_key)
 
     async def cancel(self, item_id: str, *, timeout: float | timedelta | None = None) -> bool:
         """Remove a ready or delayed item from the queue. Return whether it was found.
@@ -236,6 +271,7 @@ class Queue:
         owner: str | None = None,
         drain: float | timedelta = 30.0,
         timeout: float | timedelta | None = None,
+        on_dead_letter: Callable[[QueueItem], Awaitable[None] | None] | None = None,
     ) -> None:
         """Run ``handler(job)`` for each item, until :meth:`stop`, cancellation or Ctrl-C.
 
@@ -252,6 +288,8 @@ class Queue:
             drain: Seconds to wait for running handlers on shutdown.
             timeout: Seconds after which the attempt fails and the handler is cancelled. A handler on a thread keeps
                 running, but can no longer settle its job. Defaults to no limit.
+            on_dead_letter: Called at least once with each item that these workers dead-letter, also after a crash, and
+                retried if it raises. Pass it to every worker.
 
         Raises:
             ClientError: a permanent error occurred, such as permission denied.
@@ -266,14 +304,27 @@ class Queue:
         checked = Handler(handler, timeout)
         whole_number("concurrency", concurrency)
         drain_seconds = duration("drain", drain, zero=True)
-        queue = self
-        if retry_delay is not None:
+        queue, hook = self, self._hook(on_dead_letter, timeout)
+        if retry_delay is not None or hook is not None:
+            retry_delay = self._store.retry_delay if retry_delay is None else retry_delay
             queue = Queue(self._client, self.name, max_tries=self.max_tries, retry_delay=retry_delay, keep=self._keep)
         jobs = queue.consumer(ttl=ttl, owner=owner)
+        loop = partial(WorkerLoop([jobs], checked, concurrency).run, drain_seconds)
+        if hook is not None:
+            queue._store.hook_call = hook.call
+            loop = partial(hook.run_beside, loop, concurrency=concurrency, ttl=ttl, drain=drain_seconds)
         try:
-            await self._runs.run(WorkerLoop([jobs], checked, concurrency).run(drain_seconds))
+            await self._runs.run(loop())
         finally:
             await jobs.close()
+
+    def _hook(
+        self, function: Callable[[QueueItem], object] | None, timeout: float | timedelta | None
+    ) -> DeadLetterHook[QueueItem] | None:
+        if function is None:
+            return None
+        read = partial(read_dead_item, self._client)
+        return DeadLetterHook(self._client, self.name, function, read, keep=self._keep, timeout=timeout)
 
     def stop(self) -> None:
         """Stop every :meth:`run` call gracefully: claim no new items and wait for running handlers.
@@ -429,3 +480,9 @@ class Queue:
 
     def __repr__(self) -> str:
         return f"Queue({self.name!r})"
+
+
+def _delay_seconds(priority: int, delay: float | timedelta) -> float:
+    """Validate an item's priority and delay, and return the delay."""
+    whole_number("priority", priority, least=0, most=PRIORITY_MAX)
+    return duration("delay", delay, zero=True, most=DELAY_SECONDS_MAX)

@@ -11,6 +11,7 @@ Keys, under ``queues/<name>/``:
 - ``waiting/..``: the wait list of idle or crowded-out consumers (:mod:`recipes.jobs.queue.idle_consumers`);
 - ``skip``: where the claimed items end; leased, and written only if they are many (:mod:`recipes.jobs.queue.scan`);
 - ``admitted/..``: two counters for producers with ``max_items`` (:mod:`recipes.jobs.queue.capacity`);
+- ``receipts/<id>``: leased proof of a put in the caller's own txn (:mod:`recipes._core.handoff`);
 - ``voided/<lease>``: the leased fence of a consumer that lost a claim's response (:mod:`recipes.jobs.queue.claims`);
 - ``voided/puts``: the fence of producers that lost a put's response (:mod:`recipes.jobs.queue.producer`).
 
@@ -25,7 +26,7 @@ import json
 import logging
 import re
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -36,7 +37,7 @@ from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.server_clock import servers_now
-from recipes.client.txn import Compare, CreateRevision
+from recipes.client.txn import Compare, CreateRevision, Put
 from recipes.client.types import KeyValue
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import ClientError, CompactedError
@@ -188,6 +189,7 @@ class QueueStore:
         bookmark_key: The key of the consumers' shared bookmark.
         fence_key: Written to void the puts that are in flight.
         in_use: The prefixes that have keys only while consumers are running.
+        hook_call: Returns the write that schedules ``on_dead_letter``, if the consumers have such a hook.
     """
 
     def __init__(self, client: Client, name: str, *, max_tries: int, retry_delay: float, keep: float | None) -> None:
@@ -200,6 +202,7 @@ class QueueStore:
         self.bookmark_key = self.base + BOOKMARK
         self.fence_key = f"{self.base}{VOIDED}puts"
         self.in_use = (self.base + CLAIMS, self.base + IDLE_CONSUMERS)
+        self.hook_call: Callable[[str, int], Put] | None = None
 
     # keys
 

@@ -38,7 +38,7 @@ from recipes.client.txn import Delete, Operation, Put
 from recipes.client.types import KeyValue
 from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError
 from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
-from recipes.jobs.queue.job import Job
+from recipes.jobs.queue.job import Job, QueueItem
 from recipes.jobs.queue.queue import RETRY_DELAY_SECONDS, Queue
 from recipes.jobs.queue.worker_loop import WorkerLoop
 from recipes.jobs.work.keys import POOLS, PROGRESS, WORKERS, inboxes_range, results_prefix
@@ -272,6 +272,7 @@ class Work:
         ttl: int | timedelta = 10,
         drain: float | timedelta = 30.0,
         timeout: float | timedelta | None = None,
+        on_dead_letter: Callable[[QueueItem], Awaitable[None] | None] | None = None,
     ) -> None:
         """Join the pool and run ``handler(job)`` for each job, like ``Queue.run``.
 
@@ -283,6 +284,8 @@ class Work:
             drain: Seconds to wait for running handlers on shutdown.
             timeout: Seconds after which the attempt fails and the handler is cancelled. A handler on a thread keeps
                 running, but can no longer settle its job. Defaults to no limit.
+            on_dead_letter: Called at least once with each job that these workers dead-letter, also after a crash, and
+                retried if it raises. Pass it to every worker.
 
         Raises:
             ClientError: a permanent error occurred, such as permission denied.
@@ -290,12 +293,15 @@ class Work:
         checked = Handler(handler, timeout)
         whole_number("concurrency", concurrency)
         drain_seconds = duration("drain", drain, zero=True)
-        work = self
-        if retry_delay is not None:
+        work, hook = self, self.queue._hook(on_dead_letter, timeout)
+        if retry_delay is not None or hook is not None:
+            retry_delay = self._retry_delay if retry_delay is None else retry_delay
             work = Work(self._client, self.name, max_tries=self.max_tries, retry_delay=retry_delay, keep=self._keep)
 
         async def loop() -> None:
             worker = await work._join(unique_owner() if name is None else name, data, ttl)
+            if hook is not None:
+                worker._inbox._store.hook_call = worker._shared._store.hook_call = hook.call
             try:
                 await WorkerLoop([worker._inbox, worker._shared], checked, concurrency, worker._announce).run(
                     drain_seconds
@@ -303,7 +309,9 @@ class Work:
             finally:
                 await worker.close()
 
-        await self._runs.run(loop())
+        await self._runs.run(
+            loop() if hook is None else hook.run_beside(loop, concurrency=concurrency, ttl=ttl, drain=drain_seconds)
+        )
 
     async def _join(self, name: str, data: str, ttl: int | timedelta) -> Worker:
         """Return an open worker, retrying while the cluster is unreachable."""

@@ -71,6 +71,9 @@ class DeadLetters:
         keys: The topic's keys.
         group: The group's name.
         keep: Seconds to keep dead letters. Defaults to forever.
+
+    Attributes:
+        hook_call: Returns the write that schedules ``on_dead_letter``, if the member has such a hook.
     """
 
     def __init__(self, client: Client, keys: TopicKeys, group: str, *, keep: float | timedelta | None = None) -> None:
@@ -78,18 +81,23 @@ class DeadLetters:
         self._keys = keys
         self._letters, self._values, self._revived = keys.dead_letters(group)
         self._expiry = Expiry(client, keep)
+        self.hook_call: Callable[[str, int], Put] | None = None
 
     # writing letters
 
     def letter(self, dead: PendingLetter) -> list[Put]:
         """Return the writes that store a dead letter."""
         message, error = dead.message, dead.reason[:REASON_CHARACTERS_MAX]
-        key = f"{self._letters}{message._name}"
         letter = _record(dead, error, value=to_text(message.value))
         if len(letter) <= LETTER_BYTES_MAX:  # JSON escapes what is not ASCII
-            return [Put(key, letter)]
+            return self._announced(message, letter)
         letter = _record(dead, error, value="", value_apart=True)
-        return [Put(key, letter), Put(f"{self._values}{message._name}", message.value)]
+        return [*self._announced(message, letter), Put(f"{self._values}{message._name}", message.value)]
+
+    def _announced(self, message: Message, letter: str) -> list[Put]:
+        """Return the write of a letter, and of the call of the hook."""
+        key = f"{self._letters}{message._name}"
+        return [Put(key, letter), *([] if self.hook_call is None else [self.hook_call(key, message.offset)])]
 
     async def write_singly(self, dead: PendingLetter, guard: Compare) -> None:
         """Write a letter in the smallest possible requests, for servers with a lower size limit than the default."""
@@ -104,9 +112,7 @@ class DeadLetters:
             if not is_too_large(rejected):
                 raise
             error = f"{error} (the value is too large for a dead letter, and is left out)"
-        await self.write(
-            [Put(f"{self._letters}{message._name}", _record(dead, error, value="", value_apart=True))], commit
-        )
+        await self.write(self._announced(message, _record(dead, error, value="", value_apart=True)), commit)
 
     async def write(self, letters: Sequence[Put], commit: Callable[[Sequence[Put]], Awaitable[T]]) -> T:
         """Call ``commit(letters)`` with the retention lease attached, and return its result."""
@@ -120,6 +126,11 @@ class DeadLetters:
             self._letters, prefix=True, sort_by="create", limit=whole_number("limit", limit), timeout=timeout
         )
         return [await self._letter(item, timeout) for item in found]
+
+    async def get(self, key: str) -> DeadLetter | None:
+        """Return the dead letter with this key, or None."""
+        item = await self._client.get(key)
+        return None if item is None else await self._letter(item, None)
 
     async def _letter(self, item: KeyValue, timeout: float | timedelta | None) -> DeadLetter:
         record = json.loads(item.value)

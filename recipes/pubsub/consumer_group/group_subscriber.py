@@ -25,6 +25,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextvars import Context
 from datetime import timedelta
+from functools import partial
 from types import TracebackType
 from typing import Self
 
@@ -40,6 +41,7 @@ from recipes.client.forking import Origin
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, Put
 from recipes.errors import ClientError, RecipeError
+from recipes.jobs.queue.dead_letter_hook import DeadLetterHook
 from recipes.primitives.keys import MEMBERS
 from recipes.primitives.partitioner.partitioner import Partition, Partitioner
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter, DeadLetters
@@ -225,6 +227,7 @@ class GroupSubscriber(Openable):
         self._client = client
         self._keys = keys
         self._base = keys.group(group)
+        self._keep = keep
         self._letters = DeadLetters(client, keys, group, keep=keep)
         self._shards = whole_number("shards", shards)
         self.max_tries = _max_tries(max_tries, tries)
@@ -350,6 +353,7 @@ class GroupSubscriber(Openable):
         retry_delay: float | timedelta | None = None,
         drain: float | timedelta = DRAIN_SECONDS,
         timeout: float | timedelta | None = None,
+        on_dead_letter: Callable[[DeadLetter], Awaitable[None] | None] | None = None,
     ) -> None:
         """Run ``handler(message)`` for each message, until :meth:`stop`, cancellation or Ctrl-C.
 
@@ -365,6 +369,8 @@ class GroupSubscriber(Openable):
             drain: Seconds to wait for running handlers on shutdown or when their shard is reassigned. They are then
                 cancelled; a blocking handler is waited for, and its outcome counts.
             timeout: Seconds after which the attempt fails and the handler is abandoned. Defaults to no limit.
+            on_dead_letter: Called at least once with each :class:`DeadLetter` that this member writes, also after a
+                crash, and retried if it raises. Pass it to every member.
 
         Raises:
             ClientError: a permanent error occurred, such as permission denied.
@@ -382,10 +388,24 @@ class GroupSubscriber(Openable):
 
         work = Handler(handler, timeout)
         seconds = duration("drain", drain, zero=True)
-        await self._run_deliveries(lambda delivery: work(delivery.message), concurrency, seconds)
+        await self._run_deliveries(
+            lambda delivery: work(delivery.message), concurrency, seconds, self._hook(on_dead_letter, timeout)
+        )
+
+    def _hook(
+        self, function: Callable[[DeadLetter], object] | None, timeout: float | timedelta | None
+    ) -> DeadLetterHook[DeadLetter] | None:
+        if function is None:
+            return None
+        name = self._keys.partitioner(self.group)
+        return DeadLetterHook(self._client, name, function, self._letters.get, keep=self._keep, timeout=timeout)
 
     async def _run_deliveries(
-        self, work: Callable[[Delivery], Awaitable[None]], concurrency: int, seconds: float
+        self,
+        work: Callable[[Delivery], Awaitable[None]],
+        concurrency: int,
+        seconds: float,
+        hook: DeadLetterHook[DeadLetter] | None = None,
     ) -> None:
         """Do what :meth:`run` does, with a handler that takes the delivery and a drain period in seconds."""
         if self._closed and not self._opened_by_run:
@@ -405,9 +425,14 @@ class GroupSubscriber(Openable):
                     await self._open_when_possible()
             await handle(self, handle_message, concurrency=concurrency, drain=seconds)
 
+        loop = open_and_handle
+        if hook is not None:
+            whole_number("concurrency", concurrency)
+            self._letters.hook_call = hook.call
+            loop = partial(hook.run_beside, loop, concurrency=concurrency, ttl=self._ttl, drain=seconds)
         self._drains.append(seconds)
         try:
-            await self._runs.run(open_and_handle())
+            await self._runs.run(loop())
         finally:
             self._drains.remove(seconds)
             if self._opened_by_run and not self._drains:

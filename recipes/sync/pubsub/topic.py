@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from recipes._base.serialization import Storable
+    from recipes._core.handoff import Handoff
     from recipes.pubsub.subscriber import Message
     from recipes.sync.client.client import Client
     from recipes.sync.pubsub.consumer_group.group_subscriber import GroupSubscriber
@@ -119,6 +120,43 @@ class Topic(BlockingProxy):
         """
         return run(
             self._inner.publish_many(serialized_values(values), key=key, id=id, headers=headers, timeout=timeout)
+        )
+
+    def prepare_publish(
+        self,
+        value: Storable,
+        *,
+        key: str | None = None,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: float | timedelta | None = None,
+    ) -> Handoff:
+        """Return an operation that publishes a message as part of a txn or of ``job.ack(then=...)``.
+
+        Nothing is published until that txn commits; its revision is the message's offset. Use one operation per topic
+        in a txn, and :meth:`prepare_publish_many` for several messages. Retention applies as for :meth:`publish`.
+
+        Args:
+            value: The payload. See :meth:`publish`, also for the other arguments.
+            id: The operation does nothing if a message with this id and ``key`` is stored, or if an operation with them
+                was applied in the last ten minutes.
+        """
+        return run(self._inner.prepare_publish(to_value(value), key=key, id=id, headers=headers, timeout=timeout))
+
+    def prepare_publish_many(
+        self,
+        values: Sequence[Storable],
+        *,
+        key: str | None = None,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: float | timedelta | None = None,
+    ) -> Handoff:
+        """Return an operation that publishes up to 60 messages in order; see :meth:`prepare_publish`."""
+        return run(
+            self._inner.prepare_publish_many(
+                serialized_values(values), key=key, id=id, headers=headers, timeout=timeout
+            )
         )
 
     def subscribe(self, *, after: int | None = None, replay: bool = False, last: int | None = None) -> Subscriber:

@@ -49,6 +49,28 @@ def test_handlers_get_blocking_objects(endpoint, namespace):
     assert terms.get_nowait() == ("revoked", True), "the leadership is held until the handler returns"
 
 
+def test_hand_offs_and_dead_letter_hooks(endpoint, namespace):
+    svc, letters = Service("billing", endpoints=endpoint, namespace=namespace), SimpleQueue()
+
+    def refund(item):
+        letters.put((item.json(), item.headers, svc.client.get("paid").text))
+
+    @svc.task(max_tries=1, on_dead_letter=refund)
+    def ship(order: int):
+        raise OSError("out of stock")
+
+    @svc.subscribe("events", on_dead_letter=lambda letter: letters.put((letter.message.key, letter.message.headers)))
+    def note(order: Order): ...
+
+    with svc:
+        svc.client.txn(then=[Put("paid", "7"), ship.options(headers={"tenant": "acme"}).prepare(7)])
+        assert letters.get(timeout=60) == ({"order": 7}, {"tenant": "acme"}, "7")
+        svc.client.txn(then=[svc.prepare_publish("events", "invalid", key="7", id="once")])
+        assert letters.get(timeout=60) == ("7", {})
+        svc.publish("events", "invalid", headers={"tenant": "acme"})
+        assert letters.get(timeout=60) == (None, {"tenant": "acme"})
+
+
 FORKS = """
 import os, queue
 from recipes.sync import Service

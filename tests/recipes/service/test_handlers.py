@@ -28,6 +28,7 @@ from recipes import (
     UnavailableError,
 )
 from recipes.testing import FaultProxy
+from tests.recipes.leases import revoke_all
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -60,6 +61,26 @@ async def test_a_task_is_retried_and_gets_its_arguments_and_job(make, kv: Client
         await ship.options(delay=3600, id="once").enqueue(Order(9))
     stats = await Queue(kv, "orders.ship").stats()
     assert (stats.ready, stats.delayed, stats.dead) == (0, 1, 0)
+
+
+async def test_a_task_hands_off_to_a_subscriber_whose_failure_calls_a_hook(make, endpoint):
+    svc, letters = make(), asyncio.Queue()
+
+    @svc.task
+    async def charge(job: Job, order: Order):
+        await job.ack(then=[await svc.prepare_publish("events", order, headers=job.headers)])
+
+    @svc.subscribe("events", max_tries=1, on_dead_letter=letters.put)
+    async def ship(order: Order):
+        raise OSError("out of stock")
+
+    with pytest.raises(TypeError, match="one parameter for the dead letter"):
+        svc.task(name="other", on_dead_letter=lambda: None)(ship)
+    async with svc:
+        await svc.client.txn(then=[await charge.options(headers={"tenant": "acme"}).prepare(Order(7))])
+        message = (await letters.get()).message
+    assert (message.json(Order), message.headers) == (Order(7), {"tenant": "acme"})
+    await asyncio.to_thread(revoke_all, endpoint)  # those of the receipts and the dead letter
 
 
 async def test_invalid_items_and_messages_are_dead_lettered_without_retries(make, kv: Client):

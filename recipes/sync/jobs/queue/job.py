@@ -91,9 +91,9 @@ class Job(Held):
         """Acknowledge the job and remove it from the queue. Completes even if the caller is cancelled.
 
         Args:
-            then: Other operations for the same txn, such as storing a result. They are applied if and only if this
-                consumer still holds the job, and so exactly once. If they are rejected, the attempt fails: the item is
-                retried or dead-lettered, and the error is raised.
+            then: Other operations for the same txn, such as a ``Put`` or the result of ``Queue.prepare_put``. They are
+                applied if and only if this consumer still holds the job, and so exactly once. If they are rejected, the
+                attempt fails: the item is retried or dead-lettered, and the error is raised.
 
         Returns:
             The revision at which the item was removed.

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from recipes._base.serialization import Storable
+    from recipes._core.handoff import Handoff
     from recipes.jobs.queue.job import QueueItem
     from recipes.jobs.queue.queue import QueueStats
     from recipes.sync.client.client import Client
@@ -133,6 +134,35 @@ class Queue(BlockingProxy):
             )
         )
 
+    def prepare_put(
+        self,
+        value: Storable,
+        *,
+        priority: int = 100,
+        delay: float | timedelta = 0,
+        id: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        timeout: float | timedelta | None = None,
+    ) -> Handoff:
+        """Return an operation that enqueues an item as part of a txn or of ``job.ack(then=...)``.
+
+        Nothing is enqueued until that txn commits. The item's place in the order and its delay count from now.
+
+        Args:
+            value: The payload. See :meth:`put`, also for the other arguments.
+            id: The operation does nothing if the queue contains this id, or if an operation with it was applied in the
+                last ten minutes.
+
+        Raises:
+            QueueFullError: the queue has reached ``max_items``. The txn does not check again, so operations that are
+                prepared concurrently can exceed the limit.
+        """
+        return run(
+            self._inner.prepare_put(
+                to_value(value), priority=priority, delay=delay, id=id, headers=headers, timeout=timeout
+            )
+        )
+
     def cancel(self, item_id: str, *, timeout: float | timedelta | None = None) -> bool:
         """Remove a ready or delayed item from the queue. Return whether it was found.
 
@@ -166,6 +196,7 @@ class Queue(BlockingProxy):
         owner: str | None = None,
         drain: float | timedelta = 30.0,
         timeout: float | timedelta | None = None,
+        on_dead_letter: Callable[[QueueItem], None] | None = None,
     ) -> None:
         """Run ``handler(job)`` for each item, until :meth:`stop`, cancellation or Ctrl-C.
 
@@ -182,6 +213,8 @@ class Queue(BlockingProxy):
             drain: Seconds to wait for running handlers on shutdown.
             timeout: Seconds after which the attempt fails and the handler is cancelled. A handler on a thread keeps
                 running, but can no longer settle its job. Defaults to no limit.
+            on_dead_letter: Called at least once with each item that these workers dead-letter, also after a crash, and
+                retried if it raises. Pass it to every worker.
 
         Raises:
             ClientError: a permanent error occurred, such as permission denied.
@@ -202,6 +235,7 @@ class Queue(BlockingProxy):
                 owner=owner,
                 drain=drain,
                 timeout=timeout,
+                on_dead_letter=None if on_dead_letter is None else as_handler(on_dead_letter),
             )
         )
 

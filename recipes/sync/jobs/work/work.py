@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from typing import Self
 
     from recipes._base.serialization import Storable
+    from recipes.jobs.queue.job import QueueItem
     from recipes.jobs.work.work import Progress
     from recipes.sync.client.client import Client
     from recipes.sync.jobs.queue.queue import Queue
@@ -200,6 +201,7 @@ class Work(BlockingProxy):
         ttl: int | timedelta = 10,
         drain: float | timedelta = 30.0,
         timeout: float | timedelta | None = None,
+        on_dead_letter: Callable[[QueueItem], None] | None = None,
     ) -> None:
         """Join the pool and run ``handler(job)`` for each job, like ``Queue.run``.
 
@@ -211,6 +213,8 @@ class Work(BlockingProxy):
             drain: Seconds to wait for running handlers on shutdown.
             timeout: Seconds after which the attempt fails and the handler is cancelled. A handler on a thread keeps
                 running, but can no longer settle its job. Defaults to no limit.
+            on_dead_letter: Called at least once with each job that these workers dead-letter, also after a crash, and
+                retried if it raises. Pass it to every worker.
 
         Raises:
             ClientError: a permanent error occurred, such as permission denied.
@@ -225,6 +229,7 @@ class Work(BlockingProxy):
                 ttl=ttl,
                 drain=drain,
                 timeout=timeout,
+                on_dead_letter=None if on_dead_letter is None else as_handler(on_dead_letter),
             )
         )
 

@@ -162,6 +162,7 @@ class GroupSubscriber(Openable):
         retry_delay: float | timedelta | None = None,
         drain: float | timedelta = DRAIN_SECONDS,
         timeout: float | timedelta | None = None,
+        on_dead_letter: Callable[[DeadLetter], None] | None = None,
     ) -> None:
         """Run ``handler(message)`` for each message, until :meth:`stop`, cancellation or Ctrl-C.
 
@@ -177,6 +178,8 @@ class GroupSubscriber(Openable):
             drain: Seconds to wait for running handlers on shutdown or when their shard is reassigned. They are then
                 cancelled; a blocking handler is waited for, and its outcome counts.
             timeout: Seconds after which the attempt fails and the handler is abandoned. Defaults to no limit.
+            on_dead_letter: Called at least once with each :class:`DeadLetter` that this member writes, also after a
+                crash, and retried if it raises. Pass it to every member.
 
         Raises:
             ClientError: a permanent error occurred, such as permission denied.
@@ -191,7 +194,12 @@ class GroupSubscriber(Openable):
         """
         run(
             self._inner.run(
-                as_handler(handler), concurrency=concurrency, retry_delay=retry_delay, drain=drain, timeout=timeout
+                as_handler(handler),
+                concurrency=concurrency,
+                retry_delay=retry_delay,
+                drain=drain,
+                timeout=timeout,
+                on_dead_letter=None if on_dead_letter is None else as_handler(on_dead_letter),
             )
         )
 

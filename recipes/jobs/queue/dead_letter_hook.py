@@ -1,0 +1,95 @@
+"""Calls ``on_dead_letter`` at least once for each dead letter of a queue, a pool or a consumer group.
+
+The txn that writes a dead letter also enqueues its key in an ordinary queue, ``on_dead_letter.<name>``, which the
+workers consume beside their own. So a call survives crashes, is retried with backoff, and runs in isolation if it kills
+its process. A call that keeps failing is a dead letter of that queue, where operators see it and can retry it.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+from typing import Generic, TypeVar
+
+from recipes._base.arguments import in_seconds
+from recipes._base.callables import Handler, check_function
+from recipes._base.lifecycle import first_of
+from recipes.client.client import Client
+from recipes.client.key_ranges import to_text
+from recipes.client.txn import Get, Put
+from recipes.jobs.queue.consumer import Consumer
+from recipes.jobs.queue.job import Job, QueueItem
+from recipes.jobs.queue.keys import DEAD, HOOK_QUEUE, TRIES
+from recipes.jobs.queue.scan import QueueScanner
+from recipes.jobs.queue.store import ID_BYTES, QueueStore, Tries
+from recipes.jobs.queue.worker_loop import WorkerLoop
+
+L = TypeVar("L")
+
+HOOK_TRIES = 10
+HOOK_RETRY_SECONDS = 1.0
+"""Attempts of a dead-letter hook, and its first backoff. Together they outlast an outage of three hours."""
+
+
+class DeadLetterHook(Generic[L]):
+    """A function for dead letters, and the queue of its pending calls.
+
+    Args:
+        client: The client.
+        name: The name of the queue, pool or consumer group.
+        function: The hook.
+        read: Returns the dead letter with a key, or None if it has been revived, discarded or has expired.
+        keep: Seconds to keep calls that have failed permanently, or None for forever.
+        timeout: Seconds per call, or None for no limit.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        name: str,
+        function: Callable[[L], object],
+        read: Callable[[str], Awaitable[L | None]],
+        *,
+        keep: float | timedelta | None,
+        timeout: float | timedelta | None,
+    ) -> None:
+        self._function = Handler(check_function("on_dead_letter", function), timeout)
+        self._read = read
+        self._store = QueueStore(
+            client, HOOK_QUEUE + name, max_tries=HOOK_TRIES, retry_delay=HOOK_RETRY_SECONDS, keep=in_seconds(keep)
+        )
+        self._scanner = QueueScanner(self._store)
+
+    def call(self, key: str, revision: int) -> Put:
+        """Return the write that schedules a call for the dead letter ``key``. Calls are ordered by ``revision``."""
+        return Put(self._store.ready_key(0, revision, secrets.token_hex(ID_BYTES)), key)
+
+    async def run_beside(
+        self, work: Callable[[], Awaitable[None]], *, concurrency: int, ttl: int | timedelta, drain: float
+    ) -> None:
+        """Run ``work`` and the pending calls, until either fails or the caller is cancelled."""
+        calls = Consumer(self, self._store.client, ttl=ttl, owner=None)
+        try:
+            await first_of(work(), WorkerLoop([calls], self._handle, concurrency).run(drain))
+        finally:
+            await calls.close()
+
+    async def _handle(self, job: Job) -> None:
+        if (letter := await self._read(to_text(job.value))) is not None:
+            await self._function(letter)
+
+
+async def read_dead_item(client: Client, key: str) -> QueueItem | None:
+    """Return the dead letter of a queue that has this key, or None.
+
+    Raises:
+        RuntimeError: the item is so large that it is dead-lettered in several txns, and the last one is missing.
+    """
+    base, _, rest = key.rpartition(f"/{DEAD}")
+    priority, _, item_id = rest.partition("/")
+    found = await client.txn(then=[Get(key), Get(f"{base}/{TRIES}{item_id}")])
+    letter, tries = found.range(0).first, Tries.decode(found.range(1).first)
+    if letter is None and tries.dead_at:
+        raise RuntimeError(f"{key} has not been written yet")
+    return None if letter is None else QueueItem._of(item_id, letter.value, int(priority), tries)
