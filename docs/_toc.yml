@@ -24,6 +24,7 @@ subtrees:
               - file: how-to/call-a-service
               - file: how-to/test-your-code
               - file: how-to/work-through-a-queue
+              - file: how-to/hand-off-work
               - file: how-to/fence-a-database-write
               - file: how-to/change-configuration-safely
               - file: how-to/configure-nginx-and-haproxy
