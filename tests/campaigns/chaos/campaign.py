@@ -18,8 +18,20 @@ from contextlib import suppress
 from pathlib import Path
 from random import Random
 
-from recipes import Client, CompactedError, Get, OutcomeUnknownError, Queue
-from tests.campaigns.chaos.history import FILES, MAX_TRIES, ORDERS, POISON, STYLES, WORK, DeadLetter, History, Write
+from recipes import Client, CompactedError, Get, LeaseNotFoundError, OutcomeUnknownError, Queue
+from tests.campaigns.chaos.history import (
+    EVENTS,
+    FILES,
+    HANDOFF,
+    MAX_TRIES,
+    ORDERS,
+    POISON,
+    STYLES,
+    WORK,
+    DeadLetter,
+    History,
+    Write,
+)
 from tests.campaigns.chaos.proxy import DROPPED, LATE, Fault, Proxy
 from tests.campaigns.chaos.worker import CRASH_EXIT_CODE, PAYLOAD, TTL, item_of, queue_of
 from tests.campaigns.soak.campaign import Program
@@ -33,10 +45,27 @@ POLL_SECONDS = 0.2
 WORKERS = [*(("all", style) for style in STYLES * 2), (FILES, "")]
 """Role and style. The worker of the files gets a random style at each start."""
 
-PATTERNS = (PAYLOAD, PAYLOAD, f"journal/{ORDERS}", "/claims/", "locks/", "elections/", "fires", "")
-"""What the proxy aims at: puts, acknowledgements, claims, locks, elections, cron, and any request."""
+PATTERNS = (
+    PAYLOAD,
+    PAYLOAD,
+    f"journal/{ORDERS}",
+    f"journal/{HANDOFF}",
+    "/claims/",
+    "locks/",
+    "elections/",
+    "fires",
+    "",
+)
+"""What the proxy aims at: puts, acknowledgements, hand-offs, claims, locks, elections, cron, and any request."""
 
-PERMANENT = ("journal/", "fires/", "fires.last/", *(f"queues/{name}/voided/puts" for name in MAX_TRIES))
+PERMANENT = (
+    "journal/",
+    "fires/",
+    "fires.last/",
+    "topics/",
+    "topics.buckets/",
+    *(f"queues/{name}/voided/puts" for name in MAX_TRIES),
+)
 """Prefixes of the keys that are meant to stay."""
 
 
@@ -248,6 +277,7 @@ class Campaign:
         await self._until(lambda: self._backlog(ORDERS), "the queue did not drain")
         await self._signal(signal.SIGTERM, "idle")
         await self._take_dead_letters()
+        await self._expire_receipts()
         self._history.leftovers = await self._remaining(self._leftovers)
 
     async def _signal(self, number: signal.Signals, state: str) -> None:
@@ -267,6 +297,13 @@ class Campaign:
                     self._history.dead_letters.append(DeadLetter(name, item_of(letter), letter.tries))
                     await queue.discard(letter)
 
+    async def _expire_receipts(self) -> None:
+        """Revoke the leases of hand-off receipts, instead of waiting ten minutes. Sessions have far shorter TTLs."""
+        for lease in await self._kv.leases():
+            with suppress(LeaseNotFoundError):
+                if await self._kv.lease_ttl(lease) > PATIENCE_SECONDS / 2:
+                    await self._kv.revoke_lease(lease)
+
     async def _leftovers(self) -> list[str]:
         if leases := await self._kv.leases():
             return [f"lease {lease:x}" for lease in leases]
@@ -278,3 +315,5 @@ class Campaign:
         async for item in self._kv.scan("journal/"):
             _, activity, style, subject, token, _ = item.key.split("/")
             history.writes.append(Write(activity, style, subject, int(token), item.create_revision, item.version))
+        async for item in self._kv.scan(f"topics/{EVENTS}/"):
+            history.published += [item.text] * item.version

@@ -22,12 +22,15 @@ ORDERS, FILES = "orders", "files"
 MAX_TRIES = {ORDERS: 1000, FILES: 3}
 """The queues. No order can use up its attempts. Among the files are poison items, which kill their worker."""
 
+HANDOFF, EVENTS = "handoff", "events"
+"""The activity of a txn that writes state, enqueues an order and publishes an event; and the topic of the events."""
+
 POISON = "poison"
 REVIVED = "revived"
 """The activity of a write that succeeds only if a lost lock is kept alive by the lease of another lock."""
 
 WORK = (
-    *(f"{activity}/{style}" for activity in ("lock", "nested", ORDERS) for style in STYLES),
+    *(f"{activity}/{style}" for activity in ("lock", "nested", ORDERS, HANDOFF) for style in STYLES),
     *("shared", "leader", "cron"),
 )
 """Each of these, an activity or an activity in one style, has to make progress in every round of faults."""
@@ -40,7 +43,7 @@ class Write:
     """A write that the store accepted under a guard, or as part of an acknowledgement.
 
     Attributes:
-        activity: One of :data:`EXCLUSIVE`, the name of a queue, or :data:`REVIVED`.
+        activity: One of :data:`EXCLUSIVE`, the name of a queue, :data:`HANDOFF` or :data:`REVIVED`.
         style: That of the worker.
         subject: The id of the critical section, or the item.
         token: The holder's fencing token.
@@ -72,7 +75,8 @@ class History:
     Attributes:
         writes: From the store.
         dead_letters: From the store.
-        put: The items whose ``put`` returned.
+        published: The item of each event in the store, as often as it was written.
+        put: The items whose ``put`` returned, or whose hand-off succeeded.
         rejected: The items whose ``put`` failed with an error that promises that it had no effect.
         cron_runs: The scheduled time of each call of the cron handler.
         crashes: For each time that a poison item killed its worker, the other items that this worker held.
@@ -84,6 +88,7 @@ class History:
 
     writes: list[Write] = field(default_factory=list)
     dead_letters: list[DeadLetter] = field(default_factory=list)
+    published: list[str] = field(default_factory=list)
     put: list[str] = field(default_factory=list)
     rejected: list[str] = field(default_factory=list)
     cron_runs: list[str] = field(default_factory=list)
@@ -98,6 +103,7 @@ class History:
         return [
             *self._exclusion(),
             *self._items(),
+            *self._handoffs(),
             *self._dead_letters(),
             *(f"cron: {time} ran {count} times" for time, count in Counter(self.cron_runs).items() if count > 1),
             *(
@@ -137,6 +143,17 @@ class History:
         yield from (f"exactly once: {item} ended as {found}" for item, found in ends.items() if len(found) > 1)
         yield from (f"lost item: {item}" for item in self.put if item not in ends)
         yield from (f"rejected item: {item} ended as {ends[item]}" for item in self.rejected if item in ends)
+
+    def _handoffs(self) -> Iterator[str]:
+        """A hand-off writes its state, enqueues its order and publishes its event: each exactly once, or none."""
+        times: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        for write in self.writes:
+            if write.subject.startswith(HANDOFF):
+                times[write.subject][write.activity] += write.times
+        for item in self.published:
+            times[item][EVENTS] += 1
+        once = Counter((HANDOFF, ORDERS, EVENTS))
+        yield from (f"hand-off: {item} had the effects {dict(found)}" for item, found in times.items() if found != once)
 
     def _dead_letters(self) -> Iterator[str]:
         """A healthy item may use up its attempts through kills and lost sessions, but at most one through poison."""

@@ -1,4 +1,4 @@
-"""Bugs of release 0.3.0 that the campaign has to catch. Each patch reverts one fix, in the workers only."""
+"""Bugs that the campaign has to catch, most of release 0.3.0. Each patch reverts one fix, in the workers only."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 from unittest import mock
 
+from recipes import Version
 from recipes._core import owner
 from recipes.jobs.queue.producer import Enqueue
 from recipes.jobs.queue.store import Tries
@@ -34,6 +35,10 @@ BUGS = {
     # After a lost response, a put is repeated whenever the item's key is absent.
     "put-repeated": PlantedBug(
         mock.patch.object(Enqueue, "_verify", mock.AsyncMock(return_value=None)), "exactly once"
+    ),
+    # A hand-off ignores its receipt, so a retry after a lost response applies it again.
+    "receipt-ignored": PlantedBug(
+        mock.patch("recipes._core.handoff.fence", return_value=Version("none") == 0), "hand-off"
     ),
     # The items of a worker that died are retried like any others, so together.
     "crash-buries-neighbours": PlantedBug(

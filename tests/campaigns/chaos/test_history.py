@@ -7,15 +7,29 @@ from dataclasses import replace
 
 import pytest
 
-from tests.campaigns.chaos.history import EXCLUSIVE, FAULTS, FILES, ORDERS, REVIVED, STYLES, DeadLetter, History, Write
+from tests.campaigns.chaos.history import (
+    EXCLUSIVE,
+    FAULTS,
+    FILES,
+    HANDOFF,
+    ORDERS,
+    REVIVED,
+    STYLES,
+    DeadLetter,
+    History,
+    Write,
+)
 
 
 @pytest.fixture
 def history() -> History:
     """A clean history of one round, with tokens and revisions below 100."""
     kinds = [(activity, style) for activity in (*EXCLUSIVE, ORDERS, FILES) for style in STYLES]
+    writes = [Write(activity, style, f"handoff-{style}", 50, 50) for activity in (HANDOFF, ORDERS) for style in STYLES]
+    writes += [Write(*kind, "-".join(kind), number, number) for number, kind in enumerate(kinds)]
     return History(
-        writes=[Write(*kind, "-".join(kind), number, number) for number, kind in enumerate(kinds)],
+        writes=writes,
+        published=[f"handoff-{style}" for style in STYLES],
         dead_letters=[DeadLetter(FILES, "poison-0", 3)],
         put=["orders-async", "poison-0"],
         rejected=["order-never-sent"],
@@ -34,6 +48,11 @@ def write(history: History, activity: str, *subjects_and_tokens: tuple[str, int]
     """Add writes in this order of revisions, but not in this order in the list."""
     for revision, (subject, token) in enumerate(subjects_and_tokens, 200):
         history.writes.insert(0, Write(activity, "async", subject, token, revision))
+
+
+@pytest.mark.parametrize("published", [["handoff-async"], ["handoff-async", *["handoff-blocking"] * 2]])
+def test_a_missing_or_repeated_event(history: History, published: list[str]) -> None:
+    assert failed_checks(replace(history, published=published)) == {"hand-off"}
 
 
 def test_a_clean_history_passes(history: History) -> None:
@@ -55,6 +74,9 @@ def test_a_clean_history_passes(history: History) -> None:
         (ORDERS, [("order-1", 101), ("order-1", 102)], {"exactly once"}),
         (ORDERS, [("order-never-sent", 101)], {"rejected item"}),
         (FILES, [("poison-0", 101)], {"exactly once"}),  # it is a dead letter too
+        (HANDOFF, [("handoff-async", 101)], {"hand-off"}),  # its state was written twice
+        (HANDOFF, [("handoff-1", 101)], {"hand-off"}),  # only its state was written
+        (ORDERS, [("handoff-1", 101)], {"hand-off"}),
         (REVIVED, [("-", 101)], {"leftover"}),
     ],
 )
@@ -103,4 +125,4 @@ def test_too_little_work_fails(history: History) -> None:
     assert failed_checks(replace(history, rounds=5)) == {"too little work"}
     assert failed_checks(replace(history, faults=Counter(FAULTS[1:]))) == {"too little work"}
     async_only = [write for write in history.writes if write.style == "async"]
-    assert failed_checks(replace(history, writes=async_only)) == {"too little work"}
+    assert failed_checks(replace(history, writes=async_only, published=["handoff-async"])) == {"too little work"}

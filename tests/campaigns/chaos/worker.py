@@ -2,8 +2,8 @@
 
     python -m tests.campaigns.chaos.worker ENDPOINTS EVENTS_FILE ROLE STYLE SEED [PLANTED_BUG]
 
-The role ``all`` takes locks, leads, runs the cron job, and produces and consumes orders. The role ``files`` consumes
-the queue with the poison items. Guarded writes go to ``journal/`` in the store, other evidence to the events file.
+The role ``all`` takes locks, leads, runs the cron job, and produces, hands off and consumes orders. The role ``files``
+consumes the queue with the poison items. Guarded writes go to ``journal/``, other evidence to the events file.
 
 After SIGUSR1 a worker only consumes. After SIGTERM it is idle but keeps its client open, so that a leaked session is
 still renewed and shows.
@@ -25,7 +25,7 @@ import time
 import traceback
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -38,7 +38,7 @@ from recipes.errors import (
     SessionLostError,
     UnavailableError,
 )
-from tests.campaigns.chaos.history import ASYNC, FILES, MAX_TRIES, ORDERS, POISON, REVIVED
+from tests.campaigns.chaos.history import ASYNC, EVENTS, FILES, HANDOFF, MAX_TRIES, ORDERS, POISON, REVIVED
 from tests.campaigns.soak import stacks
 
 TTL = 3
@@ -53,7 +53,7 @@ EXPECTED = (*NO_EFFECT, OutcomeUnknownError, SessionLostError, AcquireTimeoutErr
 HOLD_SECONDS = {"lock": 0.1, "shared": 0.05, "nested": 0.05, "leader": 0.7, "cron": 0.2}
 """Between the two writes of a critical section."""
 
-THINK_SECONDS = {"lock": 1.2, "nested": 3.0, "lead": 1.0, "produce": 1.2}
+THINK_SECONDS = {"lock": 1.2, "nested": 3.0, "lead": 1.0, "produce": 1.2, "hand_off": 1.2}
 """The mean wait between two iterations of each loop; it keeps the campaign well under one core."""
 
 SHARED_EVERY_SECONDS = 5
@@ -159,7 +159,7 @@ class AsyncWorker(Worker):
         async def produce() -> None:
             if self.role != FILES:
                 async with cron:
-                    loops = map(self._repeat, (self.lock, self.nested, self.lead, self.produce))
+                    loops = map(self._repeat, (self.lock, self.nested, self.lead, self.produce, self.hand_off))
                     await asyncio.gather(cron.run(self.tick), *loops)
             self.note("consuming", os.getpid())
 
@@ -198,6 +198,18 @@ class AsyncWorker(Worker):
         with self.putting() as value:
             await self.queue.put(value)
 
+    async def hand_off(self) -> None:
+        item = f"{HANDOFF}-{secrets.token_hex(6)}"
+        order = await self.queue.prepare_put(PAYLOAD + item, headers={"item": item})
+        event = await recipes.Topic(self.kv, EVENTS).prepare_publish(item, headers={"item": item})
+        async with recipes.Lock(self.kv, "locks/handoff", ttl=TTL, timeout=ACQUIRE_SECONDS) as held:
+            when, then = [held.guard(), order.guard()], [*self.record(HANDOFF, item, held), order, event]
+            while True:
+                with suppress(OutcomeUnknownError):
+                    if await self.kv.txn(when, then):
+                        self.note("put", item)
+                    return
+
     async def book(self, job: recipes.Job) -> None:
         with self.reporting():
             if self.rng.random() < 0.1:
@@ -226,7 +238,7 @@ class BlockingWorker(Worker):
         self.queue = queue_of(sync.Queue, self.kv, FILES if self.role == FILES else ORDERS)
         self._shared_at = 0.0
         cron = sync.Cron(self.kv, "tick", 1, ttl=TTL)
-        threads = ThreadPoolExecutor(7)
+        threads = ThreadPoolExecutor(8)
 
         def gather(*calls: Callable[[], object]) -> None:
             for done in wait([threads.submit(call) for call in calls], return_when=FIRST_EXCEPTION).done:
@@ -239,7 +251,10 @@ class BlockingWorker(Worker):
         def produce() -> None:
             if self.role != FILES:
                 with cron:
-                    loops = (partial(self._repeat, loop) for loop in (self.lock, self.nested, self.lead, self.produce))
+                    loops = (
+                        partial(self._repeat, loop)
+                        for loop in (self.lock, self.nested, self.lead, self.produce, self.hand_off)
+                    )
                     gather(partial(cron.run, self.tick), *loops)
             self.note("consuming", os.getpid())
 
@@ -283,6 +298,17 @@ class BlockingWorker(Worker):
     def produce(self) -> None:
         with self.putting() as value:
             self.queue.put(value)
+
+    def hand_off(self) -> None:
+        item = f"{HANDOFF}-{secrets.token_hex(6)}"
+        order, event = self.queue.prepare_put(PAYLOAD + item), sync.Topic(self.kv, EVENTS).prepare_publish(item)
+        with sync.Lock(self.kv, "locks/handoff", ttl=TTL, timeout=ACQUIRE_SECONDS) as held:
+            when, then = [held.guard(), order.guard()], [*self.record(HANDOFF, item, held), order, event]
+            while True:
+                with suppress(OutcomeUnknownError):
+                    if self.kv.txn(when, then):
+                        self.note("put", item)
+                    return
 
     def book(self, job: sync.Job) -> None:
         with self.reporting():
