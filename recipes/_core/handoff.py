@@ -66,6 +66,6 @@ async def prepare_handoff(
     try:
         lease_id = await SharedLease(client, RECEIPT_SECONDS, receipt.rpartition("/")[0]).verified(timeout=timeout)
     except OutcomeUnknownError as error:  # an unused lease expires
-        raise UnavailableError(f"no lease for {receipt}: {error}") from error
+        raise UnavailableError(f"no lease for the receipt {receipt}: {error}") from error
     when = [fence(client, receipt, 0), *(key == 0 for key in unless)]
     return Handoff(when, [Put(receipt, "", lease=lease_id), *writes], id=id, _namespace=client.namespace)
