@@ -36,6 +36,9 @@ BURST_SECONDS = 0.1
 
 RATE_MAX = 1_000_000.0
 
+RATE_CHANGE_SECONDS = 5.0
+"""How long processes may disagree after one of them changed its rate, before a warning is logged."""
+
 
 class RateLimiter(Openable):
     """Limits the combined call rate of all processes that use the same name.
@@ -64,7 +67,7 @@ class RateLimiter(Openable):
     ) -> None:
         self.name = plain_name("limit", name)
         self.rate = number("rate", rate, most=RATE_MAX, unit="calls per second")
-        self._burst = BURST_SECONDS * rate if burst is None else float(whole_number("burst", burst))
+        self._burst = None if burst is None else whole_number("burst", burst)
         self._ttl = check_ttl(ttl)
         self._client = client
         self._closed = False
@@ -80,6 +83,7 @@ class RateLimiter(Openable):
         self._demands: dict[bytes, float] = {}
         self._rates: dict[bytes, float] = {}
         self._other_rates: set[float] = set()
+        self._grace: asyncio.TimerHandle | None = None
         self._joining = asyncio.Lock()
         self._line = asyncio.Lock()
         self._changed = Condition()
@@ -90,7 +94,7 @@ class RateLimiter(Openable):
 
     def after_fork(self) -> None:
         """Reset in a forked child, so that it joins as a separate process."""
-        keep((self._mirror, self._session, self._task, self._changed, self._wanting))
+        keep((self._mirror, self._session, self._task, self._grace, self._changed, self._wanting))
         self._begin()
 
     # calls
@@ -161,9 +165,39 @@ class RateLimiter(Openable):
 
     def _most(self, share: float) -> float:
         """Return this process's bucket capacity."""
-        return max(1.0, self._burst * share / self.rate)
+        return max(1.0, share * (BURST_SECONDS if self._burst is None else self._burst / self.rate))
 
     # the share
+
+    def set_rate(self, rate: float, *, burst: int | None = None) -> None:
+        """Change the rate while the limiter runs. Waiting calls keep their place.
+
+        The lowest rate of all processes applies. A lower rate therefore takes effect immediately, and a higher one half
+        a second after every process has set it, typically from a ``HotConfig.on_change`` callback.
+
+        Args:
+            rate: Calls per second across all processes.
+            burst: The new burst size. By default an explicit one is kept, and the default one follows the rate.
+        """
+        rate = number("rate", rate, most=RATE_MAX, unit="calls per second")
+        burst = self._burst if burst is None else whole_number("burst", burst)
+        self._accrue()
+        self.rate, self._burst = rate, burst
+        self._demand.set_limit(rate)
+        if self._task is not None:
+            self._start_grace()
+            self._keys_changed([])
+            self._wanting.notify_all()
+
+    def _start_grace(self) -> None:
+        """Delay the warning about conflicting rates, because processes never change theirs simultaneously."""
+        if self._grace is None:
+            self._grace = asyncio.get_running_loop().call_later(RATE_CHANGE_SECONDS, self._end_grace)
+
+    def _end_grace(self) -> None:
+        self._grace = None
+        if not self._closed:
+            self._agree_on_rate()
 
     @property
     def share(self) -> float:
@@ -180,7 +214,11 @@ class RateLimiter(Openable):
         key = self._client.namespace + self._key.encode()
         for change in changes:
             if change.new is not None:
-                self._demands[change.key], self._rates[change.key] = self._read(change.new)
+                self._demands[change.key], rate = self._read(change.new)
+                if rate is not None:
+                    if self._rates.get(change.key, rate) != rate:
+                        self._start_grace()
+                    self._rates[change.key] = rate
             elif change.key != key:
                 self._demands.pop(change.key, None)
                 self._rates.pop(change.key, None)
@@ -199,6 +237,8 @@ class RateLimiter(Openable):
         """Return the lowest rate of all processes, and warn when a conflicting rate appears."""
         others = set(self._rates.values()) - {self.rate}
         limit = min({self.rate, *others})
+        if self._grace is not None:
+            return limit
         if others - self._other_rates:
             logger.warning(
                 "limit %r has conflicting rates: %g per second here, %s in other processes; using %g",
@@ -215,15 +255,15 @@ class RateLimiter(Openable):
             level = self._mirror.end_level
             logger.log(level, "%r stopped watching other processes, and keeps its current share: %s", self, error)
 
-    def _read(self, item: kv_pb2.KeyValue) -> tuple[float, float]:
-        """Return a process's demand and configured rate."""
+    def _read(self, item: kv_pb2.KeyValue) -> tuple[float, float | None]:
+        """Return a process's demand, and its configured rate if it published one."""
         try:
             record = json.loads(item.value)
-            rate = number("rate", record.get("rate", self.rate), most=RATE_MAX)
-            return min(self.rate, max(0.0, float(record["wants"]))), rate
+            rate = number("rate", record["rate"], most=RATE_MAX) if "rate" in record else None
+            return min(RATE_MAX, max(0.0, float(record["wants"]))), rate
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             logger.warning("%r is not a valid demand record; its process gets an equal share: %r", item.key, error)
-            return self.rate, self.rate
+            return RATE_MAX, None
 
     # membership
 

@@ -148,6 +148,13 @@ class Demand:
         """Whether no calls were requested recently."""
         return not self._asked and not self.wanted and not any(self._seconds)
 
+    def set_limit(self, limit: float) -> None:
+        """Change the total limit. A process that wanted all of the old limit wants all of the new one."""
+        wanted_all, self._limit = self.wanted >= self._limit, limit
+        self.wanted = min(self.wanted, limit)
+        if wanted_all:
+            self.fall_short()
+
     def ask(self, calls: int) -> None:
         """Record a request for ``calls`` calls."""
         self._asked += calls

@@ -274,3 +274,28 @@ async def test_while_processes_disagree_the_lowest_rate_applies(kv: Client, capl
         "limit 'api' has conflicting rates: 100 per second here, 2 in other processes; using 2",
         "limit 'api' has conflicting rates: 2 per second here, 100 in other processes; using 2",
     ]
+
+
+@pytest.mark.asyncio
+async def test_the_rate_changes_while_calls_wait(
+    kv: Client, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recipes.primitives.rate_limiter.rate_limiter.RATE_CHANGE_SECONDS", 3600)
+    async with RateLimiter(kv, "api", 0.001) as one, RateLimiter(kv, "api", 0.001) as two:
+        waiting = asyncio.gather(one.acquire(timeout=SECONDS), two.acquire(timeout=SECONDS))
+        await eventually(lambda: all(list(each._demands.values()) == [0.001] * 2 for each in (one, two)))
+        one.set_rate(100)
+        await eventually(lambda: 100 in two._rates.values())
+        assert one.share + two.share <= 0.001  # a higher rate needs every process
+        two.set_rate(100)
+        await waiting
+        await eventually(lambda: one.share + two.share == pytest.approx(100))
+        one.set_rate(2)
+        assert one.share <= 2
+        await eventually(lambda: one.share + two.share == pytest.approx(2))
+        with pytest.raises(ValueError, match="burst"):
+            one.set_rate(5, burst=0)
+        assert one.rate == 2
+        assert not caplog.messages
+        two._end_grace()
+        assert "conflicting rates: 100 per second here, 2 in other" in caplog.text

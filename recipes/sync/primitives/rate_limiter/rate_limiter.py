@@ -80,6 +80,18 @@ class RateLimiter(Openable):
         """
         return run(self._inner.try_acquire(calls))
 
+    def set_rate(self, rate: float, *, burst: int | None = None) -> None:
+        """Change the rate while the limiter runs. Waiting calls keep their place.
+
+        The lowest rate of all processes applies. A lower rate therefore takes effect immediately, and a higher one half
+        a second after every process has set it, typically from a ``HotConfig.on_change`` callback.
+
+        Args:
+            rate: Calls per second across all processes.
+            burst: The new burst size. By default an explicit one is kept, and the default one follows the rate.
+        """
+        call(self._inner.set_rate, rate, burst=burst)
+
     @property
     def share(self) -> float:
         """This process's current share in calls per second, or 0 before it has joined."""
