@@ -186,7 +186,8 @@ class ClassWriter:
             if pair[0].arg not in hidden
         ]
         parameters.kwonlyargs, parameters.kw_defaults = [pair[0] for pair in kept], [pair[1] for pair in kept]
-        handed = [self.given(member, argument) for argument in parameters.args[1:]]
+        positional = [*parameters.posonlyargs, *parameters.args][1:]
+        handed = [self.given(member, argument) for argument in positional]
         if parameters.vararg is not None:
             values = self.given(member, parameters.vararg)
             handed.append(
@@ -195,7 +196,9 @@ class ClassWriter:
                 else f"*(item._inner for item in {parameters.vararg.arg})"
             )
         handed += [f"{argument.arg}={self.given(member, argument)}" for argument in parameters.kwonlyargs]
-        for argument in [*parameters.args[1:], *parameters.kwonlyargs, parameters.vararg]:
+        if parameters.kwarg is not None:
+            handed.append(f"**{parameters.kwarg.arg}")
+        for argument in [*positional, *parameters.kwonlyargs, parameters.vararg, parameters.kwarg]:
             if argument is not None and argument.annotation is not None:
                 argument.annotation = self._translated(member, argument.annotation)
         for default in [*parameters.defaults, *parameters.kw_defaults]:
