@@ -127,7 +127,10 @@ bench-dns: $(VENV)/.dev ## kvctl dns beside CoreDNS; needs dnsperf and coredns
 bench-transport: $(VENV)/.dev ## what discovery adds to an httpx call; fails above 10 %
 	$(BIN)/python -m tests.bench.transport
 
-bench: bench-recipes bench-dns ## those, and the node beside genuine etcd on this machine; takes 30 minutes
+bench-flags: $(VENV)/.dev ## the cost of a feature flag check
+	$(BIN)/python -m tests.bench.flags
+
+bench: bench-flags bench-recipes bench-dns ## those, and the node beside genuine etcd on this machine; takes 30 minutes
 	$(BIN)/python -m tests.bench --json bench-1.json
 	$(BIN)/python -m tests.bench --members 3 --json bench-3.json
 	$(MAKE) bench-transport
@@ -145,4 +148,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-kubernetes test-stateful-set test-compose test-guides lint docs pages bench-recipes bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-kubernetes test-stateful-set test-compose test-guides lint docs pages bench-recipes bench-flags bench-dns bench-transport bench sim proto proxies faces

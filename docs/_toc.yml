@@ -27,6 +27,7 @@ subtrees:
               - file: how-to/hand-off-work
               - file: how-to/fence-a-database-write
               - file: how-to/change-configuration-safely
+              - file: how-to/use-feature-flags
               - file: how-to/configure-nginx-and-haproxy
               - file: how-to/run-any-program
               - file: how-to/run-cron-jobs-and-scripts

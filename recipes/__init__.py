@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from recipes.client.txn import Compare, CreateRevision, Delete, Get, Lease, ModRevision, Put, Txn, Value, Version
     from recipes.client.types import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult, WatchEvent
     from recipes.client.watcher import Watcher
+    from recipes.config.flags import Flag
     from recipes.config.history import Action, ConfigVersion
     from recipes.config.hot_config import HotConfig
     from recipes.config.reports import ConfigRefusal
@@ -141,6 +142,7 @@ __all__ = [
     "Ejection",
     "Election",
     "Fire",
+    "Flag",
     "ForkedError",
     "Get",
     "Group",
@@ -272,6 +274,7 @@ _MODULES = {
     "Election": "recipes.locks.election",
     "Fire": "recipes.jobs.cron.cron",
     "ForkedError": "recipes.errors",
+    "Flag": "recipes.config.flags",
     "Get": "recipes.client.txn",
     "Group": "recipes.primitives.group",
     "GroupSubscriber": "recipes.pubsub.consumer_group.group_subscriber",

@@ -6,6 +6,7 @@
   rollouts. It needs no model, so ``kvctl config`` uses it too; ``reader`` holds its read operations;
 - ``history``, ``rollout``, ``document``, ``binding``: stored records, document formats, and conversion to the
   application's model; ``merging`` preserves fields used by other versions of the model;
+- ``editing``: changes and comparisons by field; ``flags``: :class:`~recipes.config.flags.Flag`, per-user feature flags;
 - ``reports``, ``schema``, ``fields``: the schema and rejections that applications report, and schema validation.
 
 Keys, under the client's namespace:
@@ -20,6 +21,7 @@ Keys, under the client's namespace:
 ``<key>@refused/<instance>/…``  why a process (by pid) rejected a version; every change deletes them all
 ``<key>@refused/@last-good``    the version those processes use instead, for newly started ones; writable by
                                 any process that may report a rejection
+``<key>@refused/@reached/…``    one key per instance that applied the canary rollout
 ==============================  ========================================================================================
 
 A *version* is the revision at which a document was written. Versions only grow: a rollback stores an old document as a

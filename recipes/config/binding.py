@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Generic, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
 
 import pydantic
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
@@ -33,12 +33,16 @@ from recipes.config.document import (
     read_document,
     write_document,
 )
+from recipes.config.editing import assign, assignments, field_at, misspelled
+from recipes.config.flags import with_flag_paths
 from recipes.config.merging import carry_over, with_field
-from recipes.config.schema import ScalarNotes, coerce_scalars, field_paths, unknown_fields, without_values
+from recipes.config.schema import FLAG_MARK, ScalarNotes, coerce_scalars, field_paths, unknown_fields, without_values
 from recipes.config.syntax import json_mistake
 from recipes.errors import ConfigInvalidError
 
 Model = TypeVar("Model")
+
+_ANY: pydantic.TypeAdapter[Any] = pydantic.TypeAdapter(Any)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +89,17 @@ class Binding(Generic[Model]):
         Raises:
             ConfigInvalidError: Parsing or validation failed. The error gives field paths and reasons, never values.
         """
+        return self.with_flag_paths(self._read(raw))
+
+    def with_flag_paths(self, value: Model) -> Model:
+        """Return a configuration whose flags know their paths, which are their default salts."""
+        return with_flag_paths(value) if self._has_flags else value
+
+    @cached_property
+    def _has_flags(self) -> bool:
+        return FLAG_MARK in repr(self._schema)
+
+    def _read(self, raw: Mapping[bytes, bytes]) -> Model:
         try:
             if self._format is None:
                 return self._adapter.validate_strings(nest(raw))
@@ -188,11 +203,58 @@ class Binding(Generic[Model]):
             raise ConfigInvalidError(f"{self._key} cannot be written: {reason}", reason=reason)
         return document
 
+    def edit(self, stored: Json, changes: Mapping[str, object], default: Model | None) -> Json:
+        """Return a stored configuration with some fields changed, after validating the result.
+
+        Args:
+            stored: The stored configuration as plain data, or None if there is none.
+            changes: The new values by dotted attribute name.
+            default: The configuration in use while none is stored.
+
+        Raises:
+            ValueError: A field does not exist, or the format cannot represent its value.
+            ConfigInvalidError: The result is invalid.
+        """
+        named = {
+            self._aliased(path): to_plain(value) for path, value in assignments(changes, self._schema_by_name).items()
+        }
+        before = default if stored is None else self._read_back(stored)
+        effective = None if before is None else self._dump(before)
+
+        def current(path: Path) -> Json:
+            with suppress(KeyError):
+                return field_at(effective, path)
+            return None
+
+        plain = assign(stored, named, current)
+        if errors := misspelled(plain, named, self._schema):
+            raise ValueError("; ".join(errors))
+        plain = assign(self._without_environment(plain, stored), named, current)
+        replaced = [one for one in unknown_fields(stored, self._schema) if any(one[: len(p)] == p for p in named)]
+        plain = carry_over(plain, stored, effective, replaced)  # another version of the model may use these
+        after = self._dump(self.read(self._raw(plain)))
+        for path, value in named.items():
+            with suppress(KeyError):  # the model excludes the field from dumps
+                if value in (None, [], {}) and self._format in (None, "toml") and field_at(after, path):
+                    raise ValueError(f"{'.'.join(path)}: this format cannot store {value}, so the default would apply")
+        return plain
+
+    @cached_property
+    def _schema_by_name(self) -> dict[str, Json]:
+        return self._adapter.json_schema(by_alias=False, schema_generator=_LenientSchemaGenerator)
+
+    def _aliased(self, path: Path) -> Path:
+        """Translate a path of attribute names to the names used in documents."""
+        aliases = dict(zip(field_paths(self._schema_by_name), field_paths(self._schema), strict=False))
+        pattern: Path = ()
+        names = []
+        for name in path:
+            pattern += (name if (*pattern, name) in aliases else "*",)
+            names.append(aliases[pattern][-1] if pattern in aliases else name)
+        return tuple(names)
+
     def _dump(self, value: Model) -> Json:
-        return _revealed(
-            cast(Json, self._adapter.dump_python(value, mode="json", by_alias=True, warnings=False)),
-            self._adapter.dump_python(value, by_alias=True, warnings=False),
-        )
+        return to_plain(value, self._adapter)
 
     def _raw(self, plain: Json) -> Raw:
         return flatten(plain) if self._format is None else {b"": write_document(plain, self._format).encode()}
@@ -276,13 +338,25 @@ class Binding(Generic[Model]):
 
     def secrets(self) -> tuple[Path, ...]:
         """Return the paths of the model's secret fields."""
-        schema = self.schema()
-        definitions = schema.get("$defs")
-        found = _SecretFinder(definitions if isinstance(definitions, dict) else {})
-        found.visit(schema, (), ())
-        if found.recursive:
-            return tuple(sorted({("**", path[-1]) for path in found.paths}))
-        return tuple(sorted(found.paths))
+        return secret_paths(self.schema())
+
+
+def secret_paths(schema: Mapping[str, Json]) -> tuple[Path, ...]:
+    """Return the paths of a schema's secret fields."""
+    definitions = schema.get("$defs")
+    found = _SecretFinder(definitions if isinstance(definitions, dict) else {})
+    found.visit(dict(schema), (), ())
+    if found.recursive:
+        return tuple(sorted({("**", path[-1]) for path in found.paths}))
+    return tuple(sorted(found.paths))
+
+
+def to_plain(value: object, adapter: pydantic.TypeAdapter[Any] = _ANY) -> Json:
+    """Return a value as plain data, with its secrets revealed."""
+    return _revealed(
+        cast(Json, adapter.dump_python(value, mode="json", by_alias=True, warnings=False)),
+        adapter.dump_python(value, by_alias=True, warnings=False),
+    )
 
 
 def raw_of(document: str, format: DocumentFormat | None) -> Raw:

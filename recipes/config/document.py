@@ -138,6 +138,10 @@ def check_json_text(text: str) -> None:
         raise ValueError("the document is empty: use {} for JSON without fields")
 
 
+class _Timestamp(str):
+    """A TOML date or time as a string. It is written back unquoted."""
+
+
 def _plain(value: object) -> Json:
     """Convert dates and other non-JSON values to strings."""
     if isinstance(value, dict):
@@ -145,7 +149,7 @@ def _plain(value: object) -> Json:
     if isinstance(value, list):
         return [_plain(inner) for inner in value]
     if isinstance(value, date | time):
-        return value.isoformat()
+        return _Timestamp(value.isoformat())
     return value if value is None or isinstance(value, str | int | float | bool) else str(value)
 
 
@@ -198,7 +202,7 @@ def _toml_text(text: str) -> str:
 
 
 def _toml_value(value: Json) -> str:
-    if isinstance(value, str):
+    if isinstance(value, str) and not isinstance(value, _Timestamp):
         return _toml_text(value)
     if isinstance(value, bool):
         return "true" if value else "false"
@@ -258,9 +262,9 @@ def flatten(plain: Json) -> Raw:
             raise ValueError(f"field {name!r}: names in a tree of keys must be non-empty and contain no slash")
         if isinstance(value, dict):
             raw |= {name.encode() + b"/" + key: text for key, text in flatten(value).items()}
-        elif isinstance(value, list):
+        elif isinstance(value, list) and value:
             raise ValueError(f"field {name!r} is a list, which a tree of keys cannot store: use a document")
-        elif value is not None:
+        elif value not in (None, []):
             raw[name.encode()] = (value if isinstance(value, str) else json.dumps(value)).encode()
     return raw
 

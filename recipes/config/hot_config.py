@@ -5,13 +5,14 @@ See :mod:`recipes.config.reloader` for how changes are watched and applied.
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import socket
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from pathlib import Path
 from typing import Generic, Literal
 
-from kvserver.errors import Code
 from recipes._base.callables import call_inline, check_function
 from recipes.client.background import call_user_code
 from recipes.client.client import Client
@@ -21,11 +22,17 @@ from recipes.config.callbacks import Callback
 from recipes.config.document import DocumentFormat, format_of
 from recipes.config.fields import check_field
 from recipes.config.reloader import Reloader, newest_revision
+from recipes.config.rollout import describe_reach
 from recipes.config.store import ConfigStore
 from recipes.errors import ClientError, ConfigConflictError, ConfigInvalidError
 
+logger = logging.getLogger(__name__)
+
 RESYNC_SECONDS = 300.0
 """Seconds between full reloads, a safety net in addition to the watch."""
+
+REACH_SECONDS = 1.0
+"""How long instances get to confirm a canary rollout before their number is logged."""
 
 
 class HotConfig(Reloader[Model], Generic[Model]):
@@ -238,6 +245,33 @@ class HotConfig(Reloader[Model], Generic[Model]):
         document = await self._document(value, timeout)
         return await self.store.publish(document, why=why, who=who, expect_version=expect_version, timeout=timeout)
 
+    async def update(
+        self, changes: Mapping[str, object] | None = None, /, *, why: str = "", who: str | None = None, **fields: object
+    ) -> int:
+        """Change some fields, keep all others, and return the new version, or the active one if nothing changed.
+
+        The stored document is edited, not this instance's copy, and the update is retried if another client changes it
+        concurrently. A canary rollout gets the same change. Comments are dropped. If no document is stored, the default
+        is edited. ``current`` changes shortly after the call returns.
+
+        Args:
+            changes: New values by dotted name, such as ``{"db.pool_size": 8}``.
+            why: The reason to record in the history. Defaults to the names of the fields.
+            who: The author. Defaults to the current user and host.
+            fields: New values by name. A dict for a nested model or a flag changes only the fields that it names.
+
+        Raises:
+            ConfigInvalidError: The stored document cannot be parsed, a field is unknown, or the result is invalid.
+            ConfigConflictError: Other clients won 100 attempts in a row.
+            OutcomeUnknownError: The call timed out, and the change may or may not have been stored.
+        """
+        named = {**(changes or {}), **fields}
+        is_kept = self._keeps or self._default is None  # then the last good version outlives a deletion
+        default = self._current if is_kept and self._current is not None and not self._is_staged else self._default
+        return await self.store._update(
+            lambda stored: self._binding.edit(stored, named, default), why or f"set {', '.join(named)}", who, None
+        )
+
     async def stage(
         self,
         value: Model,
@@ -250,7 +284,8 @@ class HotConfig(Reloader[Model], Generic[Model]):
     ) -> int:
         """Validate a configuration, start a canary rollout to some instances, and return its version.
 
-        Continue with ``store.widen()``, ``store.promote()`` or ``store.abort()``.
+        Continue with ``store.widen()``, ``store.promote()`` or ``store.abort()``. After a second, an open
+        configuration logs how many instances the rollout reached, with a warning if none; see ``store.reached()``.
 
         Args:
             value: The configuration.
@@ -263,19 +298,26 @@ class HotConfig(Reloader[Model], Generic[Model]):
             ConfigConflictError: Another client staged a version concurrently.
         """
         document = await self._document(value, timeout)
-        return await self.store.stage(document, percent=percent, labels=labels, why=why, who=who, timeout=timeout)
+        version = await self.store.stage(document, percent=percent, labels=labels, why=why, who=who, timeout=timeout)
+        if self._tasks:
+            self._tasks.append(asyncio.get_running_loop().create_task(self._log_reach(version)))
+        return version
+
+    async def _log_reach(self, version: int) -> None:
+        await asyncio.sleep(REACH_SECONDS)
+        try:
+            reached, staged = await self.store.reached(), await self.store.staged()
+        except (ClientError, ConfigInvalidError, RuntimeError) as error:  # RuntimeError: the client was closed
+            logger.info("configuration %s: %s", self._key, error)
+            return
+        if staged is not None and staged.version == version:
+            level = logging.INFO if reached else logging.WARNING
+            logger.log(level, "configuration %s: %s", self._key, describe_reach(reached))
 
     async def _document(self, value: Model, timeout: float | timedelta | None) -> str:
         """Return the document that replaces the stored one."""
         head = await self.store._read(timeout)
-        try:
-            schema = await self.store.schema(timeout=timeout)
-        except ConfigInvalidError:
-            schema = None
-        except ClientError as error:
-            if error.code != Code.PERMISSION_DENIED:
-                raise
-            schema = None
+        schema = await self.store._usable_schema(timeout)
         return await call_user_code(self._binding.write, value, self.store._raw_of(head), schema)
 
     def __repr__(self) -> str:

@@ -21,6 +21,11 @@ def refusals_prefix(key: str) -> str:
     return key + REFUSED
 
 
+def reached_prefix(key: str) -> str:
+    """Return the prefix under which instances confirm a canary rollout. Roles that may report rejections cover it."""
+    return f"{key}{REFUSED}@reached/"
+
+
 def last_good_key(key: str) -> str:
     """Return the key of the last good version, which running processes use. It is deleted with the reports."""
     return f"{key}{REFUSED}@last-good"

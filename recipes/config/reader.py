@@ -12,10 +12,12 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 
+from kvserver.errors import Code
 from kvserver.system.textfile import decode_text
 from recipes._base.arguments import duration, whole_number
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
+from recipes.client.lease_clock import now
 from recipes.client.txn import Get
 from recipes.client.types import Json, KeyValue
 from recipes.config.document import (
@@ -30,11 +32,11 @@ from recipes.config.document import (
     write_document,
 )
 from recipes.config.history import Action, ConfigVersion, decode_entry
-from recipes.config.keys import HISTORY, STAGED, last_good_key, refusals_prefix, schema_key
+from recipes.config.keys import HISTORY, STAGED, last_good_key, reached_prefix, refusals_prefix, schema_key
 from recipes.config.reports import ConfigRefusal, read_last_good, read_refusal
 from recipes.config.rollout import StagedRelease, decode_staged
 from recipes.config.schema import SchemaReport, problems, unknown_fields
-from recipes.errors import CompactedError, ConfigInvalidError, WaitTimeoutError
+from recipes.errors import ClientError, CompactedError, ConfigInvalidError, WaitTimeoutError
 
 logger = logging.getLogger(__name__)
 
@@ -238,16 +240,42 @@ class ConfigReader:
             version: The version to wait for.
             seconds: How long to wait for the first rejection.
         """
-        seconds = duration("seconds", seconds)
+        deadline = now() + duration("seconds", seconds)
         prefix = refusals_prefix(self.key)
         async with self._client.watch(prefix, prefix=True, deletes=False, start_revision=version + 1) as refusals:
             try:
-                await refusals.next(seconds)
-                while True:
-                    await refusals.next(REJECTION_GAP_SECONDS)
+                while (left := deadline - now()) > 0:
+                    if not (await refusals.next(left)).key.startswith(reached_prefix(self.key)):
+                        deadline = now() + REJECTION_GAP_SECONDS
             except (WaitTimeoutError, CompactedError):
                 pass  # the read below picks up any missed events
         return [refusal for refusal in await self.refusals() if refusal.version == version]
+
+    async def reached(self, *, timeout: float | timedelta | None = None) -> list[str]:
+        """Return the names of the instances that have applied the canary rollout since it last changed.
+
+        Instances confirm moments after they apply it, and stay listed if they exit. Processes of release 0.3.0 and
+        those with read-only access apply a rollout without confirming it.
+        """
+        prefix = reached_prefix(self.key)
+        result = await self._client.txn(
+            then=[Get(self._staged, keys_only=True), Get(prefix, prefix=True, keys_only=True)], timeout=timeout
+        )
+        staged = result.range(0).first
+        if staged is None:
+            return []
+        return [item.key.removeprefix(prefix) for item in result.range(1) if item.mod_revision > staged.mod_revision]
+
+    async def _usable_schema(self, timeout: float | timedelta | None) -> dict[str, Json] | None:
+        """Return the stored schema, or None if it is missing, corrupt or not readable by this user."""
+        try:
+            return await self.schema(timeout=timeout)
+        except ConfigInvalidError:
+            return None
+        except ClientError as error:
+            if error.code != Code.PERMISSION_DENIED:
+                raise
+            return None
 
     async def _newest_first(self) -> AsyncIterator[ConfigVersion]:
         """Yield the versions in the history that were once active, newest first."""

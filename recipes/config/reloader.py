@@ -92,7 +92,7 @@ class Reloader(Openable, Generic[Model]):
         self.last_error: ConfigInvalidError | None = None
         self.unknown_fields: dict[str, str] = {}
         self._key = key = store.key
-        self._default = default
+        self._default = None if default is None else binding.with_flag_paths(default)
         self._labels = labels
         self._instance = instance
         self._reports = Reports(client, key, self._instance, binding.shared_schema() if store_schema else None)
@@ -331,6 +331,8 @@ class Reloader(Openable, Generic[Model]):
         self._current = new.model
         self._version = new.version
         self._is_staged = staged
+        if staged:
+            self._reports.confirm(new.version)
         self.unknown_fields = new.unknown_fields
         if not self._rejected_rollout or self._rejected_rollout not in _versions(self._release.state):
             self.last_error = None

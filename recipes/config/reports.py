@@ -1,6 +1,6 @@
-"""Reports from an application to its editors: the model's schema and the versions it rejected.
+"""Reports from an application to its editors: the model's schema, the versions it rejected, and the canary it uses.
 
-Both are stored next to the configuration. A rejection is written only while the rejected version is active, and every
+All are stored next to the configuration. A rejection is written only while the rejected version is active, and every
 published change deletes all rejections. A plain put does not, so their number is also capped.
 
 An application with read-only access keeps running without reporting.
@@ -25,7 +25,7 @@ from recipes.client.retry import Retry
 from recipes.client.txn import Compare, Delete, Get, ModRevision, Put
 from recipes.client.types import Json, KeyValue
 from recipes.config.document import Raw
-from recipes.config.keys import last_good_key, refusals_prefix, schema_key
+from recipes.config.keys import STAGED, last_good_key, reached_prefix, refusals_prefix, schema_key
 from recipes.config.merging import merged_schema
 from recipes.config.schema import field_paths
 from recipes.errors import ClientError
@@ -98,7 +98,13 @@ class Reports:
         self._instance = instance
         self._schema = schema
         self._refused: tuple[ConfigRefusal, Compare, tuple[Raw, int] | None] | None = None
+        self._reached = self._confirmed = 0
         self._condition = Condition()
+
+    def confirm(self, version: int) -> None:
+        """Queue a report that this instance uses a canary rollout. It is written once per version."""
+        self._reached = version
+        self._condition.notify_all()
 
     def refuse(
         self, version: int, reason: str, unchanged: Compare, using: int | None, kept: tuple[Raw, int] | None
@@ -124,8 +130,12 @@ class Reports:
         if self._schema is not None:
             await self._persist(partial(self._store_schema, self._schema, fits))
         while True:
-            while self._refused is None:
+            while self._refused is None and self._reached == self._confirmed:
                 await self._condition.wait()
+            if self._refused is None:
+                self._confirmed = self._reached
+                await self._persist(partial(self._store_confirmation, self._confirmed))
+                continue
             (refusal, unchanged, kept), self._refused = self._refused, None
             if kept is not None:
                 await self._persist(partial(self._store_last_good, *kept, unchanged))
@@ -175,11 +185,18 @@ class Reports:
             "using": refusal.using,
         }
         prefix = refusals_prefix(self._key)
-        key = f"{prefix}{refusal.instance}/{os.getpid()}"
+        await self._store_capped(prefix, f"{refusal.instance}/{os.getpid()}", orjson.dumps(record), unchanged)
+
+    async def _store_confirmation(self, version: int) -> None:
+        unchanged = ModRevision(self._key + STAGED) == version
+        await self._store_capped(reached_prefix(self._key), self._instance, b"{}", unchanged)
+
+    async def _store_capped(self, prefix: str, name: str, value: bytes, unchanged: Compare) -> None:
+        key = prefix + name
         oldest = await self._client.range(prefix, prefix=True, sort_by="mod", limit=_TRIM_BATCH, keys_only=True)
         others = [item.key for item in oldest if item.key not in (key, last_good_key(self._key))]
         surplus = others[: max(0, oldest.count + 1 - REFUSALS_MAX)]
-        await self._client.txn(when=[unchanged], then=[Put(key, orjson.dumps(record)), *map(Delete, surplus)])
+        await self._client.txn(when=[unchanged], then=[Put(key, value), *map(Delete, surplus)])
 
 
 def _is_still(key: str, item: KeyValue | None) -> Compare:

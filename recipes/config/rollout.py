@@ -1,6 +1,6 @@
 """Canary rollouts of a configuration: audience selection and encoding."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from hashlib import blake2b
@@ -10,6 +10,9 @@ import orjson
 
 from recipes._base.arguments import number
 from recipes.config.document import Path
+
+SAME_TXN = -1
+"""A stored ``base`` that means the rollout's own revision: one txn changed both it and the active version."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,8 +54,8 @@ class StagedRelease:
     """A canary rollout: a document that only some instances use.
 
     Attributes:
-        version: The revision at which it was staged or its audience last changed.
-        base: The version that was active when it was staged.
+        version: The revision at which it was staged or last changed.
+        base: The version that was active when it was staged, or the latest update applied to both.
         document: The document.
         audience: The targeted instances.
         who: The author.
@@ -69,6 +72,21 @@ class StagedRelease:
     when: datetime
     why: str
     secrets: tuple[Path, ...] = ()
+
+
+def describe_reach(instances: Sequence[str]) -> str:
+    """Describe which instances confirmed a canary rollout.
+
+    >>> describe_reach(["web-1", "web-2"])
+    'the canary rollout reached 2 running instances: web-1, web-2'
+    """
+    if not instances:
+        return (
+            "no running instance has confirmed the canary rollout: the percentage selects hosts, not users, so raise "
+            "it or check the labels; processes of release 0.3.0 and read-only ones do not confirm"
+        )
+    names = ", ".join(instances[:10]) + (", ..." if len(instances) > 10 else "")
+    return f"the canary rollout reached {len(instances)} running instance{'s' if len(instances) > 1 else ''}: {names}"
 
 
 def encode_staged(staged: StagedRelease) -> bytes:
@@ -100,7 +118,7 @@ def decode_staged(value: bytes, version: int) -> StagedRelease:
         raise ValueError("the canary rollout is not a JSON object with labels")
     return StagedRelease(
         version,
-        decode_int(record.get("base")),
+        version if record.get("base") == SAME_TXN else decode_int(record.get("base")),
         str(record.get("document")),
         Audience(float(record.get("percent")), {str(name): str(label) for name, label in labels.items()}),
         str(record.get("who") or ""),

@@ -25,6 +25,9 @@ Schema = Mapping[str, Json]
 DEPTH_MAX = 50
 """Maximum nesting depth. Deeper parts of a document are not checked."""
 
+FLAG_MARK = "x-feature-flag"
+"""The keyword that marks the schema of a :class:`~recipes.config.flags.Flag`."""
+
 _BOOLEAN_STRINGS = frozenset(("true", "false", "yes", "no", "on", "off", "t", "f", "y", "n", "1", "0"))
 """Strings that pydantic accepts as booleans."""
 
@@ -49,9 +52,13 @@ class SchemaReport:
 def without_values(schema: Schema, rules: tuple[str, ...] = ("default", "examples")) -> dict[str, Json]:
     """Return a schema without defaults and examples, since a default may be a secret from the environment.
 
+    Flags keep their defaults, which editors need in order to change one part of a flag that is not stored yet.
+
     >>> without_values({"properties": {"default": {"type": "string", "default": "s3cret", "writeOnly": True}}})
     {'properties': {'default': {'type': 'string', 'writeOnly': True}}}
     """
+    if schema.get(FLAG_MARK) and not schema.get("writeOnly"):
+        return dict(schema)
     bare: dict[str, Json] = {}
     for rule, value in schema.items():
         if rule in ("properties", "$defs") and isinstance(value, dict):
@@ -95,6 +102,25 @@ def field_paths(schema: Schema) -> dict[tuple[str, ...], Schema]:
     [('db',), ('db', '*', 'host')]
     """
     return dict(_SchemaWalker(schema).paths(schema, (), ()))
+
+
+def rules_at(schema: Schema, path: tuple[str, ...]) -> list[Schema]:
+    """Return the schemas that a field may match, one per branch of a union.
+
+    >>> rules_at({"properties": {"ports": {"items": {"type": "integer"}}}}, ("ports", "0"))
+    [{'type': 'integer'}]
+    """
+    walker = _SchemaWalker(schema)
+    choices = list(walker._choices(schema, 0))
+    for name in path:
+        is_index = name.isdecimal() and any("items" in one or "prefixItems" in one for one in choices)
+        choices = list(walker._choices(_part(choices, int(name) if is_index else name), 0))
+    return [rules for rules in choices if rules]
+
+
+def flag_default(schema: Schema, path: tuple[str, ...]) -> Json:
+    """Return the declared default of the flag at a path, or None."""
+    return next((rules.get("default") for rules in rules_at(schema, path) if rules.get(FLAG_MARK)), None)
 
 
 @dataclass(slots=True)

@@ -9,26 +9,32 @@ See :mod:`recipes.config` for the key layout.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 from kvserver.system.textfile import decode_text
 from recipes._base.arguments import author
 from recipes._base.serialization import Storable, to_value
 from recipes.client.background import call_user_code
 from recipes.client.idempotent_writes import commit_once
+from recipes.client.retry import backoff_seconds
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
-from recipes.config.binding import Binding, is_settings, raw_of
-from recipes.config.document import write_document
+from recipes.client.types import Json
+from recipes.config.binding import Binding, is_settings, raw_of, secret_paths, to_plain
+from recipes.config.document import Path, nest, read_document, write_document
+from recipes.config.editing import assign, assignments, misspelled
 from recipes.config.history import Action, ConfigVersion, encode_entry
-from recipes.config.keys import refusals_prefix
+from recipes.config.keys import reached_prefix, refusals_prefix, schema_key
 from recipes.config.reader import BOM, ConfigReader, Head
-from recipes.config.rollout import Audience, StagedRelease, encode_staged
+from recipes.config.rollout import SAME_TXN, Audience, StagedRelease, encode_staged
+from recipes.config.schema import flag_default, problems
 from recipes.errors import ConfigConflictError, ConfigInvalidError
 
 logger = logging.getLogger(__name__)
@@ -38,6 +44,12 @@ DOCUMENT_BYTES_MAX = 400 * 1024
 
 TREE_FIELDS_MAX = 50
 """A change puts every field and deletes removed fields in a txn of at most 128 operations."""
+
+UPDATE_ATTEMPTS_MAX = 100
+"""An update loses an attempt only when another change commits, so this many concurrent updates all succeed."""
+
+UPDATE_BACKOFF_SECONDS_MAX = 0.25
+"""The longest backoff after a conflict. A competing change takes milliseconds."""
 
 
 class ConfigStore(ConfigReader):
@@ -87,6 +99,101 @@ class ConfigStore(ConfigReader):
         text = await call_user_code(self._text, document)
         return await self._change(Action.PUBLISH, text, 0, why, who, expect_version, timeout)
 
+    async def update(
+        self,
+        changes: Mapping[str, object],
+        *,
+        why: str = "",
+        who: str | None = None,
+        check: bool = True,
+        timeout: float | timedelta | None = None,
+    ) -> int:
+        """Change some fields, keep all others, and return the new version, or the active one if nothing changed.
+
+        The update is retried if another client changes the document concurrently. A canary rollout gets the same change
+        in the same txn. The document is serialized again, which drops comments. If none is stored, it is created.
+
+        Args:
+            changes: The new values by dotted field name, such as ``{"db.pool_size": 8}``.
+            why: The reason to record in the history. Defaults to the names of the fields.
+            who: The author. Defaults to the current user and host.
+            check: Validate the result against the stored schema, if there is one.
+            timeout: Timeout of each request in seconds. Defaults to the client's timeout.
+
+        Raises:
+            ConfigInvalidError: The stored document cannot be parsed, a field is unknown, or the result is invalid.
+            ConfigConflictError: Other clients won 100 attempts in a row.
+            OutcomeUnknownError: The call timed out, and the change may or may not have been stored.
+        """
+        schema = await self._usable_schema(timeout) or {}
+        named = {path: to_plain(value) for path, value in assignments(changes, schema).items()}
+
+        def edit(stored: Json) -> Json:
+            plain = assign(stored, named, partial(flag_default, schema))
+            errors = misspelled(plain, named, schema) or problems(plain, schema, is_yaml=self._format == "yaml")
+            if check and errors:
+                raise ValueError(f"{'; '.join(errors)} (according to {schema_key(self.key)})")
+            return plain
+
+        return await self._update(edit, why or f"set {', '.join(changes)}", who, timeout, secret_paths(schema))
+
+    async def _update(
+        self,
+        edit: Callable[[Json], Json],
+        why: str,
+        who: str | None,
+        timeout: float | timedelta | None,
+        secrets: tuple[Path, ...] = (),
+    ) -> int:
+        """Apply ``edit`` to the active document and the canary rollout with compare-and-swap."""
+        for conflicts in range(UPDATE_ATTEMPTS_MAX):
+            await asyncio.sleep(backoff_seconds(conflicts, most=UPDATE_BACKOFF_SECONDS_MAX))
+            head = await self._read(timeout)
+            document, is_changed = await call_user_code(self._edited, self.key, partial(self._stored, head), edit)
+            entry = self._entry(Action.PUBLISH, document, 0, why, who, head)
+            known = () if head.latest is None else head.latest.secrets  # other versions of the model may have more
+            entry = replace(entry, secrets=tuple(sorted({*entry.secrets, *known, *secrets})))
+            operations = self._writes(document, head)
+            if (staged := head.staged) is not None:
+                parse = partial(read_document, staged.document, self._format or "json")
+                canary, differs = await call_user_code(self._edited, f"the canary rollout of {self.key}", parse, edit)
+                self._raw(canary)
+                base = SAME_TXN if staged.base == head.version else staged.base
+                operations.append(Put(self._staged, encode_staged(replace(staged, document=canary, base=base))))
+                is_changed |= differs
+            if not is_changed:
+                return head.version
+            when = (*self._unchanged(head.version), ModRevision(self._staged) == (staged.version if staged else 0))
+            if (version := await self._commit(entry, head, when, operations, timeout)) is not None:
+                return version
+        raise ConfigConflictError(f"{self.key} was not updated: other clients keep changing it; try again")
+
+    def _stored(self, head: Head) -> Json:
+        """Return the active document as plain data, or None if there is none."""
+        raw = self._raw_of(head)
+        if not raw:
+            return None
+        if self._format is not None:
+            return read_document(decode_text(raw[b""]), self._format)
+        if head.latest is not None and head.latest.version == head.version and self._raw(head.latest.document) == raw:
+            return read_document(head.latest.document, "json")  # unlike the keys, the history has typed values
+        return nest(raw)
+
+    def _edited(self, name: str, parse: Callable[[], Json], edit: Callable[[Json], Json]) -> tuple[str, bool]:
+        """Return the edited document, and whether it differs from the stored one."""
+        format = self._format or "json"
+        try:
+            stored = parse()
+        except ValueError as error:
+            message = f"{name} cannot be parsed ({error}): publish a whole document, or roll back"
+            raise ConfigInvalidError(message, reason=str(error)) from None
+        try:
+            document = write_document(edit(stored), format)
+        except (ValueError, ConfigInvalidError) as error:
+            reason = error.reason if isinstance(error, ConfigInvalidError) else str(error)
+            raise ConfigInvalidError(f"{name} was not updated: {reason}", reason=reason) from None
+        return document, stored is None or document != write_document(stored, format)
+
     async def rollback(
         self,
         version: int,
@@ -124,20 +231,24 @@ class ConfigStore(ConfigReader):
     ) -> int:
         """Make a document the active version."""
         document = document.removeprefix(BOM)
-        raw = self._raw(document)
+        self._raw(document)
         head = await self._read(timeout)
         expected = head.version if expect_version is None else expect_version
         if head.version != expected:
             raise self._conflict(expected)
         entry = self._entry(action, document, source, why, who, head)
-        gone = [item.raw_key for item in head.items if item.raw_key[len(self._head) :] not in raw]
-        operations: list[Operation] = [Put(self._head + key, value) for key, value in raw.items()]
-        operations += [Delete(key) for key in gone]
-        operations.append(Delete(refusals_prefix(self.key), prefix=True))
+        operations = self._writes(document, head)
         version = await self._commit(entry, head, (*self._unchanged(expected), *when), (*operations, *also), timeout)
         if version is None:
             raise self._conflict(expected)
         return version
+
+    def _writes(self, document: str, head: Head) -> list[Operation]:
+        """Return the operations that replace the active document and delete the reports about it."""
+        raw = self._raw(document)
+        operations: list[Operation] = [Put(self._head + key, value) for key, value in raw.items()]
+        operations += [Delete(item.raw_key) for item in head.items if item.raw_key[len(self._head) :] not in raw]
+        return [*operations, Delete(refusals_prefix(self.key), prefix=True)]
 
     async def _commit(
         self,
@@ -217,6 +328,8 @@ class ConfigStore(ConfigReader):
     ) -> int:
         """Start a canary rollout of a document to some instances, replacing any current rollout. Return its version.
 
+        :meth:`reached` lists the instances that apply it.
+
         Args:
             document: The document. A dict, dataclass or pydantic model is serialized in the configuration's format.
             percent: The percentage of instances to target.
@@ -292,7 +405,8 @@ class ConfigStore(ConfigReader):
     ) -> int:
         """Change the canary rollout, provided it has not changed since it was read."""
         seen = 0 if head.staged is None else head.staged.version
-        version = await self._commit(entry, head, [ModRevision(self._staged) == seen], [change], timeout)
+        operations = [change, Delete(reached_prefix(self.key), prefix=True)]
+        version = await self._commit(entry, head, [ModRevision(self._staged) == seen], operations, timeout)
         if version is None:
             raise ConfigConflictError(f"another client changed the canary rollout of {self.key}; read it and try again")
         return version

@@ -1,19 +1,22 @@
-"""Configuration pages: the active version, the change history and canary rollouts."""
+"""Configuration pages: the active version, feature flags, the change history and canary rollouts."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
 from recipes._base.arguments import author
 from recipes.config.document import format_of
 from recipes.config.reports import ConfigRefusal
+from recipes.config.rollout import describe_reach
 from recipes.config.store import ConfigStore
 from recipes.console.confirmation import ask
 from recipes.console.diff import compare
 from recipes.console.formatting import many, readable
 from recipes.console.jsontext import pretty_print
+from recipes.console.pages.flags import read_flags, requested_change
 from recipes.console.pagination import paged
 from recipes.console.request_context import Done, Page, RequestContext, WatchTarget
 from recipes.console.urls import RequestError
@@ -50,6 +53,8 @@ async def show(ctx: RequestContext) -> Page:
         "rejecting": sum(current is not None and one.version == current.version for one in refusals),
         "in_use": await _in_use(store, refusals),
         "lines": None,
+        "flags": await read_flags(store, current),
+        "reach": "" if staged is None else describe_reach(await store.reached()),
     }
     if staged is not None and current is not None:
         details["lines"] = compare(pretty_print(current.document), pretty_print(staged.document))
@@ -119,9 +124,16 @@ async def publish_result(ctx: RequestContext, version: int, done: str) -> Done:
 
 
 async def change(ctx: RequestContext) -> Page | Done:
-    """Promote or abort a canary rollout."""
+    """Change a feature flag, or promote or abort a canary rollout."""
     store = store_of(ctx)
     name = readable(store.key)
+    if ctx.form.text("flag"):
+        field, value = requested_change(ctx.form)
+        if ctx.form.text("flag") not in await read_flags(store, await store.current()):
+            raise RequestError("This feature flag no longer exists.", 404)
+        done = f"{field} to {json.dumps(value).removesuffix('.0')}"
+        version = await store.update({field: value}, why=f"set {done}", who=who(ctx))
+        return await publish_result(ctx, version, f"Set {readable(done)}.")
     if ctx.form.text("do") == "promote":
         question = ask(
             ctx,

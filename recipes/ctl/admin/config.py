@@ -1,8 +1,11 @@
-"""``config``: history, diff, publish, rollback and canary rollouts."""
+"""``config``: get, set, history, diff, publish, rollback and canary rollouts."""
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import TypeVar, cast
 
 from kvserver.errors import Code
@@ -10,10 +13,15 @@ from kvserver.system.bounded_input import InputTooLargeError, read_file, read_st
 from kvserver.system.textfile import decode_text, readable
 from recipes.client.client import Client
 from recipes.client.types import Json
-from recipes.config.document import DocumentFormat, format_of
+from recipes.config.binding import secret_paths
+from recipes.config.document import DocumentFormat, Path, flatten, format_of, nest, read_document, redact
+from recipes.config.editing import describe_changes, field_at, parse_value
 from recipes.config.history import ConfigVersion
 from recipes.config.keys import schema_key
+from recipes.config.reader import BOM
 from recipes.config.reports import ConfigRefusal
+from recipes.config.rollout import describe_reach
+from recipes.config.schema import coerce_scalars, flag_default, rules_at
 from recipes.config.store import DOCUMENT_BYTES_MAX, ConfigStore
 from recipes.ctl.core.application import connected, show
 from recipes.ctl.core.arguments import pairs_of
@@ -22,6 +30,106 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.errors import ClientError, ConfigInvalidError
 
 T = TypeVar("T")
+
+_COMMENT = re.compile(r"(^|\s)#")
+
+
+def get(invocation: Invocation) -> None:
+    """Print the active document, or one field."""
+    _arguments(invocation, 1, 2, "a key, and optionally a field such as db.pool_size")
+    key, *field = invocation.words
+
+    async def read(store: ConfigStore) -> tuple[int, str, Json]:
+        current, schema = await store.current(), await store._usable_schema(None) or {}
+        if current is None:
+            raise LookupError(f"there is no configuration at {_full_key(invocation)}{_namespace_hint(invocation)}")
+        hidden = () if invocation.flags.on("show-secrets") else (*current.secrets, *secret_paths(schema))
+        try:
+            stored = _plain(store, current.document)
+        except ValueError as error:
+            if field or hidden or invocation.printer().name == "json":
+                message = f"{key} cannot be parsed ({error}): 'config get {key} --show-secrets' prints it as stored"
+                raise CommandError(EXIT_ERROR, message) from None
+            return current.version, current.document, None
+        plain = coerce_scalars(stored, schema)
+        shown = redact(plain, hidden)
+        text = current.document if shown == plain else store._shown(current, hidden)
+        if field:
+            path = tuple(field[0].split("."))
+            try:
+                plain, shown = field_at(plain, path), field_at(shown, path)
+            except KeyError:
+                raise LookupError(f"{key} does not set {field[0]}: programs use its default, if it has one") from None
+            text = shown if isinstance(shown, str) else json.dumps(shown, ensure_ascii=False)
+        if shown != plain:
+            invocation.eprint("warning: secrets are redacted, so do not publish this output; see --show-secrets")
+        return current.version, text, shown
+
+    version, text, value = _with_store(invocation, read)
+    if invocation.printer().name == "json":
+        show(invocation, [{"key": key, "version": version, "value": value}], ())
+    else:
+        invocation.line(readable(text.replace("\r\n", "\n").removesuffix("\n"), keep="\n\t"))
+
+
+def set_fields(invocation: Invocation) -> None:
+    """Change some fields and keep the others."""
+    pairs = [word.partition("=") for word in invocation.words[1:]]
+    if not pairs or not all(equals and all(name.split(".")) for name, equals, _ in pairs):
+        raise bad_args("config set takes a key and one or more FIELD=VALUE, such as db.pool_size=8")
+    why, who = _reason(invocation)
+
+    async def change(store: ConfigStore) -> int:
+        before, schema = await store.current(), await store._usable_schema(None) or {}
+
+        def stored(path: Path) -> Json:
+            with suppress(KeyError, ValueError):  # update() reports a document that cannot be parsed
+                return None if before is None else field_at(_plain(store, before.document), path)
+            return None
+
+        changes: dict[str, Json] = {}
+        created: set[str] = set()
+        for name, _, text in pairs:
+            path = tuple(name.split("."))
+            changes[name] = parse_value(text, rules_at(schema, path), stored(path))
+            group = next((path[:end] for end in range(len(path)) if stored(path[:end]) is None), None)
+            if group is not None and flag_default(schema, group) is None:
+                created.add(".".join(group) or store.key)
+        version = await store.update(changes, why=why, who=who, check=not invocation.flags.on("unchecked"))
+        if not schema:
+            invocation.eprint("warning: no application has stored a schema, so the fields were not validated")
+        for name in sorted(created):
+            invocation.eprint(f"warning: {name} was not stored before, so its other fields get their class's defaults")
+        if (
+            before is not None
+            and version != before.version
+            and store._format in ("yaml", "toml")
+            and _COMMENT.search(before.document)
+        ):
+            invocation.eprint(f"warning: comments are not preserved; version {before.version} still has them")
+        return version
+
+    _change(invocation, "updated", change)
+
+
+def _plain(store: ConfigStore, document: str) -> Json:
+    return read_document(document.removeprefix(BOM), store._format or "json")
+
+
+async def _print_changes(invocation: Invocation, store: ConfigStore, old: ConfigVersion | None, document: str) -> None:
+    """Print the fields that a document changes or resets. They go to stderr, because scripts parse stdout."""
+    if old is None:
+        return
+    secrets: tuple[Path, ...] = (*old.secrets, *secret_paths(await store._usable_schema(None) or {}))
+    try:
+        before, after = _plain(store, old.document), _plain(store, document)
+        if store._format is None:  # a tree stores 8 and "8" alike
+            before, after = nest(flatten(before)), nest(flatten(after))
+        lines = describe_changes(before, after, secrets)
+    except ValueError:
+        lines = [f"replaced version {old.version}, which cannot be parsed"]
+    for line in lines:
+        invocation.eprint(readable(line))
 
 
 def history(invocation: Invocation) -> None:
@@ -79,7 +187,11 @@ def publish(invocation: Invocation) -> None:
         raise bad_args(f"--expect={expected}: expected a version, or 0 for none")
 
     async def change(store: ConfigStore) -> int:
-        return await store.publish(document, why=why, who=who, expect_version=None if expected < 0 else expected)
+        old = await store.current()
+        replaced = expected if expected >= 0 else 0 if old is None else old.version
+        version = await store.publish(document, why=why, who=who, expect_version=replaced)
+        await _print_changes(invocation, store, old, document)
+        return version
 
     _change(invocation, "published", change, document)
 
@@ -103,7 +215,10 @@ def stage(invocation: Invocation) -> None:
         raise bad_args(f"--percent={invocation.flags.text('percent')}: must be above 0 and at most 100") from None
 
     async def change(store: ConfigStore) -> int:
-        return await store.stage(document, percent=percent, labels=labels, why=why, who=who)
+        old = await store.current()
+        version = await store.stage(document, percent=percent, labels=labels, why=why, who=who)
+        await _print_changes(invocation, store, old, document)
+        return version
 
     _change(invocation, "staged", change, document)
 
@@ -147,8 +262,14 @@ def _change(
         if not has_schema and not invocation.flags.text("namespace") and await store.current() is None:
             invocation.eprint(f"{store.key} is new{_namespace_hint(invocation)}")
         version = await change(store)
-        # Without a schema, no application reports rejections.
-        return version, await store.wait_refusals(version, seconds=seconds) if has_schema and seconds > 0 else []
+        is_canary = invocation.command.name == "stage"
+        if seconds <= 0 or not (has_schema or is_canary):  # without a schema, no application reports rejections
+            return version, []
+        refusals = await store.wait_refusals(version, seconds=seconds)
+        if is_canary and not refusals:
+            reached = await store.reached()
+            invocation.eprint(("" if reached else "warning: ") + readable(describe_reach(reached)))
+        return version, refusals
 
     version, refusals = _with_store(invocation, work)
     _done(invocation, done, version)

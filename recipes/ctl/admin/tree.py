@@ -18,7 +18,9 @@ _WAIT = Flag("wait", 1_000_000_000, "how long to wait for instances to reject th
 _CONFIG_LONG = """Every change is recorded with its author, time and reason. A version is the revision at
 which a document was written; 'config history' lists the versions.
 
-$ kvctl config publish config/app settings.json --why "more load"
+$ kvctl config set config/app db.pool_size=8 --why "more load"
+$ kvctl config get config/app db.pool_size
+$ kvctl config publish config/app settings.json
 $ kvctl config diff config/app 128
 $ kvctl config rollback config/app 128 --why "it was the network"
 
@@ -275,6 +277,18 @@ def _config() -> Command:
         long=_CONFIG_LONG,
         group=RECIPES,
         children=(
+            Command(
+                "get <key> [field]",
+                "Prints the active document, or one field",
+                "recipes.ctl.admin.config:get",
+                flags=(Flag("show-secrets", False, "print secrets instead of redacting them"),),
+            ),
+            Command(
+                "set <key> <field=value>...",
+                "Changes some fields and keeps the others",
+                "recipes.ctl.admin.config:set_fields",
+                flags=(_WHY, _WHO, _UNCHECKED, _WAIT),
+            ),
             Command(
                 "history <key>",
                 "Lists the versions of a configuration, newest first",

@@ -195,6 +195,28 @@ class HotConfig(Reloader[Model], Generic[Model]):
         """
         return run(self._inner.publish(value, why=why, who=who, expect_version=expect_version, timeout=timeout))
 
+    def update(
+        self, changes: Mapping[str, object] | None = None, /, *, why: str = "", who: str | None = None, **fields: object
+    ) -> int:
+        """Change some fields, keep all others, and return the new version, or the active one if nothing changed.
+
+        The stored document is edited, not this instance's copy, and the update is retried if another client changes it
+        concurrently. A canary rollout gets the same change. Comments are dropped. If no document is stored, the default
+        is edited. ``current`` changes shortly after the call returns.
+
+        Args:
+            changes: New values by dotted name, such as ``{"db.pool_size": 8}``.
+            why: The reason to record in the history. Defaults to the names of the fields.
+            who: The author. Defaults to the current user and host.
+            fields: New values by name. A dict for a nested model or a flag changes only the fields that it names.
+
+        Raises:
+            ConfigInvalidError: The stored document cannot be parsed, a field is unknown, or the result is invalid.
+            ConfigConflictError: Other clients won 100 attempts in a row.
+            OutcomeUnknownError: The call timed out, and the change may or may not have been stored.
+        """
+        return run(self._inner.update(changes, why=why, who=who, **fields))
+
     def stage(
         self,
         value: Model,
@@ -207,7 +229,8 @@ class HotConfig(Reloader[Model], Generic[Model]):
     ) -> int:
         """Validate a configuration, start a canary rollout to some instances, and return its version.
 
-        Continue with ``store.widen()``, ``store.promote()`` or ``store.abort()``.
+        Continue with ``store.widen()``, ``store.promote()`` or ``store.abort()``. After a second, an open
+        configuration logs how many instances the rollout reached, with a warning if none; see ``store.reached()``.
 
         Args:
             value: The configuration.

@@ -64,6 +64,34 @@ class ConfigStore(ConfigReader):
         """
         return run(self._inner.publish(document, why=why, who=who, expect_version=expect_version, timeout=timeout))
 
+    def update(
+        self,
+        changes: Mapping[str, object],
+        *,
+        why: str = "",
+        who: str | None = None,
+        check: bool = True,
+        timeout: float | timedelta | None = None,
+    ) -> int:
+        """Change some fields, keep all others, and return the new version, or the active one if nothing changed.
+
+        The update is retried if another client changes the document concurrently. A canary rollout gets the same change
+        in the same txn. The document is serialized again, which drops comments. If none is stored, it is created.
+
+        Args:
+            changes: The new values by dotted field name, such as ``{"db.pool_size": 8}``.
+            why: The reason to record in the history. Defaults to the names of the fields.
+            who: The author. Defaults to the current user and host.
+            check: Validate the result against the stored schema, if there is one.
+            timeout: Timeout of each request in seconds. Defaults to the client's timeout.
+
+        Raises:
+            ConfigInvalidError: The stored document cannot be parsed, a field is unknown, or the result is invalid.
+            ConfigConflictError: Other clients won 100 attempts in a row.
+            OutcomeUnknownError: The call timed out, and the change may or may not have been stored.
+        """
+        return run(self._inner.update(changes, why=why, who=who, check=check, timeout=timeout))
+
     def rollback(
         self,
         version: int,
@@ -100,6 +128,8 @@ class ConfigStore(ConfigReader):
         timeout: float | timedelta | None = None,
     ) -> int:
         """Start a canary rollout of a document to some instances, replacing any current rollout. Return its version.
+
+        :meth:`reached` lists the instances that apply it.
 
         Args:
             document: The document. A dict, dataclass or pydantic model is serialized in the configuration's format.

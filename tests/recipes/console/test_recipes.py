@@ -8,6 +8,7 @@ import re
 import sys
 import time
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
 from urllib.parse import quote
@@ -19,6 +20,7 @@ from recipes import (
     ConfigStore,
     Cron,
     Election,
+    Flag,
     HotConfig,
     Lock,
     Once,
@@ -351,6 +353,37 @@ async def test_topics_work_timetables_and_partitions(kv: Client, look: Open) -> 
         assert "0, 1, 2, 3" in await look("/partitions", group="shards")
         for partition in mine:
             await partition.release()
+
+
+BETA = Flag(percent=5, allow=["qa"])
+
+
+@dataclass
+class Flags:
+    size: int = 1
+    beta: Flag = BETA
+    more: dict[str, Flag] = field(default_factory=dict)
+
+
+async def test_a_flag_has_a_switch_and_a_percentage(
+    kv: Client, ann: Person, look: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recipes.console.pages.configurations.REFUSAL_SECONDS", 0.001)
+    await kv.put("app", '{"more": {"<b>": {}}}')
+    async with HotConfig(kv, "app", model=Flags) as config:
+        await eventually(config.store.schema)
+        assert "beta Off % Set 1 allowed more.<b> Off" in await look("/configurations", key="app")
+        switch, percentage, *_ = ann.forms("/configurations")
+        await config.update(size=2)
+        await ann.send(switch)
+        assert 'aria-checked="true"' in ann.body
+        await ann.send(percentage, percent="12.5")
+        await config.wait_for(lambda now: now.beta.percent == 12.5, timeout=SECONDS)
+        assert (config.current.size, config.current.beta) == (2, Flag(True, 12.5, ["qa"]))
+        await ann.send(percentage, percent="101")
+        assert "from 0 to 100" in ann.text
+        await ann.send(switch, flag="size")
+        assert ann.status == 404
 
 
 async def test_a_configuration_is_published_staged_and_put_back(kv: Client, ann: Person, look: Open) -> None:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import io
 import json
+import re
 
 import pydantic
 import pytest
 
-from recipes import Client, ConfigStore, HotConfig
+from recipes import Client, ConfigStore, Flag, HotConfig
 from recipes.ctl.cli import main
 from tests.recipes.conftest import Connect
 from tests.recipes.ctl.test_admin import SECONDS, Kvctl, kvctl
@@ -154,3 +155,46 @@ async def test_history_without_the_namespace_says_what_is_missing(kv: Client, en
     listed, told = await both_outputs("config", "history", "c", "--endpoints", endpoint, "--namespace", namespace)
     assert "publish" in listed
     assert not told
+
+
+class Shop(pydantic.BaseModel):
+    release: str = ""
+    ports: list[int] = []
+    token: pydantic.SecretStr | None = None
+    beta: Flag = Flag(allow=["qa"])
+
+
+async def test_fields_are_set_and_read(kv: Client, endpoint: str, namespace: str, kvctl: Kvctl) -> None:
+    options = ["--endpoints", endpoint, "--namespace", namespace, "--wait=0s"]
+    assert "no configuration" in await kvctl("config", "get", "c.yaml", code=1)
+    await kv.put("c.yaml", "token: s3cret  # rotate\nports: [1, 2]\n")
+    async with HotConfig(kv, "c.yaml", model=Shop) as config:
+        await schema_of(kv, "c.yaml")
+        _, err = await both_outputs("config", "set", "c.yaml", "release=1.10", "ports.1=3", "beta.percent=5", *options)
+        assert err.startswith("warning: comments are not preserved")
+        now = await config.wait_for(lambda shop: shop.release == "1.10", timeout=SECONDS)
+    assert now == Shop(release="1.10", ports=[1, 3], token=pydantic.SecretStr("s3cret"), beta=Flag(False, 5, ["qa"]))
+    assert "at most 100" in await kvctl("config", "set", "c.yaml", "beta.percent=101", code=1)
+    assert "did you mean 'release'" in await kvctl("config", "set", "c.yaml", "relaese=2", code=1)
+    assert await kvctl("config", "get", "c.yaml", "ports") == "[1, 3]\n"
+    assert "does not set" in await kvctl("config", "get", "c.yaml", "ports.2", code=1)
+    assert await kvctl("config", "get", "c.yaml", "token", "--show-secrets") == "s3cret\n"
+    for command in (["get"], ["get", "-w", "json"], ["history", "-w", "json"]):
+        shown = await kvctl("config", *command, "c.yaml")
+        assert ("<secret>" in shown, "s3cret" in shown) == (True, False)
+
+
+async def test_publish_lists_its_changes_and_stage_its_reach(kv: Client, endpoint: str, namespace: str) -> None:
+    options = ["--endpoints", endpoint, "--namespace", namespace, "--wait=1ms"]
+    await kv.put("c", '{"release": "1", "ports": [1], "token": "s3cret"}')
+    async with HotConfig(kv, "c", model=Shop):
+        await schema_of(kv, "c")
+    out, err = await both_outputs("config", "publish", "c", *options, stdin='{"release": "2", "token": "other"}')
+    assert re.fullmatch(r"c: published, version \d+\n", out)
+    assert err.splitlines() == [
+        'changed release: "1" -> "2"',
+        'changed token: "<secret>" -> "<secret, changed>"',
+        "reset ports to its default: was [1]",
+    ]
+    _, err = await both_outputs("config", "stage", "c", "--percent=10", *options, stdin="{}")
+    assert "warning: no running instance" in err

@@ -1,0 +1,151 @@
+"""Per-user feature flags: a field type for settings models, evaluated in memory.
+
+The bucketing hash and the default salt are a compatibility contract. Changing either reshuffles every running rollout.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+from collections.abc import Collection
+from hashlib import blake2s
+from typing import TypeVar, cast
+from uuid import UUID
+
+import pydantic
+from pydantic_core import CoreSchema, core_schema
+
+from recipes.config.schema import FLAG_MARK
+
+T = TypeVar("T")
+
+_ID_TYPES = (str, int, UUID)
+_ABOVE_ALL_DIGESTS = b"\xff" * 33
+
+
+class _Fields(pydantic.BaseModel, title="Flag", json_schema_extra={FLAG_MARK: True}):
+    """A per-user feature flag."""
+
+    enabled: bool = False
+    percent: float = pydantic.Field(default=100.0, ge=0, le=100)
+    allow: tuple[str | int | UUID, ...] = ()
+    deny: tuple[str | int | UUID, ...] = ()
+    salt: str = ""
+
+
+@dataclasses.dataclass(frozen=True)
+class Flag:
+    """A feature flag that is on for some users. Use it as a field of a settings model.
+
+    A user's hash is the first 8 bytes of the BLAKE2s-256 of ``SALT:ID`` in UTF-8, as a big-endian integer. The flag is
+    on if it is below ``round(percent * 100) * 2**64 // 10_000``, so raising the percentage only adds users.
+    ``bool(flag)`` is true only if the flag is on for everyone.
+
+    Attributes:
+        enabled: The kill switch. If false, the flag is off for everyone, including ``allow``.
+        percent: The percentage of users, from 0 to 100.
+        allow: IDs for which the flag is on regardless of ``percent``.
+        deny: IDs for which the flag is off. Takes precedence over ``allow``.
+        salt: Makes flags independent. Defaults to the field's name; in a ``HotConfig``, to its dotted path. Set it to
+            keep the same users when renaming a field, or to give two flags the same users.
+
+    >>> flag = Flag(enabled=True, percent=10, allow=["qa"], salt="new_checkout")
+    >>> flag.enabled_for("qa"), flag.enabled_for(1)
+    (True, False)
+    """
+
+    enabled: bool = False
+    percent: float = 100.0
+    allow: Collection[str | int | UUID] = ()
+    deny: Collection[str | int | UUID] = ()
+    salt: str = ""
+
+    def __post_init__(self) -> None:
+        valid = _Fields.model_validate(vars(self))
+        allow, deny = tuple(map(str, valid.allow)), tuple(map(str, valid.deny))
+        vars(self).update(vars(valid), allow=allow, deny=deny)
+        # Derived state is kept out of the fields, so it is neither stored nor compared.
+        self._overrides: dict[str, bool]
+        self._limit: bytes
+        self._path: str
+        limit = round(valid.percent * 100) * 2**64 // 10_000
+        vars(self).update(
+            _overrides=dict.fromkeys(allow, True) | dict.fromkeys(deny, False),
+            _limit=limit.to_bytes(8) if limit < 2**64 else _ABOVE_ALL_DIGESTS,
+            _path="",
+        )
+
+    def enabled_for(self, user_id: str | int | UUID | None) -> bool:
+        """Return whether the flag is on for a user. IDs are compared as strings, so 7 and "7" are the same user.
+
+        Args:
+            user_id: A stable ID. None, for an anonymous user, is included only at 100 percent.
+
+        Raises:
+            TypeError: The ID has another type, whose string form might differ between processes.
+        """
+        # A hot path, covered by tests/bench/flags.py.
+        if not isinstance(user_id, _ID_TYPES):
+            if user_id is None:
+                return self.enabled and self._limit == _ABOVE_ALL_DIGESTS
+            raise TypeError(f"a user ID must be a str, an int or a UUID, not {type(user_id).__name__}")
+        if not self.enabled:
+            return False
+        name = str(user_id)
+        if name in self._overrides:
+            return self._overrides[name]
+        return blake2s(f"{self.salt or self._path}:{name}".encode("utf-8", "surrogatepass")).digest() < self._limit
+
+    def __bool__(self) -> bool:
+        return self.enabled_for(None) and not self.deny
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        vars(self)["_path"] = name  # defaults are not validated
+
+    @classmethod
+    def _from_fields(cls, fields: object) -> Flag:
+        return cls(**vars(_Fields.model_validate(fields)))
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source: object, handler: pydantic.GetCoreSchemaHandler) -> CoreSchema:
+        def validate(value: object, info: core_schema.ValidationInfo) -> Flag:
+            flag = value if isinstance(value, Flag) else cls._from_fields(value)
+            return with_flag_paths(flag, info.field_name or "")
+
+        return core_schema.with_info_plain_validator_function(validate, serialization=core_schema.any_schema())
+
+    @classmethod
+    def __get_pydantic_json_schema__(cls, schema: CoreSchema, handler: object) -> dict[str, object]:
+        return _Fields.model_json_schema()
+
+
+def with_flag_paths(value: T, path: str = "") -> T:
+    """Return a model in which each flag knows its dotted path. Parts with flags are copied, as defaults are shared."""
+    if isinstance(value, Flag):
+        named = copy.copy(value)
+        vars(named)["_path"] = path
+        return named
+    parts: dict[object, object]
+    if isinstance(value, dict):
+        parts = value
+    elif type(value) in (list, tuple):
+        parts = dict(enumerate(cast("Collection[object]", value)))
+    elif isinstance(value, pydantic.BaseModel):
+        parts = dict(iter(value))
+    elif dataclasses.is_dataclass(type(value)):
+        parts = {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}  # type: ignore[arg-type]
+    else:
+        return value
+    prefix = f"{path}." if path else ""
+    changed = {name: new for name, old in parts.items() if (new := with_flag_paths(old, f"{prefix}{name}")) is not old}
+    if not changed:
+        return value
+    if isinstance(value, list | tuple):
+        return cast(T, type(value)((parts | changed).values()))
+    result = copy.copy(value)
+    for name, new in changed.items():
+        if isinstance(result, dict):
+            result[name] = new
+        else:
+            object.__setattr__(result, str(name), new)  # the model may be frozen
+    return result

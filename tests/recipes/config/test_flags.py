@@ -1,0 +1,99 @@
+"""Feature flags: bucketing, salts and validation."""
+
+from __future__ import annotations
+
+import pickle
+from dataclasses import dataclass, field
+from uuid import UUID
+
+import pydantic
+import pytest
+
+from recipes import Client, ConfigInvalidError, Flag, HotConfig
+from recipes.config.binding import Binding, raw_of
+from recipes.config.document import DocumentFormat
+
+TENTH = Flag(enabled=True, percent=10)
+
+
+class Group(pydantic.BaseModel, frozen=True):
+    a: Flag = TENTH
+
+
+class Model(pydantic.BaseModel):
+    a: Flag = TENTH
+    b: Flag = TENTH
+    group: Group = Group()
+    named: dict[str, Flag] = {"x": TENTH}
+
+
+@dataclass(frozen=True, slots=True)
+class Data:
+    a: Flag = TENTH
+    b: Flag = TENTH
+    group: Group = field(default_factory=Group)
+    named: dict[str, Flag] = field(default_factory=lambda: {"x": TENTH})
+
+
+def users(flag: Flag, count: int = 300) -> set[int]:
+    return set(filter(flag.enabled_for, range(count)))
+
+
+def test_the_hash_is_pinned() -> None:
+    assert users(Flag(True, 10, salt="a"), 60) == {7, 14, 17, 18, 34, 36}
+    assert [Flag(True, percent, salt="a").enabled_for("zoë") for percent in (55.3, 55.31)] == [False, True]
+
+
+def test_flags_select_their_share_independently() -> None:
+    settings = Binding("c", Model, "json").read({b"": b"{}"})
+    a, b = users(settings.a, 100_000), users(settings.b, 100_000)
+    assert len(a) == 10_079
+    assert 9_000 <= len(b) <= 11_000
+    assert 900 <= len(a & b) <= 1_100
+
+
+def test_raising_the_percentage_only_adds_users() -> None:
+    selected = [users(Flag(True, percent, salt="a")) for percent in (0, 5, 10.5, 50, 100)]
+    assert selected[0] == set()
+    assert selected[0] < selected[1] < selected[2] < selected[3] < selected[4] == set(range(300))
+
+
+def test_the_switch_beats_deny_which_beats_allow() -> None:
+    flag = Flag(True, 0, allow=[1, "2", UUID(int=3)], deny=["2"])
+    assert [flag.enabled_for(one) for one in ("1", 2, UUID(int=3), 4, None)] == [True, False, True, False, False]
+    assert not Flag(False, 100, allow=[1]).enabled_for(1)
+    assert [bool(one) for one in (Flag(), TENTH, Flag(True, deny=[1]), Flag(True))] == [False, False, False, True]
+    with pytest.raises(TypeError, match="not object"):
+        flag.enabled_for(object())  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("model", [Model, Data])
+@pytest.mark.parametrize("format", ["json", "yaml", "toml", None])
+def test_the_salt_is_the_path_however_a_flag_is_loaded(model: type[Model], format: DocumentFormat | None) -> None:
+    binding = Binding("c", model, format)
+    stored = binding.read(raw_of(binding.write(model()), format))
+    default = HotConfig(Client("127.0.0.1:2379"), "c", model=model, default=model())._default
+    for settings in (stored, default, pickle.loads(pickle.dumps(stored))):
+        assert settings == model()
+        assert settings is not None
+        flags = {"a": settings.a, "b": settings.b, "group.a": settings.group.a, "named.x": settings.named["x"]}
+        for path, flag in flags.items():
+            assert users(flag) == users(Flag(True, 10, salt=path))
+
+
+def test_outside_a_configuration_the_salt_is_the_fields_name() -> None:
+    class Own(pydantic.BaseModel):
+        a: Flag = Flag(True, 10)
+        b: Flag
+        renamed: Flag = Flag(True, 10, salt="a")
+
+    own = Own(b=TENTH)
+    assert users(own.a) == users(own.renamed) == users(Flag(True, 10, salt="a"))
+    assert users(own.b) == users(Flag(True, 10, salt="b"))
+    assert Own.model_validate_json(own.model_dump_json()) == own
+
+
+@pytest.mark.parametrize("fields", ['{"percent": 101}', '{"percent": NaN}', '{"allow": "ada"}', "true"])
+def test_an_invalid_flag_is_rejected_with_its_path(fields: str) -> None:
+    with pytest.raises(ConfigInvalidError, match=r"group\.a"):
+        Binding("c", Model, "json").read({b"": f'{{"group": {{"a": {fields}}}}}'.encode()})
