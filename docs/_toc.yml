@@ -23,6 +23,7 @@ subtrees:
               - file: how-to/use-with-gunicorn
               - file: how-to/call-a-service
               - file: how-to/test-your-code
+              - file: how-to/trace-and-monitor-services
               - file: how-to/work-through-a-queue
               - file: how-to/hand-off-work
               - file: how-to/fence-a-database-write

@@ -11,15 +11,23 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from recipes._base.arguments import duration, whole_number
 from recipes._base.callables import DRAINED
+from recipes._core.telemetry import Attempt
 from recipes.errors import SessionLostError
 
 logger = logging.getLogger("recipes._parts.handling")
 
-J = TypeVar("J", bound=AbstractAsyncContextManager[Any])
+
+class Handled(AbstractAsyncContextManager[Any], Protocol):
+    """A job, a delivery or a cron run: leaving its context settles it."""
+
+    _attempt: Attempt
+
+
+J = TypeVar("J", bound=Handled)
 
 
 class Stoppable:
@@ -106,22 +114,25 @@ async def handle(
 
 
 async def handle_one(job: J, handler: Callable[[J], Awaitable[None]]) -> None:
-    """Run a handler inside its job's context, and log any failure."""
-    name = ""
-    try:
-        async with job:
-            try:
-                await handler(job)
-            except Exception:
-                name = repr(job)  # afterwards it is no longer held
-                raise
-    except SessionLostError as error:
-        logger.warning("%s", error)
-    except Exception:
-        logger.exception("%s failed", name or repr(job))
+    """Run a handler inside its job's context, and log any failure while the attempt's span is still current."""
+    name, attempt = "", job._attempt
+    with attempt.begin():
+        try:
+            async with job:
+                try:
+                    await handler(job)
+                except Exception:
+                    name = repr(job)  # afterwards it is no longer held
+                    raise
+        except SessionLostError as error:
+            attempt.failed(error)
+            logger.warning("%s", error, extra=attempt.fields)
+        except Exception as error:
+            attempt.failed(error)
+            logger.exception("%s failed", name or repr(job), extra=attempt.fields)
 
 
-async def drain_jobs(running: Mapping[asyncio.Task[None], object], seconds: float) -> None:
+async def drain_jobs(running: Mapping[asyncio.Task[None], Handled], seconds: float) -> None:
     """Wait for running jobs, then cancel the remaining ones and wait for them to finish.
 
     A handler on a thread cannot be cancelled, so its outcome settles the job, however late.
@@ -134,7 +145,9 @@ async def drain_jobs(running: Mapping[asyncio.Task[None], object], seconds: floa
     finally:
         late = {task for task in running if not task.done()}
         for task in late:
-            logger.warning("cancelling %r: the drain timeout expired", running[task])
+            logger.warning(
+                "cancelling %r: the drain timeout expired", running[task], extra=running[task]._attempt.fields
+            )
             task.cancel(DRAINED)
         while left := {task for task in late if not task.done()}:
             await asyncio.wait(left)

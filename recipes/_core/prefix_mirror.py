@@ -21,6 +21,7 @@ from dataclasses import dataclass
 
 from kvserver.proto import kv_pb2
 from kvserver.proto.conventions import prefix_end
+from recipes._base.instruments import forget_view, report_staleness
 from recipes._base.lifecycle import start_detached
 from recipes._core.file_cache import Snapshot, State
 from recipes.client.client import Client
@@ -75,6 +76,7 @@ class Mirror(WatchSink):
         on_failed: Called when the mirror stops because the server rejected a request.
         single: Mirror one key, not a prefix.
         resumes: Whether to resume watching in a forked child.
+        reported_as: The view's kind and name in the staleness metric. Defaults to not reporting it.
     """
 
     def __init__(
@@ -86,6 +88,7 @@ class Mirror(WatchSink):
         on_failed: Callable[[ClientError], None] | None = None,
         single: bool = False,
         resumes: bool = True,
+        reported_as: tuple[str, str] | None = None,
     ) -> None:
         self._client = client
         self._key = client.namespace + key
@@ -104,6 +107,7 @@ class Mirror(WatchSink):
         self.revision = 0
         self.relists = 0
         self._resumes = resumes
+        self._reported_as = reported_as
         register_after_fork(self)
 
     def after_fork(self) -> None:
@@ -129,10 +133,14 @@ class Mirror(WatchSink):
     @property
     def stale_seconds(self) -> float:
         """Seconds since the mirror lost contact with the cluster; 0 while connected."""
-        if self._stale_since is None:
-            return 0.0
-        self.wake()
-        return now() - self._stale_since
+        if self._stale_since is not None:
+            self.wake()
+        return self._staleness()
+
+    def _staleness(self) -> float:
+        """Like :attr:`stale_seconds`, without side effects; safe on any thread."""
+        since = self._stale_since
+        return 0.0 if since is None else now() - since
 
     def check_started(self) -> None:
         """Reject reads before the first listing, because an unknown state is not an empty state.
@@ -173,10 +181,13 @@ class Mirror(WatchSink):
         else:
             self._started = True
             self.apply_listing(state, revision, first=True)
+        if self._reported_as is not None:
+            report_staleness(self, *self._reported_as, Mirror._staleness)
 
     async def close(self) -> None:
         """Stop watching. The state remains readable."""
         self._closed = True
+        forget_view(self)
         if self._subscription is not None:
             self._subscription.close()
         tasks = {task for task in (self._relisting, self._rechecking) if task is not None}

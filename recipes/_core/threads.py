@@ -20,6 +20,7 @@ from typing import TypeVar
 
 from recipes._base.callables import ABANDONED, DRAINED, called_by, perform_blocking
 from recipes._core.owner import this_thread
+from recipes._core.telemetry import in_current_trace
 from recipes.client.forking import after_fork_in_child
 
 logger = logging.getLogger("recipes.sync.bridge")
@@ -116,7 +117,7 @@ async def call_on_thread(function: Callable[..., T], *args: object) -> T:
 
 
 def run_on_thread(function: Callable[[], bool], ended: Callable[[], None]) -> None:
-    """Call a function on a dedicated thread, in an empty context.
+    """Call a function on a dedicated thread, in a context that has only the caller's trace.
 
     Args:
         function: Returns whether it succeeded. Must not raise.
@@ -127,7 +128,7 @@ def run_on_thread(function: Callable[[], bool], ended: Callable[[], None]) -> No
     except KeyError:
         inbox = SimpleQueue()
         threading.Thread(target=_serve, args=(inbox,), name="recipes-work", daemon=True).start()
-    inbox.put((function, ended))
+    inbox.put((in_current_trace(function), ended))
 
 
 def _serve(inbox: _Inbox) -> None:

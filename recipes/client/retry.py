@@ -31,10 +31,11 @@ import asyncio
 import logging
 import math
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import TypeVar
 
+from recipes._base.instruments import instruments
 from recipes.client.lease_clock import now
 from recipes.errors import ClientError, is_outage, is_transient
 
@@ -74,9 +75,21 @@ class Retry:
         seconds: How long to keep retrying; no limit by default.
         stop: Cuts the backoff short when set. The loop has to check it too.
         max_backoff: The longest backoff in seconds.
+        extra: The fields of the log records, such as the queue's name.
     """
 
-    __slots__ = ("_deadline", "_failures", "_level", "_logger", "_max_backoff", "_on", "_stop", "_warned", "_what")
+    __slots__ = (
+        "_deadline",
+        "_extra",
+        "_failures",
+        "_level",
+        "_logger",
+        "_max_backoff",
+        "_on",
+        "_stop",
+        "_warned",
+        "_what",
+    )
 
     def __init__(
         self,
@@ -88,6 +101,7 @@ class Retry:
         seconds: float | None = None,
         stop: asyncio.Event | None = None,
         max_backoff: float = BACKOFF_SECONDS_MAX,
+        extra: Mapping[str, object] | None = None,
     ) -> None:
         self._logger = logger
         self._what = what
@@ -96,6 +110,7 @@ class Retry:
         self._deadline = math.inf if seconds is None else now() + seconds
         self._stop = stop
         self._max_backoff = max_backoff
+        self._extra = extra
         self._failures = 0
         self._warned = False
 
@@ -128,6 +143,8 @@ class Retry:
         """Count a failure of any kind, log its error if there is one, and sleep; never beyond the deadline."""
         if error is not None:
             self._log(error)
+            if (metrics := instruments()) is not None:
+                metrics.client_retries.add(1, {"error.type": type(error).__qualname__})
         self._failures += 1
         seconds = max(0.0, min(backoff_seconds(self._failures, most=self._max_backoff), self.remaining))
         if self._stop is None:
@@ -147,4 +164,4 @@ class Retry:
         if level > logging.INFO and self._warned:
             level = logging.INFO
         self._warned |= level > logging.INFO
-        self._logger.log(level, "%s: %s; retrying", self._what, error)
+        self._logger.log(level, "%s: %s; retrying", self._what, error, extra=self._extra)

@@ -18,7 +18,7 @@ import asyncio
 import logging
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Self
 
@@ -26,6 +26,7 @@ from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from recipes._base.arguments import check_client, duration, whole_seconds
 from recipes._base.callables import call_listener, check_function
+from recipes._base.instruments import instruments
 from recipes._base.lifecycle import Openable, any_thread
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
@@ -52,6 +53,9 @@ TTL_SECONDS_MIN = 2
 
 TTL_SECONDS_MAX = 9_000_000_000
 """The longest TTL that servers grant."""
+
+CLOSED = "it was closed"
+"""Why a session ended, if it ended on purpose."""
 
 ATTEMPT_SECONDS_MIN = 0.05
 """The minimum timeout of an attempt, so that one started as its session expires fails for that reason."""
@@ -320,7 +324,7 @@ class Session(Openable):
         self._keeper = None
         hub = self._hub()
         hub.remove(keeper)
-        ended = clock.lose("it was closed")
+        ended = clock.lose(CLOSED)
         self._changed(SessionState.LOST)
         if ended:
             await closing(self.client, revoke_quietly(self.client._core.channel, self._lease_id, self.ttl))
@@ -347,6 +351,8 @@ class Session(Openable):
         if state is SessionState.LOST:
             unnamed_leases.discard(self._lease_id)
             self.lost.set()
+            if self._clock is not None and self._clock.reason != CLOSED and (metrics := instruments()) is not None:
+                metrics.lost_sessions.add(1)
         for listener in list(self._listeners):
             call_listener(f"session {self._lease_id:x}: a listener", listener, state)
 
@@ -381,6 +387,7 @@ class Attempts(Retry):
         what: The subject of log messages; defaults to the session.
         on: Selects the errors to retry.
         seconds: How long to keep retrying; defaults to the life of the session.
+        extra: The fields of log records.
     """
 
     __slots__ = ("_session",)
@@ -392,8 +399,9 @@ class Attempts(Retry):
         *,
         on: Callable[[BaseException], bool] = is_transient,
         seconds: float | None = None,
+        extra: Mapping[str, object] | None = None,
     ) -> None:
-        super().__init__(logger, session if what is None else what, on=on, seconds=seconds)
+        super().__init__(logger, session if what is None else what, on=on, seconds=seconds, extra=extra)
         self._session = session
 
     @property

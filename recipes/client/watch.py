@@ -30,6 +30,7 @@ from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.wire.errors import GrpcError
 from recipes._base.error_classification import needs_new_token
+from recipes._base.instruments import instruments
 from recipes._base.lifecycle import start_detached
 from recipes.client.forking import keep, notice_fork, register_after_fork
 from recipes.client.retry import backoff_seconds
@@ -85,7 +86,7 @@ class WatchSink:
         """Events of whole revisions, in order."""
 
     def on_interrupted(self) -> None:
-        """The stream broke; the watch will resume without a gap."""
+        """The stream broke or could not be opened; the watch will resume or start without a gap. May repeat."""
 
     def on_resumed(self) -> None:
         """The watch resumed."""
@@ -301,7 +302,7 @@ class WatchHub:
                     stream = await self._channel.stream(_WATCH)
                 except UnavailableError as error:
                     logger.warning("watch: %s", error.message)
-                    self._was_interrupted = True
+                    self._interrupt()
                     continue
                 except ClientError as error:
                     self._fail_all(error)
@@ -369,12 +370,17 @@ class WatchHub:
 
     def _lost(self, stream: ClientStream) -> None:
         self._stream = None
-        self._was_interrupted = True
         stream.cancel()
         self._forget_ids()
+        self._interrupt()
+
+    def _interrupt(self) -> None:
+        """Notify the watches that were running, and those that the outage keeps from starting."""
+        self._was_interrupted = True
+        instruments()  # creates the staleness gauge, if metrics were configured after the views were opened
         for subscription in list(self._subscriptions):
             subscription.watch_id = 0
-            if subscription.created:
+            if subscription.created or not subscription._started:
                 subscription.created = False
                 subscription.sink.on_interrupted()
 

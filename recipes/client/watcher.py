@@ -73,6 +73,7 @@ class _Queue(WatchSink):
 
     def on_started(self, revision: int) -> None:
         self.started_at = revision
+        self.interrupted = False
         self.condition.notify_all()
 
     def on_events(self, events: Sequence[kv_pb2.Event]) -> None:

@@ -124,6 +124,7 @@ class Reloader(Openable, Generic[Model]):
             on_change=self._on_document_change,
             on_failed=self._on_mirror_failed,
             single=format is not None,
+            reported_as=("config", key),
         )
         self._release = Mirror(
             client, staged, on_change=self._on_rollout_change, on_failed=self._on_mirror_failed, single=True

@@ -107,7 +107,9 @@ class Discovery(Openable):
         self._lock = threading.RLock()
         self._listeners: list[Listener] = []
         self._condition = Condition()
-        self._mirror = Mirror(client, prefix, on_change=self._changed, on_failed=self._failed)
+        self._mirror = Mirror(
+            client, prefix, on_change=self._changed, on_failed=self._failed, reported_as=("discovery", service)
+        )
         register_after_fork(self)
 
     def after_fork(self) -> None:

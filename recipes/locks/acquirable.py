@@ -7,6 +7,7 @@ ownership, timeouts, reentrancy, and cancelling the ``async with`` body on loss.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
 from types import TracebackType
@@ -16,6 +17,7 @@ from weakref import WeakSet
 from recipes._base.arguments import TimeLimit, check_timeout, default_owner
 from recipes._base.lifecycle import any_thread, start_detached
 from recipes._core.owner import current_caller, is_running
+from recipes._core.telemetry import LockWait
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
 from recipes.client.key_ranges import to_text
@@ -79,6 +81,9 @@ class Acquirable(Generic[H]):
     _WAITED_FOR = "it is held by {}"
     _SHAREABLE = True
     _TAKES_SPARE_LEASES = True
+
+    _traced_as: tuple[str, str] | None = None
+    """The kind and the name in telemetry. None for an election's candidate, who may wait forever by design."""
 
     def __init__(
         self,
@@ -186,6 +191,10 @@ class Acquirable(Generic[H]):
         if (again := self._enter_again(who)) is not None:
             return again
         acquisition = Acquisition(self._client, self._shared, self._ttl, waits=True)
+        with nullcontext() if self._traced_as is None else LockWait(*self._traced_as):
+            return await self._wait(who, acquisition, timeout)
+
+    async def _wait(self, who: object, acquisition: Acquisition, timeout: float | None) -> H | None:
         try:
             if timeout is None:
                 return await self._acquire(who, acquisition, None)

@@ -38,6 +38,7 @@ from recipes._core.leased_key import LeasedKey, WakeSink
 from recipes._core.wait_until import POLL_SECONDS
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
+from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.lease_clock import SessionState, now
 from recipes.client.retry import is_outage, is_transient
 from recipes.client.session import Attempts, Session, attempt_seconds
@@ -96,6 +97,7 @@ class Contender(LeasedKey):
     ) -> None:
         self._prefix = queue_prefix(name)
         super().__init__(client, self._prefix, session, value)
+        self._fields = {"lock": to_text(to_bytes(name))}
         self._is_mutex = turn is None
         self._turn = Exclusive(self._prefix) if turn is None else turn
         self._blocker: Blocker | None = None
@@ -176,7 +178,7 @@ class Contender(LeasedKey):
         return UNKNOWN if _has_data(before) else turn.blocker(before, self.token)
 
     async def _enter(self, seconds: float | None) -> bool:
-        attempts = Attempts(self._session, self.key, on=is_outage, seconds=seconds)
+        attempts = Attempts(self._session, self.key, on=is_outage, seconds=seconds, extra=self._fields)
         turn, namespace = self._turn, self._client.namespace
         crowded = (self._is_mutex or turn.stride > 0) and is_crowded(self._client, self._prefix)
         request = self._if_unchanged()
@@ -325,7 +327,7 @@ class Contender(LeasedKey):
         try:
             response = await self._client.rpc.kv.range(read.message(namespace), timeout=Attempts(self._session).timeout)
         except ClientError as error:  # usually a compaction; the next poll raises a persistent failure
-            logger.info("%s: %s; reading the queue", self.key, error)
+            logger.info("%s: %s; reading the queue", self.key, error, extra=self._fields)
             return UNKNOWN
         if not response.kvs or not all(kv.lease for kv in response.kvs):
             return UNKNOWN
@@ -333,7 +335,7 @@ class Contender(LeasedKey):
 
     async def _poll(self) -> tuple[Blocker | None, int]:
         """Return the blocker and the revision of the read, which also proves that this key exists."""
-        attempts = Attempts(self._session, self.key, on=is_outage)
+        attempts = Attempts(self._session, self.key, on=is_outage, extra=self._fields)
         turn = self._turn
         while True:
             try:
@@ -366,7 +368,7 @@ class Contender(LeasedKey):
 
     async def _announce(self) -> int:
         """Rewrite this contender's key to wake the waiters that watch it, and return the revision."""
-        attempts = Attempts(self._session, self.key, on=is_outage)
+        attempts = Attempts(self._session, self.key, on=is_outage, extra=self._fields)
         while True:
             self._session.check()
             try:
@@ -464,7 +466,7 @@ class Contender(LeasedKey):
         try:
             result = await self._client.rpc.kv.delete_range(request, timeout=attempt_seconds(seconds))
         except (ClientError, RuntimeError) as error:
-            logger.info("%s: %s; retrying", self.key, error)
+            logger.info("%s: %s; retrying", self.key, error, extra=self._fields)
             self._existed = isinstance(error, OutcomeUnknownError)
             return False
         self._entering = False
@@ -476,14 +478,14 @@ class Contender(LeasedKey):
         if self._writing is not None and not self._writing.done():
             await asyncio.gather(self._writing, return_exceptions=True)  # it records what must be undone
         condition = CreateRevision(self.key) == self.token if self.token else CreateRevision(self.key) > 0
-        attempts = Attempts(self._session, self.key)
+        attempts = Attempts(self._session, self.key, extra=self._fields)
         existed = self._existed
         while self._entering and self._session.state is not SessionState.LOST:
             try:
                 result = await self._client.txn(when=[condition], then=[Delete(self.key)], timeout=attempts.timeout)
             except (ClientError, RuntimeError) as error:
                 if not is_outage(error):
-                    logger.warning("could not remove %s, closing its session: %s", self.key, error)
+                    logger.warning("could not remove %s, closing its session: %s", self.key, error, extra=self._fields)
                     await self._session.close()
                     break
                 # Unknown after a lost response. Retrying is safe: the condition matches only this key.
@@ -500,7 +502,7 @@ class Contender(LeasedKey):
         """Remove the key again if an attempt whose response was lost is applied late."""
         self.deleted = False
         until = now() + LATE_SECONDS
-        attempts = Attempts(self._session, self.key, seconds=LATE_SECONDS)
+        attempts = Attempts(self._session, self.key, seconds=LATE_SECONDS, extra=self._fields)
         self._session.add_listener(self._session_changed)
         try:
             while self._unknown and now() < until and self._session.state is not SessionState.LOST:

@@ -83,6 +83,7 @@ class Lock(Acquirable[HeldLock]):
             timeout=timeout,
             reentrant=reentrant,
         )
+        self._traced_as = "lock", self.name
         self._prefix = queue_prefix(name)
 
     def _contenders(self, session: Session) -> Sequence[Contender]:

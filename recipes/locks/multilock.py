@@ -120,6 +120,7 @@ class MultiLock(Acquirable[HeldLocks]):
         self._names = sorted(set(raw))
         if not self._names or b"" in self._names or len(self._names) < len(raw):
             raise ValueError(f"names={[to_text(name) for name in raw]!r}: expected one or more unique, non-empty names")
+        self._traced_as = "locks", ", ".join(map(to_text, self._names))
         super().__init__(
             client,
             f"locks {', '.join(repr(to_text(name)) for name in self._names)}",

@@ -10,7 +10,7 @@ import asyncio
 
 from recipes.client.client import Client
 from recipes.client.lease_clock import LeaseClock, SessionState, now
-from recipes.client.session import Session, new_lease_id
+from recipes.client.session import CLOSED, Session, new_lease_id
 from recipes.client.types import unnamed_leases
 
 
@@ -62,7 +62,7 @@ class OwnSession:
             return False
         unnamed_leases.discard(keeper.lease_id)
         closed = LeaseClock(0.0, 0.0)
-        closed.lose("it was closed")
+        closed.lose(CLOSED)
         session._keeper, session._clock = None, closed
         session._changed(SessionState.LOST)
         return True

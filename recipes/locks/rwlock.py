@@ -77,7 +77,7 @@ class RWLock:
         return self._side(WRITERS, WRITERS, READERS)
 
     def _side(self, side: str, *rivals: str) -> ReadWriteSide:
-        return ReadWriteSide(
+        lock = ReadWriteSide(
             self._client,
             f"{side} lock {self.name!r}",
             self._base + side.encode(),
@@ -85,6 +85,8 @@ class RWLock:
             self._sides,
             **self._options,
         )
+        lock._traced_as = f"{side} lock", self.name
+        return lock
 
     async def holders(self, *, timeout: float | timedelta | None = None) -> list[KeyValue]:
         """Return the keys of the current holders: readers or one writer. Each value is the holder's ``owner``."""

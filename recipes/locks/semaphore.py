@@ -70,6 +70,7 @@ class Semaphore(Acquirable[HeldPermit]):
         self.name = to_text(to_bytes(name))
         what = f"semaphore {self.name!r}"
         super().__init__(client, what, ttl=ttl, session=session, on_lost=on_lost, owner=owner, timeout=timeout)
+        self._traced_as = "semaphore", self.name
         base = queue_prefix(name)
         self._permits_name = base + PERMITS.encode()
         self.permits = whole_number("permits", permits, most=PERMITS_MAX)

@@ -125,7 +125,9 @@ class Cache(Openable):
         self._known: dict[str, KeyValue] = {}
         self._readers: set[ref[Changes]] = set()  # weak, because breaking out of a loop does not close the reader
         self._condition = Condition()
-        self._mirror = Mirror(client, to_bytes(self.prefix), on_change=self._changed, on_failed=self._failed)
+        self._mirror = Mirror(
+            client, to_bytes(self.prefix), on_change=self._changed, on_failed=self._failed, reported_as=("cache", "")
+        )
 
     # reading
 

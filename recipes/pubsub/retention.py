@@ -112,7 +112,7 @@ class Retention:
         try:
             await self._enforce()
         except ClientError as error:  # the message is published; the next check trims
-            logger.warning("could not trim topic %s: %s", self._keys.name, error)
+            logger.warning("could not trim topic %s: %s", self._keys.name, error, extra={"topic": self._keys.name})
 
     async def _enforce(self) -> None:
         policy, deleted = self._policy, 0
@@ -126,7 +126,7 @@ class Retention:
             self._record_at = now() + RECORD_SECONDS
             await self._record()
         if deleted:
-            logger.info("topic %s: trimmed %d messages", self._keys.name, deleted)
+            logger.info("topic %s: trimmed %d messages", self._keys.name, deleted, extra={"topic": self._keys.name})
 
     async def _read_policy(self, timeout: float | timedelta | None = None) -> tuple[RetentionPolicy, int]:
         item = await self._client.get(self._keys.policy, timeout=timeout)
@@ -230,6 +230,7 @@ class Retention:
             self._keys.name,
             self._pending_floor,
             self._keys.floor,
+            extra={"topic": self._keys.name},
         )
 
     async def _settle_floor(self) -> None:

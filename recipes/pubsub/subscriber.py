@@ -186,7 +186,7 @@ class Subscriber(Reader):
         self._watcher: Watcher | None = None
         self._page_messages = min(PAGE_MESSAGES_FIRST, PAGE_MESSAGES)
         self._closed = False
-        self._retry = Retry(logger, f"topic {keys.name}")
+        self._retry = Retry(logger, f"topic {keys.name}", extra={"topic": self._keys.name})
         self._origin: Origin | None = None
         self.offset = after or 0
         self.last_gap: Resync | None = None
@@ -208,7 +208,13 @@ class Subscriber(Reader):
             if isinstance(found, Message):
                 yield found
                 continue
-            logger.warning("topic %s: messages after offset %d are gone: %s", self._keys.name, found.after, found)
+            logger.warning(
+                "topic %s: messages after offset %d are gone: %s",
+                self._keys.name,
+                found.after,
+                found,
+                extra={"topic": self._keys.name},
+            )
             if on_gap is not None:
                 await perform(on_gap, found)
 

@@ -35,6 +35,7 @@ from recipes._base.serialization import Storable, to_value
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handoff import Handoff, prepare_handoff
 from recipes._core.metadata import encode_metadata, stamp
+from recipes._core.telemetry import Sending
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import commit_once
 from recipes.client.lease_clock import now
@@ -170,8 +171,13 @@ class Topic:
             headers: The headers of each message; see :meth:`publish`.
             timeout: Deadline in seconds. Defaults to the client's timeout.
         """
-        batch = self._batch(values, key, id, headers)
-        first, variants = next(iter(batch.messages)), "" if id is None else batch.marker
+        with Sending(self.name, headers, len(values)) as send:
+            batch = self._batch(values, key, id, send.headers)
+            send.id = batch.marker.removeprefix(self._keys.messages)
+            return await self._publish(batch, "" if id is None else batch.marker, timeout)
+
+    async def _publish(self, batch: _Batch, variants: str, timeout: float | timedelta | None) -> int:
+        first = next(iter(batch.messages))
         while True:
             lease_id = await self._retention.bucket(timeout)
             puts = self._puts(batch, lease_id)
@@ -190,7 +196,7 @@ class Topic:
             assert offset is not None, "a publication has no conditions"
             if offset > since:  # otherwise the offset is from an earlier call with this id
                 note_revision(self._client, offset)
-            await self._retention.published(len(values), batch.size)
+            await self._retention.published(len(batch.messages), batch.size)
             return offset
 
     async def prepare_publish(
@@ -224,11 +230,13 @@ class Topic:
         timeout: float | timedelta | None = None,
     ) -> Handoff:
         """Return an operation that publishes up to 60 messages in order; see :meth:`prepare_publish`."""
-        batch = self._batch(values, key, id, headers)
-        puts = self._puts(batch, await self._retention.bucket(timeout, verify=True))
-        unless = [] if id is None else [CreateRevision(batch.marker), CreateRevision(f"{batch.marker}/", prefix=True)]
-        receipt = self._keys.receipts + batch.marker.removeprefix(self._keys.messages)
-        handoff = await prepare_handoff(self._client, batch.id, receipt, puts, unless=unless, timeout=timeout)
+        with Sending(self.name, headers, len(values)) as send:
+            batch = self._batch(values, key, id, send.headers)
+            send.id = message_id = batch.marker.removeprefix(self._keys.messages)
+            puts = self._puts(batch, await self._retention.bucket(timeout, verify=True))
+            stored = [CreateRevision(batch.marker), CreateRevision(f"{batch.marker}/", prefix=True)]
+            receipt, unless = self._keys.receipts + message_id, [] if id is None else stored
+            handoff = await prepare_handoff(self._client, batch.id, receipt, puts, unless=unless, timeout=timeout)
         await self._retention.published(len(values), batch.size)  # the commit is not observed, so count them now
         return handoff
 

@@ -15,6 +15,7 @@ from contextlib import suppress
 from types import FrameType
 
 from recipes._base.callables import run_in_background
+from recipes._base.lifecycle import start_detached
 from recipes.client.client import Client
 from recipes.client.forking import Origin, keep, register_after_fork
 from recipes.discovery.network_check import NetworkCheck
@@ -58,7 +59,7 @@ class Announcer:
     def start(self, client: Client) -> None:
         """Register in the background."""
         self._draining = None
-        self._opening = asyncio.create_task(self._open(client), name="recipes-announce")
+        self._opening = start_detached(self._open(client), name="recipes-announce")
 
     async def _open(self, client: Client) -> None:
         address = self._address or join_host_port(await routable_host(client), self._port)

@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, ca
 from recipes._base.arguments import in_seconds
 from recipes._base.callables import call_inline, check_plain
 from recipes._core.owner import blocking_caller, caller
+from recipes._core.telemetry import Attempt
 from recipes._core.threads import call_on_thread
 from recipes.client.background import background_loop, is_process_exiting, on_background_thread, post
 from recipes.client.cancellation import past_deadline
@@ -304,7 +305,10 @@ def enter(manager: AbstractAsyncContextManager[T]) -> T:
     async def work() -> T:
         return await manager.__aenter__()
 
-    return run(work(), leave)
+    entered = run(work(), leave)
+    if isinstance(attempt := getattr(manager, "_attempt", None), Attempt):
+        attempt.enter_thread()
+    return entered
 
 
 def leave(
@@ -324,6 +328,8 @@ def leave(
         with past_deadline():
             return bool(await manager.__aexit__(kind, error, traceback))
 
+    if isinstance(attempt := getattr(manager, "_attempt", None), Attempt):
+        attempt.leave_thread()
     return run(work())
 
 

@@ -28,6 +28,7 @@ import pytest
 
 from recipes.testing import EmbeddedNode
 from tests.docs.pages import ROOT, TAKEN, pages
+from tests.support.telemetry import reset_providers
 
 pytestmark = pytest.mark.processes
 
@@ -93,8 +94,10 @@ def shape(output: str) -> str:
 @pytest.mark.parametrize(
     "name", [str(page.relative_to(ROOT)) for page in pages() if EXECUTED.search(own_text(page)) and page.parent != ROOT]
 )
-async def test_the_page_works_as_printed(name: str, tmp_path: Path) -> None:
+async def test_the_page_works_as_printed(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = ROOT / name
+    if "opentelemetry" in page.read_text():
+        reset_providers(monkeypatch)
     names: dict[str, object] = {}
     async with EmbeddedNode() as node:
         environ = {

@@ -88,6 +88,7 @@ class ActiveRuns:
         self._tries_max = TRIES_MAX if retry else 1
         self._client = client
         self._job = job
+        self._fields = {"cron_job": job}
         self._name = name
         self._ttl = ttl
         self._open = f"{OPEN_RUNS}{job}/"
@@ -140,7 +141,7 @@ class ActiveRuns:
         is_wanted: Callable[[], bool],
     ) -> int:
         """Return the revision at which the session acquired the claim, or 0 if it did not."""
-        attempts = Attempts(session, claim)
+        attempts = Attempts(session, claim, extra=self._fields)
         then = [*then, Put(claim, self._name, lease=session)]
         while True:
             try:
@@ -203,14 +204,24 @@ class ActiveRuns:
             return None
         run = await self.begin(time, [*unchanged, *when], tries=tries + 1)
         if run is not None:
-            logger.warning("job %r at %s is being retried: %s did not complete the run", self._job, time, owner)
+            logger.warning(
+                "job %r at %s is being retried: %s did not complete the run", self._job, time, owner, extra=self._fields
+            )
         return run
 
     def _log_abandoned(self, time: str, owner: str, tries: int) -> None:
         if self.retry:
-            logger.error("job %r at %s is abandoned after %d unfinished attempts", self._job, time, tries)
+            logger.error(
+                "job %r at %s is abandoned after %d unfinished attempts", self._job, time, tries, extra=self._fields
+            )
         else:
-            logger.error("job %r at %s is abandoned: %s died or disconnected", self._job, time, owner.partition(" ")[0])
+            logger.error(
+                "job %r at %s is abandoned: %s died or disconnected",
+                self._job,
+                time,
+                owner.partition(" ")[0],
+                extra=self._fields,
+            )
 
     @property
     def watchable(self) -> bool:
@@ -269,7 +280,7 @@ class ActiveRuns:
         choices: list[list[Operation]] = [[change, Put(key, brief)], [change] if isinstance(change, Delete) else []]
         if report is not None:
             choices.insert(0, [change, Put(key, f"{brief} {report.encode()}")])
-        attempts = Attempts(run.session, what)
+        attempts = Attempts(run.session, what, extra=self._fields)
         try:
             while not run.session.lost.is_set():
                 try:
@@ -285,12 +296,16 @@ class ActiveRuns:
                     del choices[0]
                     if not choices:
                         raise
-                    logger.warning("%s %s, but its record cannot be stored in full: %s", what, state, error)
+                    logger.warning(
+                        "%s %s, but its record cannot be stored in full: %s", what, state, error, extra=self._fields
+                    )
                     continue
                 if ended or any(item.text.startswith(brief) for item in ended.range(0)):  # by an earlier attempt
                     return
                 break
-            logger.warning("%s finished after its session expired: another process may have retried it", what)
+            logger.warning(
+                "%s finished after its session expired: another process may have retried it", what, extra=self._fields
+            )
         finally:
             await run.session.close()
 
@@ -312,7 +327,9 @@ class ActiveRuns:
     def _release_soon(self, runs: Sequence[Run]) -> None:
         for run in runs:
             if not self._take_back(run).session.lost.is_set():
-                logger.warning("job %r at %s was left unfinished and will be retried", self._job, run.time)
+                logger.warning(
+                    "job %r at %s was left unfinished and will be retried", self._job, run.time, extra=self._fields
+                )
                 self._client._core.unfinished.adopt(start_detached(run.session.close(), name="recipes-closing"))
 
     def forget(self, name: str) -> None:

@@ -141,6 +141,7 @@ class Cron(Reader):
         ttl: int | timedelta = 10,
     ) -> None:
         self.name = plain_name("job", name)
+        self._fields = {"cron_job": name}
         self._client = client
         self._clock = clock_of(client)
         self._schedule: Schedule
@@ -231,7 +232,7 @@ class Cron(Reader):
         def retry_at(tries: int) -> float:
             return self._clock.estimate() + retry_seconds(retry_delay, tries)
 
-        retry = Retry(logger, f"job {self.name!r}", level=logging.WARNING, stop=self._closed)
+        retry = Retry(logger, f"job {self.name!r}", level=logging.WARNING, stop=self._closed, extra=self._fields)
         while not self._closed.is_set():
             try:
                 run = await self._next(overlap)
@@ -311,7 +312,7 @@ class Cron(Reader):
 
     async def _reach_servers(self) -> None:
         """Wait until the cluster is reachable or the job is closed, so that the local clock never picks a time."""
-        retry = Retry(logger, f"job {self.name!r}", stop=self._closed)
+        retry = Retry(logger, f"job {self.name!r}", stop=self._closed, extra=self._fields)
         while not self._closed.is_set():
             try:
                 await self._client.get(self._last)
@@ -341,7 +342,7 @@ class Cron(Reader):
         """Log a transient error of a step that is repeated at the next wake-up; raise a permanent one."""
         if not is_transient(error):
             raise error
-        logger.info("job %r: %s; %s later", self.name, error, what)
+        logger.info("job %r: %s; %s later", self.name, error, what, extra=self._fields)
 
     # waiting
 
@@ -374,7 +375,7 @@ class Cron(Reader):
     async def _take(self, due: datetime, overlap: _Overlap | None) -> Run | Fire | None:
         """Claim a time, unless it or a later one is already claimed. Retries outages within the grace period."""
         text = time_text(due)
-        retry = Retry(logger, f"job {self.name!r} at {text}", stop=self._closed)
+        retry = Retry(logger, f"job {self.name!r} at {text}", stop=self._closed, extra=self._fields)
         alone = overlap in ("skip", "wait")
         patience = min(due + self._late, self._next_after(due)) if overlap == "wait" else NEVER
         has_waited = False
@@ -432,7 +433,12 @@ class Cron(Reader):
                 await retry.after(error)
                 if self._closed.is_set():
                     return None
-        logger.warning("job %r at %s was not started: the cluster was unreachable for too long", self.name, text)
+        logger.warning(
+            "job %r at %s was not started: the cluster was unreachable for too long",
+            self.name,
+            text,
+            extra=self._fields,
+        )
         return None
 
     def _record(self, text: str, record: str, seen: TxnResult) -> tuple[list[Compare], list[Operation]]:
@@ -452,7 +458,9 @@ class Cron(Reader):
         when, then = self._record(text, f"{self._name} {SKIPPED}", seen)
         if not await self._client.txn(when=when, then=then):
             return False
-        logger.warning("job %r at %s is skipped: an earlier run is still in progress", self.name, text)
+        logger.warning(
+            "job %r at %s is skipped: an earlier run is still in progress", self.name, text, extra=self._fields
+        )
         return True
 
     async def _begin(self, due: datetime, seen: TxnResult, overlap: _Overlap | None) -> Run | Fire | None:
@@ -523,6 +531,7 @@ class Cron(Reader):
                 "job %r: %s was claimed early by a process whose clock is ahead; the claim was deleted",
                 self.name,
                 last.text,
+                extra=self._fields,
             )
 
     # administration and lifecycle

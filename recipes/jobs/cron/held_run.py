@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from types import TracebackType
 
+from recipes._core.telemetry import Attempt
 from recipes.client.cancellation import closing
 from recipes.jobs.cron.active_runs import ActiveRuns, Run
 from recipes.jobs.cron.run_report import RunReport
@@ -32,6 +33,7 @@ class HeldRun(Held):
         )
         self.run = run
         self.report: RunReport | None = None
+        self._attempt = Attempt({"cron_job": job, "attempt": run.tries})
         self._runs = runs
         self._retry_at = retry_at
 

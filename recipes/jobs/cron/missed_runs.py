@@ -52,6 +52,7 @@ class MissedRuns:
         self.checked = NEVER
         self._client = client
         self._job = job
+        self._fields = {"cron_job": job}
         self._schedule = schedule
         self._history = history
         self._prefix = f"{RUNS}{job}/"
@@ -85,7 +86,7 @@ class MissedRuns:
             return
         first = time_text(self._schedule.next(since))
         which = f"run at {first}" if first == missed[0] else f"runs from {first} to {missed[0]}"
-        logger.warning("job %r missed its %s: no process was available in time", self._job, which)
+        logger.warning("job %r missed its %s: no process was available in time", self._job, which, extra=self._fields)
         if not record:
             return
         surplus = records[self._history - len(missed) :]
@@ -103,7 +104,7 @@ class MissedRuns:
         except ClientError as error:
             if is_outage(error):
                 raise
-            logger.info("job %r: the missed runs are not recorded: %s", self._job, error)
+            logger.info("job %r: the missed runs are not recorded: %s", self._job, error, extra=self._fields)
 
     def _times(self, after: datetime, until: datetime, limit: int) -> list[str]:
         """Return the last ``limit`` scheduled times in ``(after, until]``, newest first."""

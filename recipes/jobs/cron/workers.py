@@ -37,7 +37,12 @@ async def registered(client: Client, job: str, ttl: int) -> AsyncIterator[None]:
 
 async def _stay_registered(client: Client, job: str, ttl: int) -> None:
     key = f"{CRON_WORKERS}{job}/{unique_owner()}"
-    retry = Retry(logger, f"job {job!r}", on=lambda error: is_transient(error) or isinstance(error, LeaseNotFoundError))
+    retry = Retry(
+        logger,
+        f"job {job!r}",
+        on=lambda error: is_transient(error) or isinstance(error, LeaseNotFoundError),
+        extra={"cron_job": job},
+    )
 
     async def register() -> None:
         async with Session(client, ttl=ttl) as session:
@@ -49,7 +54,7 @@ async def _stay_registered(client: Client, job: str, ttl: int) -> None:
         while True:
             await retry.call(register)
     except ClientError as error:  # roles granted by earlier releases lack this prefix
-        logger.info("job %r: this process is not listed as a worker: %s", job, error)
+        logger.info("job %r: this process is not listed as a worker: %s", job, error, extra={"cron_job": job})
     except RuntimeError:
         if not client._core.channel.closed:
             raise

@@ -181,7 +181,13 @@ class Claimer:
                     return await self._count(session, found)
             elif (error.message == TooManyOperationsError.message or is_too_large(error)) and self._jobs_allowed > 1:
                 self._jobs_allowed //= 2
-                logger.info("queue %r: %s; claiming %d at a time", self._store.name, error, self._jobs_allowed)
+                logger.info(
+                    "queue %r: %s; claiming %d at a time",
+                    self._store.name,
+                    error,
+                    self._jobs_allowed,
+                    extra={"queue": self._store.name},
+                )
                 return []
             elif carried and not is_transient(error):
                 return []  # the next txn shows which part caused the error
@@ -363,7 +369,7 @@ class Claimer:
 
     async def _retry_call(self, session: Session, call: Callable[..., Awaitable[T]]) -> T:
         """Retry ``call(timeout=)`` until it succeeds. On a permanent error, close the session to release its claims."""
-        attempts = Attempts(session, f"queue {self._store.name!r}")
+        attempts = Attempts(session, f"queue {self._store.name!r}", extra={"queue": self._store.name})
         while True:
             session.check()
             try:

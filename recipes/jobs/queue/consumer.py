@@ -258,14 +258,15 @@ class ErrorBackoff(Retry):
     """A consumer's retry policy. A lost session is transient too, because the next attempt opens a new one."""
 
     def __init__(self, consumer: Consumer) -> None:
-        super().__init__(logger, f"queue {consumer._store.name!r}", level=logging.WARNING)
+        name = consumer._store.name
+        super().__init__(logger, f"queue {name!r}", level=logging.WARNING, extra={"queue": name})
 
     async def wait_out(self, error: SessionLostError | ClientError) -> None:
         """Back off after an error; raise it if it is permanent."""
         if isinstance(error, ClientError):
             await self.after(error)
         else:
-            logger.info("%s", error)
+            logger.info("%s", error, extra=self._extra)
             await self.backoff()
 
 
@@ -276,7 +277,7 @@ async def release_jobs(jobs: Sequence[Job], line: Contender | None = None) -> No
         try:
             await job.release()
         except (SessionLostError, ClientError) as error:
-            logger.info("%s; the job is released when its lease expires", error)
+            logger.info("%s; the job is released when its lease expires", error, extra=job._attempt.fields)
 
     await asyncio.gather(*map(release, jobs))
     if line is not None:

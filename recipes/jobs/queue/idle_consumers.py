@@ -73,7 +73,12 @@ class IdleConsumers:
                         interval = STALL_SECONDS  # the next one may be stalled too
                     previous = first.create_revision
                 except ClientError as error:  # the wait itself raises permanent errors
-                    logger.info("queue %r: the first idle consumer could not be checked: %s", self._store.name, error)
+                    logger.info(
+                        "queue %r: the first idle consumer could not be checked: %s",
+                        self._store.name,
+                        error,
+                        extra={"queue": self._store.name},
+                    )
 
     async def _evict_if_stalled(self, first: KeyValue) -> bool:
         if not (await self._scanner.scan()).free:
@@ -87,5 +92,6 @@ class IdleConsumers:
             "queue %r: idle consumer %r is unresponsive and was evicted from the wait list",
             self._store.name,
             first.value.decode(errors="replace"),
+            extra={"queue": self._store.name},
         )
         return True

@@ -29,6 +29,7 @@ from recipes._base.lifecycle import any_thread
 from recipes._base.serialization import Model, parse_model
 from recipes._core.metadata import headers_in, time_in, to_datetime
 from recipes._core.redelivery import is_too_large, retry_seconds
+from recipes._core.telemetry import Attempt
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import fence, shielded
@@ -170,6 +171,7 @@ class Job(Held):
         self.item = item
         self._client = session.client
         self._store = queue._store
+        self._attempt = Attempt({"queue": self._store.name, "job_id": item.id, "attempt": item.tries}, item)
         self._place = place
         self._settled = ""
         self._is_suspect = False  # recipes._core.crash_isolation
@@ -267,7 +269,7 @@ class Job(Held):
             try:
                 await self._requeue(self._record(cause), self._retry_seconds if self._has_tries_left else None)
             except (SessionLostError, ClientError) as late:
-                logger.warning(_NOT_RETURNED, self._what, late)
+                logger.warning(_NOT_RETURNED, self._what, late, extra=self._attempt.fields)
             raise
 
     def _removal(self) -> list[Operation]:
@@ -298,6 +300,7 @@ class Job(Held):
             SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
         delay = duration("delay", delay, zero=True, most=DELAY_SECONDS_MAX)
+        self._attempt.failed("nack")
         await self._settle(self._record(error), delay if self._has_tries_left else None)
 
     async def reject(self, error: str = "") -> None:
@@ -309,6 +312,7 @@ class Job(Held):
         Raises:
             SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
+        self._attempt.failed("reject")
         await self._settle(self._record(error), None)
 
     async def release(self) -> None:
@@ -363,7 +367,13 @@ class Job(Held):
                 key = store.dead_key(priority, self.id)
                 calls = [] if store.hook_call is None else [store.hook_call(key, self.fencing_token)]
                 await store.kept.write([Put(key, self.value), record, *calls], self._move)
-                logger.warning("%s is dead-lettered after %d attempts: %s", self._what, tries.count, tries.error)
+                logger.warning(
+                    "%s is dead-lettered after %d attempts: %s",
+                    self._what,
+                    tries.count,
+                    tries.error,
+                    extra=self._attempt.fields,
+                )
             else:
                 await self._move(
                     [Put(store.delayed_key(await store.due_ms(delay), priority, self.id), self.value), record]
@@ -372,7 +382,13 @@ class Job(Held):
             raise
         except ClientError as error:
             seconds = PARK_SECONDS if delay is None else math.ceil(delay)
-            logger.warning("%s could not be requeued and stays claimed for %d s: %s", self._what, seconds, error)
+            logger.warning(
+                "%s could not be requeued and stays claimed for %d s: %s",
+                self._what,
+                seconds,
+                error,
+                extra=self._attempt.fields,
+            )
             await self._park(record, seconds)
 
     async def _move(self, puts: Sequence[Put]) -> None:
@@ -393,7 +409,9 @@ class Job(Held):
         try:
             lease = await self._client.grant_lease(seconds)
         except ClientError as error:
-            logger.info("%s cannot be parked, and is free immediately: %s", self._what, error)
+            logger.info(
+                "%s cannot be parked, and is free immediately: %s", self._what, error, extra=self._attempt.fields
+            )
             await self._end([record])
         else:
             await self._commit([record, Put(self._contender.key, "parked", lease=lease), *self._ending()])
@@ -416,7 +434,7 @@ class Job(Held):
 
     async def _commit(self, then: Sequence[Operation], *, ends_claim: bool = False) -> int:
         """Write under the claim's guard, retrying while the session lives. Must be idempotent or delete the claim."""
-        attempts = Attempts(self.session, f"{self._what} cannot be {self._settled} now")
+        attempts = Attempts(self.session, f"{self._what} cannot be {self._settled} now", extra=self._attempt.fields)
         unknown = self._doubt
         while self.session.state is not SessionState.LOST:
             try:
@@ -463,11 +481,16 @@ class Job(Held):
 
     async def __aenter__(self) -> Self:
         self._body = LossScope(self)
+        self._attempt.begin()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        with self._attempt.failed(error):
+            await self._exit(kind, error)
+
+    async def _exit(self, kind: type[BaseException] | None, error: BaseException | None) -> None:
         if self._body is not None:
             await self._body.leave(kind)
         if self._settled:
@@ -485,4 +508,4 @@ class Job(Held):
             else:
                 await closing(self._client, self.release())
         except (SessionLostError, ClientError) as late:
-            logger.warning(_NOT_RETURNED, self._what, late)
+            logger.warning(_NOT_RETURNED, self._what, late, extra=self._attempt.fields)

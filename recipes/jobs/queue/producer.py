@@ -173,6 +173,7 @@ class Enqueue:
                 "queue %r: the history of item %s was compacted; if it was already processed, it is delivered again",
                 self._store.name,
                 name,
+                extra={"queue": self._store.name},
             )
             return False
         except ClientError as error:

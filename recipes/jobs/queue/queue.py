@@ -18,6 +18,7 @@ from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handler_runner import Stoppable
 from recipes._core.handoff import Handoff
 from recipes._core.redelivery import is_too_large
+from recipes._core.telemetry import Sending, destination_of
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import CreateRevision, Delete, Get, Operation, Put, Txn
@@ -190,7 +191,10 @@ class Queue:
                 prepared concurrently can exceed the limit.
         """
         seconds = _delay_seconds(priority, delay)
-        return await self._enqueue(id, headers, timeout).prepare(to_value(value), priority, seconds)
+        with Sending(destination_of(self.name), headers) as send:
+            handoff = await self._enqueue(id, send.headers, timeout).prepare(to_value(value), priority, seconds)
+            send.id = handoff.id
+        return handoff
 
     async def _put(
         self,
@@ -210,7 +214,11 @@ class Queue:
             raise ValueError(
                 f"a batch of {len(values)} items exceeds max_items={self._capacity.max_items}: use a smaller batch"
             )
-        return await self._enqueue(id, headers, timeout, result_key).run(list(map(to_value, values)), priority, delay)
+        with Sending(destination_of(self.name), headers, len(values)) as send:
+            enqueue = self._enqueue(id, send.headers, timeout, result_key)
+            ids = await enqueue.run(list(map(to_value, values)), priority, delay)
+            send.id = ids[0]
+        return ids
 
     def _enqueue(
         self,

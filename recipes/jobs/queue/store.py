@@ -256,7 +256,9 @@ class QueueStore:
             return ItemPosition(int(second), False, int(first), item_id, key, create_revision)
         except ValueError:
             if not key.endswith("/"):  # otherwise it is a sentinel: recipes.jobs.queue.key_history
-                logger.warning("queue %r: %r is not an item key and is ignored", self.name, key)
+                logger.warning(
+                    "queue %r: %r is not an item key and is ignored", self.name, key, extra={"queue": self.name}
+                )
             return None
 
     def is_free(self, place: ItemPosition) -> list[Compare]:

@@ -268,7 +268,7 @@ class WorkerLoop:
             if not suspect.is_started:
                 await release_jobs([job])
             elif await source.claimer.start(job.session, claimed):
-                logger.info("%r runs alone: the worker of its previous attempt died", job)
+                logger.info("%r runs alone: the worker of its previous attempt died", job, extra=job._attempt.fields)
                 await self._handle(job)
         except (SessionLostError, ClientError) as error:
             self._error = error
@@ -326,7 +326,7 @@ class WorkerLoop:
         for job, was_held in zip(self._carried, succeeded, strict=False):  # empty once run() has returned
             job.lost.set()
             if not was_held:
-                logger.warning("%s", job.lost_error())
+                logger.warning("%s", job.lost_error(), extra=job._attempt.fields)
         self._carried = []
 
     def failed(self, error: ClientError) -> None:
@@ -352,6 +352,6 @@ async def _ack(job: Job, doubt: OutcomeUnknownError | None) -> None:
     try:
         await job._ack_alone(doubt)
     except SessionLostError as error:
-        logger.warning("%s", error)
+        logger.warning("%s", error, extra=job._attempt.fields)
     except ClientError:
-        logger.exception("%r failed", job)
+        logger.exception("%r failed", job, extra=job._attempt.fields)

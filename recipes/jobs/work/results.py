@@ -65,7 +65,12 @@ class AwaitedResult:
             except ClientError as error:
                 if error.code not in (Code.PERMISSION_DENIED, Code.RESOURCE_EXHAUSTED):
                     raise
-                logger.info("job %s: waiting for its result without knowing whether it has failed: %s", self._id, error)
+                logger.info(
+                    "job %s: waiting for its result without knowing whether it has failed: %s",
+                    self._id,
+                    error,
+                    extra={"job_id": self._id},
+                )
             return found.first, to_bytes(key), found.revision
 
     async def _key_to_watch(self, revision: int) -> str:

@@ -315,7 +315,7 @@ class Work:
 
     async def _join(self, name: str, data: str, ttl: int | timedelta) -> Worker:
         """Return an open worker, retrying while the cluster is unreachable."""
-        retry = Retry(logger, f"worker {name!r}", level=logging.WARNING)
+        retry = Retry(logger, f"worker {name!r}", level=logging.WARNING, extra={"queue": self.name})
         return await retry.call(lambda: self.worker(name, data=data, ttl=ttl).open())
 
     def stop(self) -> None:

@@ -35,6 +35,7 @@ from recipes._base.lifecycle import Condition, Openable, start_detached
 from recipes._core.crash_isolation import POLL_SECONDS, is_isolating, worker_loop
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handler_runner import Stoppable, handle
+from recipes._core.telemetry import Attempt
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.forking import Origin
@@ -102,6 +103,7 @@ class Delivery:
         self.message = message
         self.tries = tries
         self._shard = shard
+        self._attempt = Attempt({**shard.fields, "message_id": message.id, "attempt": tries + 1}, message)
         self._settled = False
 
     def guard(self) -> Compare:
@@ -156,6 +158,7 @@ class Delivery:
     async def _fail(self, error: str, *, delay: float | None = None, final: bool = False) -> None:
         if not self._settled:
             self._settled = True
+            self._attempt.failed("reject" if final else "nack")
             self._shard.failed(self.message, _text(str, error), delay=delay, final=final)
             await self._shard.stored()
 
@@ -166,11 +169,16 @@ class Delivery:
             self._shard.requeue(self.message)
 
     async def __aenter__(self) -> Message:
+        self._attempt.begin()
         return self.message
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        with self._attempt.failed(error):
+            await self._exit(error)
+
+    async def _exit(self, error: BaseException | None) -> None:
         if self._settled:
             return
         if error is None:
@@ -180,7 +188,7 @@ class Delivery:
             try:
                 await self.nack(_text(repr, error))
             except RecipeError as failure:
-                logger.info("%s", failure)  # the body's exception is more useful
+                logger.info("%s", failure, extra=self._attempt.fields)  # the body's exception is more useful
         else:  # cancelled: it neither succeeded nor failed
             await self.release()
 
@@ -226,6 +234,7 @@ class GroupSubscriber(Openable):
         self.last_gap: Resync | None = None
         self._client = client
         self._keys = keys
+        self._fields = {"topic": keys.name, "group": group}
         self._base = keys.group(group)
         self._keep = keep
         self._letters = DeadLetters(client, keys, group, keep=keep)
@@ -335,6 +344,7 @@ class GroupSubscriber(Openable):
                 "group %s of topic %s: the store was reset; restarting from the oldest message",
                 self.group,
                 self._keys.name,
+                extra=self._fields,
             )
             return
         logger.warning(
@@ -343,6 +353,7 @@ class GroupSubscriber(Openable):
             self._keys.name,
             gap.after,
             gap.trimmed,
+            extra=self._fields,
         )
 
     async def run(
@@ -447,7 +458,9 @@ class GroupSubscriber(Openable):
         self._runs.stop()
 
     async def _open_when_possible(self) -> None:
-        retry = Retry(logger, f"group {self.group!r} of topic {self._keys.name!r}", level=logging.WARNING)
+        retry = Retry(
+            logger, f"group {self.group!r} of topic {self._keys.name!r}", level=logging.WARNING, extra=self._fields
+        )
         while True:
             try:
                 await self._open()
@@ -552,14 +565,18 @@ class GroupSubscriber(Openable):
         except Exception as error:
             if not self._closed:
                 raise
-            logger.info("%s: %s while it was closed", self._base, error)
+            logger.info("%s: %s while it was closed", self._base, error, extra=self._fields)
         finally:
             self._condition.notify_all()
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             logger.warning(
-                "group %r of topic %r stopped consuming in this process: %s", self.group, self._keys.name, error
+                "group %r of topic %r stopped consuming in this process: %s",
+                self.group,
+                self._keys.name,
+                error,
+                extra=self._fields,
             )
 
     async def _work(self, partition: Partition) -> None:

@@ -94,7 +94,7 @@ async def count_handled_late(client: Client, keys: TopicKeys, group: str, messag
     try:
         await _add(client, keys.lost(group), -messages, 0)
     except ClientError as error:
-        logger.warning("topic %s: could not count lost messages: %s", keys.name, error)
+        logger.warning("topic %s: could not count lost messages: %s", keys.name, error, extra={"topic": keys.name})
 
 
 async def _charge(
@@ -106,7 +106,7 @@ async def _charge(
                 await _add(client, keys.lost(group), lost, revision)
     except ClientError as error:
         level = logging.INFO if error.code == Code.PERMISSION_DENIED else logging.WARNING  # a role that only publishes
-        logger.log(level, "topic %s: could not count lost messages: %s", keys.name, error)
+        logger.log(level, "topic %s: could not count lost messages: %s", keys.name, error, extra={"topic": keys.name})
 
 
 async def _progress(client: Client, keys: TopicKeys, revision: int) -> dict[str, list[ShardProgress]]:

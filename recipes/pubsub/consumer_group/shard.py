@@ -99,6 +99,7 @@ class Shard:
         self.is_working = False
         self.handlers: set[asyncio.Task[object]] = set()
         self._settings = settings
+        self.fields = {"topic": settings.keys.name, "group": settings.group}  # for log records
         self._client = settings.client
         self._key = settings.keys.shard(settings.group, partition.number)
         self._backlog = Backlog(ShardProgress(0), tries_max=settings.tries)
@@ -258,7 +259,10 @@ class Shard:
                     await self._settled.wait()
         except TimeoutError:
             logger.warning(
-                "%r: messages are still in progress %g s after the shard was revoked", self.partition, seconds
+                "%r: messages are still in progress %g s after the shard was revoked",
+                self.partition,
+                seconds,
+                extra=self.fields,
             )
             for task in self.handlers:
                 task.cancel(DRAINED)
@@ -320,7 +324,7 @@ class Shard:
             if not waiter.done():
                 waiter.set_exception(error or self.partition.lost_error())
         if error is not None:
-            logger.info("%s: %s", self._key, error)
+            logger.info("%s: %s", self._key, error, extra=self.fields)
 
     # reading
 
@@ -344,13 +348,15 @@ class Shard:
             try:
                 await shielded(fold_expired(self._client, settings.keys))  # before the record moves past the gap
             except ClientError as error:
-                logger.warning("topic %s: could not count lost messages: %s", settings.keys.name, error)
+                logger.warning(
+                    "topic %s: could not count lost messages: %s", settings.keys.name, error, extra=self.fields
+                )
 
     async def _read_revived(self) -> None:
         """Watch for revived dead letters and deliver them."""
         letters = self._settings.letters
         first, end = letters.revived_in(self._settings.keys.span(self.partition.number, self._settings.shards))
-        retry = Retry(logger, self._key)
+        retry = Retry(logger, self._key, extra=self.fields)
         while True:
             try:
                 page = await self._client.range(first, range_end=end, limit=REVIVED_MAX)
@@ -370,7 +376,12 @@ class Shard:
                     await retry.backoff(error)
                     continue
                 # The role may lack access to these keys; the group works without them.
-                logger.warning("%s: retried dead letters cannot be delivered to this member: %s", self._key, error)
+                logger.warning(
+                    "%s: retried dead letters cannot be delivered to this member: %s",
+                    self._key,
+                    error,
+                    extra=self.fields,
+                )
                 self._backlog.revive((), are_all=True)
                 return
 
@@ -378,7 +389,7 @@ class Shard:
 
     async def _take_over(self) -> bool:
         """Load the group's progress and record this member as the owner. Return False if revoked first."""
-        retry = Retry(logger, self._key, stop=self.partition.revoked)
+        retry = Retry(logger, self._key, stop=self.partition.revoked, extra=self.fields)
         while not self.partition.revoked.is_set():
             try:
                 if not self._loaded:
@@ -402,7 +413,7 @@ class Shard:
 
     async def _write(self) -> None:
         """Commit the record whenever it changes."""
-        retry = Retry(logger, f"{self._key}: offsets could not be committed", level=logging.WARNING)
+        retry = Retry(logger, f"{self._key}: offsets could not be committed", level=logging.WARNING, extra=self.fields)
         while True:
             await self._changed.wait()
             try:
@@ -468,7 +479,7 @@ class Shard:
     async def _replace(self, record: bytes) -> int:
         """Write the record and return the topic's floor at that revision."""
         keys = self._settings.keys
-        retry = Retry(logger, self._key, on=is_outage)
+        retry = Retry(logger, self._key, on=is_outage, extra=self.fields)
         letters = self._settings.letters
         ends = [letters.ending(message) for message in self._ended]
 
@@ -525,5 +536,10 @@ class Shard:
             if backlog.ended and backlog.ended[-1] is message:  # a revived message that is dead-lettered again
                 self._ended.append(backlog.ended.pop())
             logger.error(
-                "%s/%s is dead-lettered after %d attempts: %s", message.topic, message.id, dead.tries, dead.reason
+                "%s/%s is dead-lettered after %d attempts: %s",
+                message.topic,
+                message.id,
+                dead.tries,
+                dead.reason,
+                extra={**self.fields, "message_id": message.id, "attempt": dead.tries},
             )

@@ -7,6 +7,7 @@ import pytest
 from recipes import Cache, Changes, Client, Group
 from recipes.testing import FaultProxy, compact, drop_connection
 from tests.recipes.conftest import Connect
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -125,3 +126,14 @@ async def test_a_reader_that_is_dropped_is_served_no_more(kv: Client) -> None:
         assert len(cache._readers) == 1
         assert len(view._cache._readers) == 0
         assert await told(kept, 1) == ["added app/x 2"]
+
+
+async def test_a_cache_is_stale_if_the_outage_begins_before_its_watch_starts(endpoint: str, namespace: str) -> None:
+    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=30) as kv:
+        cache = Cache(kv, "app")
+        await cache._mirror.start()  # returns before the watch request is sent
+        proxy.cut()
+        await eventually(lambda: cache.stale_seconds > 0)
+        proxy.restore()
+        await eventually(lambda: cache.stale_seconds == 0)
+        await cache.close()

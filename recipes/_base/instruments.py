@@ -1,0 +1,109 @@
+"""The OpenTelemetry tracer and metric instruments, if the application has configured a provider.
+
+Having ``opentelemetry-api`` installed or imported means nothing, since FastAPI depends on it. Only a global provider
+turns telemetry on, and it may be set at any time, so every operation checks. This module never imports OpenTelemetry:
+an application that has set a provider has imported it already.
+
+Labels must have few values: no lock names, job ids or worker names. Spans are in :mod:`recipes._core.telemetry`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+from weakref import ref
+
+from kvserver import __version__
+
+if TYPE_CHECKING:
+    from opentelemetry.metrics import Histogram, MeterProvider, Observation
+    from opentelemetry.trace import Tracer, TracerProvider
+
+T = TypeVar("T")
+
+SCOPE = "recipes"
+
+BUCKETS_SECONDS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 900, 3600)
+"""From an uncontended lock to a nightly job. The SDK's default buckets are meant for milliseconds."""
+
+_created: dict[str, tuple[object, object]] = {}
+"""By API module, its provider and the tracer or instruments created from it."""
+
+_views: dict[ref[Any], tuple[str, str, Callable[[Any], float]]] = {}
+"""The kind, name and staleness function of each open view. The exporter's thread reads a copy."""
+
+
+class Instruments:
+    """The recipes' metrics on one provider."""
+
+    def __init__(self, provider: MeterProvider) -> None:
+        meter = provider.get_meter(SCOPE, __version__)
+
+        def histogram(name: str, description: str) -> Histogram:
+            try:
+                return meter.create_histogram(
+                    name, "s", description, explicit_bucket_boundaries_advisory=BUCKETS_SECONDS
+                )
+            except TypeError:  # an SDK before 1.30, which the application may have installed without our extra
+                return meter.create_histogram(name, "s", description)
+
+        self.process_duration = histogram("messaging.process.duration", "Duration of an attempt at a job or message.")
+        self.cron_duration = histogram("recipes.cron.duration", "Duration of an attempt at a cron run.")
+        self.lock_wait = histogram("recipes.lock.wait", "Time to acquire a lock or a permit.")
+        self.handler_retries = meter.create_counter("recipes.handler.retries", "{attempt}", "Attempts after the first.")
+        self.client_retries = meter.create_counter("recipes.client.retries", "{attempt}", "Retried cluster requests.")
+        self.lost_sessions = meter.create_counter("recipes.sessions.lost", "{session}", "Sessions lost, not closed.")
+        self.lost_sessions.add(0)  # Prometheus's increase() would miss the first loss of a series that starts at 1
+        meter.create_observable_gauge(
+            "recipes.view.staleness", [_staleness], "s", "Time since a view lost contact with the cluster."
+        )
+
+
+def tracer() -> Tracer | None:
+    """Return the tracer, or None if tracing is not configured."""
+    return _from_provider("opentelemetry.trace", "get_tracer_provider", _new_tracer)
+
+
+def instruments() -> Instruments | None:
+    """Return the instruments, or None if metrics are not configured."""
+    return _from_provider("opentelemetry.metrics", "get_meter_provider", Instruments)
+
+
+def _from_provider(module: str, getter: str, create: Callable[[Any], T]) -> T | None:
+    """Return ``create(provider)``, cached; or None if the global provider is one of the API's own, which do nothing."""
+    get = getattr(sys.modules.get(module), getter, None)  # another thread may still be importing the module
+    if get is None or type(provider := get()).__module__.startswith(module):
+        return None
+    if module not in _created or _created[module][0] is not provider:
+        _created[module] = provider, create(provider)
+    return cast(T, _created[module][1])
+
+
+def _new_tracer(provider: TracerProvider) -> Tracer:
+    return provider.get_tracer(SCOPE, __version__)
+
+
+def report_staleness(view: object, kind: str, name: str, stale_seconds: Callable[[Any], float]) -> None:
+    """Report ``stale_seconds(view)`` in the staleness gauge until :func:`forget_view`, or until it is collected."""
+    _views[ref(view, lambda dead: _views.pop(dead, None))] = kind, name, stale_seconds
+    instruments()  # creates the gauge in a process that only reads views
+
+
+def forget_view(view: object) -> None:
+    """Stop reporting a view's staleness."""
+    _views.pop(ref(view), None)
+
+
+def _staleness(_: object) -> list[Observation]:
+    """Return the staleness of the stalest view of each kind and name."""
+    from opentelemetry.metrics import Observation
+
+    worst: dict[tuple[str, str], float] = {}
+    for reference, (kind, name, stale_seconds) in _views.copy().items():
+        if (view := reference()) is not None:
+            worst[kind, name] = max(worst.get((kind, name), 0.0), stale_seconds(view))
+    return [
+        Observation(seconds, {"recipes.view.kind": kind, "recipes.view.name": name})
+        for (kind, name), seconds in worst.items()
+    ]

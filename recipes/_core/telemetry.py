@@ -1,0 +1,275 @@
+"""Spans and measurements of sends, handler attempts and lock waits, by OpenTelemetry's messaging conventions.
+
+A ``send`` span puts its context into the headers, and each attempt's ``process`` span is its child, so a request, the
+work that it causes and all retries form one trace. Without a provider (:mod:`recipes._base.instruments`) nothing is
+imported and no header is added.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from time import perf_counter
+from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
+
+from recipes._base.instruments import instruments, tracer
+from recipes._core.metadata import encode_metadata
+
+if TYPE_CHECKING:
+    from opentelemetry.context import Context
+    from opentelemetry.trace import Span, Tracer
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+Attributes = dict[str, str | int]
+
+
+class HasHeaders(Protocol):
+    """A queue item or a message."""
+
+    @property
+    def headers(self) -> Mapping[str, str]: ...
+
+
+class Sending:
+    """A context manager for the span around an enqueue or a publish.
+
+    Attributes:
+        headers: Once entered, the caller's headers plus the span's context.
+        id: The id to record, once it is known.
+    """
+
+    __slots__ = ("_count", "_destination", "_span", "headers", "id")
+
+    def __init__(self, destination: str, headers: Mapping[str, str] | None, count: int = 1) -> None:
+        self._destination = destination
+        self._count = count
+        self._span: Span | None = None
+        self.headers = headers
+        self.id = ""
+
+    def __enter__(self) -> Self:
+        if (active := tracer()) is not None:
+            from opentelemetry import propagate, trace
+
+            attributes = _messaging("send", self._destination)
+            if self._count > 1:
+                attributes["messaging.batch.message_count"] = self._count
+            self._span = active.start_span(
+                f"send {self._destination}", kind=trace.SpanKind.PRODUCER, attributes=attributes
+            )
+            carrier: dict[str, str] = {}
+            propagate.inject(carrier, trace.set_span_in_context(self._span))
+            self.headers = _with_context(self.headers, carrier)
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if self._span is not None:
+            if self.id and self._count == 1:
+                self._span.set_attribute("messaging.message.id", self.id)
+            _end(self._span, error)
+
+
+def _with_context(headers: Mapping[str, str] | None, carrier: dict[str, str]) -> Mapping[str, str] | None:
+    """Add as much of the trace context as fits. Tracing must not make a valid call fail, or change its error."""
+    for added in (carrier, {name: value for name, value in carrier.items() if name != "baggage"}):
+        try:
+            merged = added if headers is None else {**headers, **added}
+            encode_metadata(merged, in_id=True)
+        except (TypeError, ValueError):
+            continue
+        return merged or headers
+    return headers
+
+
+class Attempt:
+    """One attempt at a job, a message or a cron run: its log fields, its span and its duration.
+
+    It lasts from the first :meth:`begin` to the matching end, since a handler may enter its job again.
+
+    Args:
+        fields: The ``extra`` of its log records: ``attempt``, and ``queue`` with ``job_id``, or ``topic`` with
+            ``group`` and ``message_id``, or ``cron_job``.
+        message: The source of the parent span's context.
+    """
+
+    __slots__ = ("_began", "_context", "_depth", "_error", "_message", "_span", "_task", "_tokens", "fields")
+
+    def __init__(self, fields: dict[str, Any], message: HasHeaders | None = None) -> None:
+        self.fields = fields
+        self._message = message
+        self._depth = 0
+        self._error: BaseException | str | None = None
+        self._span: Span | None = None
+
+    def begin(self) -> Self:
+        """Start the span and make it current in this task. Leaving ``with attempt:`` ends what this call began."""
+        self._depth += 1
+        if self._depth == 1:
+            self._began = perf_counter()
+            if (active := tracer()) is not None:
+                self._start_span(active)
+        return self
+
+    def _start_span(self, active: Tracer) -> None:
+        from opentelemetry import context, propagate, trace
+
+        fields, attributes = self.fields, self._labels()
+        attributes["recipes.attempt"] = fields["attempt"]
+        parent = context.Context()  # never the worker's own span, which would collect every job in one trace
+        if self._message is None:
+            name, kind = f"cron {fields['cron_job']}", trace.SpanKind.INTERNAL
+        else:
+            name, kind = f"process {attributes['messaging.destination.name']}", trace.SpanKind.CONSUMER
+            attributes["messaging.message.id"] = fields.get("job_id") or fields["message_id"]
+            parent = propagate.extract(self._message.headers, parent)
+        ambient = trace.get_current_span().get_span_context()
+        self._span = active.start_span(
+            name, parent, kind, attributes, [trace.Link(ambient)] if ambient.is_valid else []
+        )
+        self._context: Context = trace.set_span_in_context(self._span, parent)
+        self._task = asyncio.current_task()
+        self._tokens = [context.attach(self._context)]
+
+    def _labels(self) -> Attributes:
+        fields = self.fields
+        if "queue" in fields:
+            return _messaging("process", destination_of(fields["queue"]))
+        if "topic" in fields:
+            return {**_messaging("process", fields["topic"]), "messaging.consumer.group.name": fields["group"]}
+        return {"recipes.cron.job": fields["cron_job"]}
+
+    def failed(self, error: BaseException | str | None) -> Self:
+        """Record why the attempt failed, if it did: an exception, or how the handler settled it.
+
+        The first ``Exception`` wins: a cancellation may turn out to be a lost session, and a nack follows its cause.
+        """
+        if error is not None and (self._error is None or _rank(error) > _rank(self._error)):
+            self._error = error
+        return self
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.failed(error)
+        self._depth -= 1
+        if self._depth:
+            return
+        cause, self._error = self._error, None
+        if (metrics := instruments()) is not None:
+            labels = self._labels()
+            if self.fields["attempt"] > 1:
+                metrics.handler_retries.add(1, labels)
+            duration = metrics.cron_duration if self._message is None else metrics.process_duration
+            duration.record(perf_counter() - self._began, _with_error(labels, cause))
+        if self._span is not None:
+            from opentelemetry import context
+
+            span, self._span, task, self._task = self._span, None, self._task, None
+            if task is not None and asyncio.current_task(task.get_loop()) is task:  # a blocking caller has two tasks
+                context.detach(self._tokens[0])
+            _end(span, cause)
+
+    def enter_thread(self) -> None:
+        """Make the span current on the thread whose ``with job:`` has just begun it."""
+        if self._span is not None and self._depth == 1:
+            from opentelemetry import context
+
+            self._tokens.append(context.attach(self._context))
+
+    def leave_thread(self) -> None:
+        """Undo :meth:`enter_thread`."""
+        if self._span is not None and self._depth == 1 and len(self._tokens) > 1:
+            from opentelemetry import context
+
+            context.detach(self._tokens.pop())
+
+
+class LockWait:
+    """A context manager that measures the wait for a lock. The name goes into the span, but not into the metric."""
+
+    __slots__ = ("_began", "_kind", "_span")
+
+    def __init__(self, kind: str, name: str) -> None:
+        self._kind = kind
+        self._began = perf_counter()
+        self._span: Span | None = None
+        if (active := tracer()) is not None:
+            attributes = {"recipes.lock.kind": kind, "recipes.lock.name": name}
+            self._span = active.start_span(f"acquire {kind}", attributes=attributes)
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if (metrics := instruments()) is not None:
+            metrics.lock_wait.record(
+                perf_counter() - self._began, _with_error({"recipes.lock.kind": self._kind}, error)
+            )
+        if self._span is not None:
+            _end(self._span, error)
+
+
+def in_current_trace(function: Callable[[], T]) -> Callable[[], T]:
+    """Return a function for another thread that runs ``function`` with the caller's span and baggage."""
+    if tracer() is None:
+        return function
+    from opentelemetry import context
+
+    current = context.get_current()
+
+    def traced() -> T:
+        token = context.attach(current)
+        try:
+            return function()
+        finally:
+            context.detach(token)
+
+    return traced
+
+
+def destination_of(queue: str) -> str:
+    """Return the name under which a queue is reported. A worker's inbox counts as its pool.
+
+    >>> destination_of("thumbnails@host-17"), destination_of("mail")
+    ('thumbnails', 'mail')
+    """
+    return queue.partition("@")[0] or queue
+
+
+def _messaging(operation: str, destination: str) -> Attributes:
+    return {
+        "messaging.system": "kvserver",
+        "messaging.operation.name": operation,
+        "messaging.operation.type": operation,
+        "messaging.destination.name": destination,
+    }
+
+
+def _rank(error: BaseException | str) -> int:
+    return 2 if isinstance(error, Exception) else isinstance(error, str)
+
+
+def _with_error(attributes: Attributes, error: BaseException | str | None) -> Attributes:
+    if error is None:
+        return attributes
+    return {**attributes, "error.type": error if isinstance(error, str) else type(error).__qualname__}
+
+
+def _end(span: Span, error: BaseException | str | None) -> None:
+    """End a span. A cancellation is recorded in ``error.type``, but is not a failure."""
+    from opentelemetry.trace import StatusCode
+
+    span.set_attributes(_with_error({}, error))
+    if isinstance(error, Exception | str):
+        span.set_status(StatusCode.ERROR)
+    if isinstance(error, Exception):
+        try:
+            span.record_exception(error)
+        except Exception as failure:  # its __str__ raises
+            logger.debug("could not record a %s in its span: %r", type(error).__name__, failure)
+    span.end()

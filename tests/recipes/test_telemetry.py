@@ -1,0 +1,415 @@
+"""Spans, metrics and log fields of the recipes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
+from dataclasses import dataclass
+from itertools import pairwise
+
+import pytest
+from opentelemetry import baggage, context, metrics, trace
+from opentelemetry.exporter.prometheus import PrometheusMetricReader
+from opentelemetry.sdk.metrics import Meter, MeterProvider
+from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.trace import SpanKind, StatusCode
+from prometheus_client import start_http_server
+from prometheus_client.parser import text_string_to_metric_families
+
+import recipes
+from recipes import AcquireTimeoutError, Client, Job, Lock, Queue, SessionLostError, Topic, Work, sync
+from recipes.testing import EmbeddedNode, FaultProxy, expire_session
+from tests.support.telemetry import reset_providers
+from tests.support.waiting import eventually
+
+
+def span(name: str):
+    return trace.get_tracer("app").start_as_current_span(name)
+
+
+def current() -> int:
+    return trace.get_current_span().get_span_context().span_id
+
+
+class Spans(InMemorySpanExporter):
+    def named(self, name: str) -> list[ReadableSpan]:
+        return [one for one in self.get_finished_spans() if one.name == name]
+
+    def one(self, name: str) -> ReadableSpan:
+        (found,) = self.named(name)
+        return found
+
+
+@pytest.fixture(autouse=True)
+def _own_providers(monkeypatch: pytest.MonkeyPatch) -> None:
+    reset_providers(monkeypatch)
+
+
+@pytest.fixture
+def spans(caplog: pytest.LogCaptureFixture) -> Iterator[Spans]:
+    exporter, provider = Spans(), TracerProvider(shutdown_on_exit=False)
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    trace.set_tracer_provider(provider)
+    yield exporter
+    assert not [one.getMessage() for one in caplog.get_records("call") if one.name.startswith("opentelemetry")]
+
+
+Scrape = Callable[[], dict[str, list[tuple[dict[str, str], float]]]]
+
+
+@pytest.fixture
+def scrape() -> Iterator[Scrape]:
+    """Configures metrics, and returns a function that scrapes them over HTTP: the samples by name."""
+    provider = MeterProvider([PrometheusMetricReader()], shutdown_on_exit=False)
+    metrics.set_meter_provider(provider)
+    server, thread = start_http_server(0, "127.0.0.1")
+
+    def read() -> dict[str, list[tuple[dict[str, str], float]]]:
+        with urllib.request.urlopen(f"http://127.0.0.1:{server.server_port}/metrics") as response:
+            families = text_string_to_metric_families(response.read().decode())
+        samples: dict[str, list[tuple[dict[str, str], float]]] = {}
+        for sample in (sample for family in families for sample in family.samples):
+            samples.setdefault(sample.name, []).append((sample.labels, sample.value))
+        return samples
+
+    yield read
+    server.shutdown()
+    server.server_close()
+    thread.join()
+    provider.shutdown()
+
+
+def is_child(child: ReadableSpan, parent: ReadableSpan) -> bool:
+    return (child.context.trace_id, child.parent.span_id) == (parent.context.trace_id, parent.context.span_id)
+
+
+async def run_until(recipe, handler, condition: Callable[[], object], **options: object) -> None:
+    running = asyncio.create_task(recipe.run(handler, **options))
+    await eventually(lambda: condition() or running.done())
+    recipe.stop()
+    await running
+
+
+def fail_once(seen: list[int]) -> Callable[[object], None]:
+    def handler(_: object) -> None:
+        seen.append(current())
+        if len(seen) == 1:
+            raise ValueError("the first attempt fails")
+
+    return handler
+
+
+def producer_and_consumer(library, kv, kind: str):
+    if kind == "topic":
+        topic = library.Topic(kv, "orders")
+        return topic.publish, topic.consume("billing", shards=1, retry_delay=0)
+    if kind == "pool":
+        pool = library.Work(kv, "orders", retry_delay=0)
+        return pool.submit, pool
+    queue = library.Queue(kv, "orders", retry_delay=0)
+    return queue.put, queue
+
+
+def check_retried_trace(spans: Spans, seen: list[int], kind: str) -> None:
+    send, (first, second) = spans.one("send orders"), spans.named("process orders")
+    assert (send.kind, first.kind) == (SpanKind.PRODUCER, SpanKind.CONSUMER)
+    assert is_child(send, spans.one("request"))
+    assert is_child(first, send)
+    assert is_child(second, send)
+    assert seen == [first.context.span_id, second.context.span_id]
+    assert (first.status.status_code, first.attributes["error.type"]) == (StatusCode.ERROR, "ValueError")
+    assert [event.name for event in first.events] == ["exception"]
+    assert second.status.status_code is StatusCode.UNSET
+    assert second.attributes == {
+        "messaging.system": "kvserver",
+        "messaging.operation.name": "process",
+        "messaging.operation.type": "process",
+        "messaging.destination.name": "orders",
+        "messaging.message.id": send.attributes["messaging.message.id"],
+        "recipes.attempt": 2,
+    } | ({"messaging.consumer.group.name": "billing"} if kind == "topic" else {})
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("kind", ["queue", "pool", "topic"])
+async def test_every_attempt_continues_the_producers_trace(
+    kv: Client, spans: Spans, kind: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    seen: list[int] = []
+    logged_in: list[int] = []
+    caplog.handler.addFilter(lambda record: record.levelno < logging.ERROR or not logged_in.append(current()))
+    send, consumer = producer_and_consumer(recipes, kv, kind)
+    with span("request"):
+        await send("order")
+    try:
+        with span("worker"):
+            await run_until(consumer, fail_once(seen), lambda: len(spans.named("process orders")) == 2)
+    finally:
+        caplog.handler.filters.clear()
+    check_retried_trace(spans, seen, kind)
+    assert len(spans.get_finished_spans()) == 5  # none for keep-alives, claims or partitions
+    (record,) = [record for record in caplog.records if record.exc_info]
+    item_id = spans.one("send orders").attributes["messaging.message.id"]
+    fields = {"topic": "orders", "group": "billing", "message_id": item_id}
+    assert vars(record).items() >= (fields if kind == "topic" else {"queue": "orders", "job_id": item_id}).items()
+    assert (record.attempt, logged_in) == (1, seen[:1])
+
+
+@pytest.mark.parametrize("kind", ["queue", "pool", "topic"])
+def test_blocking_handlers_run_in_their_span(node: EmbeddedNode, namespace: str, spans: Spans, kind: str) -> None:
+    seen: list[int] = []
+
+    def handler(item: object) -> None:
+        fail_once(seen)(item)
+        consumer.stop()
+
+    with sync.Client(node.endpoint, namespace=namespace, timeout=30) as kv:
+        send, consumer = producer_and_consumer(sync, kv, kind)
+        with span("request"):
+            send("order")
+        consumer.run(handler)
+    check_retried_trace(spans, seen, kind)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("kind", ["queue", "topic"])
+async def test_an_own_loop_has_the_span_inside_the_with_block(kv: Client, spans: Spans, kind: str) -> None:
+    seen: list[int] = []
+    send, consumer = producer_and_consumer(recipes, kv, kind)
+    with span("request"):
+        await send("order")
+    with span("worker") as worker:
+        async with consumer if kind == "topic" else consumer.consumer() as items:
+            for outcome in pytest.raises(ValueError), nullcontext():
+                with outcome:
+                    async with await anext(items) as item:
+                        fail_once(seen)(item)
+                assert trace.get_current_span() is worker
+    check_retried_trace(spans, seen, kind)
+    assert [link.context for link in spans.named("process orders")[0].links] == [worker.get_span_context()]
+
+
+@pytest.mark.parametrize("kind", ["queue", "topic"])
+def test_a_blocking_loop_has_the_span_inside_the_with_block(
+    node: EmbeddedNode, namespace: str, spans: Spans, kind: str
+) -> None:
+    seen: list[int] = []
+    with sync.Client(node.endpoint, namespace=namespace, timeout=30) as kv:
+        send, consumer = producer_and_consumer(sync, kv, kind)
+        with span("request"):
+            send("order")
+        with span("worker") as worker, consumer if kind == "topic" else consumer.consumer() as items:
+            for outcome in pytest.raises(ValueError), nullcontext():
+                with outcome, next(items) as item:
+                    fail_once(seen)(item)
+                assert trace.get_current_span() is worker
+    check_retried_trace(spans, seen, kind)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("library", [recipes, sync])
+async def test_a_services_plain_handlers_continue_the_trace(
+    node: EmbeddedNode, namespace: str, spans: Spans, library
+) -> None:
+    svc = library.Service("shop", endpoints=node.endpoint, namespace=namespace)
+    wait_for = svc.from_thread if library is recipes else lambda result: result
+
+    @svc.task(timeout=60)
+    @svc.locked("orders/{order_id}")
+    def pay(order_id: int) -> None:
+        wait_for(svc.publish("paid", str(order_id)))
+
+    @svc.subscribe("paid")
+    def ship(order_id: str) -> None:
+        with span("query"):
+            pass
+
+    def request() -> None:
+        with span("request"):
+            wait_for(pay.enqueue(7))
+
+    await (svc.start() if library is recipes else asyncio.to_thread(svc.start))
+    try:
+        await asyncio.to_thread(request)
+        await eventually(lambda: spans.named("query"))
+    finally:
+        await (svc.stop() if library is recipes else asyncio.to_thread(svc.stop))
+    chain = ["request", "send shop.pay", "process shop.pay", "send paid", "process paid", "query"]
+    assert all(is_child(child, parent) for parent, child in pairwise(map(spans.one, chain)))
+    assert is_child(spans.one("acquire lock"), spans.one("process shop.pay"))
+
+
+class UnprintableError(Exception):
+    def __str__(self) -> str:
+        raise RuntimeError("no text")
+
+
+@pytest.mark.asyncio
+async def test_every_way_to_fail_marks_the_span(kv: Client, spans: Spans) -> None:
+    async def handler(job: Job) -> None:
+        if job.text == "reject":
+            async with job:  # entered a second time
+                await job.reject("invalid")
+        elif job.text == "nack":
+            await job.nack("later")
+        elif job.text == "UnprintableError":
+            raise UnprintableError
+        else:
+            if job.text == "SessionLostError":
+                await expire_session(job.session)
+            await asyncio.Event().wait()
+
+    failures = ["reject", "nack", "UnprintableError", "SessionLostError"]
+    queue = Queue(kv, "orders", max_tries=1)
+    await queue.put_many(failures)
+    await run_until(queue, handler, lambda: len(spans.named("process orders")) == len(failures))
+    assert spans.one("send orders").attributes["messaging.batch.message_count"] == len(failures)
+    assert sorted(one.attributes["error.type"] for one in spans.named("process orders")) == sorted(failures)
+    assert {one.status.status_code for one in spans.named("process orders")} == {StatusCode.ERROR}
+
+
+@pytest.mark.asyncio
+async def test_tracing_keeps_the_callers_headers_and_never_exceeds_their_limit(kv: Client, spans: Spans) -> None:
+    queue, own = Queue(kv, "orders"), {"tenant": "a", "traceparent": "forwarded"}
+
+    async def stored(headers: dict[str, str], user: str) -> dict[str, str]:
+        token = context.attach(baggage.set_baggage("user", user))
+        try:
+            await queue.put("order", headers=headers)
+        finally:
+            context.detach(token)
+        return (await queue.pop()).headers
+
+    headers = await stored(own, "ada")
+    assert (headers["tenant"], headers["baggage"], own["traceparent"]) == ("a", "user=ada", "forwarded")
+    assert f"{spans.one('send orders').context.span_id:016x}" in headers["traceparent"]
+    assert (await stored({"large": "x" * 3000}, "y" * 2000)).keys() == {"large", "traceparent"}
+    assert (await stored({"large": "x" * 4080}, "ada")).keys() == {"large"}
+    with pytest.raises(TypeError, match="expected a dict"):
+        await queue.put("order", headers=["tenant"])
+    assert spans.named("send orders")[-1].attributes["error.type"] == "TypeError"
+
+
+@pytest.mark.asyncio
+async def test_a_malformed_traceparent_starts_a_new_trace(kv: Client, request: pytest.FixtureRequest) -> None:
+    queue = Queue(kv, "orders")
+    await queue.put("order", headers={"traceparent": "00-zz"})
+    await queue.put("order")
+    spans = request.getfixturevalue("spans")  # configured after the first use
+    with span("worker"):
+        await run_until(queue, lambda job: None, lambda: len(spans.named("process orders")) == 2)
+    assert [one.parent for one in spans.named("process orders")] == [None, None]
+
+
+@pytest.mark.asyncio
+async def test_lock_waits_and_cron_runs_have_spans(kv: Client, spans: Spans, caplog: pytest.LogCaptureFixture) -> None:
+    with span("request"):
+        async with Lock(kv, "orders/7"), recipes.Election(kv, "leader").lead("me"):
+            with pytest.raises(AcquireTimeoutError):
+                await Lock(kv, "orders/7").acquire(timeout=0.05)
+        async with (
+            recipes.Semaphore(kv, "s", 2),
+            recipes.RWLock(kv, "rw").read_lock(),
+            recipes.MultiLock(kv, ["a", "b"]),
+        ):
+            pass
+    *waits, request = spans.get_finished_spans()
+    assert [(one.name, one.attributes["recipes.lock.name"], one.status.is_ok) for one in waits] == [
+        ("acquire lock", "orders/7", True),
+        ("acquire lock", "orders/7", False),
+        ("acquire semaphore", "s", True),
+        ("acquire read lock", "rw", True),
+        ("acquire locks", "a, b", True),
+    ]
+    assert all(is_child(one, request) for one in waits)
+
+    seen: list[int] = []
+    await run_until(recipes.Cron(kv, "report", 3600, late=7200), fail_once(seen), lambda: seen)
+    run = spans.named("cron report")[0]
+    assert (run.parent, run.context.span_id, run.attributes["error.type"]) == (None, seen[0], "ValueError")
+    (record,) = [record for record in caplog.records if record.exc_info]
+    assert (record.cron_job, record.attempt) == ("report", 1)
+
+
+@dataclass
+class Settings:
+    size: int = 0
+
+
+@pytest.mark.asyncio
+async def test_a_prometheus_scrape_shows_the_metrics(kv: Client, endpoint: str, namespace: str, scrape: Scrape) -> None:
+    def values(name: str, **labels: str) -> list[float]:
+        return [value for found, value in scrape().get(name, []) if found.items() >= labels.items()]
+
+    seen: list[int] = []
+    pool = Work(kv, "orders", retry_delay=0)
+    await pool.submit("order", worker="host-17")
+    await run_until(pool, fail_once(seen), lambda: len(seen) == 2, name="host-17")
+    assert values("messaging_process_duration_seconds_count", messaging_destination_name="orders") == [1, 1]
+    assert values("messaging_process_duration_seconds_count", error_type="ValueError") == [1]
+    assert values("messaging_process_duration_seconds_bucket", le="0.025")
+    assert values("recipes_handler_retries_total") == [1]
+
+    for number in range(3):
+        async with Lock(kv, f"invoices/{number}"):
+            pass
+    assert values("recipes_lock_wait_seconds_count", recipes_lock_kind="lock") == [3]
+    assert values("recipes_sessions_lost_total") == [0]
+    with pytest.raises(SessionLostError):
+        async with Lock(kv, "invoices/0") as held:
+            await expire_session(held.session)
+    assert values("recipes_sessions_lost_total") == [1]
+    assert not [word for word in ("invoices", "host-17") if word in str(scrape())]
+
+    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=30) as behind:
+        async with (
+            recipes.HotConfig(behind, "settings", model=Settings, default=Settings()),
+            recipes.Registry(behind).discover("payments"),
+        ):
+            views = [{"recipes_view_name": "settings"}, {"recipes_view_name": "payments"}]
+            assert [values("recipes_view_staleness_seconds", **view) for view in views] == [[0], [0]]
+            proxy.cut()  # possibly before their watches have started
+            await eventually(lambda: all(values("recipes_view_staleness_seconds", **view) > [0] for view in views))
+            proxy.restore()
+        assert not values("recipes_view_staleness_seconds", **views[0])
+
+
+@pytest.mark.asyncio
+async def test_an_sdk_without_bucket_advice_still_measures(
+    node: EmbeddedNode, scrape: Scrape, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create = Meter.create_histogram
+    monkeypatch.setattr(Meter, "create_histogram", lambda self, name, unit, text: create(self, name, unit, text))
+    async with Client(node.endpoint, timeout=30) as kv, Lock(kv, "old"):
+        assert "recipes_lock_wait_seconds_count" in scrape()
+
+
+@pytest.mark.asyncio
+async def test_the_api_without_a_provider_adds_no_header_and_no_key(kv: Client) -> None:
+    remote = trace.SpanContext(1, 1, is_remote=True)
+    with trace.use_span(trace.NonRecordingSpan(remote)):
+        await Queue(kv, "orders").put("order")
+        assert len(await kv.range("", prefix=True)) == 1
+        await Topic(kv, "orders").publish("order")
+    assert "traceparent" not in str([(item.key, item.value) for item in await kv.range("", prefix=True)])
+
+
+@pytest.mark.processes
+def test_opentelemetry_is_not_imported(node: EmbeddedNode) -> None:
+    program = """
+import sys
+from recipes.sync import Client, Lock, Queue
+with Client(sys.argv[1], namespace="unimported/", timeout=30) as kv, Lock(kv, "lock"):
+    queue = Queue(kv, "queue")
+    queue.put("item")
+    queue.run(lambda job: queue.stop())
+assert "opentelemetry" not in sys.modules
+"""
+    subprocess.run([sys.executable, "-c", program, node.endpoint], check=True, timeout=120)
