@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, MutableMapping
+from contextlib import AbstractContextManager, nullcontext
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
 
@@ -18,7 +19,7 @@ from recipes._core.metadata import encode_metadata
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context
-    from opentelemetry.trace import Span, Tracer
+    from opentelemetry.trace import Link, Span, Tracer
 
 logger = logging.getLogger(__name__)
 
@@ -126,10 +127,7 @@ class Attempt:
             name, kind = f"process {attributes['messaging.destination.name']}", trace.SpanKind.CONSUMER
             attributes["messaging.message.id"] = fields.get("job_id") or fields["message_id"]
             parent = propagate.extract(self._message.headers, parent)
-        ambient = trace.get_current_span().get_span_context()
-        self._span = active.start_span(
-            name, parent, kind, attributes, [trace.Link(ambient)] if ambient.is_valid else []
-        )
+        self._span = active.start_span(name, parent, kind, attributes, _ambient())
         self._context: Context = trace.set_span_in_context(self._span, parent)
         self._task = asyncio.current_task()
         self._tokens = [context.attach(self._context)]
@@ -212,6 +210,30 @@ class LockWait:
             )
         if self._span is not None:
             _end(self._span, error)
+
+
+def continuing(name: str, message: HasHeaders) -> AbstractContextManager[object]:
+    """Return a context manager for a span in the message's trace, linked to the caller's span."""
+    if (active := tracer()) is None:
+        return nullcontext()
+    from opentelemetry import context, propagate
+
+    return active.start_as_current_span(name, propagate.extract(message.headers, context.Context()), links=_ambient())
+
+
+def _ambient() -> list[Link]:
+    from opentelemetry import trace
+
+    current = trace.get_current_span().get_span_context()
+    return [trace.Link(current)] if current.is_valid else []
+
+
+def inject_context(headers: MutableMapping[str, str]) -> None:
+    """Set the caller's trace context in the headers of a call to another service."""
+    if tracer() is not None:
+        from opentelemetry import propagate
+
+        propagate.inject(headers)
 
 
 def in_current_trace(function: Callable[[], T]) -> Callable[[], T]:

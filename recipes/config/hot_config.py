@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Generic, Literal
 
 from recipes._base.callables import call_inline, check_function
+from recipes._base.lifecycle import start_detached
 from recipes.client.background import call_user_code
 from recipes.client.client import Client
 from recipes.client.types import Json
@@ -300,7 +301,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
         document = await self._document(value, timeout)
         version = await self.store.stage(document, percent=percent, labels=labels, why=why, who=who, timeout=timeout)
         if self._tasks:
-            self._tasks.append(asyncio.get_running_loop().create_task(self._log_reach(version)))
+            self._tasks.append(start_detached(self._log_reach(version)))
         return version
 
     async def _log_reach(self, version: int) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
+from recipes._core.telemetry import inject_context
 from recipes.integrations.extras import requires_extra
 from recipes.integrations.resolver import AnyClient, Listed, Resolver
 from recipes.integrations.upstream import FAILURE_STATUSES, IDEMPOTENT_METHODS, Call, is_short, split_address
@@ -42,6 +43,7 @@ class Middleware:
                 raise _unavailable(request, upstream.unknown_host_message()) from error
         is_repeatable = request.method in IDEMPOTENT_METHODS and isinstance(request.body, bytes | aiohttp.BytesPayload)
         call = Call(upstream, is_repeatable, _is_unsent, partial(_unavailable, request))
+        inject_context(request.headers)
         request.update_proxy(None, None, None)
         if request.is_ssl():
             request.server_hostname = request.server_hostname or url.host

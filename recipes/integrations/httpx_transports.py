@@ -9,6 +9,7 @@ from types import ModuleType
 from typing import Any, ClassVar
 
 from recipes._base.instance import Instance
+from recipes._core.telemetry import inject_context
 from recipes.client.forking import keep, register_after_fork
 from recipes.integrations.resolver import AnyClient, Listed, Resolver
 from recipes.integrations.upstream import (
@@ -64,6 +65,7 @@ class _BaseTransport:
 
     def _start(self, upstream: Upstream, request: Any) -> Call:
         is_repeatable = request.method in IDEMPOTENT_METHODS and isinstance(request.stream, self._library.ByteStream)
+        inject_context(request.headers)
         return Call(upstream, is_repeatable, self._is_unsent, self._library.ConnectError)
 
     def _is_unsent(self, error: Exception) -> bool:

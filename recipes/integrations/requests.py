@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
+from recipes._core.telemetry import inject_context
 from recipes.client.forking import keep, register_after_fork
 from recipes.discovery.own_address import join_host_port
 from recipes.integrations.extras import requires_extra
@@ -73,6 +74,7 @@ class Adapter(HTTPAdapter):
                 routed: Any = request.copy()
                 routed.url, routed.service = url._replace(netloc=netloc).geturl(), url.hostname
                 routed.headers.setdefault("Host", url.netloc.rpartition("@")[2])
+                inject_context(routed.headers)
                 response = super().send(routed, stream, timeout, verify, cert, {})
                 response.url, response.request = str(request.url), request
                 call.failed = response.status_code in FAILURE_STATUSES

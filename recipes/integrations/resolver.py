@@ -11,6 +11,7 @@ import logging
 from collections.abc import Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 
+from recipes._base.lifecycle import start_detached
 from recipes.client.background import background_loop, is_process_exiting
 from recipes.client.client import Client
 from recipes.client.forking import keep, notice_fork, register_after_fork
@@ -121,7 +122,7 @@ class Resolver:
         if (upstream := self._find(host)) is not None:
             return upstream
         if host not in self._opening:
-            self._opening[host] = asyncio.create_task(self._open(host), name=f"recipes-resolve {host}")
+            self._opening[host] = start_detached(self._open(host), name=f"recipes-resolve {host}")
             self._opening[host].add_done_callback(lambda _: self._opening.pop(host))
         return await asyncio.shield(self._opening[host])
 

@@ -26,6 +26,7 @@ from prometheus_client.parser import text_string_to_metric_families
 import recipes
 from recipes import AcquireTimeoutError, Client, Job, Lock, Queue, SessionLostError, Topic, Work, sync
 from recipes.testing import EmbeddedNode, FaultProxy, expire_session
+from tests.recipes.conftest import Connect
 from tests.support.telemetry import reset_providers
 from tests.support.waiting import eventually
 
@@ -244,6 +245,24 @@ async def test_a_services_plain_handlers_continue_the_trace(
     chain = ["request", "send shop.pay", "process shop.pay", "send paid", "process paid", "query"]
     assert all(is_child(child, parent) for parent, child in pairwise(map(spans.one, chain)))
     assert is_child(spans.one("acquire lock"), spans.one("process shop.pay"))
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("kind", ["queue", "topic"])
+async def test_a_hand_off_and_its_dead_letter_hook_are_in_the_trace(connect: Connect, spans: Spans, kind: str) -> None:
+    kv = await connect()  # the lease of the receipt outlives the test
+    queue, topic = Queue(kv, "orders", max_tries=1), Topic(kv, "orders")
+    with span("request"):
+        await kv.txn(then=[await (queue.prepare_put if kind == "queue" else topic.prepare_publish)("order")])
+    consumer = queue if kind == "queue" else topic.consume("billing", shards=1, max_tries=1)
+    hooked: list[int] = []
+    await run_until(consumer, fail_once([]), lambda: hooked, on_dead_letter=lambda _: hooked.append(current()))
+    send, hook = spans.one("send orders"), spans.one("on_dead_letter")
+    assert is_child(send, spans.one("request"))
+    assert is_child(spans.one("process orders"), send)
+    assert is_child(hook, send)
+    assert hooked == [hook.context.span_id]
+    assert send.attributes["messaging.message.id"] == spans.one("process orders").attributes["messaging.message.id"]
 
 
 class UnprintableError(Exception):

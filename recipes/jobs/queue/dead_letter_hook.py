@@ -10,11 +10,12 @@ from __future__ import annotations
 import secrets
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import Generic, TypeVar
+from typing import Generic, TypeVar, cast
 
 from recipes._base.arguments import in_seconds
 from recipes._base.callables import Handler, check_function
 from recipes._base.lifecycle import first_of
+from recipes._core.telemetry import HasHeaders, continuing
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.client.txn import Get, Put
@@ -77,7 +78,8 @@ class DeadLetterHook(Generic[L]):
 
     async def _handle(self, job: Job) -> None:
         if (letter := await self._read(to_text(job.value))) is not None:
-            await self._function(letter)
+            with continuing("on_dead_letter", cast(HasHeaders, getattr(letter, "message", letter))):
+                await self._function(letter)
 
 
 async def read_dead_item(client: Client, key: str) -> QueueItem | None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+from contextvars import Context
 from datetime import timedelta
 from typing import Self
 
@@ -192,7 +193,7 @@ class RateLimiter(Openable):
     def _start_grace(self) -> None:
         """Delay the warning about conflicting rates, because processes never change theirs simultaneously."""
         if self._grace is None:
-            self._grace = asyncio.get_running_loop().call_later(RATE_CHANGE_SECONDS, self._end_grace)
+            self._grace = asyncio.get_running_loop().call_later(RATE_CHANGE_SECONDS, self._end_grace, context=Context())
 
     def _end_grace(self) -> None:
         self._grace = None

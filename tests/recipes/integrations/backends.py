@@ -35,6 +35,7 @@ class Backend(ThreadingHTTPServer):
         self.behavior = behavior
         self.received: list[tuple[str, str, str, bytes]] = []
         self.peers: list[int] = []
+        self.traceparents: list[str | None] = []
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
 
     def handle_error(self, request: object, client_address: object) -> None:
@@ -53,6 +54,7 @@ class _Handler(BaseHTTPRequestHandler):
     def respond(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.received.append((self.command, self.headers["Host"], self.path, body))
+        self.server.traceparents.append(self.headers["traceparent"])
         self.server.peers.append(self.client_address[1])
         behavior, text = self.server.behavior, self.server.address.encode()
         if behavior == "drop-once":

@@ -8,11 +8,14 @@ from pathlib import Path
 
 import pytest
 import trustme
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
 
 from recipes import LeastOutstanding, sync
 from tests.recipes.integrations.backends import LIBRARIES, Backend, Caller, calling
 from tests.recipes.integrations.conftest import register
 from tests.support.processes import refusing_port
+from tests.support.telemetry import reset_providers
 
 Start = Callable[..., Backend]
 URL = "http://payments/charge?a=%26"
@@ -87,7 +90,7 @@ def test_other_hosts_pass_through_and_missing_services_are_named(caller: Caller,
 
 
 def test_the_environment_s_proxy_is_used_only_for_other_hosts(
-    caller: Caller, cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
+    library: str, cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     proxy, instance = backend(), backend()
     monkeypatch.setenv("http_proxy", f"http://{proxy.address}")
@@ -120,3 +123,17 @@ def test_certificates_are_verified_against_the_service_name(
         assert caller.send("GET", "https://payments/")[0] == 200
         with pytest.raises(caller.connect_error, match="not valid for 'billing'"):
             caller.send("GET", "https://billing/")
+
+
+def test_only_calls_to_services_carry_the_trace_context(
+    library: str, cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    service = backend()
+    register(cluster, service.address)
+    reset_providers(monkeypatch)
+    trace.set_tracer_provider(TracerProvider(shutdown_on_exit=False))
+    with trace.get_tracer("app").start_as_current_span("request") as span, calling(library, cluster, []) as caller:
+        caller.send("GET", URL)
+        caller.send("GET", f"http://{service.address}/")
+    traced, direct = service.traceparents
+    assert (int(traced.split("-")[2], 16), direct) == (span.get_span_context().span_id, None)
