@@ -13,19 +13,27 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType
+from typing import Literal
 
 from recipes._base.callables import run_in_background
 from recipes._base.lifecycle import start_detached
 from recipes.client.client import Client
 from recipes.client.forking import Origin, keep, register_after_fork
+from recipes.client.lease_clock import now
 from recipes.discovery.network_check import NetworkCheck
 from recipes.discovery.own_address import join_host_port, routable_host
 from recipes.discovery.shared_registration import SharedRegistration
+from recipes.service.gunicorn_master import GunicornMaster
 
 logger = logging.getLogger(__name__)
 
 PROBE_SECONDS = 1.0
 """How long the shutdown waits to learn whether the port is still open."""
+
+MASTER_POLL_SECONDS = 0.1
+
+Cause = Literal["call", "sigterm", "stop"]
+"""What starts the draining: ``drain()``, the signal, or a stop that neither preceded."""
 
 
 class Announcer:
@@ -49,6 +57,7 @@ class Announcer:
         self._opening: asyncio.Task[None] | None = None
         self._draining: asyncio.Task[None] | None = None
         self._interceptor: SigtermInterceptor | None = None
+        self._master: GunicornMaster | None = None
         register_after_fork(self)
 
     def after_fork(self) -> None:
@@ -59,6 +68,7 @@ class Announcer:
     def start(self, client: Client) -> None:
         """Register in the background."""
         self._draining = None
+        self._master = GunicornMaster()
         self._opening = start_detached(self._open(client), name="recipes-announce")
 
     async def _open(self, client: Client) -> None:
@@ -77,24 +87,39 @@ class Announcer:
             self._interceptor.uninstall()
             self._interceptor = None
 
-    def drain(self) -> asyncio.Task[None]:
+    def drain(self, cause: Cause = "call") -> asyncio.Task[None]:
         """Start draining, unless that has begun; return the task that ends when the port may be closed."""
         if self._draining is None:
-            self._draining = asyncio.create_task(self._leave_and_wait(), name="recipes-drain")
+            self._draining = asyncio.create_task(self._leave_and_wait(cause), name="recipes-drain")
         return self._draining
 
-    async def _leave_and_wait(self) -> None:
+    async def _leave_and_wait(self, cause: Cause) -> None:
         if self._opening is not None:
             self._opening.cancel()
         registration = self.registration
         if registration is None:
             return
         was_listed = registration.registrations > 0 or registration.session is not None
+        is_replaced = cause != "call" and await self._is_replaced(self._drain if cause == "sigterm" else 0)
         with suppress(TimeoutError):  # the deadline also bounds the wait for an unreachable cluster
             async with asyncio.timeout(self._drain or PROBE_SECONDS):
-                await registration.leave()
+                stays_up = await registration.leave(is_replaced=is_replaced)
+                if is_replaced or (stays_up and cause == "stop"):  # waiting would only delay the next worker
+                    return
                 if was_listed and self._drain and await self._is_port_open(registration.instance.address):
                     await asyncio.Future()
+
+    async def _is_replaced(self, seconds: float) -> bool:
+        """Return whether gunicorn's master keeps listening for this long, while new workers start.
+
+        One check is not enough: systemd signals the workers and the master simultaneously.
+        """
+        deadline = now() + seconds
+        while self._master is not None and self._master.is_listening():
+            if now() >= deadline:
+                return True
+            await asyncio.sleep(MASTER_POLL_SECONDS)
+        return False
 
     @staticmethod
     async def _is_port_open(address: str) -> bool:
@@ -105,7 +130,7 @@ class Announcer:
         if self._opening is None:
             return
         try:
-            await self.drain()
+            await self.drain("stop")
         finally:
             registration, self.registration, self._opening = self.registration, None, None
             if registration is not None:
@@ -159,7 +184,7 @@ class SigtermInterceptor:
             self._loop.call_soon_threadsafe(self._drain_and_resend)
 
     def _drain_and_resend(self) -> None:
-        run_in_background(self._announcer.drain()).add_done_callback(self._resend)
+        run_in_background(self._announcer.drain("sigterm")).add_done_callback(self._resend)
 
     def _resend(self, _: object) -> None:
         if self._is_drained:

@@ -13,6 +13,7 @@ import pytest
 from recipes import Client, Registry, Service, Status, sync
 from recipes.client.cluster import Cluster, Member
 from recipes.discovery import own_address
+from recipes.service.gunicorn_master import GunicornMaster
 from tests.support.platforms import needs_signals
 from tests.support.processes import free_port, refusing_port
 from tests.support.waiting import eventually
@@ -50,6 +51,46 @@ async def test_workers_share_one_record_and_only_the_last_one_drains_it(kv: Clie
             await worker.stop()
         await view.wait_for(lambda view: len(changes) >= 3)
     assert changes == [("added", Status.UP), ("changed", Status.DRAINING), ("removed", Status.DRAINING)]
+
+
+async def registered(endpoint, namespace, port):
+    svc = Service("orders", endpoints=endpoint, namespace=namespace)
+    svc.register(port=port, check=None, drain=3600)
+    await svc.start()
+    await eventually(lambda: getattr(svc._runtime.announcer.registration, "registrations", 0))
+    return svc
+
+
+@pytest.mark.asyncio
+async def test_a_recycled_worker_exits_without_draining_and_the_last_one_leaves_the_record_to_its_successor(
+    kv: Client, endpoint, namespace, monkeypatch
+):
+    port, changes = free_port(), []
+    async with Registry(kv).discover("orders") as view:
+        view.on_change(lambda change: changes.append((change.kind, change.instance.status)))
+        async with await listen(port), asyncio.timeout(60):
+            first, last = [await registered(endpoint, namespace, port) for _ in range(2)]
+            await first.stop()
+            with monkeypatch.context() as patch:
+                patch.setattr(GunicornMaster, "is_listening", lambda _: True)
+                await last.stop()
+            left = await kv.get(f"services/orders/127.0.0.1:{port}")
+            successor = await registered(endpoint, namespace, port)
+        await kv.revoke_lease(left.lease_id)
+        await successor.stop()
+        await view.wait_for(lambda view: len(changes) >= 3)
+    assert changes == [("added", Status.UP), ("changed", Status.DRAINING), ("removed", Status.DRAINING)]
+
+
+@pytest.mark.asyncio
+async def test_a_worker_that_gets_sigterm_before_its_master_still_drains(kv: Client, endpoint, namespace, monkeypatch):
+    listening = iter([True, True, False])
+    monkeypatch.setattr(GunicornMaster, "is_listening", lambda _: next(listening))
+    svc = await registered(endpoint, namespace, refusing_port())
+    await svc._runtime.announcer.drain("sigterm")
+    async with Registry(kv).discover("orders") as view:
+        assert [instance.status for instance in view.instances] == [Status.DRAINING]
+    await svc.stop()
 
 
 @pytest.mark.asyncio
