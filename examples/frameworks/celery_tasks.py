@@ -1,22 +1,26 @@
-"""Celery tasks: many run at the same time, but one at a time for the same customer."""
+"""Celery tasks that run one at a time for each customer, and a schedule without a leader."""
 
 import os
 
-from celery import Celery
+from celery import Celery, signals
 
-from recipes.sync import Client, Lock, Put
+from recipes.sync import HeldLock, Put, Service
 
+svc = Service("shop")
 app = Celery("shop", broker=os.environ.get("BROKER", "amqp://localhost"))
-kv = Client.from_env(namespace="shop/")
+app.conf.beat_scheduler = "recipes.integrations.celery:Scheduler"
+app.conf.beat_schedule = {"fee": {"task": "charge", "schedule": 3600, "args": ["ada", 1]}}
 
 
-@app.task(bind=True, max_retries=5)
-def charge(self, customer: str, amount: int) -> None:
-    with Lock(kv, f"customers/{customer}") as held:
-        item = kv.get(f"balances/{customer}")
-        balance = int(item.text) if item else 0
-        charged = kv.txn(
-            when=[held.guard()], then=[Put(f"balances/{customer}", str(balance + amount))]
-        )
-    if not charged:  # this worker stood still, and another one has the lock
-        raise self.retry(countdown=1)
+@signals.worker_init.connect
+def start_service(**_: object) -> None:
+    svc.start()
+
+
+@app.task(name="charge", autoretry_for=[TimeoutError], retry_backoff=True)
+@svc.locked("customers/{customer}", timeout=10)
+def charge(held: HeldLock, customer: str, amount: int) -> None:
+    item = svc.client.get(f"balances/{customer}")
+    balance = (int(item.text) if item else 0) + amount
+    if not svc.client.txn(when=[held.guard()], then=[Put(f"balances/{customer}", str(balance))]):
+        raise TimeoutError("the lock expired")

@@ -1,27 +1,29 @@
-"""A Flask service with live settings; one process at a time changes the stock of an article."""
+"""A Flask service in which one request at a time changes the stock of an article."""
+
+import os
 
 from flask import Flask
-from pydantic import BaseModel
 
-from recipes.sync import Client, HotConfig, Lock, Put
+from recipes.sync import HeldLock, Put, Service
 
+PORT = int(os.environ.get("PORT", 8000))
 
-class Settings(BaseModel):
-    stock: int = 100
-
-
-kv = Client.from_env(namespace="shop/")
-config = HotConfig(kv, "config", model=Settings, default=Settings()).open()
-
+svc = Service("shop")
+svc.register(port=PORT)
 app = Flask(__name__)
 
 
 @app.post("/buy/<article>")
-def buy(article: str) -> tuple[str, int]:
-    with Lock(kv, f"articles/{article}") as held:
-        item = kv.get(f"stock/{article}")
-        left = int(item.text) if item else config.current.stock
-        if left == 0:
-            return "sold out", 409
-        sold = kv.txn(when=[held.guard()], then=[Put(f"stock/{article}", str(left - 1))])
+@svc.locked("articles/{article}")
+def buy(held: HeldLock, article: str) -> tuple[str, int]:
+    item = svc.client.get(f"stock/{article}")
+    left = int(item.text) if item else 100
+    if left == 0:
+        return "sold out", 409
+    sold = svc.client.txn(when=[held.guard()], then=[Put(f"stock/{article}", str(left - 1))])
     return (f"{left - 1} left", 200) if sold else ("try again", 503)
+
+
+if __name__ == "__main__":
+    with svc:
+        app.run(port=PORT)

@@ -1,8 +1,12 @@
-"""The programs for web frameworks and task queues serve, find their way into the registry, and keep their promises."""
+"""The programs for web frameworks and task queues do what their guides say."""
 
 from __future__ import annotations
 
+import json
 import os
+import shutil
+import signal
+import socket
 import subprocess
 import sys
 import urllib.request
@@ -12,18 +16,17 @@ from pathlib import Path
 
 import pytest
 
+from recipes.discovery.keys import workers_prefix
 from recipes.sync import Client, ConfigStore, Registry
 from recipes.testing import EmbeddedNode
 from tests.support.processes import free_port
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.processes
 
 ROOT = Path(__file__).resolve().parents[2]
+EXAMPLES = ROOT / "examples" / "frameworks"
 SECONDS = 60
-
-
-def free_address() -> str:
-    return f"127.0.0.1:{free_port()}"
 
 
 def environment(node: EmbeddedNode, directory: Path, **others: str) -> dict[str, str]:
@@ -53,55 +56,71 @@ def call(url: str, method: str = "GET") -> str:
 def test_fastapi(kv_node: EmbeddedNode, tmp_path: Path) -> None:
     pytest.importorskip("fastapi")
     pytest.importorskip("uvicorn")
-    address = free_address()
-    env = environment(kv_node, tmp_path, ADDRESS=address)
-    app = ["examples.frameworks.fastapi_service:app", f"--port={address.rpartition(':')[2]}"]
+    port = free_port()
+    address = f"127.0.0.1:{port}"
+    env = environment(kv_node, tmp_path, PORT=str(port))
     with Client(kv_node.endpoint) as kv, Registry(kv).discover("greeter") as greeters:
-        with program(tmp_path, "uvicorn", *app, env=env):
+        with program(tmp_path, "uvicorn", "examples.frameworks.fastapi_service:app", f"--port={port}", env=env):
             greeters.wait_for(lambda view: [each.address for each in view.available] == [address], timeout=SECONDS)
             assert call(f"http://{address}/greet/ada") == '"hello, ada"'
+            until(lambda: kv.get("guests/ada"), "the task did not run")
             ConfigStore(kv, "config/greeter").publish('{"greeting": "good evening"}')
-            with kv.watch("report") as written:
-                assert call(f"http://{address}/report", "POST") == '"written"'
-                assert written.next(SECONDS).text == f"by {address}"
-            while call(f"http://{address}/greet/ada") != '"good evening, ada"':
-                pass
-        greeters.wait_for(lambda view: not view.instances, timeout=SECONDS)
+            until(lambda: call(f"http://{address}/greet/ada") == '"good evening, ada"')
+        assert not kv.range("services/greeter/", prefix=True).first
 
 
-def test_flask_under_gunicorn(kv_node: EmbeddedNode, tmp_path: Path) -> None:
+def test_flask_under_gunicorn_stays_up_during_a_reload_and_drains_at_sigterm(
+    kv_node: EmbeddedNode, tmp_path: Path
+) -> None:
     pytest.importorskip("flask")
     pytest.importorskip("gunicorn")
-    address = free_address()
-    env = environment(kv_node, tmp_path, ADDRESS=address)
-    config = str(ROOT / "examples" / "frameworks" / "gunicorn.conf.py")
-    arguments = ["--config", config, "examples.frameworks.flask_service:app"]
-    with Client(kv_node.endpoint) as kv, Registry(kv).discover("shop") as shops:
-        with program(tmp_path, "gunicorn", *arguments, env=env):
-            shops.wait_for(lambda view: [each.address for each in view.available] == [address], timeout=SECONDS)
-            left = [call(f"http://{address}/buy/pen", "POST") for _ in range(4)]  # by two processes
+    port = free_port()
+    address = f"127.0.0.1:{port}"
+    shutil.copy(EXAMPLES / "flask_service.py", tmp_path / "shop.py")
+    shutil.copy(EXAMPLES / "gunicorn.conf.py", tmp_path)
+    arguments = ["shop:app", f"--bind={address}", "--workers=2", "--preload"]
+    with Client(kv_node.endpoint) as kv, kv.watch(f"services/shop/{address}") as changes:
+
+        def workers() -> set[str]:
+            return {each.key for each in kv.range(workers_prefix("shop", address), prefix=True)}
+
+        with program(tmp_path, "gunicorn", *arguments, env=environment(kv_node, tmp_path, PORT=str(port))) as master:
+            until(lambda: len(workers()) == 2)
+            left = [call(f"http://{address}/buy/pen", "POST") for _ in range(4)]
             assert left == ["99 left", "98 left", "97 left", "96 left"]
-            assert [each.id for each in shops.instances] == [address]
-        shops.wait_for(lambda view: not view.instances, timeout=SECONDS)
+            old = workers()
+            master.send_signal(signal.SIGHUP)
+            until(lambda: len(now := workers()) == 2 and now.isdisjoint(old))
+            reloaded = kv.range("services/", prefix=True).revision
+        statuses = []
+        while (change := changes.next(SECONDS)).is_put:
+            statuses.append((change.revision > reloaded, json.loads(change.value).get("status", "up")))
+        assert {status for is_stopping, status in statuses if not is_stopping} == {"up"}
+        assert statuses[-1] == (True, "draining")
 
 
 def test_django(kv_node: EmbeddedNode, tmp_path: Path) -> None:
     pytest.importorskip("django")
-    env = environment(kv_node, tmp_path)
-    command = [sys.executable, "-m", "examples.frameworks.django_service", "migrate_once"]
-    outputs = [
-        subprocess.run(
-            command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=SECONDS, check=True
-        ).stdout
-        for _ in range(2)
-    ]
-    assert "Running migrations" in outputs[0]
-    assert outputs[1] == "the database is up to date\n"
-    ask = "from django.test import Client; print(Client().get('/', headers={'host': 'localhost'}).text)"
-    view = [sys.executable, "-c", f"from examples.frameworks import django_service; {ask}"]
-    assert (
-        subprocess.run(view, env=env, capture_output=True, text=True, timeout=SECONDS, check=True).stdout == "welcome\n"
-    )
+    env, module = environment(kv_node, tmp_path), "examples.frameworks.django_service"
+    request = "from django.test import Client; print(Client().get('/invoice/7', headers={'host': '127.0.0.1'}).text)"
+    view = [sys.executable, "-c", f"import {module}; {request}"]
+    assert subprocess.check_output(view, env=env, text=True, timeout=SECONDS) == "queued\n"
+    with Client(kv_node.endpoint) as kv:
+        assert kv.get("invoices/7") is None
+        with program(tmp_path, module, "worker", env=env) as worker:
+            until(lambda: kv.get("invoices/7"), "the task did not run")
+    assert worker.returncode == 0
+
+
+def test_django_check_does_not_contact_the_cluster() -> None:
+    pytest.importorskip("django")
+    with socket.create_server(("127.0.0.1", 0)) as cluster:
+        env = {**os.environ, "KVCTL_ENDPOINTS": f"127.0.0.1:{cluster.getsockname()[1]}"}
+        command = [sys.executable, "-m", "examples.frameworks.django_service", "check"]
+        assert "no issues" in subprocess.check_output(command, cwd=ROOT, env=env, text=True, timeout=SECONDS)
+        cluster.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            cluster.accept()
 
 
 def test_celery(kv_node: EmbeddedNode, tmp_path: Path) -> None:
@@ -115,7 +134,7 @@ def test_celery(kv_node: EmbeddedNode, tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", send], cwd=tmp_path, env=env, timeout=SECONDS, check=True)
     worker = ["--app=here", "worker", "--concurrency=3", "--without-gossip", "--without-mingle", "--loglevel=warning"]
     with (
-        Client(kv_node.endpoint, namespace="shop/") as kv,
+        Client(kv_node.endpoint) as kv,
         kv.watch("balances/ada") as balances,
         program(tmp_path, "celery", *worker, env=env),
     ):

@@ -274,21 +274,21 @@ def test_web_frameworks(developer: Reader) -> None:
     assert "98 left" in developer.follow("use-with-flask#try-it")
     developer.close_terminals()
 
-    developer.save_program("use-with-django", "site_in_one_file.py")
-    assert "up to date" in developer.follow("use-with-django")
-    desk.until("curl 127.0.0.1:8000 | grep welcome")
+    developer.save_program("use-with-django", "billing.py")
+    developer.follow("use-with-django")
+    desk.until("curl 127.0.0.1:8000/invoice/7 | grep queued")
+    desk.until("kvctl get invoices/7 | grep sent")
 
 
 @long
-def test_beat_ends_with_its_lock(developer: Reader) -> None:
+def test_celery_worker_and_beat(developer: Reader) -> None:
     desk = developer.desk
     desk.run("export BROKER=memory://")
     developer.save_program("use-with-celery", "tasks.py")
     developer.follow("use-with-celery")
     developer.follow("use-with-celery#one-scheduler-on-several-machines")
-    desk.until("grep concurrency terminals.log; ls celerybeat-schedule*")
-    desk.run("kvctl lease revoke $(kvctl lease list | tail -n 1)")
-    desk.until("if kill -0 -- -$(tail -n 1 terminals); then false; fi")
+    desk.until("grep concurrency terminals.log")
+    desk.until("kvctl get beats/shop/fee | grep last_run")
 
 
 @long
