@@ -81,6 +81,9 @@ test-storage-soak: $(VENV)/.dev ## three members write 50 times their budget una
 test-calls: $(VENV)/.dev ## each client library calls instances that are restarted and killed; takes 3 minutes
 	$(BIN)/python -m tests.campaigns.calls
 
+test-frameworks: $(VENV)/.dev ## Celery beat, uvicorn, gunicorn and Django workers under kills, reloads and outages
+	$(BIN)/python -m tests.campaigns.frameworks
+
 test-kubernetes: $(VENV)/.dev ## a control plane of Kubernetes on the node and on etcd; needs Go and micromamba
 	$(BIN)/python -m tests.foreign.control_plane
 	$(BIN)/python -m tests.foreign.build kubernetes
@@ -148,4 +151,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-kubernetes test-stateful-set test-compose test-guides lint docs pages bench-recipes bench-flags bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides lint docs pages bench-recipes bench-flags bench-dns bench-transport bench sim proto proxies faces

@@ -1,0 +1,19 @@
+"""The short form of the beat scenario; ``make test-frameworks`` is the long form."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("celery")
+
+from tests.campaigns.frameworks.beat import beat
+from tests.campaigns.frameworks.stage import staged
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_three_beats_killed_in_turn_across_an_outage_send_nothing_twice(tmp_path: Path) -> None:
+    with staged(tmp_path) as stage:
+        beat(stage, rounds=1, skew=False)
