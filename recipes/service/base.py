@@ -37,7 +37,7 @@ from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.group_subscriber import GroupSubscriber
 from recipes.pubsub.topic import Topic
 from recipes.service.announcer import Announcer
-from recipes.service.handler_signature import HandlerSignature
+from recipes.service.handler_signature import HandlerSignature, Invoke
 from recipes.service.lock_name import LockNameTemplate
 from recipes.service.runtime import ReopenableView, Runtime
 from recipes.service.subscription import MessageHandler
@@ -46,9 +46,6 @@ from recipes.service.task import C, Enqueued, Task, TaskDecorator
 P = ParamSpec("P")
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., object])
-
-Invoke = Callable[[object, Mapping[str, Any]], Awaitable[object]]
-"""Calls a handler with its context object and its arguments by name."""
 
 KEEP_DEAD_LETTERS = timedelta(days=14)
 """How long a service keeps dead letters by default."""
@@ -101,7 +98,7 @@ class BaseService(Generic[Enqueued]):
         self._overrides: Mapping[str, str] = {}
         self._runtime = Runtime(self.name, self._connect)
         self._tasks: dict[str, Task[Any, Any, Enqueued]] = {}
-        self._subscriptions: dict[tuple[str, str], MessageHandler] = {}
+        self._subscriptions: dict[tuple[str, str], dict[str, Any]] = {}  # their options, which the test harness edits
         self._cron_jobs: dict[Callable[..., object], tuple[str, Invoke]] = {}
         self._topics: dict[str, Callable[[], Topic]] = {}
         self._http_clients: Any = None
@@ -171,7 +168,7 @@ class BaseService(Generic[Enqueued]):
             raise ValueError('register() needs port=8000 or address="10.0.0.5:8000"')
         if callable(check):
             signature = HandlerSignature(check, "register")
-            check = cast(Check, partial(self._invoker(check, signature), None, {}))
+            check = cast(Check, partial(self._invoker(check, signature), None, dict))
         create = partial(
             SharedRegistration.of,
             self.name,
@@ -394,10 +391,15 @@ class BaseService(Generic[Enqueued]):
             messages = MessageHandler(signature, self._invoker(function, signature))
             handler = Handler(messages.handle, timeout)
             whole_number("concurrency", concurrency)
-            options: dict[str, Any] = {"max_tries": max_tries, "retry_delay": retry_delay, "keep": keep}
+            options: dict[str, Any] = {
+                "max_tries": max_tries,
+                "retry_delay": retry_delay,
+                "keep": keep,
+                "replay": replay,
+            }
 
             def join() -> GroupSubscriber:
-                return Topic(self._runtime.client, topic).consume(group, replay=replay, ttl=self._ttl, **options)
+                return Topic(self._runtime.client, topic).consume(group, ttl=self._ttl, **options)
 
             def run() -> Awaitable[None]:
                 member = join()
@@ -410,7 +412,7 @@ class BaseService(Generic[Enqueued]):
                 run,
                 "the two would split the messages, so give one of them another group=",
             )
-            self._subscriptions[topic, group] = messages
+            self._subscriptions[topic, group] = options
             return function
 
         return decorate
@@ -524,7 +526,7 @@ class BaseService(Generic[Enqueued]):
         invoke = self._invoker(function, signature)
 
         async def hook(letter: object) -> None:
-            await invoke(None, signature.public.bind(letter).arguments)
+            await invoke(None, lambda: signature.public.bind(letter).arguments)
 
         return hook
 
@@ -539,12 +541,12 @@ class BaseService(Generic[Enqueued]):
         """Return how to call a handler: an async function on the loop, a plain one on a thread."""
         self._check_handler(signature)
 
-        def call(context: object, values: Mapping[str, Any]) -> Any:
-            bound = signature.bind(self._expose(context) if signature.context else None, values)
+        def call(context: object, values: Callable[[], Mapping[str, Any]]) -> Any:
+            bound = signature.bind(self._expose(context) if signature.context else None, values())
             return function(*bound.args, **bound.kwargs)
 
         @wraps(function, updated=())
-        def call_with_fresh_connections(context: object, values: Mapping[str, Any]) -> object:
+        def call_with_fresh_connections(context: object, values: Callable[[], Mapping[str, Any]]) -> object:
             _close_old_connections()
             try:
                 return call(context, values)
@@ -559,7 +561,7 @@ class BaseService(Generic[Enqueued]):
 
 def _without_arguments(invoke: Invoke) -> Callable[[object], Awaitable[None]]:
     async def handler(context: object) -> None:
-        await invoke(context, {})
+        await invoke(context, dict)
 
     return handler
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, ForwardRef, Protocol, get_type_hints
@@ -22,6 +22,16 @@ else:
 _PROVIDERS = {"Job": "task", "Delivery": "subscribe", "Fire": "cron", "Leadership": "leader"}
 _PROVIDERS.update(dict.fromkeys(("Held", "HeldLock", "HeldPermit"), "locked"))
 """The decorator that provides each context type. They go by name, since async and blocking classes differ."""
+
+Invoke = Callable[[object, Callable[[], Mapping[str, Any]]], Awaitable[object]]
+"""Calls a handler, given its context object and a function that returns its arguments by name.
+
+That function runs where the handler does: validators may block, and a second thread hop would cost a fifth of a task.
+"""
+
+
+class InvalidPayloadError(Exception):
+    """A stored call or message does not match its handler's annotations. It never reaches the application."""
 
 
 class Fenced(Protocol):

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from recipes._base.serialization import validation_summary
-from recipes.client.background import call_user_code
 from recipes.pubsub.consumer_group.group_subscriber import Delivery
 from recipes.pubsub.subscriber import Message
-from recipes.service.handler_signature import HandlerSignature
+from recipes.service.handler_signature import HandlerSignature, InvalidPayloadError, Invoke
 
 
 class MessageHandler:
@@ -19,9 +19,7 @@ class MessageHandler:
         TypeError: The function does not take exactly one message, or its annotation cannot be read from JSON.
     """
 
-    def __init__(
-        self, signature: HandlerSignature, invoke: Callable[[object, Mapping[str, Any]], Awaitable[object]]
-    ) -> None:
+    def __init__(self, signature: HandlerSignature, invoke: Invoke) -> None:
         self._label = signature.label
         self._invoke = invoke
         required = [one for one in signature.arguments() if one.default is one.empty]
@@ -48,11 +46,15 @@ class MessageHandler:
             ) from error
         return lambda message: adapter.validate_json(message.value)
 
+    def _parse(self, message: Message) -> dict[str, object]:
+        try:
+            return {name: parse(message) for name, parse in self._parsers.items()}
+        except ValueError as error:
+            raise InvalidPayloadError(validation_summary(error)) from None
+
     async def handle(self, delivery: Delivery) -> None:
         """Handle one delivery. An invalid message is dead-lettered immediately, since a retry cannot succeed."""
         try:
-            values = {name: await call_user_code(parse, delivery.message) for name, parse in self._parsers.items()}
-        except ValueError as error:
-            await delivery.reject(f"invalid message: {validation_summary(error)}")
-        else:
-            await self._invoke(delivery, values)
+            await self._invoke(delivery, partial(self._parse, delivery.message))
+        except InvalidPayloadError as error:
+            await delivery.reject(f"invalid message: {error}")

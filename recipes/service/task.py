@@ -7,18 +7,17 @@ are not stored: the worker applies its own.
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from copy import copy
 from datetime import timedelta
-from functools import update_wrapper
+from functools import partial, update_wrapper
 from typing import Any, Concatenate, Generic, NotRequired, ParamSpec, Protocol, Self, TypeVar, overload
 
 from recipes._base.serialization import validation_summary, write_verified
 from recipes._core.handoff import Handoff
-from recipes.client.background import call_user_code
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.queue import Queue
-from recipes.service.handler_signature import Fenced, HandlerSignature
+from recipes.service.handler_signature import Fenced, HandlerSignature, InvalidPayloadError, Invoke
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -71,11 +70,14 @@ class TaskArguments:
         """Return the arguments in a queue item.
 
         Raises:
-            ValueError: They do not match the signature.
+            InvalidPayloadError: They do not match the signature.
         """
-        values = self._adapter.validate_json(item)
+        try:
+            values = self._adapter.validate_json(item)
+        except ValueError as error:
+            raise InvalidPayloadError(validation_summary(error)) from None
         if unknown := json.loads(item).keys() - values.keys():
-            raise ValueError(f"{', '.join(sorted(unknown))}: no such parameter")
+            raise InvalidPayloadError(f"{', '.join(sorted(unknown))}: no such parameter")
         return values
 
 
@@ -92,7 +94,7 @@ class Task(Generic[P, F, Enqueued]):
         function: F,
         signature: HandlerSignature,
         queue: Callable[[], Queue],
-        invoke: Callable[[object, Mapping[str, Any]], Awaitable[object]],
+        invoke: Invoke,
         submit: Callable[[Coroutine[Any, Any, Any]], Enqueued],
         name: str,
     ) -> None:
@@ -158,11 +160,9 @@ class Task(Generic[P, F, Enqueued]):
     async def _handle(self, job: Job) -> None:
         """Run one job. Invalid arguments are dead-lettered immediately, since a retry cannot succeed."""
         try:
-            values = await call_user_code(self._arguments.decode, job.value)
-        except ValueError as error:
-            await job.reject(f"invalid arguments: {validation_summary(error)}")
-        else:
-            await self._invoke(job, values)
+            await self._invoke(job, partial(self._arguments.decode, job.value))
+        except InvalidPayloadError as error:
+            await job.reject(f"invalid arguments: {error}")
 
     def __repr__(self) -> str:
         return f"Task({self.name!r})"
