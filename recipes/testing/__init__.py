@@ -9,12 +9,14 @@ from recipes.testing.cluster import ClusterMember, EmbeddedCluster
 from recipes.testing.faults import compact, drop_connection, expire_session, pause_session, resume_session
 from recipes.testing.node import EmbeddedNode
 from recipes.testing.proxy import FaultProxy
+from recipes.testing.service_harness import ServiceHarness
 
 __all__ = [
     "ClusterMember",
     "EmbeddedCluster",
     "EmbeddedNode",
     "FaultProxy",
+    "ServiceHarness",
     "compact",
     "drop_connection",
     "expire_session",

@@ -4,6 +4,8 @@
 - ``kv``: a :class:`~recipes.Client` for that node, in a per-test namespace; requires pytest-asyncio;
 - ``sync_kv``: the same as a :class:`recipes.sync.Client`;
 - ``kv_env``: an empty per-test node, to which ``Client.from_env()`` and ``kvctl`` connect;
+- ``kv_service``: ``kv_service(svc)`` connects a ``Service`` to that node and returns a
+  :class:`~recipes.testing.ServiceHarness`;
 - ``kv_cluster``: a session-scoped :class:`~recipes.testing.EmbeddedCluster` of three members, whose faults are undone
   before each test.
 """
@@ -12,15 +14,20 @@ from __future__ import annotations
 
 import itertools
 import os
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack
+from typing import Any
 
 import pytest
 
 from recipes._base.environment import PREFIXES
 from recipes.client.client import Client
+from recipes.service.base import BaseService
 from recipes.sync.client.client import Client as BlockingClient
+from recipes.sync.service import Service as BlockingService
 from recipes.testing.cluster import EmbeddedCluster
 from recipes.testing.node import EmbeddedNode
+from recipes.testing.service_harness import ServiceHarness
 
 try:
     from pytest_asyncio import fixture as async_fixture
@@ -66,6 +73,23 @@ def kv_env(monkeypatch: pytest.MonkeyPatch) -> Iterator[EmbeddedNode]:
         monkeypatch.setenv("ETCDCTL_ENDPOINTS", node.endpoint)
         monkeypatch.setenv("ETCDCTL_COMMAND_TIMEOUT", "30s")
         yield node
+
+
+@pytest.fixture
+def kv_service(kv_env: EmbeddedNode) -> Iterator[Callable[..., ServiceHarness]]:
+    """``kv_service(svc)`` connects a service to the test's node, whatever its ``endpoints``, and returns its harness.
+
+    Handlers run only when the harness is asked to, unless ``workers=True`` is passed.
+    """
+    with ExitStack() as cleanup:
+
+        def attach(service: BaseService[Any], *, workers: bool = False) -> ServiceHarness:
+            harness = ServiceHarness(service, kv_env.endpoint, workers, cleanup)
+            if isinstance(service, BlockingService):
+                cleanup.callback(service.stop)  # an application factory starts it, and nothing stops it
+            return harness
+
+        yield attach
 
 
 @pytest.fixture(scope="session")

@@ -1,0 +1,191 @@
+"""Runs the handlers of a ``Service`` when a test asks for it.
+
+Tasks and subscriptions go through the service's own handler loops, so validation, retries and dead-lettering are those
+of production. The harness only starts the loops, makes delayed items due, and stops the loops when nothing is left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
+from typing import Any, TypeVar
+from unittest.mock import patch
+
+from recipes._base.arguments import TimeLimit
+from recipes._base.lifecycle import first_of
+from recipes.client.client import Client
+from recipes.client.txn import CreateRevision, Delete, Put
+from recipes.jobs.cron.cron import Fire
+from recipes.jobs.queue.job import QueueItem
+from recipes.jobs.queue.keys import DELAYED, HOOK_QUEUE, QUEUES, READY, queue_base
+from recipes.jobs.queue.queue import Queue
+from recipes.locks.lock import Lock
+from recipes.pubsub.consumer_group.dead_letters import DeadLetter
+from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.topic import Topic
+from recipes.service.base import BaseService
+from recipes.sync.bridge import run
+
+T = TypeVar("T")
+
+POLL_SECONDS = 0.01
+"""How often the harness checks whether work is left."""
+
+
+class ServiceHarness:
+    """Controls a service during one test. Created by the ``kv_service`` fixture.
+
+    The service connects only to the test's node and does not register. Start it as usual: with ``TestClient(app)``,
+    ``async with svc`` or ``with svc``. In an async test, await the methods that begin with ``a``.
+    """
+
+    def __init__(self, service: BaseService[Any], endpoint: str, workers: bool, cleanup: ExitStack) -> None:
+        self._service, self._runtime = service, service._runtime
+        if self._runtime.loop is not None:
+            raise RuntimeError(f"{service!r} is already running: start it after kv_service(svc), not at import")
+
+        def connect() -> Client:
+            return Client(endpoint, namespace=service._namespace, timeout=30)
+
+        # The client is replaced in place, and the old one closed: the application may hold it or recipes built on it.
+        self._client = self._runtime.client
+        run(self._client.close())
+        vars(self._client).update(vars(connect()))
+        cleanup.enter_context(patch.multiple(self._runtime, connect=connect, announcer=None))
+        cleanup.enter_context(patch.object(service, "_workers", workers))
+        for options in service._subscriptions.values():  # a group also gets what was published before it first ran
+            cleanup.enter_context(patch.dict(options, retry_delay=0, replay=True))
+
+    def run_until_idle(self, *, allow_dead_letters: bool = False, timeout: float | timedelta = 30.0) -> None:
+        """Run tasks, subscriptions and dead-letter hooks until none has work left, skipping delays and backoff.
+
+        Delayed calls run in the order in which they are due, once nothing else is left.
+
+        Args:
+            allow_dead_letters: Whether the test expects calls or messages to fail permanently.
+            timeout: Seconds after which to give up, for example on a task that always enqueues itself again.
+
+        Raises:
+            AssertionError: There are dead letters. The handlers' tracebacks are in the captured log.
+            TimeoutError: Work was left after the timeout.
+        """
+        self._block(self._run_until_idle(allow_dead_letters, timeout))
+
+    async def arun_until_idle(self, *, allow_dead_letters: bool = False, timeout: float | timedelta = 30.0) -> None:
+        """Like :meth:`run_until_idle`, for async tests."""
+        await self._await(self._run_until_idle(allow_dead_letters, timeout))
+
+    def fire(self, job: Callable[..., object], *, at: datetime | None = None) -> None:
+        """Run a ``@svc.cron`` function once, now. Its exception propagates.
+
+        Args:
+            job: The decorated function.
+            at: The scheduled time that it sees as ``fire.time``. Defaults to the current time.
+        """
+        self._block(self._fire(job, at))
+
+    async def afire(self, job: Callable[..., object], *, at: datetime | None = None) -> None:
+        """Like :meth:`fire`, for async tests."""
+        await self._await(self._fire(job, at))
+
+    def dead_letters(self) -> list[QueueItem | DeadLetter]:
+        """Return the dead letters of the service's tasks, subscriptions and dead-letter hooks."""
+        return self._block(self._dead_letters())
+
+    async def adead_letters(self) -> list[QueueItem | DeadLetter]:
+        """Like :meth:`dead_letters`, for async tests."""
+        return await self._await(self._dead_letters())
+
+    def _loop_for(self, work: Coroutine[Any, Any, object], *, blocks: bool) -> asyncio.AbstractEventLoop:
+        try:
+            loop = self._runtime.running_loop("use the harness")
+            if blocks and loop is asyncio._get_running_loop():
+                raise RuntimeError(f"this would block the service's event loop: await a{work.__name__[1:]}() instead")
+        except RuntimeError:
+            work.close()
+            raise
+        return loop
+
+    def _block(self, work: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(work, self._loop_for(work, blocks=True)).result()
+
+    async def _await(self, work: Coroutine[Any, Any, T]) -> T:
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop_for(work, blocks=False)))
+
+    # Everything below runs on the service's event loop.
+
+    async def _fire(self, job: Callable[..., object], at: datetime | None) -> None:
+        if job not in self._service._cron_jobs:
+            raise ValueError(f"{job!r} is not a cron job of {self._service!r}: pass the @svc.cron function")
+        name, invoke = self._service._cron_jobs[job]
+        async with Lock(self._client, f"harness/{name}") as held:  # supplies a real guard and fencing token
+            await invoke(Fire(name, (at or datetime.now(UTC)).astimezone(UTC), held.fencing_token, held.guard()), dict)
+
+    async def _run_until_idle(self, allow_dead_letters: bool, timeout: float | timedelta) -> None:
+        declared = {} if self._runtime._consumes else self._runtime.handler_loops
+        loops = [loop() for name, loop in declared.items() if name.startswith(("task ", "subscription "))]
+        await first_of(self._wait_until_idle(timeout), *loops)
+        if not allow_dead_letters and (letters := await self._dead_letters()):
+            lines = ["dead letters (pass allow_dead_letters=True if the test expects them):", *map(repr, letters)]
+            raise AssertionError("\n".join(lines))
+
+    async def _wait_until_idle(self, timeout: float | timedelta) -> None:
+        busy: list[str] = []
+        async with TimeLimit(timeout, lambda time: f"work is left after {time} in {', '.join(sorted(set(busy)))}"):
+            while True:
+                revision = await self._revision()
+                ready, delayed = await self._items(READY), await self._items(DELAYED)
+                topics = [topic for topic, group in self._service._subscriptions if await self._lags(topic, group)]
+                busy[:] = topics + [name for name, _ in ready + delayed] or busy
+                # Work may have moved between the reads, unless nothing was written meanwhile.
+                if not ready and not topics and await self._revision() == revision:
+                    if not delayed:
+                        return
+                    await self._make_due(*min(delayed, key=lambda item: item[1]))
+                await asyncio.sleep(POLL_SECONDS)
+
+    async def _revision(self) -> int:
+        return (await self._client.range(QUEUES)).revision
+
+    async def _queues(self) -> list[str]:
+        hooks = await self._client.range(QUEUES + HOOK_QUEUE, prefix=True, keys_only=True)
+        return [*self._service._tasks, *sorted({item.key.split("/")[1] for item in hooks})]
+
+    async def _items(self, segment: str) -> list[tuple[str, str]]:
+        """Return the queue and the position of each queue's first item in a segment. Running items count."""
+        items = []
+        for name in await self._queues():
+            prefix = queue_base(name) + segment
+            if first := (await self._client.range(prefix, prefix=True, limit=1, keys_only=True)).first:
+                items.append((name, first.key.removeprefix(prefix)))
+        return items
+
+    async def _make_due(self, name: str, position: str) -> None:
+        store, (_, priority, item_id) = Queue(self._client, name)._store, position.split("/")
+        if item := await self._client.get(store.base + DELAYED + position):
+            await self._client.txn(
+                when=[CreateRevision(item.key) == item.create_revision, CreateRevision(store.claim_key(item_id)) == 0],
+                then=[Delete(item.key), Put(store.ready_key(int(priority), item.mod_revision, item_id), item.value)],
+            )
+
+    async def _lags(self, topic: str, group: str) -> bool:
+        keys, shards = TopicKeys(topic), Topic(self._client, topic).consume(group)._shards
+        for shard in range(shards):
+            record = await self._client.get(keys.shard(group, shard))
+            progress = ShardProgress.decode(record.value) if record else ShardProgress(0)
+            first, end = keys.span(shard, shards)
+            later = await self._client.range(first, range_end=end, min_mod_revision=progress.offset + 1, keys_only=True)
+            if not all(progress.has_handled(message.mod_revision) for message in later):
+                return True
+        return False
+
+    async def _dead_letters(self) -> list[QueueItem | DeadLetter]:
+        queues = [Queue(self._client, name) for name in await self._queues()]
+        groups = [Topic(self._client, topic).consume(group) for topic, group in self._service._subscriptions]
+        letters: list[QueueItem | DeadLetter] = []
+        for source in (*queues, *groups):
+            letters += await source.dead_letters()
+        return letters
