@@ -110,6 +110,9 @@ lint: $(VENV)/.dev ## style, types, dependency rules
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
+pyright: $(VENV)/.dev ## a second type checker on the types of Service's decorators
+	$(BIN)/pyright --pythonpath $(BIN)/python tests/recipes/service/typing_sample.py
+
 docs: $(VENV)/.dev ## build the documentation into docs/_build/html
 	$(BIN)/sphinx-build -n -W --keep-going -q -b html docs docs/_build/html
 	@echo 'Open docs/_build/html/index.html'
@@ -124,6 +127,9 @@ $(VENV)/.bench: $(VENV)/.dev
 bench-recipes: $(VENV)/.bench ## locks and queues beside etcd, redis-py and Dramatiq; takes 4 minutes
 	$(BIN)/python -m tests.bench.workloads --json bench-recipes.json
 
+bench-tasks: $(VENV)/.dev ## the cost of a Service task over a bare queue item
+	$(BIN)/python -m tests.bench.tasks
+
 bench-dns: $(VENV)/.dev ## kvctl dns beside CoreDNS; needs dnsperf and coredns
 	$(BIN)/python -m tests.bench.names
 
@@ -133,7 +139,7 @@ bench-transport: $(VENV)/.dev ## what discovery adds to an httpx call; fails abo
 bench-flags: $(VENV)/.dev ## the cost of a feature flag check
 	$(BIN)/python -m tests.bench.flags
 
-bench: bench-flags bench-recipes bench-dns ## those, and the node beside genuine etcd on this machine; takes 30 minutes
+bench: bench-tasks bench-flags bench-recipes bench-dns ## those, and the node beside genuine etcd on this machine; takes 30 minutes
 	$(BIN)/python -m tests.bench --json bench-1.json
 	$(BIN)/python -m tests.bench --members 3 --json bench-3.json
 	$(MAKE) bench-transport
@@ -143,12 +149,14 @@ SEEDS ?= 200
 sim: $(VENV)/.dev ## whole clusters through simulated storms: make sim SEEDS=1000
 	$(BIN)/python -m tests.campaigns.sim --seeds $(SEEDS)
 
-proto: $(VENV)/.dev ## regenerate kvserver/proto from the .proto files
+proto: $(VENV)/.dev ## regenerate kvserver/proto and the shop's stubs from the .proto files
 	$(BIN)/python -m kvserver.proto.generate
+	$(BIN)/python -m grpc_tools.protoc -I. --python_out=. --grpc_python_out=. --mypy_out=quiet:. \
+		--plugin=protoc-gen-mypy=$(BIN)/protoc-gen-mypy examples/shop/proto/warehouse.proto
 
 proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 	$(BIN)/python -m tests.codegen
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides lint docs pages bench-recipes bench-flags bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides lint pyright docs pages bench-recipes bench-tasks bench-flags bench-dns bench-transport bench sim proto proxies faces

@@ -1,0 +1,1 @@
+"""A shop of three services: ``orders`` (FastAPI), ``billing`` (Django) and ``warehouse`` (gRPC)."""

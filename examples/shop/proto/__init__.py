@@ -1,0 +1,1 @@
+"""The warehouse's API. ``make proto`` generates the modules from ``warehouse.proto``."""

@@ -1,0 +1,145 @@
+"""What type checkers must see through ``Service``'s decorators. Checked by ``make lint`` and ``make pyright``; not run.
+
+A line with ``type: ignore`` must be an error: both checkers report a comment that suppresses nothing.
+"""
+
+# pyright: reportUnnecessaryTypeIgnoreComment=error
+
+from typing import assert_type
+
+from pydantic import BaseModel
+
+from recipes import Fire, Handoff, HeldLock, HeldPermit, Job, Leadership, Service, sync
+
+
+class Order(BaseModel):
+    id: int
+
+
+svc = Service("orders")
+
+
+@svc.task
+async def bare(order: Order, express: bool = False) -> int:
+    return order.id
+
+
+@svc.task
+async def bare_with_job(job: Job, order_id: int) -> None: ...
+
+
+@svc.task(max_tries=3)
+async def with_job(job: Job, order_id: int, *, note: str = "") -> None: ...
+
+
+@svc.task()
+def on_thread(order_id: int) -> str:
+    return ""
+
+
+@svc.task()
+async def no_arguments() -> None: ...
+
+
+@svc.locked("orders/{order_id}")
+async def locked(order_id: int) -> str:
+    return ""
+
+
+@svc.locked("orders/{order_id}")
+async def with_lock(held: HeldLock, order_id: int) -> str:
+    return ""
+
+
+@svc.locked("exports", limit=3)
+async def with_permit(held: HeldPermit) -> None: ...
+
+
+@svc.task()
+@svc.locked("orders/{order_id}")
+async def stacked(held: HeldLock, job: Job, order_id: int) -> None: ...
+
+
+@svc.subscribe("order-events")
+async def bill(order: Order) -> None: ...
+
+
+@svc.cron("0 3 * * *")
+async def report(fire: Fire) -> int:
+    return 0
+
+
+@svc.leader("reconciler")
+async def reconcile(leadership: Leadership) -> None: ...
+
+
+async def use_async(job: Job, fire: Fire, held: HeldLock) -> None:
+    assert_type(await bare(Order(id=7)), int)
+    assert_type(await bare.enqueue(Order(id=7), express=True), str)
+    assert_type(await bare.prepare(Order(id=7)), Handoff)
+    assert_type(await bare_with_job.enqueue(7), str)
+    assert_type(await with_job.options(delay=5).enqueue(order_id=7, note="fragile"), str)
+    assert_type(await with_job(job, 7), None)
+    assert_type(on_thread(7), str)
+    assert_type(await on_thread.enqueue(7), str)
+    assert_type(await no_arguments.enqueue(), str)
+    assert_type(await locked(order_id=7), str)
+    assert_type(await with_lock(7), str)
+    assert_type(await with_permit(), None)
+    assert_type(await stacked.enqueue(order_id=7), str)
+    assert_type(await report(fire), int)
+    assert_type(svc.config("config/shop", Order).current, Order)
+
+    await bare(7)  # type: ignore[arg-type]
+    await bare.enqueue(7)  # type: ignore[arg-type]
+    await bare.enqueue()  # type: ignore[call-arg]
+    await bare.prepare(7)  # type: ignore[arg-type]
+    await bare_with_job.enqueue("7")  # type: ignore[arg-type]
+    await with_job.enqueue(job)  # type: ignore[arg-type]
+    await with_job.options(delay=5).enqueue(7, notes="")  # type: ignore[call-arg]
+    await no_arguments.enqueue(7)  # type: ignore[call-arg]
+    await locked("7")  # type: ignore[arg-type]
+    await with_lock(held)  # type: ignore[arg-type]
+    await stacked.enqueue("7")  # type: ignore[arg-type]
+    await bill(7)  # type: ignore[arg-type]
+    await reconcile()  # type: ignore[call-arg]
+    bare.enqueue(Order(id=7))  # type: ignore[unused-coroutine]
+
+
+blocking = sync.Service("billing")
+
+
+@blocking.task
+def charge(order_id: int) -> bool:
+    return True
+
+
+@blocking.task(concurrency=4)
+def refund(job: sync.Job, order_id: int) -> None: ...
+
+
+@blocking.locked("orders/{order_id}")
+def settle(held: sync.HeldLock, order_id: int) -> float:
+    return 0.0
+
+
+@blocking.task()
+@blocking.locked("orders/{order_id}")
+def audit(held: sync.HeldLock, job: sync.Job, order_id: int) -> None: ...
+
+
+def use_blocking(job: sync.Job) -> None:
+    assert_type(charge(7), bool)
+    assert_type(charge.enqueue(7), str)
+    assert_type(charge.prepare(7), Handoff)
+    assert_type(refund.options(id="once").enqueue(order_id=7), str)
+    assert_type(settle(7), float)
+    assert_type(audit.enqueue(7), str)
+    assert_type(blocking.config("config/shop", Order).current, Order)
+
+    charge.enqueue("7")  # type: ignore[arg-type]
+    charge.prepare("7")  # type: ignore[arg-type]
+    refund.enqueue(job)  # type: ignore[arg-type]
+    refund(job)  # type: ignore[call-arg]
+    settle("7")  # type: ignore[arg-type]
+    audit.enqueue()  # type: ignore[call-arg]
