@@ -3,6 +3,7 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
+INSTALL_DEV := $(BIN)/pip install -q --disable-pip-version-check
 
 .PHONY: help
 help: ## list the commands
@@ -18,7 +19,7 @@ $(VENV)/.package: pyproject.toml | $(BIN)/python
 	touch $@
 
 $(VENV)/.dev: pyproject.toml | $(BIN)/python
-	$(BIN)/pip install -q --disable-pip-version-check -e '.[dev,docs,frameworks]'
+	$(INSTALL_DEV) -e '.[dev,docs,frameworks]'
 	touch $(VENV)/.package $@
 
 venv: $(VENV)/.dev ## create .venv with everything a developer needs
