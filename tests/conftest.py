@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 import signal
+from collections.abc import Generator
 
 import pytest
 from hypothesis import HealthCheck, given, settings, strategies
@@ -36,6 +37,16 @@ CAMPAIGNS = (*LONGEST, "tests/campaigns/storage_soak/", "tests/campaigns/chaos/"
 def pytest_sessionstart() -> None:
     """Build etcd before xdist starts its workers, and outside the timeout of any test."""
     newest()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Collect tests without the garbage collector, which finds little there and takes an eighth of the time."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects

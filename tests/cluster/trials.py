@@ -59,7 +59,7 @@ def writers(machines: Machines, count: int) -> Iterator[list[list[int]]]:
     endpoints = ",".join(machine.client_url for machine in machines)
     with ExitStack() as stack:
         context = context_of(machines["m1"].admin_env())
-        written = [stack.enter_context(writing(endpoints, f"{one}/", context)) for one in range(count)]
+        written = [stack.enter_context(writing(endpoints, f"{one}/", context, interval=0)) for one in range(count)]
         until(lambda: all(written))
         yield written
         counts = [len(numbers) for numbers in written]

@@ -203,15 +203,15 @@ tests:
           - exp_labels: {severity: warning, job: kvserver, instance: a}
             exp_annotations: {summary: a has opened 97.66% of the files and connections it may.}
 
-  - name: backups stop
+  - name: backups stop  # 23 and 22 hours before the start, which saves evaluating all rules for a day
     interval: 1m
     input_series:
-      - {series: 'kvserver_backup_last_success_timestamp_seconds{job="kvserver", instance="a"}', values: "3600x3000"}
-      - {series: 'kvserver_backup_last_success_timestamp_seconds{job="kvserver", instance="b"}', values: "7200x3000"}
+      - {series: 'kvserver_backup_last_success_timestamp_seconds{job="kvserver", instance="a"}', values: "-82800x180"}
+      - {series: 'kvserver_backup_last_success_timestamp_seconds{job="kvserver", instance="b"}', values: "-79200x180"}
     alert_rule_test:
-      - {alertname: KvserverBackupOld, eval_time: 25h, exp_alerts: []}
+      - {alertname: KvserverBackupOld, eval_time: 1h, exp_alerts: []}
       - alertname: KvserverBackupOld
-        eval_time: 27h
+        eval_time: 3h
         exp_alerts:
           - exp_labels: {severity: warning, job: kvserver}
             exp_annotations: {summary: kvserver has had no good backup for a day.}

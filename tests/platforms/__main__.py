@@ -39,7 +39,14 @@ _LONG = [
 ]
 
 SHORT = {
-    "newest": [*WHOLE["newest"], "-k", "not etcd", *(f"--ignore-glob=tests/{name}" for name in _LONG)],
+    "newest": [
+        *WHOLE["newest"],
+        "-k",
+        "not etcd",
+        "-m",
+        "not slow",
+        *(f"--ignore-glob=tests/{name}" for name in _LONG),
+    ],
     "windows": ["--timeout=300", "tests/platforms", "tests/storage/test_fs.py"],
 }
 """What continuous integration has time for."""

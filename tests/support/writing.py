@@ -12,15 +12,18 @@ from recipes.sync import Client
 
 
 @contextmanager
-def writing(endpoints: str, prefix: str = "n/", tls: Tls | None = None) -> Iterator[list[int]]:
-    """Write numbered keys all the while; yields the numbers that were acknowledged."""
+def writing(endpoints: str, prefix: str = "n/", tls: Tls | None = None, interval: float = 0.02) -> Iterator[list[int]]:
+    """Write numbered keys continuously; yields the numbers that were acknowledged.
+
+    Without ``interval``, the seconds between two writes, the load takes the CPU from the members that are restarting.
+    """
     acknowledged: list[int] = []
     over = threading.Event()
 
     def write() -> None:
         with Client(endpoints, timeout=10, tls=tls) as kv:
             number = 0
-            while not over.is_set():
+            while not over.wait(interval):
                 number += 1
                 try:
                     kv.put(f"{prefix}{number:06}", str(number))

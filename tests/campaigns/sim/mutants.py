@@ -285,14 +285,32 @@ MUTANTS = [
     Mutant("applies entries twice after an election", _replaced(StateMachine, "apply", _again_in_new_terms), CRASHES),
     Mutant("applies entries by its own clock", _replaced(StateMachine, "_apply_put", _by_its_own_clock), CALM),
     Mutant("judges the reserve by its own budget", _replaced(StateMachine, "_check_reserve", _by_its_own_budget), FULL),
-    Mutant("answers whoever waits at an index", _replaced(PendingProposals, "deposed", _by_index_alone), SPLITS),
+    Mutant(
+        "answers whoever waits at an index", _replaced(PendingProposals, "deposed", _by_index_alone), SPLITS, first=2
+    ),
     Mutant("proposes again what may have been taken", _replaced(proposals, "_NOT_TAKEN", _asks_again), SPLITS),
     Mutant("ends leases at an election", _replaced(Lessor, "promote", _ended_by_elections), SPLITS),
-    Mutant("keeps the checkpoint of a renewed lease", _replaced(LeaseCheckpoints, "covers", _never_cleared), HANDOVERS),
-    Mutant("drops a live key in a compaction", _replaced(CompactionJob, "_visit", _drops_live_keys), COMPACTED),
-    Mutant("passes over what a watcher missed and was compacted", _replaced(WatchStream, "watch", _later), COMPACTED),
     Mutant(
-        "installs a snapshot without a word in the log", contextlib.nullcontext, LAGGING, make_driver=_InstallsSilently
+        "keeps the checkpoint of a renewed lease",
+        _replaced(LeaseCheckpoints, "covers", _never_cleared),
+        HANDOVERS,
+        first=1,
+    ),
+    Mutant(
+        "drops a live key in a compaction", _replaced(CompactionJob, "_visit", _drops_live_keys), COMPACTED, first=1
+    ),
+    Mutant(
+        "passes over what a watcher missed and was compacted",
+        _replaced(WatchStream, "watch", _later),
+        COMPACTED,
+        first=1,
+    ),
+    Mutant(
+        "installs a snapshot without a word in the log",
+        contextlib.nullcontext,
+        LAGGING,
+        make_driver=_InstallsSilently,
+        first=3,
     ),
     Mutant("applies what its user may not write", _replaced(StateMachine, "_check", _never_judged), GUARDED),
     Mutant(
