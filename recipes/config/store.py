@@ -9,7 +9,6 @@ See :mod:`recipes.config` for the key layout.
 
 from __future__ import annotations
 
-import asyncio
 import json
 import logging
 import secrets
@@ -24,7 +23,7 @@ from recipes._base.arguments import author
 from recipes._base.serialization import Storable, to_value
 from recipes.client.background import call_user_code
 from recipes.client.idempotent_writes import commit_once
-from recipes.client.retry import backoff_seconds
+from recipes.client.retry import Retry
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
 from recipes.client.types import Json
 from recipes.config.binding import Binding, is_settings, raw_of, secret_paths, to_plain
@@ -146,8 +145,8 @@ class ConfigStore(ConfigReader):
         secrets: tuple[Path, ...] = (),
     ) -> int:
         """Apply ``edit`` to the active document and the canary rollout with compare-and-swap."""
-        for conflicts in range(UPDATE_ATTEMPTS_MAX):
-            await asyncio.sleep(backoff_seconds(conflicts, most=UPDATE_BACKOFF_SECONDS_MAX))
+        conflicts = Retry(logger, f"update of {self.key}", max_backoff=UPDATE_BACKOFF_SECONDS_MAX)
+        for _ in range(UPDATE_ATTEMPTS_MAX):
             head = await self._read(timeout)
             document, is_changed = await call_user_code(self._edited, self.key, partial(self._stored, head), edit)
             entry = self._entry(Action.PUBLISH, document, 0, why, who, head)
@@ -166,6 +165,7 @@ class ConfigStore(ConfigReader):
             when = (*self._unchanged(head.version), ModRevision(self._staged) == (staged.version if staged else 0))
             if (version := await self._commit(entry, head, when, operations, timeout)) is not None:
                 return version
+            await conflicts.backoff()
         raise ConfigConflictError(f"{self.key} was not updated: other clients keep changing it; try again")
 
     def _stored(self, head: Head) -> Json:
