@@ -6,9 +6,11 @@ No call may fail in the restart, no idempotent call after the kill, and no other
 from __future__ import annotations
 
 import argparse
+import signal
 import subprocess
 import sys
 import tempfile
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -22,6 +24,8 @@ from tests.support.waiting import until
 
 INSTANCES = 3
 CALLS_PER_STEP = 300
+FROZEN_SECONDS = 1.0
+"""Calls pile up on the instance before it is killed, so that the kill hits most callers."""
 
 
 class Instances:
@@ -69,6 +73,8 @@ def run(library: str, endpoint: str, instances: Instances, concurrency: int) -> 
             make_calls()
             in_restart = list(callers.failed)
             victim = instances.ports[0]
+            instances.processes[victim].send_signal(signal.SIGSTOP)
+            time.sleep(FROZEN_SECONDS)
             instances.processes[victim].kill()
             until(lambda: not instances.is_listed(victim), "the killed instance stayed listed")
             make_calls()
@@ -89,8 +95,8 @@ def run(library: str, endpoint: str, instances: Instances, concurrency: int) -> 
     if not twice and not after_kill:
         violations.append("the kill hit no call, so the run proves nothing")
     print(
-        f"{library:13} {len(callers.succeeded):6} calls; {len(in_restart)} failed in the restart; the kill cut "
-        f"{len(twice)} calls that were retried and {len(after_kill)} that failed; {len(violations)} violations",
+        f"{library:13} {len(callers.succeeded):6} calls; {len(in_restart)} failed in the restart; after the kill "
+        f"{len(twice)} arrived twice and {len(after_kill)} failed; {len(violations)} violations",
         flush=True,
     )
     return violations
