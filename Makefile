@@ -79,7 +79,7 @@ BUDGET_MIB ?= 16
 test-storage-soak: $(VENV)/.dev ## three members write 50 times their budget unattended: make test-storage-soak BUDGET_MIB=8
 	$(BIN)/python -m tests.campaigns.storage_soak --budget-mib $(BUDGET_MIB)
 
-test-calls: $(VENV)/.dev ## each client library calls instances that are restarted and killed; takes 3 minutes
+test-calls: $(VENV)/.dev ## each client library calls instances that are restarted and killed; takes 5 minutes
 	$(BIN)/python -m tests.campaigns.calls
 
 test-frameworks: $(VENV)/.dev ## Celery beat, uvicorn, gunicorn and Django workers under kills, reloads and outages
