@@ -13,6 +13,7 @@ from django.db import connection, models
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed
 from django.urls import path
 
+from examples.shop import telemetry
 from examples.shop.models import Order
 from recipes.sync import Delivery, Fire, Put, Service
 
@@ -25,6 +26,7 @@ settings.configure(
 )
 django.setup()
 
+telemetry.configure("billing")
 svc = Service("billing", workers=False)
 svc.register(address=os.environ.get("BILLING_ADDRESS", "127.0.0.1:8001"), drain=1)
 

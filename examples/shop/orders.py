@@ -11,12 +11,14 @@ from typing import Annotated
 
 from fastapi import FastAPI, Header, HTTPException, Path
 
+from examples.shop import telemetry
 from examples.shop.models import Cart, Order, Settings, Status
 from examples.shop.proto.warehouse_pb2 import Parcel
 from examples.shop.proto.warehouse_pb2_grpc import WarehouseStub
 from recipes import Compare, CreateRevision, Handoff, HeldLock, Job, Put, QueueItem, Service
 from recipes.integrations.grpc import AsyncChannel
 
+telemetry.configure("orders")
 svc = Service("orders", workers=False, ttl=5)
 settings = svc.config("config/shop", Settings, default=Settings())
 http = svc.httpx(services=["billing"], timeout=30)
