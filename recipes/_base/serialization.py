@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from enum import Enum
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias, TypeVar
@@ -169,6 +169,8 @@ def changed_fields(
             return []
     except ValueError:
         pass  # arrays have no truth value; compare their serialized form
+    if isinstance(given, Iterator):
+        return [f"{path} (an iterator can be read only once; declare a list)"]
     written, read = _classes(given), _classes(back)
     pair: tuple[type, type] = type(given), type(back)
     if written and read and written != read and path and not _is_upcast(owner, *pair):

@@ -44,15 +44,22 @@ class ExitHook(Protocol):
 class _NoIdleThreads(ThreadPoolExecutor):
     """An executor for DNS lookups and file writes whose threads exit after one job.
 
-    A child forked without Python's hooks would otherwise hang at exit, joining an idle thread of its parent.
+    A child forked without Python's hooks would otherwise hang at exit, joining an idle thread of its parent. And
+    the standard executor rejects jobs once the main thread has ended, although other threads may still use the recipes.
     """
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        executor = ThreadPoolExecutor(1, "recipes-blocking")
-        try:
-            return executor.submit(function, *args, **kwargs)
-        finally:
-            executor.shutdown(wait=False)
+        future: Future[T] = Future()
+
+        def work() -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(function(*args, **kwargs))
+                except BaseException as error:
+                    future.set_exception(error)
+
+        threading.Thread(target=work, name="recipes-blocking", daemon=False).start()
+        return future
 
 
 class _LoopThread:

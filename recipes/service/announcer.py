@@ -14,21 +14,21 @@ from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType
 from typing import Literal
+from urllib.parse import urlsplit
 
 from recipes._base.callables import run_in_background
 from recipes._base.lifecycle import start_detached
 from recipes.client.client import Client
 from recipes.client.forking import Origin, keep, register_after_fork
 from recipes.client.lease_clock import now
-from recipes.discovery.network_check import NetworkCheck
 from recipes.discovery.own_address import join_host_port, routable_host
 from recipes.discovery.shared_registration import SharedRegistration
 from recipes.service.gunicorn_master import GunicornMaster
 
 logger = logging.getLogger(__name__)
 
-PROBE_SECONDS = 1.0
-"""How long the shutdown waits to learn whether the port is still open."""
+LEAVE_SECONDS = 1.0
+"""How long the shutdown waits to hand over the record if there is no drain period."""
 
 MASTER_POLL_SECONDS = 0.1
 
@@ -102,11 +102,11 @@ class Announcer:
         was_listed = registration.registrations > 0 or registration.session is not None
         is_replaced = cause != "call" and await self._is_replaced(self._drain if cause == "sigterm" else 0)
         with suppress(TimeoutError):  # the deadline also bounds the wait for an unreachable cluster
-            async with asyncio.timeout(self._drain or PROBE_SECONDS):
+            async with asyncio.timeout(self._drain or LEAVE_SECONDS):
                 stays_up = await registration.leave(is_replaced=is_replaced)
                 if is_replaced or (stays_up and cause == "stop"):  # waiting would only delay the next worker
                     return
-                if was_listed and self._drain and await self._is_port_open(registration.instance.address):
+                if was_listed and self._drain and not await _is_port_closed(registration.instance.address):
                     await asyncio.Future()
 
     async def _is_replaced(self, seconds: float) -> bool:
@@ -121,10 +121,6 @@ class Announcer:
             await asyncio.sleep(MASTER_POLL_SECONDS)
         return False
 
-    @staticmethod
-    async def _is_port_open(address: str) -> bool:
-        return await NetworkCheck("tcp", address, PROBE_SECONDS).passes()
-
     async def stop(self) -> None:
         """Drain, unless that has happened or the port is closed already, and deregister."""
         if self._opening is None:
@@ -135,6 +131,18 @@ class Announcer:
             registration, self.registration, self._opening = self.registration, None, None
             if registration is not None:
                 await registration.close()
+
+
+async def _is_port_closed(address: str) -> bool:
+    """Return whether the port refuses connections. Other failures prove nothing: it may be busy, or behind NAT."""
+    try:
+        url = urlsplit(f"//{address.rpartition('://')[2]}")
+        if url.hostname and url.port:
+            transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, url.hostname, url.port)
+            transport.close()
+    except (OSError, ValueError) as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False
 
 
 class SigtermInterceptor:

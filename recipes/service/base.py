@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
@@ -11,13 +12,26 @@ from functools import partial, wraps
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Concatenate, Generic, Literal, ParamSpec, Protocol, TypedDict, TypeVar, cast, overload
+from typing import (
+    Any,
+    Concatenate,
+    Generic,
+    Literal,
+    NamedTuple,
+    ParamSpec,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    cast,
+    overload,
+)
 
 from recipes._base.arguments import duration, plain_name, whole_number
 from recipes._base.callables import Handler
 from recipes._base.serialization import Storable, to_value
 from recipes._core.handoff import Handoff
 from recipes._core.threads import call_on_thread
+from recipes.client.background import on_background_thread
 from recipes.client.client import Client
 from recipes.config.binding import Model
 from recipes.config.document import DocumentFormat
@@ -246,10 +260,13 @@ class BaseService(Generic[Enqueued]):
             def prepare(*args: object, **kwargs: object) -> tuple[Lock | Semaphore, Callable[[object], Any]]:
                 self._runtime.running_loop(f"lock {name!r}")
                 given = signature.public.bind(*args, **kwargs)
+                values = dict(given.arguments)
                 given.apply_defaults()
 
                 def body(held: object) -> object:
-                    bound = signature.bind(held, given.arguments)
+                    if signature.context is None:  # unchanged: a wrapper may look for a keyword
+                        return function(*args, **kwargs)
+                    bound = signature.bind(held, values)
                     return function(*bound.args, **bound.kwargs)
 
                 return create(template.fill(given.arguments)), body
@@ -260,7 +277,12 @@ class BaseService(Generic[Enqueued]):
                     return await body(held)
 
             def call_blocking(*args: object, **kwargs: object) -> object:
-                return self._hold_blocking(*prepare(*args, **kwargs))
+                lock, body = prepare(*args, **kwargs)
+                result = self._hold_blocking(lock, body)
+                if inspect.iscoroutine(result):
+                    result.close()
+                    raise TypeError(f"{signature.label}: its coroutine would run unlocked; wrap it with an async def")
+                return result
 
             wrapper = wraps(function)(call_async if signature.is_async else call_blocking)
             wrapper.__signature__ = signature.public  # type: ignore[attr-defined]
@@ -546,17 +568,34 @@ class BaseService(Generic[Enqueued]):
             return function(*bound.args, **bound.kwargs)
 
         @wraps(function, updated=())
-        def call_with_fresh_connections(context: object, values: Callable[[], Mapping[str, Any]]) -> object:
+        def call_with_fresh_connections(
+            context: object, values: Callable[[], Mapping[str, Any]], defers: bool
+        ) -> object:
             _close_old_connections()
             try:
-                return call(context, values)
+                with self._runtime.handling():
+                    result = call(context, values)
+                return _Deferred(result) if defers and inspect.iscoroutine(result) else result
             finally:
                 _close_old_connections()
 
-        return call if signature.is_async else partial(call_on_thread, call_with_fresh_connections)
+        async def invoke(context: object, values: Callable[[], Mapping[str, Any]]) -> object:
+            with self._runtime.handling():
+                if signature.is_async:
+                    return await call(context, values)
+                result = await call_on_thread(call_with_fresh_connections, context, values, not on_background_thread())
+                return await result.coroutine if isinstance(result, _Deferred) else result
+
+        return invoke
 
     def __repr__(self) -> str:
         return f"Service({self.name!r})"
+
+
+class _Deferred(NamedTuple):
+    """The coroutine that a lambda or a plain wrapper returned. It belongs on the service's loop, not on the thread."""
+
+    coroutine: Awaitable[object]
 
 
 def _without_arguments(invoke: Invoke) -> Callable[[object], Awaitable[None]]:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import inspect
+import re
 import sys
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
-from types import SimpleNamespace
-from typing import Any, ForwardRef, Protocol, get_type_hints
+from types import NoneType, SimpleNamespace, UnionType
+from typing import Annotated, Any, ForwardRef, Protocol, Union, get_args, get_origin, get_type_hints
 
 from recipes._base.callables import check_function
 from recipes.client.txn import Compare
@@ -62,7 +63,7 @@ class HandlerSignature:
     def __init__(self, function: Callable[..., object], decorator: str) -> None:
         check_function(f"@{decorator}", function)
         self.label = f"@{decorator} {getattr(function, '__qualname__', None) or repr(function)}"
-        self.is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
+        self.is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(function.__call__)  # type: ignore[operator]
         namespace = getattr(inspect.unwrap(function), "__globals__", {})
         declared = _signature(function)
         parameters = [
@@ -71,10 +72,11 @@ class HandlerSignature:
         self._full = declared.replace(
             parameters=parameters, return_annotation=_resolve(declared.return_annotation, namespace)
         )
-        contexts = [one.name for one in parameters if _provider(one) == decorator]
+        contexts = [one.name for one in parameters if _provider(one.annotation) == decorator]
         if len(contexts) > 1:
             raise TypeError(f"{self.label}: {' and '.join(contexts)} ask for the same object; remove one")
         self.context = contexts[0] if contexts else None
+        self._has_positional_only = any(one.kind is one.POSITIONAL_ONLY for one in parameters)
         self.public = self._full.replace(parameters=[one for one in parameters if one.name != self.context])
 
     def arguments(self) -> Collection[inspect.Parameter]:
@@ -84,7 +86,7 @@ class HandlerSignature:
             TypeError: One is variadic, has an unresolvable annotation, or asks for another decorator's context.
         """
         for one in self.public.parameters.values():
-            if provider := _provider(one):
+            if provider := _provider(one.annotation):
                 fix = "apply @locked below this decorator" if provider == "locked" else "remove it"
                 raise TypeError(f"{self.label}: only @{provider} provides the parameter {one.name!r}; {fix}")
             if one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD):
@@ -107,24 +109,31 @@ class HandlerSignature:
         bound = inspect.BoundArguments(self._full, dict(values))
         if self.context is not None:
             bound.arguments[self.context] = context
-        bound.apply_defaults()
+        if self._has_positional_only:  # otherwise omitted ones stay omitted: a wrapper may supply them
+            bound.apply_defaults()
         return bound
 
 
 def _resolve(annotation: object, namespace: dict[str, Any]) -> object:
-    """Return an annotation with its names resolved, or unchanged if one of them is not defined yet."""
+    """Return an annotation with its names resolved, or unchanged if only a type checker can evaluate it."""
     try:
         holder = SimpleNamespace(__annotations__={"value": annotation})
-        return get_type_hints(holder, namespace, include_extras=True)["value"]
-    except NameError:
+        resolved = get_type_hints(holder, namespace, include_extras=True)["value"]
+    except (NameError, AttributeError, TypeError):
         return annotation
+    return None if resolved is NoneType else resolved  # FastAPI would take NoneType for a response model
 
 
-def _provider(parameter: inspect.Parameter) -> str | None:
-    """Return the decorator that provides a parameter, or None for an ordinary one."""
-    annotation = getattr(parameter.annotation, "__forward_arg__", parameter.annotation)
+def _provider(annotation: object) -> str | None:
+    """Return the decorator that provides a parameter of this type, or None for an ordinary one."""
+    if get_origin(annotation) is Annotated:
+        return _provider(get_args(annotation)[0])
+    if get_origin(annotation) in (Union, UnionType):
+        kinds = [kind for kind in get_args(annotation) if kind is not NoneType]
+        return _provider(kinds[0]) if len(kinds) == 1 else None
+    annotation = getattr(annotation, "__forward_arg__", annotation)
     if isinstance(annotation, str):  # imported under TYPE_CHECKING
-        return _PROVIDERS.get(annotation.rpartition(".")[2])
+        return _PROVIDERS.get(re.sub(r"[\w.]+\.|Optional\[|\]|\| None|[ '\"]", "", annotation))
     if isinstance(annotation, type) and annotation.__module__.startswith("recipes."):
         return _PROVIDERS.get(annotation.__name__)
     return None

@@ -1,7 +1,7 @@
 """Starting and stopping what a service has declared. Everything here runs on the service's event loop.
 
 Start: connect, open the resources (settings, discovery views), register, start one task per handler loop.
-Stop: drain the registration and remove it, let running handlers finish, close the resources and the client.
+Stop: take no more work, drain the registration and remove it, let running handlers finish, close the rest.
 
 A forked child inherits an open service that runs nothing: it can enqueue, lock and read settings. Starting the service
 there adds the child's own handler loops and registration.
@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, contextmanager
 from contextvars import Context
 from typing import NoReturn, Protocol, TypeVar
 
+from recipes._base.callables import perform
+from recipes._core.owner import current_caller
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
 from recipes.client.lease_clock import now
@@ -60,15 +62,16 @@ class Runtime:
         self._opened = AsyncExitStack()
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._is_started = self._consumes = False
-        self._stopping: asyncio.Lock | None = None
+        self._transition = asyncio.Lock()  # held while it starts or stops
+        self._in_handlers: set[object] = set()
         register_after_fork(self)
 
     def after_fork(self) -> None:
         """Leave the handler loops to the parent."""
         keep(self._tasks)
-        self._tasks = {}
+        self._tasks, self._in_handlers = {}, set()
         self._is_started = self._consumes = False
-        self._stopping = None
+        self._transition = asyncio.Lock()
 
     @property
     def client(self) -> Client:
@@ -111,23 +114,41 @@ class Runtime:
         if self.loop is not None:
             raise RuntimeError(f"service {self._name!r} is already running: call {declaration}() before starting it")
 
+    @contextmanager
+    def handling(self) -> Iterator[None]:
+        """Mark the current task or thread as running a handler."""
+        self._in_handlers.add(caller := current_caller())
+        try:
+            yield
+        finally:
+            self._in_handlers.discard(caller)
+
+    def check_not_in_handler(self) -> None:
+        """Raise ``RuntimeError`` if a stop would wait for its own caller."""
+        if current_caller() in self._in_handlers:
+            raise RuntimeError(
+                f"a handler cannot stop service {self._name!r}, which waits for its handlers: call stop() from "
+                "another task or thread"
+            )
+
     async def start(self, *, consume: bool, register: bool) -> None:
         """Start the service; after a failure nothing stays open."""
         if self._is_started:
             raise RuntimeError(f"service {self._name!r} is already running: start it once per process")
         self._is_started = True
-        self._stopping = asyncio.Lock()
-        try:
-            if self.loop is None:
-                await self._open()
+        self._transition = asyncio.Lock()  # the previous one may belong to another loop
+        async with self._transition:
+            try:
+                if self.loop is None:
+                    await self._open()
+            except BaseException:
+                await self._close()
+                raise
             self.loop = asyncio.get_running_loop()
             if register and self.announcer is not None:
                 self.announcer.start(self.client)
-        except BaseException:
-            await self.stop()
-            raise
-        self._consumes = consume
-        self._start_handler_loops()
+            self._consumes = consume
+            self._start_handler_loops()
 
     async def _open(self) -> None:
         client, fresh = self.client, self.connect()
@@ -164,7 +185,7 @@ class Runtime:
         while True:
             began = now()
             try:
-                await run()
+                await perform(run)
             except Exception:
                 logger.exception("service %s: the %s failed; restarting it", self._name, description)
             if not self._consumes:  # an error during shutdown replaced the cancellation
@@ -175,25 +196,29 @@ class Runtime:
 
     async def stop(self) -> None:
         """Stop the service. Idempotent; a cancellation cuts the draining short, and the rest is still released."""
-        if self._stopping is None:
-            self._stopping = asyncio.Lock()
-        async with self._stopping, AsyncExitStack() as steps:
+        async with self._transition, AsyncExitStack() as steps:
             steps.push_async_callback(self._close)
-            steps.push_async_callback(self._stop_handler_loops)
+            steps.push_async_callback(_wait_for_all, self._cancel_handler_loops())
             if self.announcer is not None:
                 await self.announcer.stop()
 
-    async def _stop_handler_loops(self) -> None:
+    def _cancel_handler_loops(self) -> list[asyncio.Task[None]]:
         self._consumes = False
         tasks, self._tasks = list(self._tasks.values()), {}
         for task in tasks:
             task.cancel()  # each recipe then waits for its running handlers
-        await asyncio.gather(*tasks, return_exceptions=True)  # all end cancelled; cancelling this cancels them again
+        return tasks
 
     async def _close(self) -> None:
         self.loop = None
-        self._is_started = False
-        await self._opened.aclose()
+        try:
+            await self._opened.aclose()
+        finally:
+            self._is_started = False
+
+
+async def _wait_for_all(tasks: list[asyncio.Task[None]]) -> None:
+    await asyncio.gather(*tasks, return_exceptions=True)  # all end cancelled; cancelling this cancels them again
 
 
 class ReopenableView:

@@ -152,6 +152,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
 
     async def stop(self) -> None:
         """Drain and deregister, let running handlers finish, and close the client. It can be started again."""
+        self._runtime.check_not_in_handler()
         try:
             await self._runtime.stop()
         finally:

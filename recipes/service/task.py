@@ -1,17 +1,29 @@
 """Tasks: functions whose calls go through a queue.
 
 A queue item is a JSON object of the call's arguments by name, so ``kvctl queue push`` can enqueue a call too. Defaults
-are not stored: the worker applies its own.
+are not stored: the worker applies its own. ``bytes`` are stored as base64.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from copy import copy
 from datetime import timedelta
 from functools import partial, update_wrapper
-from typing import Any, Concatenate, Generic, NotRequired, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import (
+    Annotated,
+    Any,
+    Concatenate,
+    Generic,
+    NewType,
+    NotRequired,
+    ParamSpec,
+    Protocol,
+    Self,
+    TypeVar,
+    overload,
+)
 
 from recipes._base.serialization import validation_summary, write_verified
 from recipes._core.handoff import Handoff
@@ -42,9 +54,15 @@ class TaskArguments:
         fields: dict[str, Any] = {}
         for one in signature.arguments():
             annotation = Any if one.annotation is one.empty else one.annotation
-            fields[one.name] = annotation if one.default is one.empty else NotRequired[annotation]
+            if isinstance(one.default, pydantic.fields.FieldInfo):  # the function cannot apply such a default itself
+                fields[one.name] = Annotated[annotation, one.default]
+            else:
+                fields[one.name] = annotation if one.default is one.empty else NotRequired[annotation]
+        # A NewType, because an adapter for a TypedDict takes no configuration.
+        schema = NewType("schema", TypedDict("Arguments", fields))  # type: ignore
+        config = pydantic.ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
         try:
-            self._adapter: pydantic.TypeAdapter[dict[str, Any]] = pydantic.TypeAdapter(TypedDict("Arguments", fields))  # type: ignore[operator]
+            self._adapter: pydantic.TypeAdapter[dict[str, Any]] = pydantic.TypeAdapter(schema, config=config)
         except pydantic.PydanticSchemaGenerationError as error:
             raise TypeError(
                 f"{signature.label}: a parameter cannot be stored as JSON; pass an id, a dataclass or a pydantic model"
@@ -60,6 +78,7 @@ class TaskArguments:
         label = self._signature.label
         try:
             values = self._adapter.validate_python(self._signature.public.bind(*args, **kwargs).arguments)
+            values |= {name: list(value) for name, value in values.items() if isinstance(value, Iterator)}
         except TypeError as error:
             raise TypeError(f"{label}: {error}") from None
         except ValueError as error:
@@ -140,21 +159,22 @@ class Task(Generic[P, F, Enqueued]):
     def options(
         self,
         *,
-        delay: float | timedelta = 0,
-        priority: int = 100,
+        delay: float | timedelta | None = None,
+        priority: int | None = None,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Self:
-        """Return the task with other options: ``remind.options(delay=3600).enqueue(7)``.
+        """Return the task with other options: ``remind.options(delay=3600).enqueue(7)``. Omitted ones are kept.
 
         Args:
             delay: Seconds before the call may run.
-            priority: 0 to 999; lower numbers run first.
+            priority: 0 to 999; lower numbers run first. Defaults to 100.
             id: The job id. Nothing is queued while an unfinished or dead-lettered job has the same id.
             headers: String metadata, which the task reads as ``job.headers``.
         """
         task = copy(self)
-        task._options = {"delay": delay, "priority": priority, "id": id, "headers": {} if headers is None else headers}
+        given = {"delay": delay, "priority": priority, "id": id, "headers": headers}
+        task._options = self._options | {name: value for name, value in given.items() if value is not None}
         return task
 
     async def _handle(self, job: Job) -> None:

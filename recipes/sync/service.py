@@ -134,6 +134,7 @@ class Service(BaseService[str]):
 
     def stop(self) -> None:
         """Drain and deregister, let running handlers finish, and close the client. It can be started again."""
+        self._runtime.check_not_in_handler()
         if self._runtime.loop is None:
             return
         try:

@@ -39,6 +39,8 @@ def test_handlers_get_blocking_objects(endpoint, namespace):
     @svc.leader("janitor")
     def lead(leadership: Leadership):
         terms.put("elected")
+        with pytest.raises(RuntimeError, match="a handler cannot stop"):
+            svc.stop()
         leadership.revoked.wait()
         terms.put(("revoked", svc.client.txn(when=[leadership.guard()], then=[Put("last", "word")]).succeeded))
 
@@ -72,8 +74,8 @@ def test_hand_offs_and_dead_letter_hooks(endpoint, namespace):
 
 
 FORKS = """
-import os, queue
-from recipes.sync import Service
+import asyncio, os, queue, threading
+from recipes.sync import Service, bridge
 svc, ran = Service("mail"), queue.SimpleQueue()
 
 @svc.task
@@ -97,8 +99,14 @@ svc.start()
 child = in_child(lambda: send.enqueue(os.getpid()))
 assert ran.get(timeout=60) == (child, os.getpid())
 in_child(with_own_handlers)
-send.enqueue(0)
-assert ran.get(timeout=60) == (0, os.getpid())
+
+def after_the_main_thread():
+    threading.main_thread().join()
+    bridge.run(asyncio.to_thread(int))  # as for a DNS lookup, or the validation of settings
+    send.enqueue(0)
+    print(ran.get(timeout=60) == (0, os.getpid()))
+
+threading.Thread(target=after_the_main_thread).start()
 """
 
 
@@ -106,7 +114,8 @@ assert ran.get(timeout=60) == (0, os.getpid())
 @pytest.mark.processes
 def test_a_forked_child_enqueues_and_runs_handlers_only_if_it_starts_them(node):
     environ = {**os.environ, "KVCTL_ENDPOINTS": node.endpoint, "KVCTL_COMMAND_TIMEOUT": "30s"}
-    subprocess.run([sys.executable, "-c", FORKS], env=environ, check=True, timeout=200)
+    output = subprocess.check_output([sys.executable, "-c", FORKS], env=environ, text=True, timeout=200)
+    assert output == "True\n", "the parent's handlers still run, even after its main thread has ended"
 
 
 WORKER = """

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import inspect
+import multiprocessing
 import subprocess
 import sys
 import threading
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import pydantic
 import pytest
@@ -20,6 +22,8 @@ from recipes.service.task import TaskArguments
 
 if TYPE_CHECKING:
     from decimal import Decimal
+
+    from recipes import HeldPermit
 
 
 @dataclass
@@ -123,6 +127,26 @@ def test_decorated_functions_keep_their_name_and_signature(svc):
     assert (task(21), task.name) == (42, "double")
 
 
+def test_locked_keeps_annotations_as_frameworks_expect_them(svc):
+    def delete(only_in_stubs: multiprocessing.Queue[int]) -> None: ...
+
+    assert inspect.signature(svc.locked("a")(delete)).return_annotation is None, "or FastAPI rejects status 204"
+
+
+def test_a_context_parameter_may_be_optional_or_annotated():
+    def optional(held: HeldLock | None = None): ...
+    def annotated(held: Annotated[HeldLock, "the lock"]): ...
+    def for_type_checkers(held: HeldPermit | None = None): ...
+    def ordinary(held: list[HeldPermit]): ...
+
+    contexts = [HandlerSignature(one, "locked").context for one in (optional, annotated, for_type_checkers, ordinary)]
+    assert contexts == ["held", "held", "held", None]
+
+
+def test_task_options_accumulate(svc):
+    assert svc.task(pay).options(delay=60).options(id="once")._options == {"delay": 60, "id": "once", "headers": {}}
+
+
 @pytest.mark.parametrize(("value", "name"), [(7, "orders/7"), ("a/b", "orders/a%2Fb"), ("a%2Fb", "orders/a%252Fb")])
 def test_lock_names_escape_their_arguments(value, name):
     assert LockNameTemplate("orders/{order_id}", HandlerSignature(pay, "locked")).fill({"order_id": value}) == name
@@ -144,6 +168,24 @@ def test_task_arguments_are_stored_by_name_without_defaults():
         arguments.encode((), {})
     with pytest.raises(ValueError, match="invalid arguments: express: Input should be a valid boolean"):
         arguments.encode((Order(7), "perhaps"), {})
+
+
+def test_task_arguments_may_be_binary_or_have_a_field_as_their_default():
+    def resize(image: bytes, width: int = pydantic.Field(80, gt=0)): ...
+
+    arguments = TaskArguments(HandlerSignature(resize, "task"))
+    assert arguments.decode(arguments.encode((b"\xff\xd8",), {})) == {"image": b"\xff\xd8", "width": 80}
+    with pytest.raises(ValueError, match="width: Input should be greater than 0"):
+        arguments.encode((b"", 0), {})
+
+
+def test_an_iterable_is_not_enqueued_empty():
+    def notify(ids: Iterable[int] = (), groups: tuple[Iterable[int], ...] = ()): ...
+
+    arguments = TaskArguments(HandlerSignature(notify, "task"))
+    assert arguments.encode(([1, 2],), {}) == b'{"ids":[1,2]}'
+    with pytest.raises(ValueError, match="declare a list"):
+        arguments.encode((), {"groups": [[1, 2]]})
 
 
 def test_a_secret_is_not_enqueued_as_asterisks():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from dataclasses import dataclass
+from functools import wraps
 
 import pytest
 
@@ -172,6 +173,68 @@ async def test_locked_excludes_by_argument_and_cancels_on_loss(make, kv: Client)
                 await call
 
 
+async def test_a_wrapper_can_read_keywords_and_supply_omitted_arguments(make):
+    svc, seen = make(), asyncio.Queue()
+
+    def with_session(function):
+        @wraps(function)
+        async def wrapper(*args, **kwargs):
+            seen.put_nowait(sorted(kwargs))
+            return await function(*args, session="injected", **kwargs)
+
+        return wrapper
+
+    @svc.task
+    @svc.locked("orders/{order_id}")
+    @with_session
+    async def pay(order_id: int, session: str = ""):
+        seen.put_nowait(session)
+
+    async with svc:
+        await pay(order_id=7)
+        assert [await seen.get(), await seen.get()] == [["order_id"], "injected"]
+        await pay.enqueue(7)
+        assert [await seen.get(), await seen.get()] == [[], "injected"]
+
+
+async def test_a_coroutine_from_a_plain_wrapper_runs_on_the_loop_and_never_unlocked(make):
+    svc, loops = make(), []
+
+    async def work():
+        loops.append(asyncio.get_running_loop())
+
+    wrapper = wraps(work)(lambda: work())
+    task = svc.task(wrapper)
+    async with svc:
+        with pytest.raises(TypeError, match="would run unlocked"):
+            await asyncio.to_thread(svc.locked("a")(wrapper))
+        await task.enqueue()
+        await eventually(lambda: loops)
+    assert loops == [asyncio.get_running_loop()]
+
+
+async def test_a_handler_cannot_stop_its_own_service(make):
+    svc, refused = make(), asyncio.Event()
+
+    @svc.leader("migration")
+    async def migrate():
+        with pytest.raises(RuntimeError, match="a handler cannot stop service 'orders'"):
+            await svc.stop()
+        refused.set()
+
+    async with svc:
+        await refused.wait()
+
+
+async def test_a_stop_during_the_start_leaves_nothing_running(make):
+    svc = make()
+    svc.config("config/shop", Order, default=Order(0))
+    task = svc.task(name="work")(lambda: None)
+    await asyncio.gather(svc.start(), svc.stop())
+    with pytest.raises(RuntimeError, match="is not running"):
+        task.enqueue()
+
+
 async def test_of_several_instances_one_leads_and_one_runs_each_cron_time(make, kv: Client):
     leading, fired = [], []
 
@@ -270,12 +333,13 @@ async def test_a_handler_declared_after_the_start_runs(make):
             svc.config("config/shop", Order)
 
 
-async def test_a_handler_loop_that_fails_is_logged_and_restarted(make, monkeypatch, caplog):
+@pytest.mark.parametrize("error", [ZeroDivisionError, asyncio.CancelledError])
+async def test_a_handler_loop_that_fails_is_logged_and_restarted(make, monkeypatch, caplog, error):
     svc, ran, run = make(), asyncio.Event(), Queue.run
 
     async def fail_once(*args, **kwargs):
         monkeypatch.setattr(Queue, "run", run)
-        raise ZeroDivisionError
+        raise error
 
     monkeypatch.setattr(Queue, "run", fail_once)
 

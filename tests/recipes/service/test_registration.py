@@ -94,6 +94,33 @@ async def test_a_worker_that_gets_sigterm_before_its_master_still_drains(kv: Cli
 
 
 @pytest.mark.asyncio
+async def test_it_drains_an_address_that_it_cannot_probe_and_takes_no_work_meanwhile(kv: Client, endpoint, namespace):
+    svc, leading = Service("orders", endpoints=endpoint, namespace=namespace), []
+    svc.register(address="https://localhost", check=None, drain=3600)
+
+    @svc.leader("janitor")
+    async def lead():
+        leading.append(True)
+        try:
+            await asyncio.Future()
+        finally:
+            leading.clear()
+
+    async with svc, Registry(kv).discover("orders") as view:
+        await view.wait_for()
+        await eventually(lambda: leading)
+        stopping = asyncio.create_task(svc.stop())
+        try:
+            await view.wait_for(lambda view: [one.status for one in view.instances] == [Status.DRAINING])
+            await eventually(lambda: not leading)
+        finally:
+            stopping.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await stopping
+        await view.wait_for(lambda view: not view.instances)
+
+
+@pytest.mark.asyncio
 @pytest.mark.parametrize("scheme", ["tcp", "http"])
 async def test_the_registry_takes_a_tcp_or_http_check(kv: Client, scheme):
     port, status = free_port(), b"503"
@@ -129,11 +156,15 @@ SERVER = """
 import signal, socket, sys
 from recipes.sync import Service
 port = socket.create_server(("127.0.0.1", int(sys.argv[1])))
-signal.signal(signal.SIGTERM, lambda *_: sys.exit(print("status at SIGTERM:", view.instances[0].status.value)))
+def terminate(*_):
+    view.wait_for(lambda view: [one.status.value for one in view.instances] == ["draining"], timeout=30)
+    sys.exit(print("draining at SIGTERM"))
+signal.signal(signal.SIGTERM, terminate)
 svc = Service("web", namespace=sys.argv[2])
 svc.register(port=int(sys.argv[1]), drain=2)
 view = svc.discover("web")
 svc.start()
+print("started", flush=True)
 while True:
     port.accept()[0].close()
 """
@@ -150,9 +181,10 @@ def test_the_server_gets_sigterm_only_after_the_instance_is_draining(node, names
         subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, text=True) as server,
     ):
         try:
+            assert server.stdout.readline() == "started\n"
             view.wait_for(timeout=60)
             server.send_signal(signal.SIGTERM)
-            assert server.communicate(timeout=60)[0] == "status at SIGTERM: draining\n"
+            assert server.communicate(timeout=60)[0] == "draining at SIGTERM\n"
         finally:
             server.kill()
         assert not kv.range("services", prefix=True), "it deregisters at exit, without waiting for its lease"
