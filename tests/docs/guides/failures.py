@@ -129,7 +129,7 @@ def compacted_revision(reader: Reader) -> None:
 
 
 def wrong_password(reader: Reader) -> None:
-    reader.follow("give-programs-users#ask-everybody-to-log-in")
+    reader.follow("give-programs-users#enable-authentication")
     look_up(on_terminal(reader, "kvctl --user root:guess get a"), "invalid user ID or password", "login-fails")
     program = "from recipes.sync import Client; Client.from_env().get('a')"
     screen = on_terminal(reader, f"ETCDCTL_USER=root:guess /opt/kvserver/bin/python -c {shlex.quote(program)}")

@@ -38,16 +38,16 @@ def test_no_commands_are_left_out() -> None:
 
 def secure_cluster(reader: Reader) -> None:
     reader.follow("run-a-cluster-by-hand#with-systemd")
-    reader.follow("run-a-cluster-by-hand#make-the-certificates")
+    reader.follow("run-a-cluster-by-hand#issue-the-certificates")
     reader.follow("run-a-cluster-by-hand#start-the-members")
-    assert reader.follow("run-a-cluster-by-hand#use-it").count("is healthy") == 3
+    assert reader.follow("run-a-cluster-by-hand#connect-with-tls").count("is healthy") == 3
     reader.desk.run("ETCDCTL_ENDPOINTS=10.0.0.1:2379 kvctl put greeting hello")  # where backups come from
 
 
 def add_users(reader: Reader) -> None:
-    reader.follow("give-programs-users#make-a-role-and-a-user")
-    reader.follow("give-programs-users#ask-everybody-to-log-in")
-    assert "permission denied" in reader.follow("give-programs-users#log-in")
+    reader.follow("give-programs-users#create-a-role-and-a-user")
+    reader.follow("give-programs-users#enable-authentication")
+    assert "permission denied" in reader.follow("give-programs-users#authenticate")
 
 
 def check_greeting(reader: Reader, *addresses: str) -> None:
@@ -57,8 +57,8 @@ def check_greeting(reader: Reader, *addresses: str) -> None:
 
 def test_secure_then_back_up_then_revoke_then_restore(reader: Reader) -> None:
     secure_cluster(reader)
-    reader.follow("back-up-and-restore#make-a-backup")
-    reader.follow("back-up-and-restore#every-few-hours-by-itself")
+    reader.follow("back-up-and-restore#take-a-backup")
+    reader.follow("back-up-and-restore#scheduled-backups")
     reader.site["node1"].until("ls /mnt/backups/*.db")
     as_the_unit = "nsenter --mount --target $(systemctl show --property MainPID --value kvserver)"
     assert "Read-only file system" in reader.site["node1"].attempt(f"{as_the_unit} touch /mnt/other").stdout
@@ -83,7 +83,7 @@ def test_secure_then_back_up_then_revoke_then_restore(reader: Reader) -> None:
         machine.until("journalctl -u kvserver | grep 'was revoked'")
     reader.desk.run(f"kvserver cert client certs shop; {write}")
 
-    reader.follow("run-a-cluster-by-hand#restore-it")
+    reader.follow("run-a-cluster-by-hand#restore-a-backup")
     check_greeting(reader)
 
 
@@ -119,26 +119,26 @@ def test_one_line_deploys_secures_and_restores(reader: Reader) -> None:
     node1 = reader.site["node1"]
     reader.follow("deploy-a-cluster#with-systemd")
     assert reader.follow("deploy-a-cluster#start").count("is healthy") == 3
-    exports = reader.follow("secure-a-cluster#make-the-certificates").partition("\n")[2]
+    exports = reader.follow("secure-a-cluster#issue-a-client-certificate").partition("\n")[2]
     write = f"({exports} kvctl put greeting hello --command-timeout=2s)"
     node1.until(write)
     reader.follow("secure-a-cluster#revoke-certificates")
     node1.until(f"if {write}; then false; fi")
-    reader.follow("secure-a-cluster#change-the-token")
-    reader.follow("back-up-and-restore#save-the-authorities")
-    node1.run(blocks("back-up-and-restore#make-a-backup")[0])
+    reader.follow("secure-a-cluster#rotate-the-join-token")
+    reader.follow("back-up-and-restore#back-up-the-cas")
+    node1.run(blocks("back-up-and-restore#take-a-backup")[0])
     for machine in (reader.site["node2"], reader.site["node3"]):
         machine.run("mkdir authorities")
         node1.run(f"scp backup.db {machine.address}:/root/; scp authorities/* {machine.address}:/root/authorities/")
     node1.run("kvctl put greeting spoiled")
-    reader.follow("back-up-and-restore#restore-it")
+    reader.follow("back-up-and-restore#restore-a-backup")
     assert node1.run("kvctl get greeting") == "greeting\nhello\n"
 
 
 @long
 def test_a_cluster_by_hand_moves_to_the_one_line(reader: Reader) -> None:
     secure_cluster(reader)
-    reader.follow("run-a-cluster-by-hand#let-machines-join-by-a-token")
+    reader.follow("run-a-cluster-by-hand#switch-to-join-tokens")
     node2, node4 = reader.site["node2"], reader.site["node4"]
     reader.site["node1"].run("scp join.token 10.0.0.2:/root/; scp join.token 10.0.0.4:/root/")
     setup = blocks("deploy-a-cluster#with-systemd")[1]
@@ -153,7 +153,7 @@ def test_a_lone_server_grows_to_three(reader: Reader) -> None:
     node1, setup = reader.site["node1"], blocks("deploy-a-cluster#with-systemd")[1]
     node1.run(re.sub(r"(?m)^(install|ETCD_JOIN|ETCD_TOKEN_FILE).*\n", "", setup))
     node1.run("kvctl put greeting hello")
-    reader.follow("change-the-members#from-one-machine-to-three")
+    reader.follow("change-the-members#scale-from-one-member-to-three")
     reader.members = ["node2", "node3"]
     reader.type(setup)
     node1.until("[ $(kvctl --endpoints 10.0.0.1:2379 member list | grep -c ', false') = 3 ]")
@@ -166,16 +166,16 @@ def test_a_plain_cluster_moves_to_tls_and_is_upgraded(reader: Reader) -> None:
     reader.follow("run-a-cluster-by-hand#with-systemd")
     reader.follow("run-a-cluster-by-hand#start")
     reader.desk.run("kvctl put greeting hello")
-    reader.follow("back-up-and-restore#make-a-backup")
-    reader.follow("run-a-cluster-by-hand#make-the-certificates")
-    reader.follow("run-a-cluster-by-hand#move-a-running-cluster-to-tls")
+    reader.follow("back-up-and-restore#take-a-backup")
+    reader.follow("run-a-cluster-by-hand#issue-the-certificates")
+    reader.follow("run-a-cluster-by-hand#enable-tls-on-a-running-cluster")
     assert reader.desk.attempt("kvctl get greeting --command-timeout=1s").returncode
-    reader.follow("run-a-cluster-by-hand#use-it")
+    reader.follow("run-a-cluster-by-hand#connect-with-tls")
     assert "http:" not in reader.desk.run("kvctl member list")
     reader.type("# on every member\necho 'NEW = True' >> /path/to/checkout/kvserver/version.py")
-    reader.follow("upgrade-a-cluster#member-by-member")
+    reader.follow("upgrade-a-cluster#upgrade-each-member")
     reader.type("# on every member\n/opt/kvserver/bin/python -c 'from kvserver.version import NEW'")
-    reader.follow("upgrade-a-cluster#restart")
+    reader.follow("upgrade-a-cluster#rolling-restart")
     check_greeting(reader)
 
 
@@ -192,14 +192,14 @@ def test_members_are_replaced_added_and_moved(reader: Reader) -> None:
     on_node4(blocks(INSTALL)[1])
     on_node4(blocks("run-a-cluster-by-hand#with-systemd")[0])
     reader.desk.run("kvserver cert member certs node4 10.0.0.4; scp certs/members/node4/* 10.0.0.4:/etc/kvserver/")
-    on_node4(blocks("run-a-cluster-by-hand#make-the-certificates")[1])
-    reader.follow("change-the-members#add-a-member-without-risk")
+    on_node4(blocks("run-a-cluster-by-hand#issue-the-certificates")[1])
+    reader.follow("change-the-members#add-a-learner")
     on_node4(blocks("change-the-members#replace-a-member")[-1])
     reader.follow("change-the-members#promote-the-learner")
     check_greeting(reader, "10.0.0.4")
 
     reader.site["node3"].run("ip address add 10.0.0.9/24 dev eth0; ip route replace 10.0.0.0/24 dev eth0 src 10.0.0.9")
-    reader.follow("change-the-members#move-a-member-to-another-address")
+    reader.follow("change-the-members#change-a-members-address")
     check_greeting(reader, "10.0.0.9")
 
 
@@ -213,9 +213,9 @@ def test_a_cluster_comes_back_from_its_last_member(reader: Reader, forced: bool)
         reader.site[name].run("systemctl stop kvserver; rm -r /var/lib/kvserver")
     reader.desk.until("ETCDCTL_ENDPOINTS=10.0.0.1:2379 kvctl endpoint status | grep 'no leader'")
     if forced:
-        reader.follow("back-up-and-restore#force-a-member-to-serve-alone")
-    reader.follow("back-up-and-restore#make-a-backup")
-    reader.follow("run-a-cluster-by-hand#restore-it")
+        reader.follow("back-up-and-restore#force-a-single-member-cluster")
+    reader.follow("back-up-and-restore#take-a-backup")
+    reader.follow("run-a-cluster-by-hand#restore-a-backup")
     check_greeting(reader)
 
 
@@ -226,10 +226,10 @@ def test_data_moves_to_etcd_and_back(reader: Reader) -> None:
     reader.follow("run-a-cluster-by-hand#start")
     desk.run("kvctl put greeting hello")
     check_greeting(reader)
-    reader.follow("move-to-an-etcd-cluster#take-everything-with-a-short-stop")
+    reader.follow("move-to-an-etcd-cluster#migrate-everything-with-brief-downtime")
     check_greeting(reader, "127.0.0.1")
     desk.write("/etc/hosts", "127.0.0.1 localhost new\n10.0.0.1 old\n")
-    reader.follow("move-to-an-etcd-cluster#take-some-keys-without-a-stop")
+    reader.follow("move-to-an-etcd-cluster#mirror-a-prefix-without-downtime")
     desk.run("kvctl put config/colour blue; unset ETCDCTL_ENDPOINTS")
     desk.until("kvctl get config/colour | grep blue")
     reader.close_terminals()
@@ -241,7 +241,7 @@ def test_data_moves_to_etcd_and_back(reader: Reader) -> None:
     reader.follow("move-from-an-etcd-cluster#from-a-running-cluster")
     check_greeting(reader, "127.0.0.1")
     reader.close_terminals()
-    reader.follow("move-from-an-etcd-cluster#from-the-directory-of-a-stopped-etcd")
+    reader.follow("move-from-an-etcd-cluster#from-an-etcd-data-directory")
     check_greeting(reader, "127.0.0.1")
 
 
