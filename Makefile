@@ -111,7 +111,11 @@ lint: $(VENV)/.dev ## style, types, dependency rules
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-pyright: $(VENV)/.dev ## a second type checker on the types of Service's decorators
+$(VENV)/.pyright: $(VENV)/.dev
+	$(BIN)/pip install -q --disable-pip-version-check -e '.[pyright]'
+	touch $@
+
+pyright: $(VENV)/.pyright ## a second type checker on the types of Service's decorators
 	$(BIN)/pyright --pythonpath $(BIN)/python tests/recipes/service/typing_sample.py
 
 docs: $(VENV)/.dev ## build the documentation into docs/_build/html

@@ -73,6 +73,7 @@ async def compensate(letter: QueueItem) -> None:
     await cancel(**letter.json(dict[str, int]))
 
 
+# The demo gives up within seconds; the default retries for seven minutes.
 @svc.task(max_tries=3, retry_delay=0.5, concurrency=8, on_dead_letter=compensate)
 @svc.locked("locks/orders/{order_id}")
 async def fulfil(held: HeldLock, job: Job, order_id: int) -> None:
@@ -108,5 +109,5 @@ async def checkpoint(
 
 async def save(order: Order, *also: Handoff, when: Compare, headers: Mapping[str, str]) -> bool:
     event = await svc.prepare_publish("order-events", order, key=str(order.id), headers=headers)
-    then = [Put(f"orders/{order.id}", order), event, *also]
-    return (await svc.client.txn(when=[when], then=then)).succeeded
+    put = Put(f"orders/{order.id}", order)
+    return (await svc.client.txn(when=[when], then=[put, event, *also])).succeeded

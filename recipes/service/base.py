@@ -112,7 +112,8 @@ class BaseService(Generic[Enqueued]):
         self._overrides: Mapping[str, str] = {}
         self._runtime = Runtime(self.name, self._connect)
         self._tasks: dict[str, Task[Any, Any, Enqueued]] = {}
-        self._subscriptions: dict[tuple[str, str], dict[str, Any]] = {}  # their options, which the test harness edits
+        self._subscriptions: list[tuple[str, str]] = []
+        self._group_overrides: Mapping[str, Any] = {}  # set by the test harness
         self._cron_jobs: dict[Callable[..., object], tuple[str, Invoke]] = {}
         self._topics: dict[str, Callable[[], Topic]] = {}
         self._http_clients: Any = None
@@ -413,15 +414,11 @@ class BaseService(Generic[Enqueued]):
             messages = MessageHandler(signature, self._invoker(function, signature))
             handler = Handler(messages.handle, timeout)
             whole_number("concurrency", concurrency)
-            options: dict[str, Any] = {
-                "max_tries": max_tries,
-                "retry_delay": retry_delay,
-                "keep": keep,
-                "replay": replay,
-            }
+            options: dict[str, Any] = {"max_tries": max_tries, "retry_delay": retry_delay, "keep": keep}
 
             def join() -> GroupSubscriber:
-                return Topic(self._runtime.client, topic).consume(group, ttl=self._ttl, **options)
+                chosen: dict[str, Any] = {"replay": replay, "ttl": self._ttl, **options, **self._group_overrides}
+                return Topic(self._runtime.client, topic).consume(group, **chosen)
 
             def run() -> Awaitable[None]:
                 member = join()
@@ -434,7 +431,7 @@ class BaseService(Generic[Enqueued]):
                 run,
                 "the two would split the messages, so give one of them another group=",
             )
-            self._subscriptions[topic, group] = options
+            self._subscriptions.append((topic, group))
             return function
 
         return decorate

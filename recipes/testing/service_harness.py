@@ -56,8 +56,8 @@ class ServiceHarness:
         vars(self._client).update(vars(connect()))
         cleanup.enter_context(patch.multiple(self._runtime, connect=connect, announcer=None))
         cleanup.enter_context(patch.object(service, "_workers", workers))
-        for options in service._subscriptions.values():  # a group also gets what was published before it first ran
-            cleanup.enter_context(patch.dict(options, retry_delay=0, replay=True))
+        # With replay, a group also gets what the test published before the group first ran.
+        cleanup.enter_context(patch.object(service, "_group_overrides", {"retry_delay": 0, "replay": True}))
 
     def run_until_idle(self, *, allow_dead_letters: bool = False, timeout: float | timedelta = 30.0) -> None:
         """Run tasks, subscriptions and dead-letter hooks until none has work left, skipping delays and backoff.
@@ -103,7 +103,7 @@ class ServiceHarness:
         try:
             loop = self._runtime.running_loop("use the harness")
             if blocks and loop is asyncio._get_running_loop():
-                raise RuntimeError(f"this would block the service's event loop: await a{work.__name__[1:]}() instead")
+                raise RuntimeError("this would block the service's event loop: await arun_until_idle() or afire()")
         except RuntimeError:
             work.close()
             raise
@@ -139,7 +139,7 @@ class ServiceHarness:
                 revision = await self._revision()
                 ready, delayed = await self._items(READY), await self._items(DELAYED)
                 topics = [topic for topic, group in self._service._subscriptions if await self._lags(topic, group)]
-                busy[:] = topics + [name for name, _ in ready + delayed] or busy
+                busy[:] = [*topics, *(name for name, _ in ready + delayed)] or busy
                 # Work may have moved between the reads, unless nothing was written meanwhile.
                 if not ready and not topics and await self._revision() == revision:
                     if not delayed:
@@ -183,9 +183,9 @@ class ServiceHarness:
         return False
 
     async def _dead_letters(self) -> list[QueueItem | DeadLetter]:
-        queues = [Queue(self._client, name) for name in await self._queues()]
-        groups = [Topic(self._client, topic).consume(group) for topic, group in self._service._subscriptions]
         letters: list[QueueItem | DeadLetter] = []
-        for source in (*queues, *groups):
-            letters += await source.dead_letters()
+        for name in await self._queues():
+            letters += await Queue(self._client, name).dead_letters()
+        for topic, group in self._service._subscriptions:
+            letters += await Topic(self._client, topic).consume(group).dead_letters()
         return letters

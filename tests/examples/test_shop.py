@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import textwrap
 from collections.abc import Iterator
 from pathlib import Path
@@ -58,3 +60,11 @@ def test_orders_survive_failures_and_are_charged_once(shop: program.Shop, capsys
 
     shop.stop()
     assert {name: process.returncode for name, process in shop.processes.items() if process.returncode > 0} == {}
+
+
+def test_its_own_tests_pass(tmp_path: Path) -> None:
+    """They run in another process, because Django's settings are global."""
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'inner'}"]
+    tests = Path(program.__file__).with_name("test_billing.py")
+    done = subprocess.run([*command, tests], capture_output=True, text=True, timeout=200, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -44,7 +44,7 @@ async def test_work_waits_for_the_test_and_then_skips_delays_and_backoff(kv_serv
         log.clear()
         await harness.arun_until_idle()
         assert log == []
-        with pytest.raises(RuntimeError, match=r"await arun_until_idle\(\) instead"):
+        with pytest.raises(RuntimeError, match=r"await arun_until_idle\(\)"):
             harness.run_until_idle()
 
 
