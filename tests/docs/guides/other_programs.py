@@ -39,11 +39,11 @@ def take_part(reader: Reader) -> None:
     reader.follow("answer-dns-questions")
     assert "+upstream web {" in reader.follow("configure-nginx-and-haproxy#nginx")
     assert desk.until("curl -fsS 127.0.0.1:8000") == "hello\n"
-    reader.follow("configure-nginx-and-haproxy#haproxy-and-many-files")
+    reader.follow("configure-nginx-and-haproxy#haproxy-and-multiple-templates")
     assert desk.until("curl -fsS 127.0.0.1:8001") == "hello\n"
 
     desk.until("dig @127.0.0.1 -p 8600 +short web.service.kv | grep -x 127.0.0.1")
-    assert "7f000001.addr.kv" in reader.follow("answer-dns-questions#what-is-asked-and-what-is-answered")
+    assert "7f000001.addr.kv" in reader.follow("answer-dns-questions#queries-and-records")
     assert reader.follow("answer-dns-questions#systemd-resolved").split() == ["127.0.0.1", "web.service.kv"]
     assert reader.follow("answer-dns-questions#dnsmasq") == "127.0.0.1\n"
     reader.follow("answer-dns-questions#haproxy")

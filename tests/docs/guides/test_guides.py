@@ -294,7 +294,7 @@ def test_celery_worker_and_beat(developer: Reader) -> None:
 @long
 def test_shell_scripts(developer: Reader) -> None:
     desk = developer.desk
-    developer.follow("change-configuration-safely#go-back")
+    developer.follow("change-configuration-safely#roll-back")
     assert '"pool_size": 8' in desk.run("kvctl get config/checkout")
     desk.run(r"printf '#!/bin/sh\necho made >> backups\n' > backup; chmod +x backup")
     for _ in range(3):
