@@ -80,7 +80,7 @@ def unreachable_member(reader: Reader) -> None:
     reader.site["node1"].run("journalctl --rotate --vacuum-size=1")  # every restart so far has logged the same
     reader.site["node3"].run("systemctl stop kvserver")
     screen = on_terminal(reader, "kvctl endpoint health --command-timeout=2s")
-    look_up(screen, "is unhealthy", "no-answer")
+    look_up(screen, "is unhealthy", "no-response")
     look_up_log(reader, "node1", "cannot be reached", "member-unreachable")
     reader.site["node3"].run("systemctl start kvserver")
 
@@ -89,8 +89,8 @@ def lost_majority(reader: Reader) -> None:
     for name in ("node2", "node3"):
         reader.site[name].run("systemctl stop kvserver")
     reader.desk.until("ETCDCTL_ENDPOINTS=10.0.0.1:2379 kvctl endpoint status | grep 'no leader'")
-    look_up(on_terminal(reader, "kvctl put a b --command-timeout=1s"), "context deadline exceeded", "no-answer")
-    look_up(on_terminal(reader, "kvctl endpoint status --command-timeout=1s"), "etcdserver: no leader", "majority-lost")
+    look_up(on_terminal(reader, "kvctl put a b --command-timeout=1s"), "context deadline exceeded", "no-response")
+    look_up(on_terminal(reader, "kvctl endpoint status --command-timeout=1s"), "etcdserver: no leader", "quorum-lost")
     reader.type("# on every member\nsystemctl start kvserver")
 
 
@@ -102,16 +102,14 @@ def wrong_clock(reader: Reader) -> None:
         "with Client.from_env() as kv: Queue(kv, 'mail').put('later', delay=60)"
     )
     screen = reader.desk.run(f"/opt/kvserver/bin/python -c {shlex.quote(program)}")
-    look_up(screen, "this machine's clock is", "wrong-clock")
+    look_up(screen, "this machine's clock is", "clock-skew")
 
 
 def two_members_with_one_name(reader: Reader) -> None:
     command = "env $(cat /etc/kvserver.env) ETCD_NAME=node1 ETCD_DATA_DIR=twin kvserver"
     member = reader.site["node2"]
     member.run("systemctl stop kvserver")
-    look_up(
-        member.attempt(command).stdout, "but missing from --initial-advertise-peer-urls", "two-members-with-one-name"
-    )
+    look_up(member.attempt(command).stdout, "but missing from --initial-advertise-peer-urls", "duplicate-member-name")
     member.run("systemctl start kvserver")
 
 
@@ -130,10 +128,10 @@ def compacted_revision(reader: Reader) -> None:
 
 def wrong_password(reader: Reader) -> None:
     reader.follow("give-programs-users#enable-authentication")
-    look_up(on_terminal(reader, "kvctl --user root:guess get a"), "invalid user ID or password", "login-fails")
+    look_up(on_terminal(reader, "kvctl --user root:guess get a"), "invalid user ID or password", "authentication-fails")
     program = "from recipes.sync import Client; Client.from_env().get('a')"
     screen = on_terminal(reader, f"ETCDCTL_USER=root:guess /opt/kvserver/bin/python -c {shlex.quote(program)}")
-    look_up(screen, "invalid user ID or password", "login-fails")
+    look_up(screen, "invalid user ID or password", "authentication-fails")
 
 
 FAILURES = [
