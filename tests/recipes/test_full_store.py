@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from recipes import Client, ClientError, Job, Put, Queue, Txn, Work
+from recipes._core.metadata import HEADER_BYTES_MAX
 from tests.support.etcd import GenuineEtcd
 from tests.support.processes import NodeProcess, ServerProcess
 from tests.support.waiting import eventually
@@ -78,6 +79,8 @@ async def test_a_worker_drains_the_queue_that_fills_a_kvserver(kind: type[Queue 
         async with Client(server.endpoint, timeout=SECONDS) as kv:
             queue, recipe = Queue(kv, name), kind(kv, name, max_tries=2, retry_delay=0.01)
             await queue.put_many(["bad"] * 3)
+            await queue.put_many(["without a record"] * 3, id="batch")
+            await queue.put("with a large record", headers={"h": "x" * (HEADER_BYTES_MAX - 2)})
             with pytest.raises(ClientError, match="space exceeded"):
                 while True:
                     await queue.put("x" * 50_000)
@@ -88,7 +91,7 @@ async def test_a_worker_drains_the_queue_that_fills_a_kvserver(kind: type[Queue 
 
             async def is_drained() -> bool:
                 stats = await queue.stats()
-                return worker.done() or (stats.ready, stats.delayed, stats.dead) == (0, 0, 3)
+                return worker.done() or (stats.ready, stats.delayed, stats.claimed, stats.dead) == (0, 0, 0, 3)
 
             worker = asyncio.create_task(recipe.run(handle, concurrency=32))
             await eventually(is_drained)

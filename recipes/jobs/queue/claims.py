@@ -46,7 +46,7 @@ from recipes.jobs.queue.candidates import Candidates
 from recipes.jobs.queue.job import Claim, Job, QueueItem
 from recipes.jobs.queue.keys import CLAIMS, READY, TRIES, id_in, segment_end
 from recipes.jobs.queue.scan import QueueLike, QueueScanner, keys_of
-from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries, is_generated
+from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries
 
 logger = logging.getLogger("recipes.queue.claims")
 
@@ -255,13 +255,11 @@ class Claimer:
         then().request_range.key = key
         then(request_put={"key": claim, "value": name, "lease": lease})
         count = then().request_txn
-        # Overwrite only what a put without headers leaves: no record, or a blank one that reserves a custom id.
-        if is_generated(place.id):
-            count.compare.add(key=tries, target=Compare.CREATE, create_revision=0)
-        else:
-            count.compare.add(key=tries, target=Compare.VALUE, value=_BLANK_RECORD)
-        count.success.add(request_put={"key": tries, "value": _FIRST_TRY_RECORD})
-        count.failure.add().request_range.key = tries
+        # A value comparison is false for a missing key, so only a missing or blank record is overwritten. A missing one
+        # must be created here: a full store admits a new permanent key only beside a leased one.
+        count.compare.add(key=tries, target=Compare.VALUE, result=Compare.NOT_EQUAL, value=_BLANK_RECORD)
+        count.success.add().request_range.key = tries
+        count.failure.add(request_put={"key": tries, "value": _FIRST_TRY_RECORD})
 
     def _won(
         self, chains: list[list[ItemPosition]], responses: list[ResponseOp], token: int, tried: set[str]
@@ -276,9 +274,10 @@ class Claimer:
                 inner = link.responses[:]
                 if link.succeeded:
                     count, tries = inner[2].response_txn, _FIRST_TRY
-                    if not count.succeeded:
+                    if count.succeeded:
                         tries = Tries.decode(self._range(count.responses[0]).first)
-                    claimed.append(Claimed(place, inner[0].response_range.kvs[0].value, token, tries, count.succeeded))
+                    value = inner[0].response_range.kvs[0].value
+                    claimed.append(Claimed(place, value, token, tries, not count.succeeded))
                     break
         return claimed
 

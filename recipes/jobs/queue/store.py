@@ -64,6 +64,9 @@ ID_BYTES = 8
 ERROR_CHARS_MAX = 1000
 """Maximum stored length of an error message."""
 
+_COUNTING_BYTES = len(', "running": true') + 1
+"""What counting an attempt can add to its record, including one more digit."""
+
 
 @dataclass(frozen=True, slots=True)
 class Origin:
@@ -96,11 +99,6 @@ class Origin:
 
 _ID = re.compile(rf"(\d{{1,3}})-([0-9a-f]{{1,16}})-([0-9a-f]{{1,12}})-[0-9a-f]{{{2 * ID_BYTES}}}(?:-([0-9a-f]{{11}}))?")
 _BATCH_ID = re.compile(rf"{_ID.pattern}(?:-\d\d)?")
-
-
-def is_generated(item_id: str) -> bool:
-    """Return whether an id was generated, for a single item or for one of a batch."""
-    return _BATCH_ID.fullmatch(item_id) is not None
 
 
 def time_ms_in(item_id: str) -> int:
@@ -156,7 +154,10 @@ class Tries:
             record["dead_at"] = self.dead_at
         if self.metadata:
             record["metadata"] = self.metadata
-        return json.dumps({**record, "running": True} if self.running else record)
+        text = json.dumps({**record, "running": True} if self.running else record)
+        if self.metadata and not self.running:  # a full store rejects the next count if it grows a large record
+            text += " " * _COUNTING_BYTES
+        return text
 
     @classmethod
     def decode(cls, item: KeyValue | None) -> Tries:
