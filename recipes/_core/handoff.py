@@ -67,5 +67,7 @@ async def prepare_handoff(
         lease_id = await SharedLease(client, RECEIPT_SECONDS, receipt.rpartition("/")[0]).verified(timeout=timeout)
     except OutcomeUnknownError as error:  # an unused lease expires
         raise UnavailableError(f"no lease for the receipt {receipt}: {error}") from error
-    when = [fence(client, receipt, 0), *(key == 0 for key in unless)]
-    return Handoff(when, [Put(receipt, "", lease=lease_id), *writes], id=id, _namespace=client.namespace)
+    if unless:  # a duplicate gets a receipt too: these keys may be gone when the txn is retried
+        writes = [Txn([key == 0 for key in unless], writes)]
+    then = [Put(receipt, "", lease=lease_id), *writes]
+    return Handoff([fence(client, receipt, 0)], then, id=id, _namespace=client.namespace)

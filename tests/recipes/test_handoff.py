@@ -69,6 +69,28 @@ async def test_ids_are_shared_with_put_and_publish(kv: Client) -> None:
     assert ((await queue.stats()).ready, [one.text for one in await topic.messages()]) == (1, ["first"])
 
 
+async def test_an_operation_that_found_a_duplicate_is_not_applied_by_a_retry(kv: Client) -> None:
+    queue = Queue(kv, "ship")
+    await queue.put("first", id="7")
+    ship = await queue.prepare_put("second", id="7")
+    assert await kv.txn(when=[ship.guard()], then=[Put("order", "paid"), ship])
+    assert await queue.pop()
+    assert not await kv.txn(when=[ship.guard()], then=[Put("order", "paid"), ship])
+    await kv.txn(then=[ship])
+    assert await queue.pop() is None
+
+
+async def test_a_full_queue_rejects_only_new_operations(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("recipes.jobs.queue.capacity.RECOUNT_ITEMS", 0)  # as for a long queue
+    monkeypatch.setattr("recipes.jobs.queue.capacity.RECOUNT_SECONDS", 3600)
+    queue = Queue(kv, "ship", max_items=1)
+    await kv.txn(then=[ship := await queue.prepare_put("a")])
+    with pytest.raises(QueueFullError):
+        await queue.prepare_put("b")
+    await kv.txn(then=[await queue.prepare_put("a", id=ship.id)])
+    assert (await queue.stats()).ready == 1
+
+
 async def test_an_ack_hands_off_to_another_namespace(kv: Client, endpoint: str, namespace: str) -> None:
     orders = Queue(kv, "orders")
     await orders.put("7")

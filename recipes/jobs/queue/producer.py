@@ -101,13 +101,14 @@ class Enqueue:
     async def prepare(self, value: bytes, priority: int, delay: float) -> Handoff:
         """Return the put as an operation. It cannot fail the caller's txn, so ``max_items`` is checked now."""
         store = self._store
-        since, usage = await self._read(1)
-        if self._capacity is not None and usage is not None and self._capacity.admission(usage, 1) is None:
-            raise self._capacity.full(usage)
+        since, usage = await self._read(None)  # operations write no counter, so a cached count would miss them
         origin = self._earlier or Origin(priority, since, await store.due_ms(delay) if delay else 0)
         name, _, puts = self._compose(origin, [value])
         unless = [] if self._id is None else [CreateRevision(key) for key in (self._marker, *self._traces)]
         receipt = f"{store.base}{RECEIPTS}{name}"
+        capacity = self._capacity
+        if capacity and usage and not capacity.admission(usage, 1) and not await self._find_trace(receipt):
+            raise capacity.full(usage)
         return await prepare_handoff(self._client, name, receipt, puts, unless=unless, timeout=self._timeout)
 
     def _compose(self, origin: Origin, values: Sequence[bytes]) -> tuple[str, list[str], list[Operation]]:
@@ -141,9 +142,9 @@ class Enqueue:
             return usage.revision, usage
         return (await self._client.range(self._store.base, timeout=self._timeout)).revision, usage
 
-    async def _find_trace(self) -> int | None:
+    async def _find_trace(self, *others: str) -> int | None:
         """Return the current revision if a key shows that the items were put."""
-        reads = [Get(key, count_only=True) for key in (self._marker, *self._traces)]
+        reads = [Get(key, count_only=True) for key in (self._marker, *self._traces, *others)]
         found = await self._client.txn(then=reads, timeout=self._timeout)
         return found.revision if any(found.range(index).count for index in range(len(reads))) else None
 
