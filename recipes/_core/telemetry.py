@@ -2,15 +2,16 @@
 
 A ``send`` span puts its context into the headers, and each attempt's ``process`` span is its child, so a request, the
 work that it causes and all retries form one trace. Without a provider (:mod:`recipes._base.instruments`) nothing is
-imported and no header is added.
+imported and no header is added. Propagators, samplers and span processors are the application's code: their errors are
+logged, and never fail an operation.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, MutableMapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from contextlib import contextmanager
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
 
@@ -26,6 +27,8 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 Attributes = dict[str, str | int]
+
+_reported: set[type[Exception]] = set()
 
 
 class HasHeaders(Protocol):
@@ -54,16 +57,16 @@ class Sending:
 
     def __enter__(self) -> Self:
         if (active := tracer()) is not None:
-            from opentelemetry import propagate, trace
+            from opentelemetry import trace
 
             attributes = _messaging("send", self._destination)
             if self._count > 1:
                 attributes["messaging.batch.message_count"] = self._count
-            self._span = active.start_span(
-                f"send {self._destination}", kind=trace.SpanKind.PRODUCER, attributes=attributes
+            self._span = _start(
+                active, f"send {self._destination}", kind=trace.SpanKind.PRODUCER, attributes=attributes
             )
             carrier: dict[str, str] = {}
-            propagate.inject(carrier, trace.set_span_in_context(self._span))
+            _inject(carrier, trace.set_span_in_context(self._span))
             self.headers = _with_context(self.headers, carrier)
         return self
 
@@ -116,7 +119,7 @@ class Attempt:
         return self
 
     def _start_span(self, active: Tracer) -> None:
-        from opentelemetry import context, propagate, trace
+        from opentelemetry import context, trace
 
         fields, attributes = self.fields, self._labels()
         attributes["recipes.attempt"] = fields["attempt"]
@@ -126,8 +129,8 @@ class Attempt:
         else:
             name, kind = f"process {attributes['messaging.destination.name']}", trace.SpanKind.CONSUMER
             attributes["messaging.message.id"] = fields.get("job_id") or fields["message_id"]
-            parent = propagate.extract(self._message.headers, parent)
-        self._span = active.start_span(name, parent, kind, attributes, _ambient())
+            parent = _extract(self._message)
+        self._span = _start(active, name, context=parent, kind=kind, attributes=attributes, links=_ambient())
         self._context: Context = trace.set_span_in_context(self._span, parent)
         self._task = asyncio.current_task()
         self._tokens = [context.attach(self._context)]
@@ -198,7 +201,7 @@ class LockWait:
         self._span: Span | None = None
         if (active := tracer()) is not None:
             attributes = {"recipes.lock.kind": kind, "recipes.lock.name": name}
-            self._span = active.start_span(f"acquire {kind}", attributes=attributes)
+            self._span = _start(active, f"acquire {kind}", attributes=attributes)
 
     def __enter__(self) -> None:
         pass
@@ -212,13 +215,59 @@ class LockWait:
             _end(self._span, error)
 
 
-def continuing(name: str, message: HasHeaders) -> AbstractContextManager[object]:
-    """Return a context manager for a span in the message's trace, linked to the caller's span."""
+@contextmanager
+def continuing(name: str, message: HasHeaders) -> Iterator[None]:
+    """Run the body in a span of the message's trace, linked to the caller's span."""
     if (active := tracer()) is None:
-        return nullcontext()
-    from opentelemetry import context, propagate
+        yield
+        return
+    from opentelemetry import trace
 
-    return active.start_as_current_span(name, propagate.extract(message.headers, context.Context()), links=_ambient())
+    span, cause = _start(active, name, context=_extract(message), links=_ambient()), None
+    try:
+        with trace.use_span(span, record_exception=False, set_status_on_exception=False):
+            yield
+    except BaseException as error:
+        cause = error
+        raise
+    finally:
+        _end(span, cause)
+
+
+@contextmanager
+def _contained() -> Iterator[None]:
+    """Log an error of the application's tracing setup instead of raising it. Only the first of a type is a warning."""
+    try:
+        yield
+    except Exception as error:
+        level = logging.DEBUG if type(error) in _reported else logging.WARNING
+        _reported.add(type(error))
+        logger.log(level, "tracing failed; the operation continues without it", exc_info=True)
+
+
+def _start(active: Tracer, name: str, **options: Any) -> Span:
+    from opentelemetry.trace import INVALID_SPAN
+
+    with _contained():
+        return active.start_span(name, **options)
+    return INVALID_SPAN
+
+
+def _inject(headers: MutableMapping[str, str], source: Context | None = None) -> None:
+    with _contained():
+        from opentelemetry import propagate  # raises if OTEL_PROPAGATORS names one that is not installed
+
+        propagate.inject(headers, source)
+
+
+def _extract(message: HasHeaders) -> Context:
+    from opentelemetry.context import Context
+
+    with _contained():
+        from opentelemetry import propagate
+
+        return propagate.extract(message.headers, Context())
+    return Context()
 
 
 def _ambient() -> list[Link]:
@@ -231,9 +280,7 @@ def _ambient() -> list[Link]:
 def inject_context(headers: MutableMapping[str, str]) -> None:
     """Set the caller's trace context in the headers of a call to another service."""
     if tracer() is not None:
-        from opentelemetry import propagate
-
-        propagate.inject(headers)
+        _inject(headers)
 
 
 def in_current_trace(function: Callable[[], T]) -> Callable[[], T]:
@@ -294,4 +341,5 @@ def _end(span: Span, error: BaseException | str | None) -> None:
             span.record_exception(error)
         except Exception as failure:  # its __str__ raises
             logger.debug("could not record a %s in its span: %r", type(error).__name__, failure)
-    span.end()
+    with _contained():
+        span.end()

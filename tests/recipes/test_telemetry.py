@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 import pytest
-from opentelemetry import baggage, context, metrics, trace
+from opentelemetry import baggage, context, metrics, propagate, trace
 from opentelemetry.exporter.prometheus import PrometheusMetricReader
 from opentelemetry.sdk.metrics import Meter, MeterProvider
-from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
+from opentelemetry.sdk.trace import ReadableSpan, Span, Tracer, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
@@ -314,6 +314,25 @@ async def test_tracing_keeps_the_callers_headers_and_never_exceeds_their_limit(k
     with pytest.raises(TypeError, match="expected a dict"):
         await queue.put("order", headers=["tenant"])
     assert spans.named("send orders")[-1].attributes["error.type"] == "TypeError"
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("broken", ["inject", "extract", "start_span", "end"])
+async def test_a_failing_propagator_or_tracer_fails_nothing(
+    node: EmbeddedNode, namespace: str, spans: Spans, broken: str, monkeypatch: pytest.MonkeyPatch, caplog
+) -> None:
+    def fail(*_: object, **__: object) -> None:
+        raise OSError("broken telemetry")
+
+    monkeypatch.setattr({"start_span": Tracer, "end": Span}.get(broken, propagate), broken, fail)
+    monkeypatch.setattr("recipes._core.telemetry._reported", set())
+    hooked: list[recipes.QueueItem] = []
+    async with Client(node.endpoint, namespace=namespace, timeout=30) as kv, Lock(kv, "lock"):
+        queue = Queue(kv, "orders")
+        await queue.put("order", headers={"tenant": "a"})
+        await run_until(queue, lambda job: job.reject("invalid"), lambda: hooked, on_dead_letter=hooked.append)
+    assert [(item.tries, item.error, item.headers["tenant"]) for item in hooked] == [(1, "invalid", "a")]
+    assert sum("tracing failed" in message for message in caplog.messages) == 1
 
 
 @pytest.mark.asyncio
