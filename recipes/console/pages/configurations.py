@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections import Counter, defaultdict
 from collections.abc import Sequence
+from dataclasses import replace
 
 from recipes._base.arguments import author
 from recipes.config.document import format_of
@@ -57,7 +58,9 @@ async def show(ctx: RequestContext) -> Page:
         "reach": "" if staged is None else describe_reach(await store.reached()),
     }
     if staged is not None and current is not None:
-        details["lines"] = compare(pretty_print(current.document), pretty_print(staged.document))
+        hidden, canary = (*current.secrets, *staged.secrets), replace(current, document=staged.document)
+        shown = store._shown(current, hidden), store._shown(canary, hidden, current)
+        details["lines"] = compare(*map(pretty_print, shown))
     old = ctx.query.number("old")
     if old:
         try:

@@ -309,6 +309,14 @@ async def test_a_rejected_configuration_shows_what_processes_use(
     assert "987654" not in page
 
 
+async def test_a_canary_rollout_shows_no_secrets(kv: Client, look: Open) -> None:
+    store = ConfigStore(kv, "config/app", secrets=[("pin",)])
+    await store.publish({"pin": "old-pin"})
+    await store.stage({"pin": "new-pin"}, percent=10)
+    page = await look("/configurations", key="config/app")
+    assert ("old-pin" in page, "new-pin" in page, "<secret, changed>" in page) == (False, False, True)
+
+
 async def test_a_timetable_shows_exit_codes_and_output(kv: Client, look: Open) -> None:
     first, second = "2026-01-01T03:00:00Z", "2026-01-02T03:00:00Z"
     await kv.put(f"fires/backup/{first}", f"ada:1 x failed 2 {RunReport(first, 3, 'disk full').encode()}")
