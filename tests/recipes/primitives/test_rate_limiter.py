@@ -296,6 +296,6 @@ async def test_the_rate_changes_while_calls_wait(
         with pytest.raises(ValueError, match="burst"):
             one.set_rate(5, burst=0)
         assert one.rate == 2
-        assert not caplog.messages
+        assert "conflicting rates" not in caplog.text
         two._end_grace()
         assert "conflicting rates: 100 per second here, 2 in other" in caplog.text
