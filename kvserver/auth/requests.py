@@ -62,14 +62,17 @@ class RequestChecks:
         while some := list(islice(compares, SLICE_OPERATIONS)):
             self._compares(who, some)
             yield
-        for number, operation in enumerate(chain(txn.success, txn.failure), 1):
-            if isinstance(operation, Txn):
-                yield from self.txn_slices(who, operation)
+        checked = 0
+        for operation in chain(txn.success, txn.failure):
+            size = 1 + operation.length if isinstance(operation, Txn) else 1
+            if checked + size > SLICE_OPERATIONS:
+                checked = 0
                 yield
+            checked += size
+            if isinstance(operation, Txn) and size > SLICE_OPERATIONS:
+                yield from self.txn_slices(who, operation)
             else:
                 self._operation(who, operation)
-                if number % SLICE_OPERATIONS == 0:
-                    yield
 
     def _compares(self, who: Identity | None, compares: Iterable[Compare]) -> None:
         for compare in compares:

@@ -5,6 +5,8 @@ For a txn that passed ``txn.check_txn``, two things are established before anyth
 2. That every operation on the path can run: leases exist, keys needed by ``ignore_*`` exist, and revisions are neither
    in the future nor compacted.
 
+A large txn runs incrementally, in batches that are passed to the same functions that run a small txn in one step.
+
 As in etcd, inner responses have a header with only the revision, and a nested txn has an empty header.
 """
 
@@ -13,10 +15,10 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
-from itertools import islice
+from functools import lru_cache
+from typing import TypeAlias
 
 from kvserver import errors
-from kvserver.mvcc.ranges import run
 from kvserver.mvcc.records import decode, decode_all
 from kvserver.mvcc.requests import (
     Header,
@@ -30,36 +32,45 @@ from kvserver.mvcc.requests import (
     range_tail,
 )
 from kvserver.mvcc.store import Store
-from kvserver.mvcc.txn import SLICE_OPERATIONS, Operation, Txn
+from kvserver.mvcc.txn import BATCH_OPERATIONS, SLICE_OPERATIONS, Operation, Txn
 from kvserver.proto.conventions import EVERY_KEY, varint
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest
 
-_NOTHING = KeyValue()
-"""The key-value that compares see for a missing key."""
-
-
 # -- the path ---------------------------------------------------------------------------------------------------------
 
 
-def _evaluate(store: Store, txn: Txn, outcomes: list[bool]) -> None:
+def _evaluate(store: Store, txn: Txn, revision: int, outcomes: list[bool], path: list[Operation]) -> None:
     """Evaluate the compares of a txn and its nested txns to determine the path.
 
     Args:
-        store: The store before the txn.
+        store: The store.
         txn: The txn to evaluate.
+        revision: The store revision before the txn.
         outcomes: Receives this txn's outcome, then those of the nested txns on the chosen branch, in order.
+        path: Receives the operations to run, with nested txns flattened.
     """
     succeeded = True
     for compare in txn.compares:
-        if not _holds(store, compare):
+        if not _holds(store, compare, revision):
             succeeded = False
             break
     outcomes.append(succeeded)
+    requests = txn.success if succeeded else txn.failure
     if txn.is_nested:
-        for request in txn.success if succeeded else txn.failure:
-            if isinstance(request, Txn):
-                _evaluate(store, request, outcomes)
+        _evaluate_branch(store, requests, revision, outcomes, path)
+    else:
+        path += requests
+
+
+def _evaluate_branch(
+    store: Store, requests: list[Operation], revision: int, outcomes: list[bool], path: list[Operation]
+) -> None:
+    for request in requests:
+        if type(request) is Txn:
+            _evaluate(store, request, revision, outcomes, path)
+        else:
+            path.append(request)
 
 
 def _check_path(store: Store, requests: Iterable[Operation], unbounded: list[bytes], revisions: list[int]) -> None:
@@ -76,17 +87,17 @@ def _check_path(store: Store, requests: Iterable[Operation], unbounded: list[byt
         KeyNotFoundError, LeaseNotFoundError: A put cannot run.
     """
     for request in requests:
-        if isinstance(request, PutRequest):
+        if type(request) is PutRequest:
             if request.ignore_value or request.ignore_lease:
                 key = request.key
                 if store.get(key) is None or any(key >= start for start in unbounded):
                     raise errors.KeyNotFoundError
             if request.lease and not store.leases.exists(request.lease):
                 raise errors.LeaseNotFoundError
-        elif isinstance(request, RangeRequest):
+        elif type(request) is RangeRequest:
             if request.revision:
                 revisions.append(request.revision)
-        elif isinstance(request, DeleteRangeRequest) and request.range_end == EVERY_KEY:
+        elif type(request) is DeleteRangeRequest and request.range_end == EVERY_KEY:
             unbounded.append(request.key)
 
 
@@ -101,23 +112,6 @@ def _check_revisions(store: Store, revisions: list[int], current: int) -> None:
             raise errors.FutureRevisionError
         if revision < store.compact_revision:
             raise errors.CompactedError
-
-
-def _path(txn: Txn, outcomes: list[bool]) -> Iterable[Operation]:
-    """Return the requests on a path in order, with nested txns flattened."""
-    return _walk(txn, iter(outcomes)) if txn.is_nested else _branch(txn, outcomes[0])
-
-
-def _walk(txn: Txn, outcomes: Iterator[bool]) -> Iterator[Operation]:
-    for request in _branch(txn, next(outcomes)):
-        if isinstance(request, Txn):
-            yield from _walk(request, outcomes)
-        else:
-            yield request
-
-
-def _branch(txn: Txn, succeeded: bool) -> list[Operation]:
-    return txn.success if succeeded else txn.failure
 
 
 _FIELDS: dict[int, Callable[[KeyValue | Compare], int | bytes]] = {
@@ -137,26 +131,32 @@ _RESULTS: dict[int, Callable[[int | bytes, int | bytes], bool]] = {
 }
 
 
-def _holds(store: Store, compare: Compare) -> bool:
+def _holds(store: Store, compare: Compare, revision: int) -> bool:
+    """Evaluate a compare at ``revision``, which must be the current one for a range."""
     if compare.range_end:
         return _holds_of(compare, store.range(compare.key, compare.range_end).kvs)
-    record = store.get(compare.key)
-    return _holds_of(compare, ()) if record is None else _compare(compare, decode(record))
+    record = store.get(compare.key) if revision == store.revision else store.get_at(compare.key, revision)
+    return _compare(compare, None if record is None else decode(record))
 
 
 def _holds_of(compare: Compare, records: Sequence[bytes]) -> bool:
     if not records:
-        # A missing value is indistinguishable from an empty one, so a value compare always fails.
-        return compare.target != Compare.VALUE and _compare(compare, _NOTHING)
+        return _compare(compare, None)
     return all(_compare(compare, message) for message in decode_all(records))
 
 
-def _compare(compare: Compare, current: KeyValue) -> bool:
-    field = _FIELDS.get(compare.target)
+def _compare(compare: Compare, current: KeyValue | None) -> bool:
+    """Evaluate a compare for one key. All numbers of a missing key are 0."""
+    target = compare.target
+    if current is None and target == Compare.VALUE:
+        return False  # a missing value is indistinguishable from an empty one
     holds = _RESULTS.get(compare.result)
     if holds is None:
         return True
-    return holds(0, 0) if field is None else holds(field(current), field(compare))
+    field = _FIELDS.get(target)
+    if field is None:
+        return holds(0, 0)
+    return holds(0 if current is None else field(current), field(compare))
 
 
 # -- running ----------------------------------------------------------------------------------------------------------
@@ -171,7 +171,8 @@ def execute(store: Store, txn: Txn, header: Header) -> SerializedResponse:
     """
     revision = store.revision
     outcomes: list[bool] = []
-    _evaluate(store, txn, outcomes)
+    path: list[Operation] = []
+    _evaluate(store, txn, revision, outcomes, path)
     succeeded = outcomes[0]
     requests = txn.success if succeeded else txn.failure
     if len(requests) == 1:
@@ -183,7 +184,7 @@ def execute(store: Store, txn: Txn, header: Header) -> SerializedResponse:
             store.put(request.key, request.value)
             return header(revision + 1) + (_SUCCEEDED if succeeded else b"") + _put_response(revision + 1)
     revisions: list[int] = []
-    _check_path(store, _path(txn, outcomes), [], revisions)
+    _check_path(store, path, [], revisions)
     if revisions:
         _check_revisions(store, revisions, revision)
     store.begin()
@@ -201,49 +202,56 @@ def _run(store: Store, requests: Iterable[Operation], outcomes: Iterator[bool], 
     """Run operations in the open txn and return their serialized TxnResponse entries, in parts.
 
     Args:
-        store: A store with an open write txn.
+        store: A store with an open write txn, or with ``revision`` pinned if the operations only read.
         requests: A branch of a txn.
         outcomes: The outcomes of the nested txns. See :func:`_evaluate`.
         revision: The store revision before the txn.
     """
     parts: list[bytes] = []
-    put_response = b""
     for request in requests:
-        if isinstance(request, PutRequest):
+        if type(request) is Txn:
+            if next(outcomes):
+                response = [_EMPTY_HEADER, _SUCCEEDED, *_run(store, request.success, outcomes, revision)]
+            else:
+                response = [_EMPTY_HEADER, *_run(store, request.failure, outcomes, revision)]
+            field = 0x22
+        elif type(request) is PutRequest:
             replaced: bytes | None
             if request.ignore_value or request.ignore_lease:
                 replaced = put_keeping(store, request)
             else:
                 replaced = store.put(request.key, request.value, request.lease)
             if replaced is None or not request.prev_kv:
-                # All these responses are identical.
-                put_response = put_response or _put_response(revision + 1)
-                parts.append(put_response)
+                parts.append(_put_response(revision + 1))
                 continue
-            response = _header(revision + 1) + replaced
+            response = [_header(revision + 1), replaced]
             field = 0x12
-        elif isinstance(request, RangeRequest):
-            result = store.range(request.key, request.range_end, options_of(request))
+        elif type(request) is DeleteRangeRequest:
+            deleted = store.delete_range(request.key, request.range_end)
+            if len(deleted) == 1 and not request.prev_kv:
+                parts.append(_delete_response(revision + 1))
+                continue
             head = _header(revision + 1 if store.txn_changes else revision)
-            response = b"".join([head, *result.kvs, range_tail(result)])
-            field = 0x0A
-        elif isinstance(request, DeleteRangeRequest):
-            body = delete_range_body(store.delete_range(request.key, request.range_end), request.prev_kv)
-            response = b"".join([_header(revision + 1 if store.txn_changes else revision), *body])
+            response = [head, *delete_range_body(deleted, request.prev_kv)]
             field = 0x1A
         else:
-            assert request is not None
-            succeeded = next(outcomes)
-            inner = _run(store, _branch(request, succeeded), outcomes, revision)
-            response = b"".join([_EMPTY_HEADER, _SUCCEEDED if succeeded else b"", *inner])
-            field = 0x22
-        size = len(response)
+            assert type(request) is RangeRequest
+            current = revision + 1 if store.txn_changes else revision
+            result = store.range(request.key, request.range_end, options_of(request), current)
+            response = [_header(current), *result.kvs, range_tail(result)]
+            field = 0x0A
+        size = sum(map(len, response))
         if size < 0x7E:
-            parts.append(b"\x1a%c%c%c%b" % (size + 2, field, size, response))
+            parts.append(b"\x1a%c%c%c%b" % (size + 2, field, size, b"".join(response)))
+        elif size < _JOINED_BYTES_MAX:
+            parts.append(b"".join([_frame(field, size), *response]))
         else:
-            parts += (_frame(field, size), response)
+            parts += (_frame(field, size), *response)
     return parts
 
+
+_JOINED_BYTES_MAX = 16_384
+"""A larger inner response stays in parts, so that a step does not copy many large values."""
 
 _EMPTY_HEADER = b"\x0a\x00"
 """The header of a nested txn's response, as in etcd."""
@@ -255,12 +263,14 @@ def _frame(field: int, size: int) -> bytes:
     return b"\x1a%b%c%b" % (varint(1 + len(length) + size), field, length)
 
 
+@lru_cache(maxsize=4)
 def _header(revision: int) -> bytes:
     """Encode the header of an inner response, which holds only the txn's current revision."""
     number = varint(revision)
     return b"\x0a%c\x18%b" % (1 + len(number), number)
 
 
+@lru_cache(maxsize=1)
 def _put_response(revision: int) -> bytes:
     """Encode the inner response to a put without ``prev_kv``."""
     if 0x4000 <= revision < 0x200000:
@@ -269,6 +279,13 @@ def _put_response(revision: int) -> bytes:
     number = varint(revision)
     size = len(number)
     return b"\x1a%c\x12%c\x0a%c\x18%b" % (size + 5, size + 3, size + 1, number)
+
+
+@lru_cache(maxsize=1)
+def _delete_response(revision: int) -> bytes:
+    """Encode the inner response to a delete of one key without ``prev_kv``."""
+    response = _header(revision) + b"\x10\x01"
+    return _frame(0x1A, len(response)) + response
 
 
 # -- large txns -------------------------------------------------------------------------------------------------------
@@ -280,7 +297,7 @@ def touches_more(store: Store, txn: Txn, limit: int) -> bool:
         return True  # estimating thousands of ranges would itself be slow
     keys = 0
     for request in txn.ranges:
-        if isinstance(request, RangeRequest):
+        if type(request) is RangeRequest:
             keys += store.estimate(request.key, request.range_end, options_of(request))
         else:
             keys += store.estimate(request.key, request.range_end)
@@ -300,10 +317,11 @@ def execute_slices(store: Store, txn: Txn, header: Header) -> Generator[None, No
     pin = store.pin(revision)
     try:
         outcomes: list[bool] = []
-        yield from _evaluate_slices(store, txn, outcomes, revision)
-        yield from _check_path_slices(store, _path(txn, outcomes), revision)
+        path: list[Operation] = []
+        yield from _evaluate_slices(store, txn, revision, outcomes, path)
+        yield from _check_path_slices(store, path, revision)
         succeeded = outcomes[0]
-        steps = _run_slices(store, _branch(txn, succeeded), iter(outcomes[1:]), revision, txn.is_read_only)
+        steps = _run_slices(store, txn, succeeded, iter(outcomes[1:]), revision)
         if not txn.is_read_only:
             steps = store.txn_slices(steps)
         while True:
@@ -320,33 +338,73 @@ def execute_slices(store: Store, txn: Txn, header: Header) -> Generator[None, No
     return [header(revision if txn.is_read_only else store.revision), _SUCCEEDED if succeeded else b"", *parts]
 
 
-def path_slices(store: Store, txn: Txn) -> Generator[None, None, Iterable[Operation]]:
+def path_slices(store: Store, txn: Txn) -> Generator[None, None, list[Operation]]:
     """Incrementally compute the operations that a txn would run now. No writes are allowed between steps."""
-    outcomes: list[bool] = []
-    yield from _evaluate_slices(store, txn, outcomes, store.revision)
-    return _path(txn, outcomes)
+    path: list[Operation] = []
+    yield from _evaluate_slices(store, txn, store.revision, [], path)
+    return path
 
 
-def _evaluate_slices(store: Store, txn: Txn, outcomes: list[bool], revision: int) -> Generator[None, None, None]:
+_Large: TypeAlias = Txn | RangeRequest | DeleteRangeRequest
+"""An operation that may need several steps."""
+
+
+def _batches(txn: Txn, succeeded: bool) -> Iterator[list[Operation] | _Large]:
+    """Split a branch into lists of operations that run in one step, and single large operations."""
+    requests = txn.success if succeeded else txn.failure
+    if not (txn.is_nested or txn.ranges):
+        yield from (requests[start : start + SLICE_OPERATIONS] for start in range(0, len(requests), SLICE_OPERATIONS))
+        return
+    batch: list[Operation] = []
+    length = 0
+    for request in requests:
+        if (type(request) is Txn and (request.ranges or request.length > BATCH_OPERATIONS)) or (
+            (type(request) is RangeRequest or type(request) is DeleteRangeRequest) and request.range_end
+        ):
+            if batch:
+                yield batch
+                batch, length = [], 0
+            yield request
+            continue
+        batch.append(request)
+        length += 1 + request.length if type(request) is Txn else 1
+        if length >= BATCH_OPERATIONS:
+            yield batch
+            batch, length = [], 0
+    if batch:
+        yield batch
+
+
+def _evaluate_slices(
+    store: Store, txn: Txn, revision: int, outcomes: list[bool], path: list[Operation]
+) -> Generator[None, None, None]:
     """Incremental version of :func:`_evaluate`, at a pinned revision."""
     succeeded = True
     for number, compare in enumerate(txn.compares, 1):
         if number % SLICE_OPERATIONS == 0:
             yield
-        if not (yield from _holds_slices(store, compare, revision)):
-            succeeded = False
+        if compare.range_end:
+            succeeded = yield from _holds_slices(store, compare, revision)
+        else:
+            succeeded = _holds(store, compare, revision)
+        if not succeeded:
             break
     outcomes.append(succeeded)
-    for request in _branch(txn, succeeded):
-        if isinstance(request, Txn):
-            yield
-            yield from _evaluate_slices(store, request, outcomes, revision)
+    if not txn.is_nested:
+        path += txn.success if succeeded else txn.failure
+        return
+    for some in _batches(txn, succeeded):
+        yield
+        if isinstance(some, list):
+            _evaluate_branch(store, some, revision, outcomes, path)
+        elif isinstance(some, Txn):
+            yield from _evaluate_slices(store, some, revision, outcomes, path)
+        else:
+            path.append(some)
 
 
 def _holds_slices(store: Store, compare: Compare, revision: int) -> Generator[None, None, bool]:
-    if not compare.range_end:
-        record = store.get_at(compare.key, revision)
-        return _holds_of(compare, () if record is None else (record,))
+    """Incrementally evaluate the compare of a range."""
     found = False
     end = None if compare.range_end == EVERY_KEY else compare.range_end
     with closing(store.record_slices(compare.key, end, revision)) as slices:
@@ -359,88 +417,52 @@ def _holds_slices(store: Store, compare: Compare, revision: int) -> Generator[No
     return found or _holds_of(compare, ())
 
 
-def _check_path_slices(store: Store, requests: Iterable[Operation], current: int) -> Generator[None, None, None]:
+def _check_path_slices(store: Store, path: list[Operation], current: int) -> Generator[None, None, None]:
     """Incrementally check that all operations on a path can run."""
     unbounded: list[bytes] = []
     revisions: list[int] = []
-    left = iter(requests)
-    while some := list(islice(left, SLICE_OPERATIONS)):
-        _check_path(store, some, unbounded, revisions)
+    for start in range(0, len(path), SLICE_OPERATIONS):
+        _check_path(store, path[start : start + SLICE_OPERATIONS], unbounded, revisions)
         yield
     _check_revisions(store, revisions, current)
 
 
 def _run_slices(
-    store: Store, requests: Sequence[Operation], outcomes: Iterator[bool], revision: int, reads_only: bool
+    store: Store, txn: Txn, succeeded: bool, outcomes: Iterator[bool], revision: int
 ) -> Generator[None, None, list[bytes]]:
-    """Incremental version of :func:`_run`. With ``reads_only``, read at the pinned revision without a write txn."""
+    """Incremental version of :func:`_run`, for a branch of a txn."""
     parts: list[bytes] = []
-    for start in range(0, len(requests), SLICE_OPERATIONS):
-        some = requests[start : start + SLICE_OPERATIONS]
-        if start:
+    for number, some in enumerate(_batches(txn, succeeded)):
+        if number:
             yield
-        puts = [request for request in some if isinstance(request, PutRequest)]
-        if len(puts) == len(some):
-            responses = _put_many(store, puts, revision)
+        if isinstance(some, list):
+            responses = _run(store, some, outcomes, revision)
         else:
-            responses = yield from _run_one_by_one(store, some, outcomes, revision, reads_only)
-        # Single-key responses are small. Join them, because many parts are slow to send.
+            responses = yield from _run_large(store, some, outcomes, revision)
+        # Many small parts are slow to send.
         whole = join_if_small(responses)
         parts += [whole] if isinstance(whole, bytes) else whole
     return parts
 
 
-def _put_many(store: Store, requests: Sequence[PutRequest], revision: int) -> list[bytes]:
-    """A version of :func:`_run` for puts only, which is twice as fast."""
-    keys = [request.key for request in requests]
-    head = _header(revision + 1)
-    usual = _put_response(revision + 1)
-    parts: list[bytes] = []
-    for request, key, current in zip(requests, keys, store.decode_current(keys), strict=True):
-        replaced: bytes | None
-        if request.ignore_value or request.ignore_lease:
-            replaced = put_keeping(store, request)
-        else:
-            replaced = store.put(key, request.value, request.lease, current)
-        if replaced is not None and request.prev_kv:
-            parts += (_frame(0x12, len(head) + len(replaced)), head, replaced)
-        else:
-            parts.append(usual)
-    return parts
-
-
-def _run_one_by_one(
-    store: Store, requests: Sequence[Operation], outcomes: Iterator[bool], revision: int, reads_only: bool
+def _run_large(
+    store: Store, request: _Large, outcomes: Iterator[bool], revision: int
 ) -> Generator[None, None, list[bytes]]:
-    """Run operations that may each touch many keys. See :func:`_run_slices`."""
-    parts: list[bytes] = []
-    for request in requests:
-        if isinstance(request, RangeRequest):
-            options = options_of(request)
-            if reads_only and request.revision <= 0:
-                reader = store.pinned_range_slices(request.key, request.range_end, options, revision)
-            else:
-                reader = store.range_slices(request.key, request.range_end, options)
-            if request.range_end:
-                result = yield from reader
-                kvs = yield from joined(result.kvs)
-            else:
-                result = run(reader)
-                kvs = result.kvs
-            response = [_header(revision + 1 if store.txn_changes else revision), *kvs, range_tail(result)]
-            field = 0x0A
-        elif isinstance(request, DeleteRangeRequest) and request.range_end:
-            body = yield from delete_range_slices(store, request)
-            response = [_header(revision + 1 if store.txn_changes else revision), *body]
-            field = 0x1A
-        elif isinstance(request, Txn):
-            succeeded = next(outcomes)
-            yield
-            inner = yield from _run_slices(store, _branch(request, succeeded), outcomes, revision, reads_only)
-            response = [_EMPTY_HEADER, _SUCCEEDED if succeeded else b"", *inner]
-            field = 0x22
-        else:
-            parts += _run(store, (request,), outcomes, revision)
-            continue
-        parts += (_frame(field, sum(map(len, response))), *response)
-    return parts
+    """Incrementally run a large operation and return its TxnResponse entry in parts."""
+    if isinstance(request, Txn):
+        succeeded = next(outcomes)
+        yield
+        inner = yield from _run_slices(store, request, succeeded, outcomes, revision)
+        response = [_EMPTY_HEADER, _SUCCEEDED if succeeded else b"", *inner]
+        field = 0x22
+    elif isinstance(request, RangeRequest):
+        current = revision + 1 if store.txn_changes else revision
+        result = yield from store.range_slices(request.key, request.range_end, options_of(request), current)
+        kvs = yield from joined(result.kvs)
+        response = [_header(current), *kvs, range_tail(result)]
+        field = 0x0A
+    else:
+        body = yield from delete_range_slices(store, request)
+        response = [_header(revision + 1 if store.txn_changes else revision), *body]
+        field = 0x1A
+    return [_frame(field, sum(map(len, response))), *response]

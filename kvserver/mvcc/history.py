@@ -9,6 +9,7 @@ Revisions are in ascending order. A revision appears twice if one txn both put a
 
 from __future__ import annotations
 
+import struct
 import sys
 from bisect import bisect_right
 from collections.abc import Sequence
@@ -19,6 +20,9 @@ History: TypeAlias = int | bytearray
 MEMBER_BYTES = 8
 NATIVE = sys.byteorder
 """Histories are read in place and never leave the process, so they use native byte order."""
+
+pack_pair = struct.Struct("=qq").pack
+"""Packs two revisions: the history of a key that was written once and then deleted."""
 
 
 def extended(history: History | None, *revisions: int) -> History:

@@ -117,7 +117,7 @@ class RangeCursor:
         count = self._sent
         if self._count_only or not self._left:
             self._check_kept()
-            counting = self._store.pinned_range_slices(*self._range, RangeOptions(count_only=True), self._revision)
+            counting = self._store.range_slices(*self._range, RangeOptions(count_only=True), self._revision)
             count = (yield from counting).count
         self.done = True
         more = b"\x18\x01" if count > self._sent and not self._count_only else b""

@@ -12,6 +12,7 @@ This module must not know where records are stored.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 
 from kvserver.limits import RESPONSE_PART_BYTES
 from kvserver.proto.conventions import NUMBERS, varint
@@ -19,7 +20,8 @@ from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import RangeResponse
 
 parse_key_value = KeyValue.FromString
-"""Decodes an unframed key-value. Bound once because it is used on hot paths."""
+serialize_key_value = KeyValue.SerializeToString
+"""Decode and encode an unframed key-value. Bound once because they are used on hot paths."""
 
 PREFIXES = tuple([b"\x12" + number for number in NUMBERS])
 """``0x12 length`` for bodies of up to 16,383 bytes."""
@@ -66,7 +68,7 @@ def body_of(record: bytes) -> bytes:
 
 def decode(record: bytes) -> KeyValue:
     """Decode a record."""
-    return parse_key_value(body_of(record))
+    return parse_key_value(record[2:] if record[1] < 0x80 else record[3:] if record[2] < 0x80 else body_of(record))
 
 
 def decode_all(records: Sequence[bytes]) -> Sequence[KeyValue]:
@@ -144,8 +146,14 @@ def first_version(key: bytes, value: bytes, lease: int, revision: int) -> bytes:
     if value:
         body += b"\x2a%b%b" % (varint(len(value)), value)
     if lease:
-        body += b"\x30" + varint(lease)
+        body += _lease_field(lease)
     return body
+
+
+@lru_cache(maxsize=1024)
+def _lease_field(lease: int) -> bytes:
+    """Encode the ``lease`` field. Cached, because encoding a random 63-bit id costs as much as the rest of a put."""
+    return b"\x30" + varint(lease)
 
 
 def without_values(records: Sequence[bytes]) -> list[bytes]:

@@ -9,7 +9,7 @@ This module must not know about requests and responses (``requests``, ``txn``), 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain, islice
@@ -21,16 +21,19 @@ from kvserver.limits import MVCC_SLICE_RECORDS as SLICE_KEYS
 from kvserver.mvcc import snapshot
 from kvserver.mvcc.compaction import CompactionJob
 from kvserver.mvcc.hashing import hash_slices
-from kvserver.mvcc.history import MEMBER_BYTES, NATIVE, extended
+from kvserver.mvcc.history import MEMBER_BYTES, NATIVE, extended, pack_pair
 from kvserver.mvcc.ranges import RangeBuilder, RangeOptions, RangeResult, run
 from kvserver.mvcc.reader import RangeReader
 from kvserver.mvcc.records import (
     PREFIXES,
     body_offset,
     bump_record,
+    decode,
     decode_all,
     first_version,
     parse_key_value,
+    serialize_key_value,
+    tombstone,
     tombstones,
 )
 from kvserver.mvcc.revision_log import CHUNK_ENTRIES, Entry
@@ -102,25 +105,26 @@ class Store(Versions):
                     return self.count_kept(key, end)
         return options.fetched_of(self._order.count(key, end)) + changes
 
-    def range(self, key: bytes, range_end: bytes = b"", options: RangeOptions = _ALL) -> RangeResult:
+    def range(self, key: bytes, range_end: bytes = b"", options: RangeOptions = _ALL, pinned: int = 0) -> RangeResult:
         r"""Read [key, range_end) in one step.
 
         Args:
             key: The first key.
             range_end: The exclusive end. Empty for a single key, or ``b"\\0"`` for all keys >= ``key``.
             options: The revision, limit, sorting and filters. The caller must have run ``options.check()``.
+            pinned: The revision to read if the options name none. It must be pinned or current, which is the default.
 
         Raises:
             CompactedError: The revision is below the compact revision.
             FutureRevisionError: The revision is above the current revision.
         """
         if not range_end and options == _ALL:
-            record = self.get(key)
+            record = self.get_at(key, pinned) if 0 < pinned < self._current else self.get(key)
             return RangeResult([], 0, False) if record is None else RangeResult([record], 1, False)
-        return run(self.range_slices(key, range_end, options))
+        return run(self.range_slices(key, range_end, options, pinned))
 
     def range_slices(
-        self, key: bytes, range_end: bytes, options: RangeOptions = _ALL
+        self, key: bytes, range_end: bytes, options: RangeOptions = _ALL, pinned: int = 0
     ) -> Generator[None, None, RangeResult]:
         """Incrementally read a consistent view of [key, range_end) while the store keeps changing.
 
@@ -132,21 +136,15 @@ class Store(Versions):
         if revision > current:
             raise errors.FutureRevisionError
         if revision <= 0:
-            revision = current
-        if revision < self.compact_revision:
+            revision = pinned or current
+        elif revision < self.compact_revision:
             raise errors.CompactedError
-        return (yield from self.pinned_range_slices(key, range_end, options, revision))
-
-    def pinned_range_slices(
-        self, key: bytes, range_end: bytes, options: RangeOptions, revision: int
-    ) -> Generator[None, None, RangeResult]:
-        """Like :meth:`range_slices`, at a revision known to be retained because it is pinned or was just checked."""
         if not range_end:
-            record = self.get(key) if revision == self._current else self.get_at(key, revision)
+            record = self.get(key) if revision == current else self.get_at(key, revision)
             found = [] if record is None else [record]
             return self._shaped(found, len(found), options)
         end = exclusive_end(key, range_end)
-        if revision == self._current and not self._suspended:
+        if revision == current and not self._suspended:
             count = self._order.count(key, end)
             wanted = options.fetched_of(count)
             if not wanted:
@@ -247,16 +245,8 @@ class Store(Versions):
         self.revision += 1
         self._log.append(entry)
 
-    def decode_current(self, keys: Sequence[bytes]) -> list[KeyValue | None]:
-        """Decode the current versions of keys for :meth:`put`. Missing keys give None."""
-        records = list(map(self._live.get, keys))
-        messages = iter(decode_all([record for record in records if record is not None]))
-        return [None if record is None else next(messages) for record in records]
-
-    def put(self, key: bytes, value: bytes, lease: int = 0, current: KeyValue | None = None) -> bytes | None:
+    def put(self, key: bytes, value: bytes, lease: int = 0) -> bytes | None:
         """Write a key and return the replaced record.
-
-        To write many keys faster, decode their ``current`` versions in one batch with :meth:`decode_current`.
 
         Hot path: most of the cost of a client write (benchmark ``put``). The new version is built by modifying the
         decoded old one, which takes three C calls instead of one per field.
@@ -274,7 +264,7 @@ class Store(Versions):
             if key in self._history:
                 self._deleted.remove(key)
         else:
-            message = current or parse_key_value(
+            message = parse_key_value(
                 previous[2:]
                 if previous[1] < 0x80
                 else previous[3:]
@@ -305,7 +295,7 @@ class Store(Versions):
                 histories[key] = extended(history, replaced)
             else:
                 history += replaced.to_bytes(MEMBER_BYTES, NATIVE)
-            body = message.SerializeToString()
+            body = serialize_key_value(message)
         length = len(body)
         record = PREFIXES[length] + body if length < 0x4000 else b"\x12" + varint(length) + body
         live[key] = record
@@ -323,7 +313,7 @@ class Store(Versions):
     def delete_range(self, key: bytes, range_end: bytes = b"") -> list[bytes]:
         """Delete [key, range_end) and return the deleted records in key order."""
         if not range_end:
-            return self.delete_keys((key,))
+            return [self._delete_one(key)] if key in self._live else []
         end = exclusive_end(key, range_end)
         keys = self._order.range(key, end)
         if not keys:
@@ -342,21 +332,41 @@ class Store(Versions):
             self._deleted.add(key)
         return self._delete(present)
 
+    def _delete_one(self, key: bytes) -> bytes:
+        """Delete a live key and return its record. Hot path: every lock release and queue acknowledgement."""
+        self._order.remove(key)
+        self._deleted.add(key)
+        revision = self.revision + 1
+        record = self._live.pop(key)
+        self._retire(key, decode(record), revision)
+        change = tombstone(key, varint(revision))
+        self.size_bytes += len(change)
+        self.history_bytes += len(change) + len(record)
+        self.history_records += 2
+        self.live_key_bytes -= len(key)
+        if self._open is not None:
+            self._open.append(change)
+        else:
+            self._append(change)
+        return record
+
+    def _retire(self, key: bytes, message: KeyValue, revision: int) -> None:
+        """Add a key's last version and its deletion at ``revision`` to its history, and detach it from its lease."""
+        history = self._history.get(key)
+        if history is None:
+            self._history[key] = bytearray(pack_pair(message.mod_revision, revision))
+            self.history_key_bytes += len(key)
+        else:
+            self._history[key] = extended(history, message.mod_revision, revision)
+        if message.lease:
+            self.leases.detach(message.lease, key)
+
     def _delete(self, keys: list[bytes]) -> list[bytes]:
         """Delete live keys already removed from ``_order``, in the open txn or a new one. Return their records."""
         revision = self.revision + 1
-        histories = self._history
         records = list(map(self._live.pop, keys))
-        deletion = revision.to_bytes(MEMBER_BYTES, NATIVE)
         for key, message in zip(keys, decode_all(records), strict=True):
-            history = histories.get(key)
-            if history is None:
-                histories[key] = bytearray(message.mod_revision.to_bytes(MEMBER_BYTES, NATIVE) + deletion)
-                self.history_key_bytes += len(key)
-            else:
-                histories[key] = extended(history, message.mod_revision, revision)
-            if message.lease:
-                self.leases.detach(message.lease, key)
+            self._retire(key, message, revision)
         changes = tombstones(keys, varint(revision))
         size = sum(map(len, changes))
         self.size_bytes += size

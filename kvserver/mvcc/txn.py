@@ -20,6 +20,10 @@ from kvserver.mvcc.requests import (
 )
 from kvserver.proto.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 
+# Bound once, because looking up a method of a protobuf message is slow.
+_parse_request = TxnRequest.FromString
+_which_oneof = RequestOp.WhichOneof
+
 
 class Txn:
     """A TxnRequest unpacked once into Python lists, because iterating over protobuf fields is slow.
@@ -33,11 +37,22 @@ class Txn:
         is_nested: Whether a branch contains another txn.
         is_read_only: Whether neither branch writes. Such a txn needs no log entry.
         is_too_long: Whether a list exceeds the limit, in which case all lists are empty.
+        has_put: Whether a branch puts a key.
         ranges: The multi-key compares, reads and deletes of all branches.
         length: The maximum number of compares and requests that can be executed.
     """
 
-    __slots__ = ("compares", "failure", "is_nested", "is_read_only", "is_too_long", "length", "ranges", "success")
+    __slots__ = (
+        "compares",
+        "failure",
+        "has_put",
+        "is_nested",
+        "is_read_only",
+        "is_too_long",
+        "length",
+        "ranges",
+        "success",
+    )
 
     def __init__(self, request: TxnRequest, operations_max: int = sys.maxsize) -> None:
         """Unpack a request.
@@ -52,7 +67,7 @@ class Txn:
         longest = successes if successes > failures else failures
         self.length = count + longest
         left = operations_max - (count if count > longest else longest)
-        self.is_nested = False
+        self.is_nested = self.has_put = False
         self.is_read_only = True
         self.ranges: list[RangeRequest | DeleteRangeRequest | Compare] = []
         self.is_too_long = left < 0
@@ -74,7 +89,7 @@ class Txn:
         Raises:
             DecodeError: The message is malformed.
         """
-        return cls(TxnRequest.FromString(message), operations_max)
+        return cls(_parse_request(message), operations_max)
 
     @property
     def is_long(self) -> bool:
@@ -84,9 +99,10 @@ class Txn:
     def _requests(self, operations: list[RequestOp], operations_max: int) -> list[Operation]:
         requests: list[Operation] = []
         for operation in operations:
-            kind = operation.WhichOneof("request")
+            kind = _which_oneof(operation, "request")
             if kind == "request_put":
                 requests.append(operation.request_put)
+                self.has_put = True
                 self.is_read_only = False
             elif kind == "request_range":
                 ranged = operation.request_range
@@ -110,7 +126,9 @@ class Txn:
         self.ranges += nested.ranges
         self.length += nested.length
         self.is_nested = True
-        self.is_read_only = self.is_read_only and nested.is_read_only
+        if not nested.is_read_only:
+            self.is_read_only = False
+            self.has_put |= nested.has_put
         return nested
 
     @classmethod
@@ -127,15 +145,28 @@ class Txn:
             for start in range(0, len(operations), SLICE_OPERATIONS):
                 some = operations[start : start + SLICE_OPERATIONS]
                 if any(map(_is_nested, some)):
-                    for operation in some:
-                        if _is_nested(operation):
-                            requests.append(txn._with_nested((yield from cls.slices(operation.request_txn))))
-                        else:
-                            requests += txn._requests([operation], sys.maxsize)
+                    requests += yield from txn._nested_slices(some)
                 else:
                     requests += txn._requests(some, sys.maxsize)
                 yield
         return txn
+
+    def _nested_slices(self, operations: list[RequestOp]) -> Generator[None, None, list[Operation]]:
+        """Incremental version of :meth:`_requests`. Small nested txns share a step."""
+        requests: list[Operation] = []
+        length = self.length
+        for operation in operations:
+            if not _is_nested(operation):
+                requests += self._requests([operation], sys.maxsize)
+            elif (nested := operation.request_txn).ByteSize() <= _SMALL_TXN_BYTES:
+                requests.append(self._with_nested(Txn(nested)))
+            else:
+                yield  # measuring a large txn takes a step
+                requests.append(self._with_nested((yield from Txn.slices(nested))))
+            if self.length - length >= BATCH_OPERATIONS:
+                length = self.length
+                yield
+        return requests
 
 
 Operation: TypeAlias = PutRequest | RangeRequest | DeleteRangeRequest | Txn | None
@@ -143,9 +174,15 @@ Operation: TypeAlias = PutRequest | RangeRequest | DeleteRangeRequest | Txn | No
 SLICE_OPERATIONS = 100
 """The number of txn operations checked or executed per step."""
 
+BATCH_OPERATIONS = 16
+"""Nested txns share a step until they add up to this many compares and operations: about 0.1 ms."""
+
+_SMALL_TXN_BYTES = 1024
+"""A nested txn up to this size is unpacked in one step."""
+
 
 def _is_nested(operation: RequestOp) -> bool:
-    return operation.HasField("request_txn")
+    return _which_oneof(operation, "request") == "request_txn"
 
 
 def is_long(request: TxnRequest, size: int) -> bool:
@@ -172,31 +209,51 @@ def check_txn(txn: Txn) -> None:
         KeyNotFoundError: An operation is empty.
         DuplicateKeyError: A key is put twice, or both put and deleted.
     """
-    _check_lists(txn)
-    for operations in (txn.success, txn.failure):
-        # A single operation cannot conflict. This check would slow a one-put txn from 9 us to 11 us.
-        if len(operations) > 1 or (operations and txn.is_nested):
-            _written(operations)
+    puts: list[bytes] = []
+    deletes: list[DeleteRangeRequest] = []
+    _check_lists(txn, puts, deletes)
+    if puts and len(puts) + len(deletes) > 1 and _overlap(puts, deletes):
+        _written(txn.success)
+        _written(txn.failure)
 
 
-def _check_lists(txn: Txn) -> None:
+def _check_lists(txn: Txn, puts: list[bytes], deletes: list[DeleteRangeRequest]) -> None:
+    """Check each compare and operation, and collect the keys put and the deletes of all branches."""
     if txn.is_too_long:
         raise errors.TooManyOperationsError
     for compare in txn.compares:
         if not compare.key:
             raise errors.EmptyKeyError
-    for operations in (txn.success, txn.failure):
-        for request in operations:
-            if isinstance(request, PutRequest):
-                check_put(request)
-            elif isinstance(request, RangeRequest):
-                check_range(request)
-            elif isinstance(request, DeleteRangeRequest):
-                check_delete_range(request)
-            elif request is None:
-                raise errors.KeyNotFoundError
-            else:
-                _check_lists(request)
+    for request in txn.success + txn.failure:
+        if type(request) is Txn:
+            _check_lists(request, puts, deletes)
+        elif type(request) is PutRequest:
+            check_put(request)
+            puts.append(request.key)
+        elif type(request) is DeleteRangeRequest:
+            check_delete_range(request)
+            deletes.append(request)
+        elif type(request) is RangeRequest:
+            check_range(request)
+        else:
+            raise errors.KeyNotFoundError
+
+
+def _overlap(puts: list[bytes], deletes: list[DeleteRangeRequest]) -> bool:
+    """Return whether a key is put twice, or both put and deleted, regardless of branches.
+
+    Most txns have no overlap. Only the others need :func:`_written`, which is several times slower.
+    """
+    keys = set(puts)
+    if len(keys) < len(puts):
+        return True
+    intervals = _Intervals()
+    for request in deletes:
+        if request.range_end:
+            intervals.add(request.key, request.range_end)
+        elif request.key in keys:
+            return True
+    return intervals.contains_any(keys)
 
 
 class _Intervals:
@@ -273,12 +330,3 @@ def _written(operations: list[Operation]) -> tuple[set[bytes], _Intervals]:
     if len(puts) < count or deletes.contains_any(own):
         raise errors.DuplicateKeyError
     return puts, deletes
-
-
-def has_put(txn: Txn) -> bool:
-    """Return whether a branch of the txn puts a key."""
-    return any(
-        isinstance(request, PutRequest) or (isinstance(request, Txn) and has_put(request))
-        for operations in (txn.success, txn.failure)
-        for request in operations
-    )

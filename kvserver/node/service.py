@@ -24,7 +24,7 @@ from kvserver.errors import KvError
 from kvserver.mvcc import WatchSink, WatchStream
 from kvserver.mvcc.execution import touches_more
 from kvserver.mvcc.requests import options_of
-from kvserver.mvcc.txn import Txn, has_put
+from kvserver.mvcc.txn import Txn
 from kvserver.node.authorization import AuthEnabledDuringCallError, Authorizer, Caller, SignedTokens, current_caller
 from kvserver.node.core import leader_calls, log_records
 from kvserver.node.core.backup_stream import DatabaseStream
@@ -293,7 +293,7 @@ class NodeService:
         elif size <= self._admission.credit_bytes and txn.length <= limits.TXN_OPERATIONS_FEW:
             self._admission.credit_bytes -= size
             self._propose(log_records.TXN, raw, txn, done)
-        elif has_put(txn):
+        elif txn.has_put:
             self._admission.submit(
                 Write(size, txn.length, self._proposer(log_records.TXN, log_records.RESERVE_TXN, raw, txn), done)
             )

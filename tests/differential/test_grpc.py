@@ -58,6 +58,20 @@ def nested(**fields: object) -> pb.RequestOp:
     return pb.RequestOp(request_txn=pb.TxnRequest(**fields))
 
 
+def long_nested_txn() -> pb.TxnRequest:
+    """Return a txn that toggles 60 keys, and is too long to be parsed or applied in one step."""
+    toggles = [
+        nested(
+            compare=[pb.Compare(key=key, target=pb.Compare.CREATE, create_revision=0)],
+            success=[nested(success=[put(key=key, value=b"v" * 100)]), get(key=key)],
+            failure=[get(key=key), delete(key=key, prev_kv=number % 2 == 0)],
+        )
+        for number in range(60)
+        for key in [b"item/%d" % number]
+    ]
+    return pb.TxnRequest(success=[*toggles[:30], get(key=b"item/", range_end=b"item0"), nested(success=toggles[30:])])
+
+
 def at(side: Side, offset: int) -> int:
     """Return a revision from the scenario's start on."""
     return side.start_revision + offset
@@ -216,6 +230,8 @@ TXNS = Scenario(
             "three levels",
             pb.TxnRequest(success=[nested(success=[nested(success=[put(key=b"deep", value=b"1", prev_kv=True)])])]),
         ),
+        *[kv(f"a long nested txn, attempt {attempt}", long_nested_txn()) for attempt in range(3)],
+        kv("after the long nested txn", pb.DeleteRangeRequest(key=b"item/", range_end=b"item0", prev_kv=True)),
         kv("reads only", pb.TxnRequest(success=[get(key=b"a"), get(key=b"nothing"), nested(success=[get(key=b"c")])])),
         *(
             kv(

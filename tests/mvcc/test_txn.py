@@ -280,6 +280,7 @@ def test_very_many_operations_take_many_steps(store: Store) -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_taken_apart_in_steps_a_txn_is_the_same(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvserver.mvcc.txn.SLICE_OPERATIONS", 2)
+    monkeypatch.setattr("kvserver.mvcc.txn._SMALL_TXN_BYTES", 10 * seed)
     rng = Random(seed)
 
     def some(depth: int) -> list[RequestOp]:

@@ -38,7 +38,7 @@ from kvserver.mvcc.requests import (
     apply_range,
     apply_range_slices,
 )
-from kvserver.mvcc.txn import Operation, Txn, has_put, is_long
+from kvserver.mvcc.txn import Operation, Txn, is_long
 from kvserver.node.core import log_records
 from kvserver.node.core.cluster_version import is_too_old, knows_format_4, knows_users
 from kvserver.node.core.membership import Member, Membership
@@ -771,7 +771,7 @@ class StateMachine:
     def _apply_shrinking_txn(self, data: bytes, request: object) -> Result | Job:
         if not isinstance(request, Txn):
             return self._apply_txn_of(None, data, request, self._apply_shrinking_txn)
-        if has_put(request):
+        if request.has_put:
             raise errors.NoSpaceError
         return self._apply_txn(data, request)
 

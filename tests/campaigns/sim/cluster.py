@@ -42,6 +42,7 @@ CALM_ELECTIONS_MAX = 12
 SMALL_SLICES = {
     "kvserver.node.core.state_machine.APPLY_KEYS_AT_ONCE": 0,
     "kvserver.mvcc.execution.SLICE_OPERATIONS": 1,
+    "kvserver.mvcc.execution.BATCH_OPERATIONS": 1,
     "kvserver.mvcc.txn.SLICE_OPERATIONS": 1,
     "kvserver.mvcc.store.SLICE_KEYS": 2,
     "kvserver.mvcc.store.Store.SLICE_KEYS": 2,
