@@ -5,8 +5,9 @@ The stored value is the payload and nothing else, so metadata travels elsewhere,
     @<Unix milliseconds, hex>[@<ordering key>]?<headers as a query string>
 
 A queue stores it in the item's attempt record, and a topic appends it to the message's key. Every release deletes both
-with the item or message, so nothing is left behind. Generated ids contain the time and the ordering key, so the text is
-stored only if there are headers, or if a caller that chose the id asks for it. It is parsed only on access.
+with the item or message, so nothing is left behind. Generated ids contain the time, so the text is
+stored only if there are headers or an ordering key, or if a caller that chose the id asks for it. It is parsed only on
+access.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ def encode_metadata(headers: Mapping[str, str] | None, *, key: str | None = None
     Args:
         headers: The caller's headers.
         key: The ordering key.
-        in_id: Whether the id contains the time and the ordering key.
+        in_id: Whether the id contains the time, and there is no ordering key.
 
     Raises:
         TypeError: the headers are not a mapping of strings.

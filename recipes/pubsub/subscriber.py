@@ -10,7 +10,6 @@ those that the subscriber has seen. This is also a gap, and delivery restarts fr
 from __future__ import annotations
 
 import json
-import logging
 import re
 from collections import deque
 from collections.abc import AsyncIterator, Callable
@@ -21,6 +20,7 @@ from typing import TYPE_CHECKING, NoReturn, Self, overload
 from recipes._base.arguments import TimeLimit
 from recipes._base.callables import check_function, perform
 from recipes._base.lifecycle import Reader
+from recipes._base.log_fields import logger_with_fields
 from recipes._base.serialization import Model, parse_model
 from recipes._core.metadata import STAMP_PATTERN, headers_in, key_in, time_in
 from recipes.client.client import Client
@@ -32,7 +32,7 @@ from recipes.client.watcher import Watcher
 from recipes.errors import ClientError, CompactedError, StoreReplacedError
 from recipes.pubsub.keys import Span, TopicKeys
 
-logger = logging.getLogger("recipes.subscriber")
+logger = logger_with_fields("recipes.subscriber")
 
 PAGE_MESSAGES = 10_000
 """Maximum messages per replay page. The server scans the whole topic for each page."""
@@ -77,7 +77,7 @@ class Message:
     @property
     def _stamp(self) -> str:
         found = _GENERATED_ID.fullmatch(self.id)
-        return self._metadata if found is None else found[1]
+        return self._metadata or ("" if found is None else found[1])
 
     @property
     def headers(self) -> dict[str, str]:

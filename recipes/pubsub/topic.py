@@ -255,8 +255,10 @@ class Topic:
                 "large data elsewhere and publish a reference"
             )
         # A custom id alone keeps the key that earlier releases use, so that they recognise it as a duplicate.
-        metadata = encode_metadata(headers, key=key, in_id=id is None)
-        id = secrets.token_hex(ID_BYTES) + stamp(key) if id is None else plain_name("message", id)
+        if id is None and key is not None and headers is None:
+            headers = {}  # stores the ordering key beside the id, which stays short and free of user data
+        metadata = encode_metadata(headers, key=key, in_id=id is None and key is None)
+        id = secrets.token_hex(ID_BYTES) + stamp() if id is None else plain_name("message", id)
         unique, suffix = (
             f"{self._keys.messages}{_hash(id if key is None else key):08x}{id}",
             metadata and f"/{metadata}",

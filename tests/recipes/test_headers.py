@@ -66,6 +66,7 @@ async def test_without_headers_nothing_more_is_stored(kv: Client) -> None:
     item, (short, long) = await queue.pop(), await topic.messages()
     assert item is not None
     assert (item.headers, short.headers, short.key, long.key) == ({}, {}, "customer/7", None)
+    assert len(short.id) == len(long.id) == 39
     assert all(is_since(time, start) for time in (item.enqueued_at, short.published_at, long.published_at))
 
 
