@@ -7,7 +7,6 @@ receiving jobs and drains those in flight.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
@@ -15,10 +14,11 @@ from typing import Any, Protocol, TypeVar
 
 from recipes._base.arguments import duration, whole_number
 from recipes._base.callables import DRAINED
+from recipes._base.log_fields import logger_with_fields
 from recipes._core.telemetry import Attempt
 from recipes.errors import SessionLostError
 
-logger = logging.getLogger("recipes._parts.handling")
+logger = logger_with_fields("recipes._parts.handling")
 
 
 class Handled(AbstractAsyncContextManager[Any], Protocol):

@@ -15,7 +15,6 @@ The lease is renewed on a separate thread, so an application keeps its session w
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import threading
 from collections.abc import Callable, Mapping
@@ -28,6 +27,7 @@ from recipes._base.arguments import check_client, duration, whole_seconds
 from recipes._base.callables import call_listener, check_function
 from recipes._base.instruments import instruments
 from recipes._base.lifecycle import Openable, any_thread
+from recipes._base.log_fields import logger_with_fields
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.forking import register_after_fork
@@ -44,7 +44,7 @@ from recipes.errors import (
     UnavailableError,
 )
 
-logger = logging.getLogger("recipes.session")
+logger = logger_with_fields("recipes.session")
 
 Listener = Callable[[SessionState], object]
 

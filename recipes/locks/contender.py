@@ -25,7 +25,6 @@ Invariants under cancellation, lost responses and delays:
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import replace
@@ -34,6 +33,7 @@ from typing import Any, TypeVar
 from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes._base.lifecycle import result_of, start_detached
+from recipes._base.log_fields import logger_with_fields
 from recipes._core.leased_key import LeasedKey, WakeSink
 from recipes._core.wait_until import POLL_SECONDS
 from recipes.client.client import Client
@@ -61,7 +61,7 @@ from recipes.locks.wait_rules import UNKNOWN, Before, Blocker, Exclusive, newest
 
 T = TypeVar("T")
 
-logger = logging.getLogger("recipes._parts.contender")
+logger = logger_with_fields("recipes._parts.contender")
 
 
 HOLDERS_SECONDS = 0.1

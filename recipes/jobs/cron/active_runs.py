@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 import math
 import threading
 from collections.abc import Awaitable, Callable, Sequence
@@ -24,6 +23,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from recipes._base.lifecycle import start_detached
+from recipes._base.log_fields import logger_with_fields
 from recipes._core.owner import current_caller
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
@@ -36,7 +36,7 @@ from recipes.errors import NO_SPACE_TEXT, ClientError, LeaseNotFoundError
 from recipes.jobs.cron.keys import OPEN_RUNS, RUN_CLAIMS, RUNS
 from recipes.jobs.cron.run_report import RunReport
 
-logger = logging.getLogger("recipes.cron.begun_runs")
+logger = logger_with_fields("recipes.cron.begun_runs")
 
 TRIES_MAX = 5
 """Maximum attempts per run, so that a run that crashes its process cannot keep crashing all of them."""

@@ -6,10 +6,10 @@ so a process with a larger ``late`` can still catch up on it.
 
 from __future__ import annotations
 
-import logging
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
+from recipes._base.log_fields import logger_with_fields
 from recipes.client.client import Client
 from recipes.client.retry import is_outage
 from recipes.client.txn import CreateRevision, Delete, Get, ModRevision, Put
@@ -18,7 +18,7 @@ from recipes.errors import ClientError
 from recipes.jobs.cron.keys import LAST_RUN, RUNS
 from recipes.jobs.cron.schedule import NEVER, Schedule, time_text
 
-logger = logging.getLogger("recipes.cron.missed")
+logger = logger_with_fields("recipes.cron.missed")
 
 MISSED = "missed"
 """The state in the record of a missed time."""

@@ -18,7 +18,6 @@ consumer writes ``voided/<lease>``, which fences all txns based on its earlier s
 
 from __future__ import annotations
 
-import logging
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
@@ -27,6 +26,7 @@ from typing import Protocol, TypeVar
 
 from kvserver.errors import TooManyOperationsError
 from kvserver.proto.rpc_pb2 import Compare, ResponseOp, TxnRequest
+from recipes._base.log_fields import logger_with_fields
 from recipes._core.redelivery import is_too_large
 from recipes.client.idempotent_writes import fence
 from recipes.client.key_ranges import to_bytes
@@ -48,7 +48,7 @@ from recipes.jobs.queue.keys import CLAIMS, READY, TRIES, id_in, segment_end
 from recipes.jobs.queue.scan import QueueLike, QueueScanner, keys_of
 from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries
 
-logger = logging.getLogger("recipes.queue.claims")
+logger = logger_with_fields("recipes.queue.claims")
 
 T = TypeVar("T")
 

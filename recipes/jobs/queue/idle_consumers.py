@@ -10,10 +10,10 @@ The check interval grows with the length of the list, which keeps the total chec
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 
 from recipes._base.lifecycle import start_detached
+from recipes._base.log_fields import logger_with_fields
 from recipes.client.session import Session
 from recipes.client.txn import CreateRevision, Delete
 from recipes.client.types import KeyValue
@@ -22,7 +22,7 @@ from recipes.jobs.queue.keys import IDLE_CONSUMERS
 from recipes.jobs.queue.scan import QueueLike
 from recipes.locks.contender import Contender
 
-logger = logging.getLogger("recipes.queue.line")
+logger = logger_with_fields("recipes.queue.line")
 
 STALL_SECONDS = 1.0
 """How long the first consumer may ignore a free item; also the shortest interval between checks."""

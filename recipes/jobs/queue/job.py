@@ -15,7 +15,6 @@ dead-lettered is *parked*: it stays in place, and its claim gets a lease that is
 from __future__ import annotations
 
 import json
-import logging
 import math
 import time
 from collections.abc import Callable, Coroutine, Sequence
@@ -26,6 +25,7 @@ from typing import Any, Self, TypeVar, overload
 
 from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
+from recipes._base.log_fields import logger_with_fields
 from recipes._base.serialization import Model, parse_model
 from recipes._core.metadata import headers_in, time_in, to_datetime
 from recipes._core.redelivery import is_too_large, retry_seconds
@@ -52,7 +52,7 @@ from recipes.jobs.queue.store import ItemPosition, Tries, time_ms_in
 from recipes.locks.fencing import Held
 from recipes.locks.lock_loss import LossScope
 
-logger = logging.getLogger("recipes.queue.job")
+logger = logger_with_fields("recipes.queue.job")
 
 T = TypeVar("T")
 

@@ -11,10 +11,10 @@ An item's key is only short-lived proof of the put: a consumer may finish the it
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
+from recipes._base.log_fields import logger_with_fields
 from recipes._core.handoff import Handoff, prepare_handoff
 from recipes._core.metadata import encode_metadata
 from recipes.client.idempotent_writes import commit_once, seconds_until
@@ -26,7 +26,7 @@ from recipes.jobs.queue.key_history import key_existed
 from recipes.jobs.queue.keys import RECEIPTS
 from recipes.jobs.queue.store import Origin, QueueStore, Tries
 
-logger = logging.getLogger("recipes.queue.producer")
+logger = logger_with_fields("recipes.queue.producer")
 
 
 class Enqueue:

@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 import re
 import secrets
 from collections.abc import Callable, Sequence
@@ -31,6 +30,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvserver.proto import kv_pb2
+from recipes._base.log_fields import logger_with_fields
 from recipes._core.expiry import Expiry
 from recipes._core.metadata import now_ms
 from recipes.client.client import Client
@@ -54,7 +54,7 @@ from recipes.jobs.queue.keys import (
     segment_end,
 )
 
-logger = logging.getLogger("recipes.queue.store")
+logger = logger_with_fields("recipes.queue.store")
 
 _READY, _DELAYED, _CLAIMS = (segment[:-1].encode() for segment in (READY, DELAYED, CLAIMS))
 

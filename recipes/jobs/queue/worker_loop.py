@@ -12,13 +12,13 @@ A job whose previous worker died runs alone in the process (:mod:`recipes._core.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import Context
 from typing import Any
 
 from kvserver.errors import Code
 from recipes._base.lifecycle import start_detached
+from recipes._base.log_fields import logger_with_fields
 from recipes._core.crash_isolation import POLL_SECONDS, Suspect, is_isolating, worker_loop
 from recipes._core.handler_runner import drain_jobs, handle_one
 from recipes.client.cancellation import opening
@@ -32,7 +32,7 @@ from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.scan import QueueScan
 
-logger = logging.getLogger("recipes.queue.slots")
+logger = logger_with_fields("recipes.queue.slots")
 
 ACK_WAIT_SECONDS = 0.5
 """How long an acknowledgement waits for a round before it is sent separately."""
