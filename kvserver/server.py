@@ -405,7 +405,7 @@ class Server:
                     config, engine, self._network, self._web.metrics, self._runner.end_removed
                 )
             except (StartupError, OSError):
-                log.exception("cluster management stopped on this member; restart it")
+                log.exception("cluster management stopped; restart this member")
 
     def _accept_join(self, sock: socket.socket, peer: str) -> None:
         self._start_manager_if_needed(is_asked=True)

@@ -101,7 +101,7 @@ class Identity(NamedTuple):
             raise RefusedError(
                 412,
                 f"cluster ID mismatch: member {from_id:x} belongs to cluster {cluster_id:x}, this member to "
-                f"{self.cluster_id:x}; check --initial-cluster and --initial-cluster-token of both",
+                f"{self.cluster_id:x}; check --initial-cluster and --initial-cluster-token on both members",
             )
         process_id = headers.get(PROCESS_HEADER, "")
         # A member that has taken over a peer's address can end up dialling itself.

@@ -47,7 +47,7 @@ class Compare:
         target: The key and the field to compare.
         operator: ``==``, ``!=``, ``<`` or ``>``.
         operand: The value to compare with.
-        absolute: The key already includes its namespace, so one client's guard works in another client's txn.
+        absolute: Whether the key includes its namespace, which lets other clients use the condition.
     """
 
     target: Version | CreateRevision | ModRevision | Value | Lease
@@ -306,7 +306,7 @@ class Txn:
     Attributes:
         when: Conditions, evaluated against the state before the outer txn.
         then: The operations to run if all conditions are true.
-        otherwise: The operations to run if not.
+        otherwise: The operations to run if any condition is false.
     """
 
     when: Sequence[Compare] = ()

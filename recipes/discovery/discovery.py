@@ -113,7 +113,7 @@ class Discovery(Openable):
         register_after_fork(self)
 
     def after_fork(self) -> None:
-        """Reset the in-flight counts, which belong to the parent. The mirror resumes on its own."""
+        """Reset the in-flight counts, which belong to the parent. The view resumes updating automatically."""
         self._outstanding = {}
         self._lock = threading.RLock()
         self._ready, self._tagged = None, {}  # the fork may have interrupted an update

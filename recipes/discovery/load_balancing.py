@@ -92,7 +92,9 @@ class WeightedRandom:
 
 
 class LeastOutstanding:
-    """Selects the instance with the fewest in-flight calls per weight, breaking ties randomly. Requires ``borrow()``.
+    """Selects the instance with the fewest in-flight calls relative to its weight. Requires ``borrow()``.
+
+    Ties are broken randomly.
 
     Args:
         rng: The random number generator.

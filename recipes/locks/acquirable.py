@@ -289,7 +289,7 @@ class Acquirable(Generic[H]):
             True if it was still held, False if it had been lost.
 
         Raises:
-            NotHeldError: it is not held.
+            NotHeldError: the lock or permit is not held.
         """
         who = current_caller()
         holding = self._holding_of(who)

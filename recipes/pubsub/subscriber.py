@@ -88,7 +88,7 @@ class Message:
     def published_at(self) -> datetime | None:
         """When the message was published, in UTC on the publisher's clock.
 
-        None if a release before 0.4.0 published it, or if it has a custom id and no ``headers`` argument was passed.
+        None if it was published by a version before 0.4.0, or with a custom id and without ``headers``.
         """
         return time_in(self._stamp)
 

@@ -84,7 +84,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         ejection: Ejection | None = None,
         cache: str | Path | None = None,
     ) -> Discovery:
-        """Declare a live view of another service's instances; see :meth:`recipes.Registry.discover`."""
+        """Return a live view of another service's instances; see :meth:`recipes.Registry.discover`."""
         return self._discover(service, strategy, tags, ejection, cache)
 
     def httpx(self, *, services: Iterable[str | Discovery] = (), **options: object) -> httpx.AsyncClient:
@@ -143,7 +143,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
             self._runtime.announcer.intercept_sigterm(asyncio.get_running_loop())
 
     async def drain(self) -> None:
-        """Mark the instance as draining and wait until callers have noticed. Then the port can be closed.
+        """Mark the instance as draining and wait for the change to propagate, after which the port can be closed.
 
         Under uvicorn and gunicorn this happens at SIGTERM. Call it yourself if your program handles that signal.
         """

@@ -77,7 +77,7 @@ class Service(BaseService[str]):
         ejection: Ejection | None = None,
         cache: str | Path | None = None,
     ) -> Discovery:
-        """Declare a live view of another service's instances; see :meth:`recipes.Registry.discover`."""
+        """Return a live view of another service's instances; see :meth:`recipes.Registry.discover`."""
         return cast("Discovery", wrap(self._discover(service, strategy, tags, ejection, cache)))
 
     def httpx(self, *, services: Iterable[str | Discovery] = (), **options: object) -> httpx.Client:
@@ -124,7 +124,7 @@ class Service(BaseService[str]):
         atexit.register(self.stop)
 
     def drain(self) -> None:
-        """Mark the instance as draining and wait until callers have noticed; see :meth:`recipes.Service.drain`."""
+        """Mark the instance as draining and wait for the change to propagate; see :meth:`recipes.Service.drain`."""
 
         async def drained() -> None:
             if self._runtime.announcer is not None:

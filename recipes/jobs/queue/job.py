@@ -108,7 +108,7 @@ class QueueItem:
     def enqueued_at(self) -> datetime | None:
         """When the item was first enqueued, in UTC on the producer's clock.
 
-        None if a release before 0.4.0 enqueued it, or if it has a custom id and no ``headers`` argument was passed.
+        None if it was enqueued by a version before 0.4.0, or with a custom id and without ``headers``.
         """
         return to_datetime(time_ms) if (time_ms := time_ms_in(self.id)) else time_in(self._metadata)
 

@@ -171,7 +171,8 @@ class Enqueue:
             return await self._verify(since) is not None
         except CompactedError:
             logger.warning(
-                "queue %r: the history of item %s was compacted; if it was already processed, it is delivered again",
+                "queue %r: the history of item %s was compacted; it may be delivered again even if it "
+                "was already processed",
                 self._store.name,
                 name,
                 extra={"queue": self._store.name},

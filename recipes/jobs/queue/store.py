@@ -170,7 +170,7 @@ class Tries:
             dead_at, metadata = int(record.get("dead_at", 0)), str(record.get("metadata", ""))
             return cls(count, error_text, item.mod_revision, "running" in record, dead_at, metadata)
         except (ValueError, KeyError, TypeError, OverflowError) as error:
-            logger.warning("invalid attempt record %s, counting from 0: %r", item.key, error)
+            logger.warning("invalid attempt record %s, resetting the attempt count: %r", item.key, error)
             return cls(mod_revision=item.mod_revision)
 
 

@@ -283,15 +283,15 @@ class Client(BlockingProxy):
 
         Args:
             when: Conditions that must all be true. An empty list is always true.
-            then: The operations to run if they are.
-            otherwise: The operations to run if not.
+            then: The operations to run if all conditions are true.
+            otherwise: The operations to run if any condition is false.
             timeout: Deadline in seconds.
 
         Returns:
             The result of each operation, in an object that is truthy if the conditions were true.
 
         Raises:
-            OutcomeUnknownError: the response was lost; the txn's writes may have been applied.
+            OutcomeUnknownError: the response was lost; the transaction may have been applied.
 
         ::
 

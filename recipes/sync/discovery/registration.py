@@ -128,7 +128,7 @@ class Registration(Openable):
     def open(self, *, timeout: float | timedelta | None = None) -> Self:
         """Register the instance and wait until the record is stored.
 
-        Returns early with ``wait=False`` or if the health check does not pass yet. Use :meth:`registered` to wait.
+        Returns without waiting if ``wait`` is False or the health check has not passed yet; see :meth:`registered`.
 
         Args:
             timeout: Seconds to wait. None waits forever.

@@ -77,7 +77,7 @@ class Acquirable(BlockingProxy, Generic[H]):
             True if it was still held, False if it had been lost.
 
         Raises:
-            NotHeldError: it is not held.
+            NotHeldError: the lock or permit is not held.
         """
         return run(self._inner.release())
 
