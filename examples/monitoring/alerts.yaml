@@ -266,7 +266,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Nobody has run {{ $labels.prefix }}{{ $labels.name }} for {{ $value | humanizeDuration }}."
+          summary: "No run of {{ $labels.prefix }}{{ $labels.name }} for {{ $value | humanizeDuration }}."
 
       - alert: RecipesConfigRefused
         expr: recipes_config_refusals{job=~"recipes.*"} > 0

@@ -420,7 +420,7 @@ class Raft:
         self._reset(term)
         self.leader_id = leader_id
         if was_leader:
-            self._logger.info("%x stepped down, follows at term %d", self.id, term)
+            self._logger.info("%x stepped down to follower at term %d", self.id, term)
         else:
             self._logger.debug("%x follows %x at term %d", self.id, leader_id, term)
 
@@ -431,14 +431,14 @@ class Raft:
         self._votes = {}
         self.leader_id = 0
         self._election_elapsed = 0
-        self._logger.info("%x asks for pre-votes at term %d", self.id, self.term)
+        self._logger.info("%x became pre-candidate at term %d", self.id, self.term)
 
     def _become_candidate(self) -> None:
         check(self.role is not Role.LEADER, "a leader cannot become a candidate")
         self.role = Role.CANDIDATE
         self._reset(self.term + 1)
         self.vote = self.id
-        self._logger.info("%x is a candidate at term %d", self.id, self.term)
+        self._logger.info("%x became candidate at term %d", self.id, self.term)
 
     def _become_leader(self) -> None:
         check(self.role is Role.CANDIDATE, "only a candidate can become leader")
@@ -454,7 +454,7 @@ class Raft:
         self._bytes_allowed = self.log.bytes_total + self.config.uncommitted_bytes_max
         self._update_accepting()
         self._appends_due = True
-        self._logger.info("%x leads at term %d", self.id, self.term)
+        self._logger.info("%x became leader at term %d", self.id, self.term)
 
     def _update_accepting(self) -> None:
         accepting = self.role is Role.LEADER and not self.lead_transferee and self.id in self._progress
@@ -528,7 +528,7 @@ class Raft:
         self._campaign_wanted = False
         if self._has_unapplied_conf_change():
             # In the new configuration, this member may not be a voter, or the majority may be different.
-            self._logger.info("%x does not campaign before the membership change it knows of is applied", self.id)
+            self._logger.info("%x cannot campaign until its pending membership change is applied", self.id)
             self._campaign_wanted = transfer
             # The leader aborts the transfer after an election timeout. A later campaign would depose it needlessly.
             self._transfer_ticks = self.config.election_ticks // 2 if transfer else 0
@@ -633,7 +633,7 @@ class Raft:
     def _on_timeout_now(self, message: Message) -> None:
         if self.role is not Role.FOLLOWER or not self._is_promotable():
             return
-        self._logger.info("%x campaigns at once: %x hands over", self.id, message.from_id)
+        self._logger.info("%x starts an election: %x is transferring leadership", self.id, message.from_id)
         self._campaign(transfer=True)
 
     def forget_leader(self, leader_id: int, campaign_ticks: int) -> None:
@@ -647,7 +647,7 @@ class Raft:
             campaign_ticks: Campaign after this many ticks, unless a message from a leader arrives first.
         """
         if self.role is Role.FOLLOWER and self.leader_id == leader_id:
-            self._logger.info("%x takes its leader %x for gone", self.id, leader_id)
+            self._logger.info("%x forgets its leader %x, which appears to be down", self.id, leader_id)
             self.leader_id = 0
             self._election_elapsed = max(0, self._election_timeout - campaign_ticks)
 
@@ -986,7 +986,7 @@ class Raft:
         self.lead_transferee = member
         self._election_elapsed = 0  # the attempt gets a whole election timeout
         self._update_accepting()
-        self._logger.info("%x hands leadership over to %x", self.id, member)
+        self._logger.info("%x is transferring leadership to %x", self.id, member)
         if progress.match == self.log.last:
             self._send_timeout_now(member)
         else:

@@ -422,7 +422,7 @@ tests:
         eval_time: 28m
         exp_alerts:
           - exp_labels: {severity: warning, job: recipes, name: "report"}
-            exp_annotations: {summary: "Nobody has run report for 28m 0s."}
+            exp_annotations: {summary: "No run of report for 28m 0s."}
       - {alertname: RecipesRunOverdue, eval_time: 31m}
 
   - name: RecipesConfigRefused comes and goes
