@@ -34,7 +34,7 @@ DENIED = ClientError(Code.PERMISSION_DENIED, "etcdserver: permission denied")
 def failures(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The failure count at each backoff, which takes no time."""
     counts: list[int] = []
-    monkeypatch.setattr(policy, "backoff_seconds", lambda count: counts.append(count) or 0.0)
+    monkeypatch.setattr(policy, "backoff_seconds", lambda count, most: counts.append(count) or 0.0)
     return counts
 
 
@@ -89,9 +89,18 @@ async def test_a_success_resets_the_backoff_and_the_warning(failures, caplog):
 @pytest.mark.parametrize("limit", ["stop", "seconds"])
 @pytest.mark.asyncio
 async def test_a_long_backoff_is_cut_short(monkeypatch, limit):
-    monkeypatch.setattr(policy, "backoff_seconds", lambda _: 1e6)
+    monkeypatch.setattr(policy, "backoff_seconds", lambda _, most: 1e6)
     stop = asyncio.Event()
     asyncio.get_running_loop().call_soon(stop.set)
     retry = Retry(logger, "job", stop=stop) if limit == "stop" else Retry(logger, "job", seconds=0.05)
     with pytest.raises(UnavailableError):
         await retry.call(AsyncMock(side_effect=DOWN))
+
+
+@pytest.mark.asyncio
+async def test_the_longest_backoff_can_be_set(monkeypatch: pytest.MonkeyPatch) -> None:
+    limits = []
+    monkeypatch.setattr(policy, "backoff_seconds", lambda _, most: limits.append(most) or 0.0)
+    await policy.Retry(logging.getLogger("test"), "loop").backoff()
+    await policy.Retry(logging.getLogger("test"), "loop", max_backoff=30).backoff()
+    assert limits == [policy.BACKOFF_SECONDS_MAX, 30]

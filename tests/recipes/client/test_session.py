@@ -230,7 +230,7 @@ async def test_opening_pauses_after_every_lost_answer(kv: Client, monkeypatch: p
         return await grant(request, timeout=timeout)
 
     monkeypatch.setattr(kv.rpc.lease, "grant", bad_gateway)
-    monkeypatch.setattr("recipes.client.retry.backoff_seconds", lambda _: steps.append("pause") or 0)
+    monkeypatch.setattr("recipes.client.retry.backoff_seconds", lambda _, most: steps.append("pause") or 0)
     async with Session(kv, ttl=60):
         assert steps == ["grant", "pause", "grant", "pause", "grant"]
 

@@ -90,7 +90,7 @@ def test_other_hosts_pass_through_and_missing_services_are_named(caller: Caller,
 
 
 def test_the_environment_s_proxy_is_used_only_for_other_hosts(
-    library: str, cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
+    caller: Caller, cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     proxy, instance = backend(), backend()
     monkeypatch.setenv("http_proxy", f"http://{proxy.address}")
