@@ -229,7 +229,7 @@ def test_a_name_that_ends_in_a_slash_stands_for_all_below_it() -> None:
     assert below == (Permission("readwrite", b"jobs/", b"jobs0"),)
     assert permissions.permissions("counter", "counts/") == (Permission("readwrite", b"counts/", b"counts0"),)
     assert permissions.permissions("queue", "mail", namespace="shop/")[0].key == b"shop/queues/mail/"
-    with pytest.raises(ValueError, match="none of lock, election"):
+    with pytest.raises(ValueError, match="one of lock, election"):
         permissions.permissions("locks", "x")
 
 

@@ -21,11 +21,11 @@ PROGRAM = """
 import asyncio, sys
 from recipes import Client, Lock, Put, Semaphore
 try:
-    from recipes._core import contender
+    from recipes._parts import contender  # the path of 0.3.0
 except ImportError:  # 0.2.0
     from recipes._base import contender
 
-contender.POLL_SECONDS = 600  # who is not woken waits for ever
+contender.LOOK_SECONDS = contender.POLL_SECONDS = 600  # who is not woken waits for ever
 endpoint, namespace, contest = sys.argv[1:]
 
 async def work(kv):
