@@ -26,12 +26,11 @@ from recipes.client.server_clock import clock_of
 from recipes.client.txn import Delete, ModRevision, Put
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError, is_transient
+from recipes.integrations.extras import requires_extra
 from recipes.jobs.cron.keys import BEAT_ENTRIES
 
-try:
+with requires_extra("celery"):
     from celery import beat, schedules
-except ModuleNotFoundError as missing:
-    raise ModuleNotFoundError("the beat scheduler needs Celery: pip install celery, or the extra [celery]") from missing
 
 logger = logging.getLogger(__name__)
 
