@@ -27,7 +27,7 @@ venv: $(VENV)/.dev ## create .venv with everything a developer needs
 demo: $(VENV)/.package ## a tour of the recipes on an embedded node, with real processes
 	$(BIN)/python -m examples.demo
 
-PYTEST := $(BIN)/python -m pytest -q -n 4 --dist loadfile --no-loadscope-reorder
+PYTEST := $(BIN)/python -m pytest -q -n 5 --dist loadfile --no-loadscope-reorder
 OLD_ETCD_TESTS := tests/recipes/client/test_listing.py \
 	$(patsubst %,tests/recipes/%.py,config/test_config locks/test_election locks/test_lock discovery/test_registry \
 	locks/test_semaphore client/test_session pubsub/test_topic jobs/test_work)

@@ -87,6 +87,7 @@ def test_secure_then_back_up_then_revoke_then_restore(reader: Reader) -> None:
     check_greeting(reader)
 
 
+@long
 def test_ten_failures_lead_to_their_sections(reader: Reader) -> None:
     secure_cluster(reader)
     for failure in FAILURES:

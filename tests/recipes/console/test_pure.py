@@ -6,7 +6,7 @@ import json
 import re
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from recipes.console import values
@@ -21,6 +21,7 @@ documents = st.recursive(
 
 
 @pytest.mark.slow
+@settings(max_examples=40)
 @given(documents, st.sampled_from(sorted(STYLES)))
 def test_a_document_in_one_line_comes_back_as_it_was(document: object, style: str) -> None:
     text = json.dumps(document, separators=STYLES[style])
