@@ -24,7 +24,7 @@ subtrees:
               - file: how-to/call-a-service
               - file: how-to/test-your-code
               - file: how-to/trace-and-monitor-services
-              - file: how-to/work-through-a-queue
+              - file: how-to/job-queues
               - file: how-to/hand-off-work
               - file: how-to/fence-a-database-write
               - file: how-to/change-configuration-safely
@@ -32,7 +32,7 @@ subtrees:
               - file: how-to/configure-nginx-and-haproxy
               - file: how-to/run-any-program
               - file: how-to/run-cron-jobs-and-scripts
-              - file: how-to/answer-dns-questions
+              - file: how-to/dns-service-discovery
               - file: how-to/use-with-other-languages
       - file: kvctl
       - file: console
@@ -42,14 +42,14 @@ subtrees:
       - file: sizing
       - file: how-to/deploy-a-cluster
       - file: how-to/secure-a-cluster
-      - file: how-to/give-programs-users
+      - file: how-to/authentication
       - file: how-to/back-up-and-restore
-      - file: how-to/undo-a-mistake
+      - file: how-to/recover-deleted-keys
       - file: how-to/monitor-a-cluster
       - file: how-to/upgrade-a-cluster
-      - file: how-to/change-the-members
+      - file: how-to/cluster-membership
       - file: how-to/run-on-kubernetes
-      - file: how-to/run-a-cluster-by-hand
+      - file: how-to/static-clusters
       - file: how-to/move-to-an-etcd-cluster
       - file: how-to/move-from-an-etcd-cluster
   - caption: Concepts

@@ -120,7 +120,7 @@ def test_the_systemd_unit_runs_the_program_that_printed_it(tmp_path: Path) -> No
 
 
 def test_the_environment_files_of_the_page_found_one_cluster() -> None:
-    page = (ROOT / "docs/how-to/run-a-cluster-by-hand.md").read_text()
+    page = (ROOT / "docs/how-to/static-clusters.md").read_text()
     [environment] = re.findall(r"<<END\n(.*?)END", page, re.DOTALL)
     members = []
     for number in (1, 2, 3):

@@ -73,7 +73,7 @@ def expired_certificate(reader: Reader) -> None:
     file.write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
     screen = on_terminal(reader, "ETCDCTL_ENDPOINTS=10.0.0.1:2379 kvctl get greeting --command-timeout=2s")
     look_up(screen, "has expired", "certificate-expired")
-    reader.follow("run-a-cluster-by-hand#renew-certificates")
+    reader.follow("static-clusters#renew-certificates")
 
 
 def unreachable_member(reader: Reader) -> None:
@@ -114,7 +114,7 @@ def two_members_with_one_name(reader: Reader) -> None:
 
 
 def revoked_client(reader: Reader) -> None:
-    reader.follow("run-a-cluster-by-hand#revoke-certificates")
+    reader.follow("static-clusters#revoke-certificates")
     command = f"ETCDCTL_ENDPOINTS=10.0.0.1:2379 {as_client('shop')} kvctl put a b --command-timeout=2s"
     look_up(on_terminal(reader, command), "closed after the TLS handshake", "certificate-revoked")
     look_up_log(reader, "node1", "certificate that was revoked", "certificate-revoked")
@@ -127,7 +127,7 @@ def compacted_revision(reader: Reader) -> None:
 
 
 def wrong_password(reader: Reader) -> None:
-    reader.follow("give-programs-users#enable-authentication")
+    reader.follow("authentication#enable-authentication")
     look_up(on_terminal(reader, "kvctl --user root:guess get a"), "invalid user ID or password", "authentication-fails")
     program = "from recipes.sync import Client; Client.from_env().get('a')"
     screen = on_terminal(reader, f"ETCDCTL_USER=root:guess /opt/kvserver/bin/python -c {shlex.quote(program)}")

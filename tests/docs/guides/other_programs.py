@@ -36,17 +36,17 @@ def take_part(reader: Reader) -> None:
     desk = reader.desk
     _furnish(desk)
     reader.follow("configure-nginx-and-haproxy")
-    reader.follow("answer-dns-questions")
+    reader.follow("dns-service-discovery")
     assert "+upstream web {" in reader.follow("configure-nginx-and-haproxy#nginx")
     assert desk.until("curl -fsS 127.0.0.1:8000") == "hello\n"
     reader.follow("configure-nginx-and-haproxy#haproxy-and-multiple-templates")
     assert desk.until("curl -fsS 127.0.0.1:8001") == "hello\n"
 
     desk.until("dig @127.0.0.1 -p 8600 +short web.service.kv | grep -x 127.0.0.1")
-    assert "7f000001.addr.kv" in reader.follow("answer-dns-questions#queries-and-records")
-    assert reader.follow("answer-dns-questions#systemd-resolved").split() == ["127.0.0.1", "web.service.kv"]
-    assert reader.follow("answer-dns-questions#dnsmasq") == "127.0.0.1\n"
-    reader.follow("answer-dns-questions#haproxy")
+    assert "7f000001.addr.kv" in reader.follow("dns-service-discovery#queries-and-records")
+    assert reader.follow("dns-service-discovery#systemd-resolved").split() == ["127.0.0.1", "web.service.kv"]
+    assert reader.follow("dns-service-discovery#dnsmasq") == "127.0.0.1\n"
+    reader.follow("dns-service-discovery#haproxy")
 
     assert reader.follow("use-with-other-languages#find-a-service-by-dns") == "hello\n"
     assert reader.follow("use-with-other-languages#read-settings-from-a-file").endswith("\nEUR\n")

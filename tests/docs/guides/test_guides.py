@@ -37,17 +37,17 @@ def test_no_commands_are_left_out() -> None:
 
 
 def secure_cluster(reader: Reader) -> None:
-    reader.follow("run-a-cluster-by-hand#with-systemd")
-    reader.follow("run-a-cluster-by-hand#issue-the-certificates")
-    reader.follow("run-a-cluster-by-hand#start-the-members")
-    assert reader.follow("run-a-cluster-by-hand#connect-with-tls").count("is healthy") == 3
+    reader.follow("static-clusters#with-systemd")
+    reader.follow("static-clusters#issue-the-certificates")
+    reader.follow("static-clusters#start-the-members")
+    assert reader.follow("static-clusters#connect-with-tls").count("is healthy") == 3
     reader.desk.run("ETCDCTL_ENDPOINTS=10.0.0.1:2379 kvctl put greeting hello")  # where backups come from
 
 
 def add_users(reader: Reader) -> None:
-    reader.follow("give-programs-users#create-a-role-and-a-user")
-    reader.follow("give-programs-users#enable-authentication")
-    assert "permission denied" in reader.follow("give-programs-users#authenticate")
+    reader.follow("authentication#create-a-role-and-a-user")
+    reader.follow("authentication#enable-authentication")
+    assert "permission denied" in reader.follow("authentication#authenticate")
 
 
 def check_greeting(reader: Reader, *addresses: str) -> None:
@@ -71,19 +71,19 @@ def test_secure_then_back_up_then_revoke_then_restore(reader: Reader) -> None:
 
     shown = "python3 -c " + shlex.quote("import ssl; print(ssl.get_server_certificate(('10.0.0.1', 2379)))")
     before = reader.desk.run(shown)
-    reader.follow("run-a-cluster-by-hand#renew-certificates")
+    reader.follow("static-clusters#renew-certificates")
     assert reader.desk.run(shown) != before
 
     write = f"{as_client('shop')} kvctl put greeting spoiled"
     reader.desk.run(write)
-    reader.follow("run-a-cluster-by-hand#revoke-certificates")
+    reader.follow("static-clusters#revoke-certificates")
     for name in reader.members:
         machine = reader.site[name]
         assert reader.desk.attempt(f"ETCDCTL_ENDPOINTS={machine.address}:2379 {write} --command-timeout=1s").returncode
         machine.until("journalctl -u kvserver | grep 'was revoked'")
     reader.desk.run(f"kvserver cert client certs shop; {write}")
 
-    reader.follow("run-a-cluster-by-hand#restore-a-backup")
+    reader.follow("static-clusters#restore-a-backup")
     check_greeting(reader)
 
 
@@ -139,7 +139,7 @@ def test_one_line_deploys_secures_and_restores(reader: Reader) -> None:
 @long
 def test_a_cluster_by_hand_moves_to_the_one_line(reader: Reader) -> None:
     secure_cluster(reader)
-    reader.follow("run-a-cluster-by-hand#switch-to-join-tokens")
+    reader.follow("static-clusters#switch-to-join-tokens")
     node2, node4 = reader.site["node2"], reader.site["node4"]
     reader.site["node1"].run("scp join.token 10.0.0.2:/root/; scp join.token 10.0.0.4:/root/")
     setup = blocks("deploy-a-cluster#with-systemd")[1]
@@ -154,7 +154,7 @@ def test_a_lone_server_grows_to_three(reader: Reader) -> None:
     node1, setup = reader.site["node1"], blocks("deploy-a-cluster#with-systemd")[1]
     node1.run(re.sub(r"(?m)^(install|ETCD_JOIN|ETCD_TOKEN_FILE).*\n", "", setup))
     node1.run("kvctl put greeting hello")
-    reader.follow("change-the-members#scale-from-one-member-to-three")
+    reader.follow("cluster-membership#scale-from-one-member-to-three")
     reader.members = ["node2", "node3"]
     reader.type(setup)
     node1.until("[ $(kvctl --endpoints 10.0.0.1:2379 member list | grep -c ', false') = 3 ]")
@@ -164,14 +164,14 @@ def test_a_lone_server_grows_to_three(reader: Reader) -> None:
 
 @long
 def test_a_plain_cluster_moves_to_tls_and_is_upgraded(reader: Reader) -> None:
-    reader.follow("run-a-cluster-by-hand#with-systemd")
-    reader.follow("run-a-cluster-by-hand#start")
+    reader.follow("static-clusters#with-systemd")
+    reader.follow("static-clusters#start")
     reader.desk.run("kvctl put greeting hello")
     reader.follow("back-up-and-restore#take-a-backup")
-    reader.follow("run-a-cluster-by-hand#issue-the-certificates")
-    reader.follow("run-a-cluster-by-hand#enable-tls-on-a-running-cluster")
+    reader.follow("static-clusters#issue-the-certificates")
+    reader.follow("static-clusters#enable-tls-on-a-running-cluster")
     assert reader.desk.attempt("kvctl get greeting --command-timeout=1s").returncode
-    reader.follow("run-a-cluster-by-hand#connect-with-tls")
+    reader.follow("static-clusters#connect-with-tls")
     assert "http:" not in reader.desk.run("kvctl member list")
     reader.type("# on every member\necho 'NEW = True' >> /path/to/checkout/kvserver/version.py")
     reader.follow("upgrade-a-cluster#upgrade-each-member")
@@ -184,23 +184,23 @@ def test_a_plain_cluster_moves_to_tls_and_is_upgraded(reader: Reader) -> None:
 def test_members_are_replaced_added_and_moved(reader: Reader) -> None:
     secure_cluster(reader)
     add_users(reader)
-    reader.follow("change-the-members#replace-a-member")
+    reader.follow("cluster-membership#replace-a-member")
     check_greeting(reader)
 
     def on_node4(block: str) -> None:
         reader.type("# on node4\n" + block.partition("\n")[2])
 
     on_node4(blocks(INSTALL)[1])
-    on_node4(blocks("run-a-cluster-by-hand#with-systemd")[0])
+    on_node4(blocks("static-clusters#with-systemd")[0])
     reader.desk.run("kvserver cert member certs node4 10.0.0.4; scp certs/members/node4/* 10.0.0.4:/etc/kvserver/")
-    on_node4(blocks("run-a-cluster-by-hand#issue-the-certificates")[1])
-    reader.follow("change-the-members#add-a-learner")
-    on_node4(blocks("change-the-members#replace-a-member")[-1])
-    reader.follow("change-the-members#promote-the-learner")
+    on_node4(blocks("static-clusters#issue-the-certificates")[1])
+    reader.follow("cluster-membership#add-a-learner")
+    on_node4(blocks("cluster-membership#replace-a-member")[-1])
+    reader.follow("cluster-membership#promote-the-learner")
     check_greeting(reader, "10.0.0.4")
 
     reader.site["node3"].run("ip address add 10.0.0.9/24 dev eth0; ip route replace 10.0.0.0/24 dev eth0 src 10.0.0.9")
-    reader.follow("change-the-members#change-a-members-address")
+    reader.follow("cluster-membership#change-a-members-address")
     check_greeting(reader, "10.0.0.9")
 
 
@@ -216,15 +216,15 @@ def test_a_cluster_comes_back_from_its_last_member(reader: Reader, forced: bool)
     if forced:
         reader.follow("back-up-and-restore#force-a-single-member-cluster")
     reader.follow("back-up-and-restore#take-a-backup")
-    reader.follow("run-a-cluster-by-hand#restore-a-backup")
+    reader.follow("static-clusters#restore-a-backup")
     check_greeting(reader)
 
 
 @long
 def test_data_moves_to_etcd_and_back(reader: Reader) -> None:
     desk = reader.desk
-    reader.follow("run-a-cluster-by-hand#with-systemd")
-    reader.follow("run-a-cluster-by-hand#start")
+    reader.follow("static-clusters#with-systemd")
+    reader.follow("static-clusters#start")
     desk.run("kvctl put greeting hello")
     check_greeting(reader)
     reader.follow("move-to-an-etcd-cluster#migrate-everything-with-brief-downtime")
