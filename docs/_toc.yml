@@ -24,8 +24,12 @@ subtrees:
               - file: how-to/call-a-service
               - file: how-to/test-your-code
               - file: how-to/trace-and-monitor-services
+              - file: how-to/choose-a-queue
               - file: how-to/job-queues
               - file: how-to/hand-off-work
+              - file: how-to/idempotency
+              - file: how-to/cron-jobs
+              - file: how-to/rate-limiting
               - file: how-to/fence-a-database-write
               - file: how-to/change-configuration-safely
               - file: how-to/use-feature-flags
