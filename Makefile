@@ -129,7 +129,7 @@ $(VENV)/.bench: $(VENV)/.dev
 	$(BIN)/pip install -q --disable-pip-version-check -e '.[bench]'
 	touch $@
 
-bench-recipes: $(VENV)/.bench ## locks and queues beside etcd, redis-py and Dramatiq; takes 4 minutes
+bench-recipes: $(VENV)/.bench ## locks and queues on one member, compared with redis-py and Dramatiq; takes 4 minutes
 	$(BIN)/python -m tests.bench.workloads --json bench-recipes.json
 
 bench-tasks: $(VENV)/.dev ## the cost of a Service task over a bare queue item
@@ -144,7 +144,8 @@ bench-transport: $(VENV)/.dev ## what discovery adds to an httpx call; fails abo
 bench-flags: $(VENV)/.dev ## the cost of a feature flag check
 	$(BIN)/python -m tests.bench.flags
 
-bench: bench-tasks bench-flags bench-recipes bench-dns ## those, and the node beside genuine etcd on this machine; takes 30 minutes
+bench: bench-tasks bench-flags bench-recipes bench-dns ## those, and recipes and server compared with etcd on this machine; takes 45 minutes
+	$(BIN)/python -m tests.bench.workloads --all --rounds 3 --json bench-recipes-all.json
 	$(BIN)/python -m tests.bench --json bench-1.json
 	$(BIN)/python -m tests.bench --members 3 --json bench-3.json
 	$(MAKE) bench-transport

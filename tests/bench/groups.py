@@ -1,4 +1,4 @@
-"""``python -m tests.bench.groups``: how many messages a second a consumer group handles, and how many it did before.
+"""``python -m tests.bench.groups``: the throughput of a consumer group, compared with an earlier version.
 
 The messages are published beforehand and the handlers do nothing, so this is what the group itself costs. ``--against``
 takes a commit; its recipes run the same program on the same server, in turn with those of the working tree.
@@ -41,7 +41,7 @@ async def publish(endpoint: str, topic: str, messages: int) -> None:
 
 
 def drain(code: Path, endpoint: str, topic: str, group: str, messages: int, shape: tuple[int, int]) -> float:
-    """Have the recipes below ``code`` handle all messages; return how many a second."""
+    """Handle all messages with the recipes under ``code``; return messages per second."""
     found = subprocess.run(
         [
             sys.executable,
@@ -86,7 +86,7 @@ def main() -> int:
                     rate = drain(path, process.endpoint, "bench", group, options.messages, shape)
                     found[name].setdefault(code, []).append(rate)
                     print(f"  {number + 1}, {name}, {code}: {rate:,.0f}", file=sys.stderr, flush=True)
-    print(f"messages a second, medians of {options.rounds} runs of {options.messages:,} messages\n")
+    print(f"messages/s, medians of {options.rounds} runs of {options.messages:,} messages\n")
     print(f"{'':12}", *(f"{code:>12}" for code in codes), "       ratio" if options.against else "")
     for name, rates in found.items():
         medians = [statistics.median(rates[code]) for code in codes]

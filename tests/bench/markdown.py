@@ -1,4 +1,4 @@
-"""Figures, tables and the machine that they are from, as the documentation shows them."""
+"""Formats figures, tables and the description of the machine for the documentation."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ Line = Sequence[str]
 
 
 def number(value: float | None, digits: int = 0) -> str:
-    """Return a figure for a table; nothing if there is none.
+    """Format a figure for a table. A missing one is an empty cell.
 
     >>> number(12345.6), number(0.72, 1), number(None)
     ('12,346', '0.7', '')
@@ -19,7 +19,7 @@ def number(value: float | None, digits: int = 0) -> str:
 
 
 def table(head: Line, lines: Iterable[Line]) -> str:
-    """Return a table in Markdown, the figures to the right.
+    """Return a Markdown table with right-aligned figures.
 
     >>> print(table(["", "a"], [["b", "1"]]))
     | | a |
@@ -34,11 +34,12 @@ def _line(cells: Line) -> str:
     return "|" + "|".join(f" {cell} " if cell else " " for cell in cells) + "|"
 
 
-def machine(run: dict[str, Any]) -> str:
-    """Return what the figures depend on."""
+def machine(run: dict[str, Any], *more: dict[str, Any]) -> str:
+    """Describe the hardware and software of the first run, and the number of rounds of all."""
     facts = run["environment"]
     others = f", {facts['others']}" if facts.get("others") else ""
-    runs = f"Medians of {run['rounds']} runs" if run["rounds"] > 1 else "One run"
+    rounds = sorted({each["rounds"] for each in (run, *more)})
+    runs = "One run" if rounds == [1] else f"Medians of {' or '.join(map(str, rounds))} runs"
     text = (
         f"Measured on {facts['date'].split()[0]}: kvserver {facts['kvserver']} on Python {facts['python']}, etcd "
         f"{facts['etcd']}{others}; {facts['cpu']}, {facts['cores']} cores, Linux {facts['kernel']}; the disk writes "

@@ -41,7 +41,7 @@ def processor_seconds(pid: int) -> float:
 
 
 def measure(pid: int, port: int, questions: Path, code: str, seconds: float) -> str:
-    """Return the right answers a second, and the name server's processor time for each."""
+    """Return the correct responses per second, and the name server's CPU time for each."""
     command = f"taskset -c {max(os.sched_getaffinity(0))} dnsperf -s 127.0.0.1 -p {port} -e -q 50 -l {seconds} -d"
     before = processor_seconds(pid)
     said = subprocess.run([*command.split(), questions], capture_output=True, text=True, check=True).stdout
@@ -80,7 +80,7 @@ def main() -> None:
         else:
             print("CoreDNS is left out: put coredns on the path; conda-forge has it.", file=sys.stderr)
         assert all(len(addresses(port, "s0.service.kv")) == 3 for _, port in servers.values())
-        print("| answers a second (processor time of each) |", " | ".join(servers), "|\n|---|" + "--:|" * len(servers))
+        print("| queries/s (CPU time per query) |", " | ".join(servers), "|\n|---|" + "--:|" * len(servers))
         questions = daemons.folder / "questions"
         for row, (code, lines) in rows.items():
             questions.write_text("".join(lines))

@@ -1,9 +1,9 @@
 """``python -m tests.bench.pages RUN.json ...``: write the figures of runs into the documentation.
 
-A run is a file that ``python -m tests.bench --json`` wrote; one alone, one with ``--members 3`` and one with
-``--large`` complete each other, and so does one of ``python -m tests.bench.workloads``. Tables stand in pages between
-``<!-- bench NAME -->`` and ``<!-- end -->``. What no run has stays as it is. ``--print`` shows the tables and writes
-nothing.
+A run is a file written by ``python -m tests.bench --json``. The default run, those with ``--members 3`` and
+``--large``, and those of ``python -m tests.bench.workloads`` complement each other. Each table replaces the text
+between ``<!-- bench NAME -->`` and ``<!-- end -->``; tables that no run covers are left unchanged. ``--print`` shows
+the tables and writes nothing.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ Run = dict[str, Any]
 
 
 class Runs:
-    """The rows of some runs, by name; of the same row the last run's counts."""
+    """The rows of some runs, by name. A later run overrides the rows of an earlier one."""
 
     def __init__(self, runs: Sequence[Run]) -> None:
         self.runs = [run for run in runs if "rows" in run]
@@ -45,12 +45,12 @@ class Runs:
         self.rows = {(run["environment"]["members"], row["name"]): row for run in self.runs for row in run["rows"]}
 
     def median(self, name: str, server: str, members: int = 1) -> float | None:
-        """Return a figure; None if it was not measured."""
+        """Return a figure, or None if it was not measured."""
         row = self.rows.get((members, name))
         return row["medians"][server] if row else None
 
     def ratio(self, name: str, members: int = 1) -> float | None:
-        """Return how many times better ours is."""
+        """Return how many times better kvserver is than etcd."""
         row = self.rows.get((members, name))
         return row["ratio"] if row else None
 
@@ -63,23 +63,32 @@ class Runs:
         return list(dict.fromkeys(self.rows[members, name]["case"] for name in self.names(part, members)))
 
 
+def _both(*labels: str, ratio: bool = False) -> list[str]:
+    """Return the column headings of both servers for each label.
+
+    >>> _both("1 member", ratio=True)
+    ['kvserver, 1 member', 'etcd, 1 member', 'ratio, 1 member']
+    """
+    return [f"{word}, {label}" for label in labels for word in (OURS, THEIRS, "ratio")[: 2 + ratio]]
+
+
 def _mean(ratios: Iterable[float | None]) -> float | None:
-    """Return the geometric mean; None unless all were measured."""
+    """Return the geometric mean, or None if a ratio is missing."""
     every = list(ratios)
     found = [ratio for ratio in every if ratio is not None]
     return geometric_mean(found) if len(found) == len(every) else None
 
 
 def headlines(text: str) -> str:
-    """Return the geometric means alone, from a text with the table of :func:`calls`: they need no run of their own."""
+    """Return the geometric means, extracted from the table of :func:`calls` so that they need no new run."""
     line = next(line for line in text.splitlines() if line.startswith(f"| {MEAN} |"))
     cells = [cell.strip() for cell in line.split("|")]
     means = ["puts and ranges, geometric mean of six loads", cells[4], cells[7]]
-    return table(["times as fast as etcd", "one member", "three members"], [means])
+    return table(["throughput relative to etcd", "1 member", "3 members"], [means])
 
 
 def calls(runs: Runs) -> str:
-    """Return calls a second, for one member and for three."""
+    """Return the throughput of one and three members."""
     six = [case.name for case in SIX]
     lines = []
     for name in dict.fromkeys([*six, *runs.names("calls"), *runs.names("calls", 3)]):
@@ -92,11 +101,11 @@ def calls(runs: Runs) -> str:
         lines.append(line)
     means = [number(_mean(runs.ratio(name, members) for name in six), 2) for members in (1, 3)]
     lines.insert(len(six), [MEAN, "", "", means[0], "", "", means[1]])
-    return table(["", "one member", "etcd", "ratio", "three members", "etcd", "ratio"], lines)
+    return table(["ops/s", *_both("1 member", "3 members", ratio=True)], lines)
 
 
 def encrypted(runs: Runs) -> str:
-    """Return calls a second over TLS, from a user who is logged in, on both kinds of ports."""
+    """Return the throughput of an authenticated user over TLS, on a shared and on a separate gRPC port."""
     lines = []
     for case in SIX:
         line = [words(case.name)]
@@ -110,11 +119,11 @@ def encrypted(runs: Runs) -> str:
     for name in sorted(set(runs.names("TLS")) - shaped):
         figures = [number(runs.median(name, server)) for server in (OURS, THEIRS)]
         lines.append([name.removesuffix(f", {TLS}"), *figures, number(runs.ratio(name), 2), "", "", ""])
-    return table(["", "one port for all", "etcd", "ratio", "gRPC on its own port", "etcd", "ratio"], lines)
+    return table(["ops/s", *_both("shared port", "gRPC port", ratio=True)], lines)
 
 
 def words(name: str) -> str:
-    """Return a row's name as the documentation has it.
+    """Return a row's name as the documentation shows it.
 
     >>> words("put 1x1"), words("range 100x1"), words("txn (compare, put) 10x100")
     ('put, 1 client', 'range, 100 connections', 'txn (compare, put), 10 connections x 100 calls')
@@ -142,19 +151,19 @@ def _tails(runs: Runs, kind: str, extra: Callable[[str, int], list[str]]) -> lis
 
 
 def tails(runs: Runs) -> str:
-    """Return how long 99 of 100 small reads and writes take at most beside big work."""
-    head = ["milliseconds, 99 of 100 calls, beside", "reads", "etcd", "writes", "etcd"]
+    """Return the p99 latency of small reads and writes during large operations."""
+    head = ["p99 latency (ms) during", *_both("reads", "writes")]
     return table(head, _tails(runs, "p99", lambda case, members: []))
 
 
 def longest(runs: Runs) -> str:
-    """Return how long the longest read and write take beside big work, and our longest step."""
+    """Return the maximum latency of reads and writes during large operations, and kvserver's longest step."""
 
     def step(case: str, members: int) -> list[str]:
         bound = runs.median(f"{case}: longest step of the loop, at most", OURS, members)
         return [f"up to {bound:.0f}" if bound is not None else ""]
 
-    head = ["milliseconds, the longest call, beside", "read", "etcd", "write", "etcd", "one step of kvserver"]
+    head = ["maximum latency (ms) during", *_both("reads", "writes"), "kvserver, longest step"]
     return table(head, _tails(runs, "longest", step))
 
 
@@ -167,8 +176,8 @@ def fixed(runs: Runs) -> str:
         figures = [
             number(runs.median(f"{case}: {each}", server), 2) for each in PERCENTILES for server in (OURS, THEIRS)
         ]
-        lines.append([f"{call}, {rate} a second", *figures])
-    figures = table(["milliseconds", *(word for each in PERCENTILES for word in (each, "etcd"))], lines)
+        lines.append([f"{call}, {rate} ops/s", *figures])
+    figures = table(["latency (ms)", *_both(*PERCENTILES)], lines)
     return f"![Latencies at half of etcd's highest rate](../pictures/{PICTURE.name})\n\n{figures}"
 
 
@@ -177,15 +186,15 @@ def picture(runs: Runs) -> str:
     panels = {}
     for case in runs.cases("fixed"):
         rate = number(runs.median(f"{case}: calls", OURS))
-        panels[f"{case.split()[0]}, {rate} calls a second"] = {
+        panels[f"{case.split()[0]}, {rate} ops/s"] = {
             each: {server: runs.median(f"{case}: {each}", server) or 0.0 for server in (OURS, THEIRS)}
             for each in PERCENTILES
         }
-    return draw("How long a call takes at half of etcd's highest rate", panels)
+    return draw("Latency at half of etcd's highest rate", panels)
 
 
 def size(runs: Runs) -> str:
-    """Return what each key, watcher, lease and MiB costs at full size, and how much more that is than at a tenth."""
+    """Return the cost per key, watcher, lease and MiB at full size, and its ratio to the cost at a tenth."""
     lines = []
     for name in runs.names("size"):
         cost = name.removesuffix(GROWTH)
@@ -196,18 +205,18 @@ def size(runs: Runs) -> str:
                 each = runs.median(cost, server)
                 figures += [number(each, 1 if each and each < 100 else 0), number(runs.median(name, server), 2)]
             lines.append([f"{cost} ({UNITS[unit]})", *figures])
-    return table(["", "kvserver", "growth", "etcd", "growth"], lines)
+    return table(["cost", "kvserver", "kvserver, growth", "etcd", "etcd, growth"], lines)
 
 
 def restarts(runs: Runs) -> str:
-    """Return what else was measured with very many keys."""
+    """Return the other measurements with the largest number of keys."""
     lines = []
     for name in runs.names("size"):
         if " a " not in name:
             unit = runs.rows[1, name]["unit"]
             digits = 2 if unit == "s" else 0
             lines.append([f"{name} ({unit})", *(number(runs.median(name, each), digits) for each in (OURS, THEIRS))])
-    return table(["", "kvserver", "etcd"], lines)
+    return table(["measurement", "kvserver", "etcd"], lines)
 
 
 TABLES: dict[str, tuple[str, Callable[[Runs], str]]] = {
@@ -219,7 +228,7 @@ TABLES: dict[str, tuple[str, Callable[[Runs], str]]] = {
     "size": ("size", size),
     "restarts": ("size", restarts),
 }
-"""The name of each table, the part that it needs, and what composes it."""
+"""The name of each table, the part that it needs, and the function that builds it."""
 
 
 def tables(runs: Runs) -> dict[str, str]:

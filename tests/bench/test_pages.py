@@ -24,7 +24,7 @@ EVERYTHING = all_cases(Settings(2, Path(), sizes=SIZES))
 
 
 def run_of(cases: tuple[Case, ...], members: int = 1) -> Run:
-    """A run in which ours has 3.0 everywhere and theirs 2.0."""
+    """Return a run in which every median is 3.0 for kvserver and 2.0 for etcd."""
     rows = [row for case in cases for row in report.rows_of(case, "command")]
     for row in rows:
         row.runs = {"kvserver": [3.0, 1.0, 7.0], "etcd": [2.0]}
@@ -46,7 +46,7 @@ def test_each_figure_of_a_run_reaches_its_table() -> None:
     assert "| a range of 100,000 keys | 3.0 | 2.0 | 3.0 | 2.0 |" in tables["tails"]
     assert "| a range of 100,000 keys | 3.0 | 2.0 | 3.0 | 2.0 | up to 3 |" in tables["longest"]
     assert "sent to a member that lags" in tables["tails"]
-    assert "| put, 3 a second | 3.00 | 2.00 |" in tables["fixed"]
+    assert "| put, 3 ops/s | 3.00 | 2.00 |" in tables["fixed"]
     assert "| 10,000,000 keys: time a key (microseconds) | 3.0 | 3.00 | 2.0 | 2.00 |" in tables["size"]
     assert "| 10,000,000 keys: restart after kill -9 (s) | 3.00 | 2.00 |" in tables["restarts"]
     assert "2026-01-31" in tables["machine"]
@@ -77,7 +77,7 @@ def test_the_picture_is_well_formed_and_shows_every_figure() -> None:
     drawn = ElementTree.fromstring(pages.picture(Runs([run])))
     words = [text.text for text in drawn.iter("{http://www.w3.org/2000/svg}text")]
     assert words.count("0.3") == words.count("140") == 2
-    assert "put, 3 calls a second" in words
+    assert "put, 3 ops/s" in words
 
 
 def test_scales_enclose_what_they_show() -> None:

@@ -15,7 +15,7 @@ from tests.bench import pages
 from tests.bench.load import LoadError
 from tests.bench.servers import BenchServer
 from tests.bench.test_pages import FACTS
-from tests.bench.workloads import on_redis, programs, rates, reads
+from tests.bench.workloads import latency, on_redis, programs, rates, reads, tables
 
 
 @pytest.fixture
@@ -27,6 +27,7 @@ def server(tmp_path: Path) -> Iterator[BenchServer]:
 @pytest.mark.processes
 def test_reads_locks_and_workers_are_measured_on_a_node(server: BenchServer) -> None:
     assert tuple(reads.measure(server, 300)) == reads.READS
+    assert latency.measure(server.endpoint, 2)[latency.WAKE_UP] > 0
     programs.fill_queue(server.endpoint, 500)
     for rate in (rates.LOCK, rates.ASYNC_LOCK, replace(rates.QUEUE_THREADS, processes=2)):
         before = server.revision()
@@ -46,6 +47,19 @@ def test_a_run_does_not_count_when_the_backlog_is_gone_or_a_process_fails(server
 def test_a_missing_server_is_named_with_how_to_get_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     assert "conda-forge redis-server" in on_redis.missing()[-1]
+
+
+def test_a_run_without_etcd_yields_only_the_ratios() -> None:
+    figures = {
+        rates.QUEUE_10.name: {"kvserver-1": [1000], "redis": [2000]},
+        rates.QUEUE_PREFETCH.name: {"kvserver-1": [3000]},
+        rates.PUT.name: {"kvserver-1": [2000]},
+        latency.WAKE_UP: {"kvserver-1": [3]},
+    }
+    (ratios,) = tables.tables([{"workloads": figures}]).values()
+    assert "`prefetch=64` | 3,000 | Dramatiq | 2,000 | 1.50 |" in ratios
+    assert "defaults | 1,000 | Dramatiq | 2,000 | 0.50 |" in ratios
+    assert ratios.endswith("| 3.00 | put, 1 task | 0.50 | 6.0 |")
 
 
 def test_a_run_reaches_the_pages_without_the_other_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,1 +1,1 @@
-"""Locks, queues and lists as programs use them: on one member and three, beside genuine etcd, redis-py and Dramatiq."""
+"""Locks, queues and lists in real programs, on one and three members, compared with etcd, redis-py and Dramatiq."""

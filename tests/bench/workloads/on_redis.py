@@ -1,6 +1,6 @@
 """The same programs with redis-py and Dramatiq, on a Redis that is as durable as one member.
 
-The libraries are imported where they are used: the other columns are measured without them.
+The libraries are imported lazily, so that the other columns can be measured without them.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import asyncio
 import shutil
 import subprocess
 import threading
+import uuid
 from collections.abc import Callable
 from importlib.metadata import version
 from importlib.util import find_spec
@@ -25,7 +26,7 @@ TTL_SECONDS = 10
 
 
 def missing() -> list[str]:
-    """Return what is not installed, each with how to get it."""
+    """Return the missing dependencies, each with its installation command."""
     found = [f"{name} is not installed: pip install -e '.[bench]'" for name in LIBRARIES if not find_spec(name)]
     if not shutil.which("redis-server"):
         found.append(
@@ -36,13 +37,13 @@ def missing() -> list[str]:
 
 
 def versions() -> str:
-    """Return the versions of the server and the libraries, for the reader."""
+    """Return the versions of the server and the libraries."""
     server = subprocess.check_output(["redis-server", "--version"], text=True).partition("v=")[2].split()[0]
     return f"Redis {server} with `appendfsync always`, redis-py {version('redis')}, Dramatiq {version('dramatiq')}"
 
 
 class RedisProcess(ServerProcess):
-    """One Redis server that syncs each write before it answers."""
+    """One Redis server that syncs each write before it responds."""
 
     def command(self) -> list[str]:
         """Return the command line."""
@@ -54,7 +55,7 @@ class RedisProcess(ServerProcess):
 
 
 def blocking_lock(endpoint: str, done: Done) -> None:
-    """Take and release a lock."""
+    """Acquire and release a lock."""
     from redis import Redis
 
     client = Redis.from_url(f"redis://{endpoint}")
@@ -63,8 +64,19 @@ def blocking_lock(endpoint: str, done: Done) -> None:
             done()
 
 
+def blocking_get(endpoint: str, done: Done) -> None:
+    """Read one key."""
+    from redis import Redis
+
+    client = Redis.from_url(f"redis://{endpoint}")
+    client.set(NAME, VALUE)
+    while True:
+        client.get(NAME)
+        done()
+
+
 async def locks(endpoint: str, done: Done, *, tasks: int) -> None:
-    """Take and release a lock in each of so many tasks."""
+    """Acquire and release one lock per task."""
     from redis.asyncio import Redis
 
     client = Redis.from_url(f"redis://{endpoint}")
@@ -85,17 +97,18 @@ def _actor(endpoint: str, handle: Callable[[object], None]) -> Actor:
 
 
 def fill_queue(endpoint: str, items: int) -> None:
-    """Put the backlog, which is not measured, without a sync for each item."""
+    """Put the backlog, which is not measured. These are the writes of ``actor.send``, in bulk."""
     actor = _actor(endpoint, lambda item: None)
+    ids = [str(uuid.uuid4()) for _ in range(items)]
+    messages = {id: actor.message_with_options(args=(VALUE,), redis_message_id=id).encode() for id in ids}
+    queue = f"{actor.broker.namespace}:{actor.queue_name}"
     with actor.broker.client as client:
-        client.config_set("appendfsync", "no")
-        for _ in range(items):
-            actor.send(VALUE)
-        client.config_set("appendfsync", "always")
+        client.hset(f"{queue}.msgs", mapping=messages)
+        client.rpush(queue, *ids)
 
 
 def blocking_worker(endpoint: str, done: Done, *, threads: int, seconds: float) -> None:
-    """Be one of the processes that the command ``dramatiq`` starts."""
+    """Run a worker process, as the ``dramatiq`` command does."""
     from dramatiq import Worker
 
     broker = _actor(endpoint, handler(done, seconds)).broker

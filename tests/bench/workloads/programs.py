@@ -1,4 +1,4 @@
-"""What the client processes run until they are killed. Each calls ``done`` for a piece of work."""
+"""The programs that client processes run until they are killed. Each calls ``done`` once per operation."""
 
 from __future__ import annotations
 
@@ -6,25 +6,35 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from typing import Any
 
 from recipes import Client, Lock, Queue, Semaphore, sync
 
 Done = Callable[[], object]
 Step = Callable[[Client, int], Awaitable[object]]
-"""What a task does again and again, given its number."""
+"""The operation that a task repeats, given the task's number."""
 
 NAME = "bench"
 VALUE = "x" * 100
 PERMIT_SECONDS = 0.01
-ITEMS_TOGETHER = 50
+BATCH_ITEMS = 100
 
 
 def blocking_lock(endpoint: str, done: Done) -> None:
-    """Take and release a lock as the README does."""
+    """Acquire and release a lock as the README does."""
     with sync.Client(endpoint) as kv:
         while True:
             with sync.Lock(kv, NAME):
                 done()
+
+
+def blocking_get(endpoint: str, done: Done) -> None:
+    """Read one key."""
+    with sync.Client(endpoint) as kv:
+        kv.put(NAME, VALUE)
+        while True:
+            kv.get(NAME)
+            done()
 
 
 async def put(kv: Client, number: int) -> None:
@@ -33,19 +43,19 @@ async def put(kv: Client, number: int) -> None:
 
 
 async def lock(kv: Client, number: int) -> None:
-    """Take and release the task's lock."""
+    """Acquire and release the task's lock."""
     async with Lock(kv, f"lock-{number}"):
         pass
 
 
 async def permit(kv: Client, number: int, *, limit: int) -> None:
-    """Hold a permit for a moment."""
+    """Hold a permit briefly."""
     async with Semaphore(kv, NAME, limit):
         await asyncio.sleep(PERMIT_SECONDS)
 
 
 async def in_tasks(endpoint: str, done: Done, *, step: Step, tasks: int) -> None:
-    """Repeat a step in so many tasks of one client."""
+    """Repeat a step in concurrent tasks that share a client."""
 
     async def repeat(number: int) -> None:
         while True:
@@ -56,15 +66,28 @@ async def in_tasks(endpoint: str, done: Done, *, step: Step, tasks: int) -> None
         await asyncio.gather(*map(repeat, range(tasks)))
 
 
+async def producer(endpoint: str, done: Done, *, tasks: int) -> None:
+    """Put items into one queue from concurrent tasks."""
+
+    async def repeat() -> None:
+        while True:
+            await queue.put(VALUE)
+            done()
+
+    async with Client(endpoint) as kv:
+        queue = Queue(kv, NAME)
+        await asyncio.gather(*(repeat() for _ in range(tasks)))
+
+
 def fill_queue(endpoint: str, items: int) -> None:
     """Put the backlog."""
 
     async def fill() -> None:
-        batches = iter(range(0, items, ITEMS_TOGETHER))
+        batches = iter(range(0, items, BATCH_ITEMS))
 
         async def put_some() -> None:
             for _ in batches:
-                await Queue(kv, NAME).put_many([VALUE] * ITEMS_TOGETHER)
+                await Queue(kv, NAME).put_many([VALUE] * BATCH_ITEMS)
 
         async with Client(endpoint, timeout=60) as kv:
             await asyncio.gather(*(put_some() for _ in range(4)))
@@ -73,7 +96,7 @@ def fill_queue(endpoint: str, items: int) -> None:
 
 
 def handler(done: Done, seconds: float) -> Callable[[object], None]:
-    """Return a blocking handler that takes so long."""
+    """Return a blocking handler that takes ``seconds``."""
 
     def handle(item: object) -> None:
         if seconds:
@@ -83,14 +106,14 @@ def handler(done: Done, seconds: float) -> Callable[[object], None]:
     return handle
 
 
-def blocking_worker(endpoint: str, done: Done, *, threads: int, seconds: float) -> None:
-    """Handle the queue's items in threads."""
+def blocking_worker(endpoint: str, done: Done, *, threads: int, seconds: float, **options: Any) -> None:
+    """Handle the queue's items in threads. ``options`` are passed to ``Queue.run``."""
     with sync.Client(endpoint) as kv:
-        sync.Queue(kv, NAME).run(handler(done, seconds), concurrency=threads)
+        sync.Queue(kv, NAME).run(handler(done, seconds), concurrency=threads, **options)
 
 
 def blocking_workers(endpoint: str, done: Done, *, workers: int) -> None:
-    """Be several workers with an empty handler, each with a client of its own."""
+    """Run several workers with an empty handler, each with its own client."""
     threads = ThreadPoolExecutor(workers)
     running = [threads.submit(blocking_worker, endpoint, done, threads=1, seconds=0) for _ in range(workers)]
     next(as_completed(running)).result()
@@ -100,7 +123,8 @@ async def worker(endpoint: str, done: Done, *, tasks: int, seconds: float) -> No
     """Handle the queue's items in tasks."""
 
     async def handle(item: object) -> None:
-        await asyncio.sleep(seconds)
+        if seconds:
+            await asyncio.sleep(seconds)
         done()
 
     async with Client(endpoint) as kv:

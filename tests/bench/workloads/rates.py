@@ -1,6 +1,6 @@
-"""The rows that count work a second, and how it is counted.
+"""The throughput rows, and how they are measured.
 
-Client processes append a byte to one file for each piece of work; the rate is how fast that file grows.
+Client processes append a byte to one file for each operation; the rate is how fast that file grows.
 """
 
 from __future__ import annotations
@@ -24,14 +24,15 @@ from tests.bench.workloads import on_redis, programs
 Program = Callable[[str, programs.Done], object]
 
 START_SECONDS_MAX = 60.0
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 BACKLOG_SHARE = 0.9
-"""A run ends early when so much of its backlog is done: workers without items would lower the rate."""
+"""A run ends early when this share of its backlog is done, because idle workers would lower the rate."""
 
-_PROCESSES = multiprocessing.get_context("forkserver")
-_PROCESSES.set_forkserver_preload(
-    [__name__, "recipes.sync.jobs.queue.queue", "redis.asyncio", "dramatiq.brokers.redis"]
-)
+BACKLOG = 23_000
+"""Enough for 10,000 items/s during the warm-up and a run of the default length."""
+
+PROCESSES = multiprocessing.get_context("forkserver")
+PROCESSES.set_forkserver_preload([__name__, "recipes.sync.jobs.queue.queue", "redis.asyncio", "dramatiq.brokers.redis"])
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,12 +40,12 @@ class Rate:
     """One row.
 
     Attributes:
-        name: in the table.
-        program: what each process runs on kvserver and etcd.
-        on_redis: the same on Redis; None if that has nothing like it.
-        processes: how many run it.
-        backlog: items in the queue before they begin; 0 if it is no queue.
-        item_seconds: how long a handler takes.
+        name: The row's label.
+        program: What each process runs on kvserver and etcd.
+        on_redis: The equivalent on Redis, if there is one.
+        processes: The number of client processes.
+        backlog: The number of items in the queue at the start.
+        item_seconds: How long a handler takes.
     """
 
     name: str
@@ -67,23 +68,33 @@ def _workers(name: str, processes: int, backlog: int, threads: int = 1, seconds:
 PUT = Rate("put, 1 task", _tasks(programs.put, 1))
 PUTS = Rate("put, 100 tasks", _tasks(programs.put, 100))
 LOCK = Rate("`with Lock(kv, name)`", programs.blocking_lock, on_redis.blocking_lock)
+GET = Rate("blocking get", programs.blocking_get, on_redis.blocking_get)
 ASYNC_LOCK = Rate("`async with Lock(kv, name)`", _tasks(programs.lock, 1), partial(on_redis.locks, tasks=1))
 LOCKS = Rate("100 tasks with a lock each", _tasks(programs.lock, 100), partial(on_redis.locks, tasks=100))
 PERMITS_10 = Rate("semaphore of 10, 100 tasks, held 10 ms", _tasks(partial(programs.permit, limit=10), 100))
 PERMITS_100 = Rate("semaphore of 100, 1,000 tasks, held 10 ms", _tasks(partial(programs.permit, limit=100), 1000))
-QUEUE_1 = _workers("queue, 1 process, empty handler", 1, 15_000)
-QUEUE_10 = _workers("queue, 10 processes, empty handler", 10, 15_000)
-QUEUE_100 = Rate(
-    "queue, 10 processes x 10 workers, empty handler", partial(programs.blocking_workers, workers=10), None, 10, 15_000
+QUEUE_PUTS = Rate("`Queue.put`, 100 tasks", partial(programs.producer, tasks=100))
+QUEUE_PRODUCERS = Rate("`Queue.put`, 10 processes", partial(programs.producer, tasks=1), None, 10)
+QUEUE_32 = Rate(
+    "queue, 1 process, empty handler, `concurrency=32`", partial(programs.worker, tasks=32, seconds=0), None, 1, BACKLOG
 )
-QUEUE_THREADS = _workers("queue, 10 processes x 10 threads, 100 ms an item", 10, 6_000, 10, 0.1)
+QUEUE_1 = _workers("queue, 1 process, empty handler", 1, BACKLOG)
+QUEUE_10 = _workers("queue, 10 processes, empty handler, defaults", 10, BACKLOG)
+QUEUE_PREFETCH = Rate(
+    "queue, 10 processes, empty handler, `prefetch=64`", partial(QUEUE_10.program, prefetch=64), None, 10, BACKLOG
+)
+QUEUE_100 = Rate(
+    "queue, 10 processes x 10 workers, empty handler", partial(programs.blocking_workers, workers=10), None, 10, BACKLOG
+)
+QUEUE_THREADS = _workers("queue, 10 processes x 10 threads, 100 ms an item", 10, 4_000, 10, 0.1)
 QUEUE_TASKS = Rate(
     "queue, 10 processes x 100 tasks, 1 s an item", partial(programs.worker, tasks=100, seconds=1), None, 10, 10_000, 1
 )
 
-RATES = (
-    *(PUT, PUTS, LOCK, ASYNC_LOCK, LOCKS, PERMITS_10, PERMITS_100),
-    *(QUEUE_1, QUEUE_10, QUEUE_100, QUEUE_THREADS, QUEUE_TASKS),
+OPERATIONS = (PUT, PUTS, GET, LOCK, ASYNC_LOCK, LOCKS, PERMITS_10, PERMITS_100)
+QUEUES = (
+    *(QUEUE_PUTS, QUEUE_PRODUCERS),
+    *(QUEUE_1, QUEUE_32, QUEUE_10, QUEUE_PREFETCH, QUEUE_100, QUEUE_THREADS, QUEUE_TASKS),
 )
 
 
@@ -98,7 +109,7 @@ def _run(program: Program, endpoint: str, tally: str) -> None:
 
 
 def measure(rate: Rate, program: Program, endpoint: str, seconds: float) -> float:
-    """Return the work a second of a row's processes, on a server that has the backlog.
+    """Return the operations per second of a row's processes. The server must already have the backlog.
 
     Raises:
         LoadError: a process ended, none did anything, or the backlog was too small.
@@ -109,17 +120,17 @@ def measure(rate: Rate, program: Program, endpoint: str, seconds: float) -> floa
         tally = stack.enter_context(tempfile.NamedTemporaryFile(dir="/dev/shm"))
         ends = []
         for _ in range(rate.processes):
-            process = _PROCESSES.Process(target=_run, args=(program, endpoint, tally.name), daemon=True)
+            process = PROCESSES.Process(target=_run, args=(program, endpoint, tally.name), daemon=True)
             process.start()
             stack.callback(process.join)
             stack.callback(process.kill)
             ends.append(process.sentinel)
 
         def watch(seconds: float, enough: float) -> tuple[int, float]:
-            """Return what is done and the time, after so long or as soon as it is enough."""
+            """Return the operation count and the time, after ``seconds`` or once the count is ``enough``."""
             end = time.monotonic() + seconds
             while (done := os.path.getsize(tally.name)) < enough and (left := end - time.monotonic()) > 0:
-                if wait(ends, min(left, LOOK_SECONDS)):
+                if wait(ends, min(left, POLL_SECONDS)):
                     raise LoadError("a client process ended")
             return done, time.monotonic()
 

@@ -1,4 +1,4 @@
-"""How long a few keys of a large folder take as of a revision ago, as each later page of a list reads them."""
+"""The latency of reading a few keys of a large prefix at a past revision, as each later page of a list does."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def measure(server: BenchServer, keys: int = KEYS) -> dict[str, float]:
     """Return the median milliseconds of each read on a fresh server.
 
     Raises:
-        LoadError: an answer is wrong.
+        LoadError: a response is wrong.
     """
 
     def milliseconds(revision: int, count: int) -> float:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from tests.bench.markdown import machine, number, table
 from tests.bench.workloads import rates
+from tests.bench.workloads.latency import WAKE_UP
 from tests.bench.workloads.reads import READS
 
 Figures = dict[str, dict[str, list[float]]]
@@ -16,7 +17,7 @@ Figures = dict[str, dict[str, list[float]]]
 
 
 class Column(NamedTuple):
-    """A server, or a cluster of them."""
+    """A server or a cluster."""
 
     name: str
     head: str
@@ -25,14 +26,31 @@ class Column(NamedTuple):
 
 
 OURS_1, ETCD_1, OURS_3, ETCD_3, REDIS = COLUMNS = (
-    Column("kvserver-1", "one member", "kvserver", 1),
-    Column("etcd-1", "etcd", "etcd", 1),
-    Column("kvserver-3", "three members", "kvserver", 3),
-    Column("etcd-3", "etcd", "etcd", 3),
+    Column("kvserver-1", "kvserver, 1 member", "kvserver", 1),
+    Column("etcd-1", "etcd, 1 member", "etcd", 1),
+    Column("kvserver-3", "kvserver, 3 members", "kvserver", 3),
+    Column("etcd-3", "etcd, 3 members", "etcd", 3),
     Column("redis", "Redis (redis-py, Dramatiq)", "redis", 1),
 )
 
-HEADLINES = {rates.LOCK: "locks", rates.QUEUE_10: "empty handlers", rates.QUEUE_THREADS: "handlers of 100 ms"}
+HEADLINES = {
+    rates.LOCK: "locks",
+    rates.QUEUE_10: "empty handlers and the defaults",
+    rates.QUEUE_PREFETCH: "empty handlers and prefetching",
+    rates.QUEUE_THREADS: "handlers of 100 ms",
+}
+RATIOS = (
+    (rates.QUEUE_PREFETCH, "Dramatiq", rates.QUEUE_10, REDIS),
+    (rates.QUEUE_10, "Dramatiq", rates.QUEUE_10, REDIS),
+    (rates.QUEUE_32, rates.PUTS.name, rates.PUTS, OURS_1),
+    (rates.QUEUE_THREADS, "Dramatiq", rates.QUEUE_THREADS, REDIS),
+    (rates.QUEUE_PUTS, rates.PUTS.name, rates.PUTS, OURS_1),
+    (rates.LOCK, "redis-py", rates.LOCK, REDIS),
+    (rates.GET, "redis-py", rates.GET, REDIS),
+)
+"""A row on one member, then the label, row and column of its baseline."""
+
+RATIO_ROWS = {WAKE_UP, rates.PUT.name, *(rate.name for ours, _, theirs, _ in RATIOS for rate in (ours, theirs))}
 SCALING = {
     "queue, 10 workers against 1": (rates.QUEUE_10, rates.QUEUE_1),
     "queue, 100 workers against 10": (rates.QUEUE_100, rates.QUEUE_10),
@@ -43,6 +61,8 @@ SCALING = {
 
 
 def _median(figures: Figures, row: str, column: Column) -> float | None:
+    if (row, column) == (rates.QUEUE_PREFETCH.name, REDIS):  # Dramatiq prefetches by default
+        row = rates.QUEUE_10.name
     runs = figures.get(row, {}).get(column.name)
     return statistics.median(runs) if runs else None
 
@@ -58,6 +78,17 @@ def _rows(
     return table([unit, *(column.head for column in columns)], lines)
 
 
+def _ratios(figures: Figures) -> str:
+    lines = []
+    for rate, baseline, other, column in RATIOS:
+        ours, theirs = _median(figures, rate.name, OURS_1), _median(figures, other.name, column)
+        lines.append([rate.name, number(ours), baseline, number(theirs), number(_ratio(ours, theirs), 2)])
+    ours, theirs = _median(figures, WAKE_UP, OURS_1), _ratio(1000, _median(figures, rates.PUT.name, OURS_1))
+    in_puts = number(_ratio(ours, theirs), 1)
+    lines.append([f"{WAKE_UP} (ms; lower is better)", number(ours, 2), rates.PUT.name, number(theirs, 2), in_puts])
+    return table(["ops/s or items/s", OURS_1.head, "compared with", "baseline", "ratio"], lines)
+
+
 def _scaling(figures: Figures) -> str:
     lines = []
     for name, pair in SCALING.items():
@@ -67,7 +98,7 @@ def _scaling(figures: Figures) -> str:
 
 
 def _slower(figures: Figures) -> str:
-    """Return sentences on where the headlines show kvserver behind; empty if nowhere."""
+    """Return sentences that name the headline rows in which kvserver is slower, if there are any."""
     sentences = []
     for words, ours, theirs in (
         ("One member is slower than Redis", OURS_1, REDIS),
@@ -84,17 +115,25 @@ def _slower(figures: Figures) -> str:
     return textwrap.fill(" ".join(sentences), 120)
 
 
-def tables(runs: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the tables by the names of their places; of the same figure the last run's counts."""
+def tables(runs: Sequence[dict[str, Any]], *, every: bool = False) -> dict[str, str]:
+    """Return the tables by the name of their marker in the pages. A later run overrides the figures of an earlier one.
+
+    Without figures for etcd, only the ratios are returned, unless ``every`` is set.
+    """
     figures: Figures = {}
     for run in runs:
         for row, columns in run["workloads"].items():
             figures.setdefault(row, {}).update(columns)
-    headlines = _rows(figures, "a second", (rate.name for rate in HEADLINES))
+    if not every and not any(ETCD_1.name in columns for columns in figures.values()):
+        return {"recipe-ratios": _ratios(figures)}
+    headlines = _rows(figures, "ops/s or items/s", (rate.name for rate in HEADLINES))
+    operations = _rows(figures, "ops/s", (rate.name for rate in rates.OPERATIONS))
+    queues = _rows(figures, "items/s", (rate.name for rate in rates.QUEUES))
     return {
-        "recipe-machine": machine(runs[0]),
-        "recipes": _rows(figures, "a second", (rate.name for rate in rates.RATES)),
+        "recipe-machine": machine(*runs),
+        "recipe-ratios": _ratios(figures),
+        "recipes": f"{operations}\n\n{queues}",
         "recipe-scaling": _scaling(figures),
-        "past-reads": _rows(figures, "milliseconds", READS, COLUMNS[:-1], 1),
+        "past-reads": _rows(figures, "latency (ms)", (*READS, WAKE_UP), COLUMNS[:-1], 1),
         "recipe-headlines": f"{headlines}\n\n{_slower(figures)}".rstrip(),
     }
