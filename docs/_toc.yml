@@ -69,11 +69,20 @@ subtrees:
         subtrees:
           - entries:
               - file: reference/service
-              - file: reference/recipes
+              - file: reference/conventions
+              - file: reference/locks
+              - file: reference/discovery
+              - file: reference/config
+              - file: reference/pubsub
+              - file: reference/jobs
+              - file: reference/primitives
+              - file: reference/sessions
               - file: reference/client
               - file: reference/sync
               - file: reference/integrations
               - file: reference/testing
+              - file: reference/errors
+              - file: reference/permissions
               - file: reference/server
               - file: reference/flags
               - file: reference/kvctl

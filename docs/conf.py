@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
+import yaml
+
 from kvserver import __version__
 
 project = "kvserver"
@@ -11,14 +15,29 @@ extensions = [
     "myst_parser",
     "sphinx_copybutton",
     "sphinx_external_toc",
+    "sphinx_reredirects",
 ]
 myst_enable_extensions = ["colon_fence", "deflist"]
-myst_heading_anchors = 3
+myst_heading_anchors = 4
 copybutton_prompt_text = "$ "
 html_theme = "furo"
 html_static_path = ["_static"]
 html_css_files = ["pages.css"]
+html_js_files = ["moved.js"]
+html_search_scorer = str(Path(__file__).with_name("_search_scorer.js"))
 html_title = f"kvserver {__version__}"
 exclude_patterns = ["_build"]
 smartquotes = False  # they would turn the -- of a flag into a dash
 nitpicky = True
+
+# A redirect keeps the fragment. If that section is on another page, moved.js follows it there.
+_moved = yaml.safe_load(Path(__file__).with_name("_redirects.yml").read_text())
+redirects = {old: f"/{new}.html" for old, new in _moved.items() if "#" not in old}
+html_context = {
+    "moved_sections": {
+        f"{_moved[page]}#{section}": new
+        for old, new in _moved.items()
+        for page, _, section in [old.partition("#")]
+        if section
+    }
+}

@@ -8,13 +8,18 @@ import inspect
 import pkgutil
 import re
 import textwrap
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import typing
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from functools import cache
 
 SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields):\n((?:(?: {4}.*)?\n)+)", re.MULTILINE)
 LITERAL = re.compile(r"(?:^::|(?<=:):)\n\n((?:(?: {4}.*)?\n)+)", re.MULTILINE)
 DOCTEST = re.compile(r"^( *>>> (?:.+\n)+)", re.MULTILINE)
 TABLE = re.compile(r"^(=+ [= ]+\n)((?:.+\n)+)", re.MULTILINE)
 ROLE = re.compile(r":\w+:`(~?)([^`]+?)(?: <([\w.]+)>)?`")
+ATTRIBUTE = re.compile(r'^    ([A-Za-z]\w*)(: [^=\n]*[^=\s]|)(?: = [^\n]*)?\n    """(.*?)"""', re.MULTILINE | re.DOTALL)
+SIGNATURE_WIDTH = 80
+LISTED_MEMBERS_MIN = 5
 HIDDEN = {"after_fork"}
 ALIASED_METHODS = {"Delivery.done", "Delivery.failed"}
 ALIASED_PARAMETERS = {"tries": "max_tries", "reason": "error"}
@@ -60,9 +65,10 @@ def markdown(docstring: str, links: Mapping[str, str]) -> str:
 
     def section(match: re.Match[str]) -> str:
         body = textwrap.dedent(match[2]).strip()
+        label = "**Parameters:**" if match[1] == "Args" else f"**{match[1]}:**"
         if match[1] in ("Returns", "Yields"):
-            return f"{match[1]}: {body}\n\n"
-        return f"{match[1]}:\n\n" + re.sub(r"(?m)^(\S[^:\n]*):", r"- `\1`:", body) + "\n\n"
+            return f"{label} {body}\n\n"
+        return f"{label}\n\n" + re.sub(r"(?m)^(\S[^:\n]*):", r"- `\1`:", body) + "\n\n"
 
     def role(match: re.Match[str]) -> str:
         shown = match[2].rpartition(".")[2] if match[1] else match[2]
@@ -76,7 +82,7 @@ def markdown(docstring: str, links: Mapping[str, str]) -> str:
 
 
 def signature(name: str, function: object) -> str:
-    """Return how a function or class is called, without ``self``; defaults that are objects show as ``...``."""
+    """Return the declaration of a function or class, without ``self``; defaults that are objects show as ``...``."""
 
     def written(annotation: object) -> object:
         text = getattr(annotation, "__forward_arg__", annotation)
@@ -92,8 +98,18 @@ def signature(name: str, function: object) -> str:
             shown = renamed.get(each.name, each.name)
             parameters.append(each.replace(name=shown, annotation=written(each.annotation), default=default))
     returns = found.empty if inspect.isclass(function) else written(found.return_annotation)
-    call = f"{name}{found.replace(parameters=parameters, return_annotation=returns)}"
-    return f"async {call}" if inspect.iscoroutinefunction(function) else call
+    keyword = "class" if inspect.isclass(function) else "async def" if inspect.iscoroutinefunction(function) else "def"
+    call = f"{keyword} {name}{found.replace(parameters=parameters, return_annotation=returns)}"
+    if len(call) <= SIGNATURE_WIDTH or not parameters:
+        return call
+    lines = [str(each) for each in parameters]
+    kinds = [each.kind for each in parameters]
+    if inspect.Parameter.KEYWORD_ONLY in kinds and inspect.Parameter.VAR_POSITIONAL not in kinds:
+        lines.insert(kinds.index(inspect.Parameter.KEYWORD_ONLY), "*")
+    if inspect.Parameter.POSITIONAL_ONLY in kinds:
+        lines.insert(kinds.count(inspect.Parameter.POSITIONAL_ONLY), "/")
+    end = str(inspect.Signature(return_annotation=returns)).removeprefix("(")
+    return "\n".join([f"{keyword} {name}(", *(f"    {line}," for line in lines), end])
 
 
 def expand(names: list[str]) -> Iterator[str]:
@@ -107,55 +123,117 @@ def expand(names: list[str]) -> Iterator[str]:
                     yield f"{module}.{inner}"
 
 
-def _full_name(kind: type) -> str:
-    return f"{kind.__module__}.{kind.__qualname__}"
+def full_name(value: type) -> str:
+    """Return the name under which a class or function is linked."""
+    return f"{value.__module__}.{value.__qualname__}"
 
 
-def _members(kind: type, links: Mapping[str, str]) -> Iterator[tuple[str, str, str]]:
-    """Yield name, signature and docstring of the members, also of those from bases that have no entry."""
-    described = {above for base in kind.__mro__[1:] if _full_name(base) in links for above in base.__mro__}
-    own = [base for base in kind.__mro__ if base not in described and base.__module__.startswith(("recipes", "kvs"))]
+def _type_arguments(kind: type) -> dict[type, dict[str, str]]:
+    """Return the generic bases of a class, each with the types that the class gives to its type variables."""
+    found = {}
+    for base in vars(kind).get("__orig_bases__", ()):
+        origin = typing.get_origin(base)
+        names = [
+            getattr(each, "__forward_arg__", None) or getattr(each, "__name__", "") for each in typing.get_args(base)
+        ]
+        if variables := [each.__name__ for each in getattr(origin, "__parameters__", ())]:
+            found[origin] = dict(zip(variables, names, strict=True))
+    return found
+
+
+def members(kind: type, described: Container[str]) -> dict[str, tuple[str, str]]:
+    """Return the declaration and docstring of each public member, by name.
+
+    A base that is ``described`` keeps its members, unless it is generic: then their types depend on the subclass.
+    """
+    generic = _type_arguments(kind)
+    bases = [base for base in kind.__mro__[1:] if full_name(base) in described and base not in generic]
+    elsewhere = {above for base in bases for above in base.__mro__}
+    own = [base for base in kind.__mro__ if base not in elsewhere and base.__module__.startswith(("recipes", "kvs"))]
+    found = {}
+    for base in own:
+        for name, annotation, text in ATTRIBUTE.findall(_source(base)):
+            found.setdefault(name, (f"attribute {name}{annotation}", text))
     for name in dict.fromkeys(name for base in own for name in vars(base)):
         value = getattr(kind, name, None)
         if name.startswith("_") or name in HIDDEN or f"{kind.__name__}.{name}" in ALIASED_METHODS:
             continue
         if isinstance(value, property):
             returns = getattr(value.fget, "__annotations__", {}).get("return")
-            yield name, f"{name}: {returns}" if returns else name, inspect.getdoc(value) or ""
+            declaration = f"property {name}: {returns}" if returns else f"property {name}"
         elif inspect.isfunction(value) or inspect.ismethod(value):
-            yield name, signature(name, value), inspect.getdoc(value) or ""
-    for base in own:
-        for name, text in re.findall(r'(?ms)^    ([A-Za-z]\w*)(?::| =) [^\n]*\n    """(.*?)"""', _source(base)):
-            yield name, name, text
+            wrapper = type(inspect.getattr_static(kind, name))
+            decorator = f"@{wrapper.__name__}\n" if wrapper in (classmethod, staticmethod) else ""
+            declaration = decorator + signature(name, value)
+        else:
+            continue
+        for types in generic.values():
+            for variable, concrete in types.items():
+                declaration = re.sub(rf"\b{variable}\b", concrete, declaration)
+        found[name] = declaration, inspect.getdoc(value) or ""
+    return found
 
 
+@cache
 def _source(kind: type) -> str:
     """Return the text of a class, which alone has the docstrings of attributes; ``inspect`` parses the whole file."""
     found = re.search(rf"(?ms)^class {kind.__name__}\b.*?(?=^\w|\Z)", inspect.getsource(inspect.getmodule(kind)))
     return found[0] if found else ""
 
 
-def describe(name: str, links: Mapping[str, str]) -> Iterator[str]:
-    """Yield the paragraphs about a module, class or function."""
-    value = pkgutil.resolve_name(name)
-    if inspect.ismodule(value):
-        yield f'<a id="module-{name}"></a>'
-        yield markdown(value.__doc__ or "", links)
-        return
-    short = name.rpartition(".")[2]
-    yield f'<a id="{name}"></a>'
-    yield f"### {short}"
+def summary(value: type, links: Mapping[str, str]) -> tuple[str, str]:
+    """Return the link to a class or function, and the first paragraph of its docstring."""
+    first = inspect.cleandoc(value.__doc__ or "").partition("\n\n")[0].removesuffix(" ::")
+    return f"[`{value.__name__}`]({links[full_name(value)]})", markdown(first, links)
+
+
+def describe(names: list[str], links: Mapping[str, str]) -> Iterator[str]:
+    """Yield the paragraphs about modules, classes and functions.
+
+    A module that comes first introduces the section. Another one has no heading to stand under, so its text, without
+    the summary line, joins that of the class after it.
+    """
+    notes = ""
+    for position, value in enumerate(map(pkgutil.resolve_name, expand(names))):
+        if not inspect.ismodule(value):
+            yield from _entry(value, notes, links)
+            notes = ""
+        elif position:
+            notes = markdown(value.__doc__ or "", links).partition("\n\n")[2]
+        else:
+            yield markdown(value.__doc__ or "", links)
+
+
+def _entry(value: type, notes: str, links: Mapping[str, str]) -> Iterator[str]:
+    """Yield the paragraphs about a class or function. Each member has a heading, for links and for the search."""
+    yield f"### {value.__name__}"
     if isinstance(value, enum.EnumType):
-        yield "Values: " + ", ".join(f"`{member}`" for member in value.__members__) + "."
+        yield "**Values:** " + ", ".join(f"`{member}`" for member in value.__members__) + "."
     elif _has_signature(value):
-        yield f"`{signature(short, value)}`"
-    if bases := [base for base in getattr(value, "__bases__", ()) if _is_worth_naming(base, links)]:
-        yield markdown("Extends " + ", ".join(f":class:`~{_full_name(base)}`" for base in bases) + ".", links)
+        yield f"```py\n{signature(value.__name__, value)}\n```"
     yield markdown(value.__doc__ or "", links)
-    if inspect.isclass(value):
-        for member, call, text in _members(value, links):
-            yield f'- <a id="{name}.{member}"></a>**`{call}`**'
-            yield textwrap.indent(markdown(text, links), "  ")
+    if notes:
+        yield f"**Notes:**\n\n{notes}"
+    if not inspect.isclass(value):
+        return
+    own = members(value, links)
+    if bases := [base for base in value.__bases__ if _is_worth_naming(base, links)]:
+        yield "**Bases:** " + markdown(", ".join(f":class:`~{full_name(base)}`" for base in bases), links)
+    inherited = {
+        member: links[f"{full_name(base)}.{member}"]
+        for base in reversed(value.__mro__[1:])
+        if full_name(base) in links
+        for member in members(base, links)
+        if member not in own
+    }
+    if inherited:
+        yield "**Inherited:** " + ", ".join(f"[`{member}`]({link})" for member, link in inherited.items())
+    if len(own) >= LISTED_MEMBERS_MIN:
+        yield "**Members:** " + ", ".join(f"[`{member}`]({links[f'{full_name(value)}.{member}']})" for member in own)
+    for member, (declaration, text) in own.items():
+        yield f"#### {value.__name__}.{member}"
+        yield f"```py\n{declaration}\n```"
+        yield markdown(text, links)
 
 
 def _has_signature(value: object) -> bool:
@@ -165,4 +243,4 @@ def _has_signature(value: object) -> bool:
 
 
 def _is_worth_naming(base: type, links: Mapping[str, str]) -> bool:
-    return _full_name(base) in links or (base.__module__ == "builtins" and base is not object)
+    return full_name(base) in links or (base.__module__ == "builtins" and base is not object)

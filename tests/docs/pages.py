@@ -12,12 +12,16 @@ import pkgutil
 import re
 import subprocess
 import sys
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from functools import cache
+from itertools import groupby
 from pathlib import Path
 
 from tests.docs import api, tables
 
 ROOT = Path(__file__).resolve().parents[2]
+REFERENCE = ROOT / "docs" / "reference"
 PICTURES = ROOT / "docs" / "pictures"
 D2 = "oss.terrastruct.com/d2@v0.7.1"
 """Draws the diagrams; run with Go."""
@@ -27,7 +31,7 @@ CODE = re.compile(r"^```([^`\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 TAKEN = re.compile(r"^(<!-- (\S+) -->\n+```\w*\n)(.*?)(^```$)", re.MULTILINE | re.DOTALL)
 """A block of code below the name of the file that it comes from."""
 GENERATED = re.compile(r"^(<!-- generated (\w+)([^>]*)-->\n).*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
-"""A part of the reference: ``flags``, ``commands``, ``limits``, or ``api`` with dotted names."""
+"""A part of the reference: ``flags``, ``commands``, ``summary``, ``index``, or ``api`` with dotted names."""
 
 
 def anchor(heading: str) -> str:
@@ -40,21 +44,50 @@ def pages() -> list[Path]:
     return [ROOT / "README.md", *sorted(path for path in (ROOT / "docs").rglob("*.md") if "_build" not in path.parts)]
 
 
+def numbered(anchors: Iterable[str]) -> Iterator[str]:
+    """Yield the anchors of a page's headings, with the number that a git host appends to a repeated one."""
+    seen: Counter[str] = Counter()
+    for each in anchors:
+        yield f"{each}-{seen[each]}" if seen[each] else each
+        seen[each] += 1
+
+
+def _entries(text: str) -> list[type]:
+    """Return the classes and functions that a text describes."""
+    names = [name for _, kind, listed in GENERATED.findall(text) if kind == "api" for name in listed.split()]
+    return [value for value in map(pkgutil.resolve_name, api.expand(names)) if callable(value)]
+
+
 @cache
 def described() -> dict[str, str]:
-    """Return the link to each class and function of the reference, by the name that the code gives it."""
+    """Return the link to each class, function and member of the reference, by the name that the code gives it."""
+    texts = {page.name: CODE.sub("", page.read_text()) for page in sorted(REFERENCE.glob("*.md"))}
+    known = {api.full_name(value) for text in texts.values() for value in _entries(text)}
     links = {}
-    for page in pages():
-        for _, _, names in GENERATED.findall(page.read_text()):
-            for value in map(pkgutil.resolve_name, api.expand(names.split())):
-                if callable(value):
-                    links[f"{value.__module__}.{value.__qualname__}"] = f"{page.name}#{anchor(value.__name__)}"
+    for page, text in texts.items():
+        headings = []
+        for part in re.finditer(rf"{GENERATED.pattern}|^#+ ([^\n]+)", text, GENERATED.flags):
+            if part[4]:
+                headings.append(("", part[4]))
+            for value in _entries(part[0]):
+                members = api.members(value, known) if isinstance(value, type) else ()
+                for suffix in ["", *(f".{member}" for member in members)]:
+                    headings.append((api.full_name(value) + suffix, value.__name__ + suffix))
+        places = numbered(anchor(heading) for _, heading in headings)
+        links |= {name: f"{page}#{place}" for (name, _), place in zip(headings, places, strict=True) if name}
     return links
 
 
 def _generate(match: re.Match[str]) -> str:
+    links = described()
     if match[2] == "api":
-        parts = [part for name in api.expand(match[3].split()) for part in api.describe(name, described())]
+        parts = list(api.describe(match[3].split(), links))
+    elif match[2] == "summary":
+        parts = [api.table(["name", "summary"], (api.summary(value, links) for value in _entries(match.string)))]
+    elif match[2] == "index":
+        values = [value for page in sorted(REFERENCE.glob("*.md")) for value in _entries(page.read_text())]
+        names = sorted((api.summary(value, links)[0] for value in values), key=str.lower)
+        parts = [",\n".join(group) for _, group in groupby(names, lambda name: name.lstrip("[`")[0].lower())]
     else:
         parts = list(getattr(tables, match[2])())
     return "\n\n".join([match[1].rstrip(), *filter(None, parts), "<!-- end -->"])

@@ -10,16 +10,18 @@ from itertools import takewhile
 from pathlib import Path
 
 import pytest
+import yaml
 
 from kvserver.cluster.commands import restore_parser, token_parser
 from kvserver.commands.cert import parser as cert_parser
 from kvserver.config import Config
 from recipes.ctl.tree import build
-from tests.docs.pages import CODE, GENERATED, PICTURES, ROOT, anchor, digest, pages, with_code
+from tests.docs.pages import CODE, GENERATED, PICTURES, ROOT, anchor, digest, numbered, pages, with_code
 
 LINK = re.compile(r"(?<!`)\]\(([^()\s]+)\)")
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
 TARGETS = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+REDIRECTS = yaml.safe_load((ROOT / "docs" / "_redirects.yml").read_text())
 PAGES = pytest.mark.parametrize("page", pages(), ids=lambda page: str(page.relative_to(ROOT)))
 
 
@@ -27,14 +29,33 @@ PAGES = pytest.mark.parametrize("page", pages(), ids=lambda page: str(page.relat
 def anchors(page: Path) -> set[str]:
     """Return the names that a git host gives a page's headings."""
     text = CODE.sub("", page.read_text())
-    return {*map(anchor, HEADING.findall(text)), *re.findall(r'<a id="(.*?)">', text)}
+    return {*numbered(map(anchor, HEADING.findall(text))), *re.findall(r'<a id="(.*?)">', text)}
+
+
+def exists(link: str) -> bool:
+    """Return whether the target of a redirect, ``page`` or ``page#anchor``, exists."""
+    name, _, place = link.partition("#")
+    page = ROOT / "docs" / f"{name}.md"
+    return page.exists() and (not place or place in anchors(page))
 
 
 def test_links_to_released_pages_keep_working() -> None:
-    """A heading that is renamed or moved leaves an ``<a id>`` behind."""
+    """A renamed heading leaves an ``<a id>`` behind; a renamed page or a moved section has a redirect."""
+    broken = []
     for line in Path(__file__).with_name("released_links.txt").read_text().splitlines():
-        page, *released = line.split()
-        assert not set(released) - anchors(ROOT / page), page
+        path, title, *sections = line.split()
+        page = path.removeprefix("docs/").removesuffix(".md")
+        if page in REDIRECTS:  # the redirect opens the new page at its title
+            links = [REDIRECTS.get(f"{page}#{each}", f"{REDIRECTS[page]}#{each}") for each in sections]
+            broken += [link for link in links if not exists(link)]
+        else:
+            broken += [f"{path}#{each}" for each in (title, *sections) if each not in anchors(ROOT / path)]
+    assert not broken
+
+
+def test_redirects_lead_from_removed_pages_to_present_ones() -> None:
+    assert not [old for old in REDIRECTS if exists(old.partition("#")[0])]
+    assert not [new for new in REDIRECTS.values() if not exists(new)]
 
 
 @PAGES

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import recipes
+import recipes.formats
 import recipes.sync
 import recipes.testing
 
@@ -44,8 +45,9 @@ def test_importing_a_lock_is_quick(names: str) -> None:
 
 
 def test_every_class_of_the_reference_can_be_imported_as_it_says() -> None:
-    reference = (Path(__file__).parents[2] / "docs/reference/recipes.md").read_text()
-    classes = re.findall(r'<a id="recipes\.(?!formats)[\w.]+"></a>\n\n### ([A-Z]\w+)', reference)
+    texts = [page.read_text() for page in (Path(__file__).parents[2] / "docs/reference").glob("*.md")]
+    reference = "".join(text for text in texts if "Import these names from `recipes`" in text)
+    classes = set(re.findall(r"(?m)^### ([A-Z]\w+)$", reference)) - set(vars(recipes.formats))
     assert len(classes) > 100
     assert [name for name in classes if not (hasattr(recipes, name) and hasattr(recipes.sync, name))] == []
 

@@ -234,7 +234,7 @@ def test_a_name_that_ends_in_a_slash_stands_for_all_below_it() -> None:
 
 
 def test_the_reference_names_them() -> None:
-    page = (Path(__file__).parents[3] / "docs/reference/recipes.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/reference/permissions.md").read_text(encoding="utf-8")
     for recipe, keys in permissions.RECIPES.items():
         (row,) = [line for line in page.splitlines() if line.startswith(f"| `{recipe}` |")]
         assert re.findall(r"`([^`]+?)(?:\.\.)?`", row)[1:] == [key.replace("{}", "<name>") for _, key in keys]

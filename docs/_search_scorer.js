@@ -1,0 +1,45 @@
+// Ranks the results of the site's search. Sphinx's own scores treat a page with one of the words in any heading like
+// a page that is about all of them, and order such ties alphabetically. `make test-search` checks the ranking.
+var Scorer = {
+  objNameMatch: 11,
+  objPartialMatch: 6,
+  objPrio: {},
+  objPrioDefault: 0,
+  title: 15,
+  partialTitle: 7,
+  term: 5,
+  partialTerm: 2,
+
+  // The share of a heading's words that are words of the query; 0 unless it has all of them.
+  coverage(heading, query) {
+    const stemmer = new Stemmer();
+    const stems = (text) =>
+      splitQuery(text.toLowerCase()).filter((word) => !stopwords.has(word)).map((word) => stemmer.stemWord(word));
+    const [words, wanted] = [stems(heading), stems(query)];
+    if (!wanted.length || !wanted.every((word) => words.includes(word))) return 0;
+    return words.filter((word) => wanted.includes(word)).length / words.length;
+  },
+
+  score([page, title, anchor, , score]) {
+    const query = new URLSearchParams(location.search).get("q").trim().replace(/\(\)$/, "");
+    const index = Search._index;
+    const file = index.docnames.indexOf(page);
+    const isReference = page.startsWith("reference/");
+
+    // A name as the code spells it, such as Lock.acquire or HotConfig, leads to its entry.
+    if (isReference && anchor && /[._]|[a-z][A-Z]/.test(query)) {
+      const name = title.split(" > ").pop().toLowerCase();
+      if (`.${name}`.endsWith(`.${query.toLowerCase()}`)) return 1000;
+    }
+
+    // Then pages about the subject, then sections about it, then mentions. Guides come before the reference.
+    const headings = anchor
+      ? [title.split(" > ").pop()]
+      : Object.keys(index.alltitles).filter((heading) => index.alltitles[heading].some(([each]) => each === file));
+    const inTitle = anchor ? 0 : Scorer.coverage(index.titles[file], query);
+    const inHeading = Math.max(0, ...headings.map((heading) => Scorer.coverage(heading, query)));
+    const relevance = inTitle ? 100 + 20 * inTitle : inHeading ? 40 + 20 * inHeading + (anchor ? 1 : 0) : score;
+    const weight = isReference ? 0.4 : /^(how-to|tutorials|explanation)\//.test(page) ? 1 : 0.85;
+    return relevance * weight;
+  },
+};
