@@ -287,7 +287,7 @@ def test_celery_worker_and_beat(developer: Reader) -> None:
     desk.run("export BROKER=memory://")
     developer.save_program("use-with-celery", "tasks.py")
     developer.follow("use-with-celery")
-    developer.follow("use-with-celery#one-scheduler-on-several-machines")
+    developer.follow("use-with-celery#high-availability-for-celery-beat")
     desk.until("grep concurrency terminals.log")
     desk.until("kvctl get beats/shop/fee | grep last_run")
 
