@@ -87,6 +87,7 @@ subtrees:
               - file: reference/flags
               - file: reference/kvctl
               - file: reference/limits
+              - file: reference/alerts
       - file: versions
   - caption: Development
     entries:

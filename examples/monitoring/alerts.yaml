@@ -1,4 +1,4 @@
-# What each alert means, and what to do, is in docs/how-to/monitor-a-cluster.md.
+# What each alert means, and what to do, is in docs/reference/alerts.md.
 groups:
   - name: kvserver
     rules:

@@ -72,7 +72,7 @@ async def with_clients() -> list[str]:
 async def measure() -> str:
     """Return the table."""
     rows = [await with_keys(10_000), await with_keys(1_000_000), await with_clients()]
-    return table(["load", "peak memory", "disk", "processor"], rows)
+    return table(["load", "peak memory", "disk", "CPU"], rows)
 
 
 if __name__ == "__main__":

@@ -95,7 +95,7 @@ def test_our_alerts_and_panels_read_what_there_is(labels: dict[str, set[str]]) -
 
 
 def test_the_documentation_explains_every_alert() -> None:
-    page = (ROOT / "docs/how-to/monitor-a-cluster.md").read_text()
+    page = (ROOT / "docs/reference/alerts.md").read_text()
     named = set(re.findall(r"`((?:Kvserver|Recipes)\w+)`", page))
     assert named == {alert["alert"] for alert in alerts()}
     assert f"{len(alerts())} alerts" in page

@@ -1,4 +1,4 @@
-"""Some of the recipes' tests once more, through ``etcd grpc-proxy``; all of them: see "Change the code" in the docs."""
+"""Some of the recipes' tests once more, through ``etcd grpc-proxy``; all of them: see "Contributing" in the docs."""
 
 from __future__ import annotations
 

@@ -37,9 +37,9 @@ def test_no_commands_are_left_out() -> None:
 
 
 def secure_cluster(reader: Reader) -> None:
-    reader.follow("static-clusters#with-systemd")
+    reader.follow("static-clusters#configure-systemd")
     reader.follow("static-clusters#issue-the-certificates")
-    reader.follow("static-clusters#start-the-members")
+    reader.follow("static-clusters#start-with-tls")
     assert reader.follow("static-clusters#connect-with-tls").count("is healthy") == 3
     reader.desk.run("ETCDCTL_ENDPOINTS=10.0.0.1:2379 kvctl put greeting hello")  # where backups come from
 
@@ -63,7 +63,7 @@ def test_secure_then_back_up_then_revoke_then_restore(reader: Reader) -> None:
     as_the_unit = "nsenter --mount --target $(systemctl show --property MainPID --value kvserver)"
     assert "Read-only file system" in reader.site["node1"].attempt(f"{as_the_unit} touch /mnt/other").stdout
 
-    assert "etcd_server_has_leader 1" in reader.follow("monitor-a-cluster#with-tls")
+    assert "etcd_server_has_leader 1" in reader.follow("monitor-a-cluster#scrape-metrics-over-tls")
     job, _ = yaml.safe_load(reader.desk.run("cat monitoring/prometheus.yaml"))["scrape_configs"]
     curl = "curl -fsS --cacert {ca_file} --cert {cert_file} --key {key_file}".format(**job["tls_config"])
     for target in job["static_configs"][0]["targets"]:
@@ -118,8 +118,8 @@ def test_the_three_commands_of_the_readme(reader: Reader, by_name: bool) -> None
 @long
 def test_one_line_deploys_secures_and_restores(reader: Reader) -> None:
     node1 = reader.site["node1"]
-    reader.follow("deploy-a-cluster#with-systemd")
-    assert reader.follow("deploy-a-cluster#start").count("is healthy") == 3
+    reader.follow("deploy-a-cluster#deploy-with-systemd")
+    assert reader.follow("deploy-a-cluster#check-cluster-health").count("is healthy") == 3
     exports = reader.follow("secure-a-cluster#issue-a-client-certificate").partition("\n")[2]
     write = f"({exports} kvctl put greeting hello --command-timeout=2s)"
     node1.until(write)
@@ -142,7 +142,7 @@ def test_a_cluster_by_hand_moves_to_the_one_line(reader: Reader) -> None:
     reader.follow("static-clusters#switch-to-join-tokens")
     node2, node4 = reader.site["node2"], reader.site["node4"]
     reader.site["node1"].run("scp join.token 10.0.0.2:/root/; scp join.token 10.0.0.4:/root/")
-    setup = blocks("deploy-a-cluster#with-systemd")[1]
+    setup = blocks("deploy-a-cluster#deploy-with-systemd")[1]
     node4.run(blocks(INSTALL)[1] + setup)
     node2.until("ls /var/lib/kvserver/admin.env")
     node2.run(setup.replace("useradd --system", "systemctl stop"))
@@ -151,7 +151,7 @@ def test_a_cluster_by_hand_moves_to_the_one_line(reader: Reader) -> None:
 
 @long
 def test_a_lone_server_grows_to_three(reader: Reader) -> None:
-    node1, setup = reader.site["node1"], blocks("deploy-a-cluster#with-systemd")[1]
+    node1, setup = reader.site["node1"], blocks("deploy-a-cluster#deploy-with-systemd")[1]
     node1.run(re.sub(r"(?m)^(install|ETCD_JOIN|ETCD_TOKEN_FILE).*\n", "", setup))
     node1.run("kvctl put greeting hello")
     reader.follow("cluster-membership#scale-from-one-member-to-three")
@@ -164,8 +164,8 @@ def test_a_lone_server_grows_to_three(reader: Reader) -> None:
 
 @long
 def test_a_plain_cluster_moves_to_tls_and_is_upgraded(reader: Reader) -> None:
-    reader.follow("static-clusters#with-systemd")
-    reader.follow("static-clusters#start")
+    reader.follow("static-clusters#configure-systemd")
+    reader.follow("static-clusters#start-without-tls")
     reader.desk.run("kvctl put greeting hello")
     reader.follow("back-up-and-restore#take-a-backup")
     reader.follow("static-clusters#issue-the-certificates")
@@ -191,7 +191,7 @@ def test_members_are_replaced_added_and_moved(reader: Reader) -> None:
         reader.type("# on node4\n" + block.partition("\n")[2])
 
     on_node4(blocks(INSTALL)[1])
-    on_node4(blocks("static-clusters#with-systemd")[0])
+    on_node4(blocks("static-clusters#configure-systemd")[0])
     reader.desk.run("kvserver cert member certs node4 10.0.0.4; scp certs/members/node4/* 10.0.0.4:/etc/kvserver/")
     on_node4(blocks("static-clusters#issue-the-certificates")[1])
     reader.follow("cluster-membership#add-a-learner")
@@ -223,8 +223,8 @@ def test_a_cluster_comes_back_from_its_last_member(reader: Reader, forced: bool)
 @long
 def test_data_moves_to_etcd_and_back(reader: Reader) -> None:
     desk = reader.desk
-    reader.follow("static-clusters#with-systemd")
-    reader.follow("static-clusters#start")
+    reader.follow("static-clusters#configure-systemd")
+    reader.follow("static-clusters#start-without-tls")
     desk.run("kvctl put greeting hello")
     check_greeting(reader)
     reader.follow("move-to-an-etcd-cluster#migrate-everything-with-brief-downtime")

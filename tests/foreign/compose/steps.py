@@ -45,7 +45,7 @@ class ComposeTrial:
         return self._host.run(f"cd checkout\n{script}")
 
     def _start(self) -> str:
-        typed = self.follow("deploy-a-cluster#with-containers")
+        typed = self.follow("deploy-a-cluster#deploy-with-docker-compose")
         commands = _commands_in_comments((DEPLOY / "compose.yaml").read_text())
         assert commands[: len(typed)] == typed
         assert self._run("\n".join(commands[len(typed) :])).count("https://node") >= len(PORTS)

@@ -62,7 +62,7 @@ class StatefulSetTrial:
         (folder / "examples/deploy").mkdir(parents=True)
         # Five pods have to fit on two cores.
         (folder / "examples/deploy/kubernetes.yaml").write_text(MANIFEST.replace("cpu: 500m", "cpu: 100m"))
-        self.follow("run-on-kubernetes#start")
+        self.follow("run-on-kubernetes#deploy-the-statefulset")
         writer = {
             "name": "writer",
             "image": IMAGE,
@@ -109,8 +109,8 @@ class StatefulSetTrial:
         for _ in attempts("the advice"):
             if "the majority is lost" in self._node.attempt(f"{KVCTL} member list").stderr:
                 break
-        self.follow("run-on-kubernetes#back-up")
-        self.follow("run-on-kubernetes#restore")
+        self.follow("run-on-kubernetes#take-a-backup")
+        self.follow("run-on-kubernetes#restore-a-backup")
         return self._settled(3)
 
     def _voters(self) -> dict[str, str]:
