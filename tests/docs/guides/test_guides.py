@@ -299,5 +299,5 @@ def test_shell_scripts(developer: Reader) -> None:
     assert '"pool_size": 8' in desk.run("kvctl get config/checkout")
     desk.run(r"printf '#!/bin/sh\necho made >> backups\n' > backup; chmod +x backup")
     for _ in range(3):
-        developer.follow("kvctl#once-a-day-on-one-of-several-machines")
+        developer.follow("kvctl#run-a-daily-job-on-one-machine")
     assert desk.run("cat backups") == "made\n"
