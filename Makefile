@@ -122,7 +122,10 @@ docs: $(VENV)/.dev ## build the documentation into docs/_build/html
 	$(BIN)/sphinx-build -n -W --keep-going -q -b html docs docs/_build/html
 	@echo 'Open docs/_build/html/index.html'
 
-pages: $(VENV)/.dev ## renew what pages take from the code: reference, examples, pictures (a changed one needs Go)
+test-search: docs ## the built site's search and redirects in a browser; needs Chromium
+	TESTS_SITE=docs/_build/html $(BIN)/python -m pytest -q tests/docs/test_site.py
+
+pages: $(VENV)/.dev ## update what pages take from the code: reference, examples, pictures (a changed one needs Go)
 	$(BIN)/python -m tests.docs.pages
 
 $(VENV)/.bench: $(VENV)/.dev
@@ -165,4 +168,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides lint pyright docs pages bench-recipes bench-tasks bench-flags bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-recipes bench-tasks bench-flags bench-dns bench-transport bench sim proto proxies faces

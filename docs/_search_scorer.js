@@ -20,7 +20,8 @@ var Scorer = {
     return words.filter((word) => wanted.includes(word)).length / words.length;
   },
 
-  score([page, title, anchor, , score]) {
+  score(result) {
+    const [page, title, anchor, , score] = result;
     const query = new URLSearchParams(location.search).get("q").trim().replace(/\(\)$/, "");
     const index = Search._index;
     const file = index.docnames.indexOf(page);
@@ -33,13 +34,18 @@ var Scorer = {
     }
 
     // Then pages about the subject, then sections about it, then mentions. Guides come before the reference.
-    const headings = anchor
-      ? [title.split(" > ").pop()]
-      : Object.keys(index.alltitles).filter((heading) => index.alltitles[heading].some(([each]) => each === file));
-    const inTitle = anchor ? 0 : Scorer.coverage(index.titles[file], query);
-    const inHeading = Math.max(0, ...headings.map((heading) => Scorer.coverage(heading, query)));
-    const relevance = inTitle ? 100 + 20 * inTitle : inHeading ? 40 + 20 * inHeading + (anchor ? 1 : 0) : score;
     const weight = isReference ? 0.4 : /^(how-to|tutorials|explanation)\//.test(page) ? 1 : 0.85;
-    return relevance * weight;
+    if (anchor) return weight * (40 + 20 * Scorer.coverage(title.split(" > ").pop(), query));
+    const inTitle = Scorer.coverage(index.titles[file], query);
+    if (inTitle) return weight * (100 + 20 * inTitle);
+
+    // A page that is found for one of its sections links to it. Sphinx then drops its own hit for that section.
+    let best = 0;
+    for (const [heading, places] of Object.entries(index.alltitles)) {
+      const id = places.find(([each]) => each === file)?.[1];
+      const coverage = id ? Scorer.coverage(heading, query) : 0;
+      if (coverage > best) [best, result[1], result[2]] = [coverage, `${title} > ${heading}`, `#${id}`];
+    }
+    return weight * (best ? 40 + 20 * best : score);
   },
 };

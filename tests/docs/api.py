@@ -13,13 +13,15 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 
 SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields):\n((?:(?: {4}.*)?\n)+)", re.MULTILINE)
-LITERAL = re.compile(r"(?:^::|(?<=:):)\n\n((?:(?: {4}.*)?\n)+)", re.MULTILINE)
+LITERAL = re.compile(r"(?:^::| ::|(?<=:):)\n\n((?:(?: {4}.*)?\n)+)", re.MULTILINE)
 DOCTEST = re.compile(r"^( *>>> (?:.+\n)+)", re.MULTILINE)
 TABLE = re.compile(r"^(=+ [= ]+\n)((?:.+\n)+)", re.MULTILINE)
 ROLE = re.compile(r":\w+:`(~?)([^`]+?)(?: <([\w.]+)>)?`")
 ATTRIBUTE = re.compile(r'^    ([A-Za-z]\w*)(: [^=\n]*[^=\s]|)(?: = [^\n]*)?\n    """(.*?)"""', re.MULTILINE | re.DOTALL)
 SIGNATURE_WIDTH = 80
 LISTED_MEMBERS_MIN = 5
+CONSTRUCTED = {"AsyncChannel", "AsyncTransport", "CreateRevision", "Lease", "ModRevision", "Value", "Version"}
+"""Classes that programs construct, although their docstrings list no arguments."""
 HIDDEN = {"after_fork"}
 ALIASED_METHODS = {"Delivery.done", "Delivery.failed"}
 ALIASED_PARAMETERS = {"tries": "max_tries", "reason": "error"}
@@ -68,7 +70,11 @@ def markdown(docstring: str, links: Mapping[str, str]) -> str:
         label = "**Parameters:**" if match[1] == "Args" else f"**{match[1]}:**"
         if match[1] in ("Returns", "Yields"):
             return f"{label} {body}\n\n"
-        return f"{label}\n\n" + re.sub(r"(?m)^(\S[^:\n]*):", r"- `\1`:", body) + "\n\n"
+        return f"{label}\n\n" + re.sub(r"(?m)^(\S[^:\n]*):", item, body) + "\n\n"
+
+    def item(match: re.Match[str]) -> str:
+        link = links.get(f"recipes.errors.{match[1]}")
+        return f"- [`{match[1]}`]({link}):" if link else f"- `{match[1]}`:"
 
     def role(match: re.Match[str]) -> str:
         shown = match[2].rpartition(".")[2] if match[1] else match[2]
@@ -153,7 +159,7 @@ def members(kind: type, described: Container[str]) -> dict[str, tuple[str, str]]
     found = {}
     for base in own:
         for name, annotation, text in ATTRIBUTE.findall(_source(base)):
-            found.setdefault(name, (f"attribute {name}{annotation}", text))
+            found.setdefault(name, (f"attribute {name}{annotation}" if annotation else "", text))
     for name in dict.fromkeys(name for base in own for name in vars(base)):
         value = getattr(kind, name, None)
         if name.startswith("_") or name in HIDDEN or f"{kind.__name__}.{name}" in ALIASED_METHODS:
@@ -176,15 +182,20 @@ def members(kind: type, described: Container[str]) -> dict[str, tuple[str, str]]
 
 @cache
 def _source(kind: type) -> str:
-    """Return the text of a class, which alone has the docstrings of attributes; ``inspect`` parses the whole file."""
+    """Return a class's source without its docstring. Only the source has the docstrings of attributes."""
     found = re.search(rf"(?ms)^class {kind.__name__}\b.*?(?=^\w|\Z)", inspect.getsource(inspect.getmodule(kind)))
-    return found[0] if found else ""
+    return re.sub(r'(?s)(?<=:\n)    """.*?"""', "", found[0], count=1) if found else ""
 
 
-def summary(value: type, links: Mapping[str, str]) -> tuple[str, str]:
-    """Return the link to a class or function, and the first paragraph of its docstring."""
+def link_to(value: type, links: Mapping[str, str]) -> str:
+    """Return the link to a class or function."""
+    return f"[`{value.__name__}`]({links[full_name(value)]})"
+
+
+def summary(value: type, links: Mapping[str, str]) -> str:
+    """Return a list item with the link to a class or function, and the first paragraph of its docstring."""
     first = inspect.cleandoc(value.__doc__ or "").partition("\n\n")[0].removesuffix(" ::")
-    return f"[`{value.__name__}`]({links[full_name(value)]})", markdown(first, links)
+    return f"- {link_to(value, links)}: {' '.join(markdown(first, links).split())}"
 
 
 def describe(names: list[str], links: Mapping[str, str]) -> Iterator[str]:
@@ -232,14 +243,15 @@ def _entry(value: type, notes: str, links: Mapping[str, str]) -> Iterator[str]:
         yield "**Members:** " + ", ".join(f"[`{member}`]({links[f'{full_name(value)}.{member}']})" for member in own)
     for member, (declaration, text) in own.items():
         yield f"#### {value.__name__}.{member}"
-        yield f"```py\n{declaration}\n```"
+        yield declaration and f"```py\n{declaration}\n```"
         yield markdown(text, links)
 
 
-def _has_signature(value: object) -> bool:
+def _has_signature(value: type) -> bool:
+    """Return whether programs call it. The constructors of handles and results are internal."""
     if inspect.isfunction(value) or dataclasses.is_dataclass(value) or hasattr(value, "_fields"):
         return True
-    return inspect.isfunction(value.__init__) and value.__init__.__module__ != "typing"
+    return "Args:" in (value.__doc__ or "") or value.__name__ in CONSTRUCTED
 
 
 def _is_worth_naming(base: type, links: Mapping[str, str]) -> bool:

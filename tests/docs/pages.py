@@ -32,6 +32,8 @@ TAKEN = re.compile(r"^(<!-- (\S+) -->\n+```\w*\n)(.*?)(^```$)", re.MULTILINE | r
 """A block of code below the name of the file that it comes from."""
 GENERATED = re.compile(r"^(<!-- generated (\w+)([^>]*)-->\n).*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
 """A part of the reference: ``flags``, ``commands``, ``summary``, ``index``, or ``api`` with dotted names."""
+CONSTANT = re.compile(r"(<!--=([\w.]+)-->).*?(<!---->)")
+"""A number in the text, after the dotted name of the constant that it comes from."""
 
 
 def anchor(heading: str) -> str:
@@ -83,10 +85,10 @@ def _generate(match: re.Match[str]) -> str:
     if match[2] == "api":
         parts = list(api.describe(match[3].split(), links))
     elif match[2] == "summary":
-        parts = [api.table(["name", "summary"], (api.summary(value, links) for value in _entries(match.string)))]
+        parts = ["\n".join(api.summary(value, links) for value in _entries(match.string))]
     elif match[2] == "index":
         values = [value for page in sorted(REFERENCE.glob("*.md")) for value in _entries(page.read_text())]
-        names = sorted((api.summary(value, links)[0] for value in values), key=str.lower)
+        names = sorted((api.link_to(value, links) for value in values), key=str.lower)
         parts = [",\n".join(group) for _, group in groupby(names, lambda name: name.lstrip("[`")[0].lower())]
     else:
         parts = list(getattr(tables, match[2])())
@@ -95,6 +97,7 @@ def _generate(match: re.Match[str]) -> str:
 
 def with_code(text: str) -> str:
     """Return a page's text with the present code of the files that it names, and the present reference."""
+    text = CONSTANT.sub(lambda match: match[1] + tables.amount(match[2]) + match[3], text)
     return GENERATED.sub(_generate, TAKEN.sub(lambda match: match[1] + (ROOT / match[2]).read_text() + match[4], text))
 
 

@@ -1,0 +1,99 @@
+"""The built site in a real browser: search, redirects and narrow screens. Run by ``make test-search``."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterator
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import urlencode
+
+import pytest
+from selenium.webdriver.support.ui import WebDriverWait
+
+from tests.recipes.console.browser import PHONE, SECONDS_MAX, Browser, start
+
+pytestmark = pytest.mark.skipif("TESTS_SITE" not in os.environ, reason="make test-search")
+
+HITS = """
+if (!document.querySelector('.search-summary')?.innerText) return null;
+return [...document.querySelectorAll('ul.search > li > a')].map(link => link.getAttribute('href'));
+"""
+"""Sphinx writes the summary after the last hit."""
+
+
+@pytest.fixture(scope="module")
+def site() -> Iterator[str]:
+    handler = partial(SimpleHTTPRequestHandler, directory=os.environ["TESTS_SITE"])
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        thread = threading.Thread(target=server.serve_forever)
+        thread.start()
+        yield f"http://127.0.0.1:{server.server_port}/"
+        server.shutdown()
+        thread.join()
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with start() as started:
+        yield started
+
+
+@pytest.mark.parametrize(
+    ("query", "page"),
+    [
+        ("distributed lock", "tutorials/locks.html"),
+        ("hot reload", "tutorials/hot-configuration.html"),
+        ("failover", "explanation/guarantees.html"),
+        ("throughput", "explanation/speed.html"),
+        ("service discovery", "tutorials/discover-services.html"),
+        ("leader election", "tutorials/leader-election.html"),
+        ("feature flag", "how-to/use-feature-flags.html"),
+        ("pub/sub", "tutorials/publish-subscribe.html"),
+        ("retry", "how-to/job-queues.html"),
+        ("dead-letter queue", "how-to/job-queues.html"),
+        ("TLS", "how-to/secure-a-cluster.html"),
+        ("backup", "how-to/back-up-and-restore.html"),
+        ("cron", "how-to/cron-jobs.html"),
+        ("rate limit", "how-to/rate-limiting.html"),
+        ("idempotency", "how-to/idempotency.html"),
+        ("fencing", "explanation/sessions-and-fencing.html"),
+        ("Kubernetes", "how-to/run-on-kubernetes.html"),
+        ("python-etcd3", "index.html"),
+        ("Lock.acquire", "reference/locks.html#lock-acquire"),
+        ("HotConfig", "reference/config.html#hotconfig"),
+        ("put_many", "reference/jobs.html#queue-put-many"),
+    ],
+)
+def test_the_right_page_is_among_the_first_three_hits(browser: Browser, site: str, query: str, page: str) -> None:
+    browser.open(f"{site}search.html?{urlencode({'q': query})}")
+    hits = WebDriverWait(browser.driver, SECONDS_MAX, 0.1).until(lambda driver: driver.execute_script(HITS))
+    print(query, hits[:5])
+    assert any(hit.startswith(page) for hit in hits[:3])
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("how-to/undo-a-mistake.html", "how-to/recover-deleted-keys.html"),
+        ("how-to/work-through-a-queue.html#handle-items", "how-to/job-queues.html#handle-items"),
+        ("operations.html#what-the-exit-codes-mean", "reference/server.html#exit-codes"),
+        ("explanation/comparison.html#how-fast", "explanation/speed.html"),
+        ("reference/recipes.html", "reference/index.html"),
+        ("reference/recipes.html#numbers", "reference/primitives.html#counters-and-sequences"),
+        ("reference/recipes.html#semaphore", "reference/locks.html#semaphore"),
+        ("reference/recipes.html#recipes.queue.Queue.put_many", "reference/jobs.html#queue-put-many"),
+        ("reference/recipes.html#recipes.queue.QueueStats", "reference/jobs.html#queuestats"),
+        ("reference/client.html#recipes.client.client.Client.get", "reference/client.html#client-get"),
+    ],
+)
+def test_released_urls_lead_to_the_present_section(browser: Browser, site: str, old: str, new: str) -> None:
+    browser.open(site + old)
+    WebDriverWait(browser.driver, SECONDS_MAX, 0.1).until(lambda driver: driver.current_url == site + new)
+
+
+@pytest.mark.parametrize("page", ["index", "tutorials/locks", "reference/locks", "reference/limits"])
+def test_pages_fit_a_phone(browser: Browser, site: str, page: str) -> None:
+    browser.open(f"{site}{page}.html", width=PHONE)
+    assert browser.width == PHONE
