@@ -103,8 +103,8 @@ def places_of(directory: Path, size: int | None, client_port_base: int | None, s
         raise StartupError(f"--size={size}: the cluster in {directory} has {len(places)} members; add more with kvctl")
     if client_port_base not in (None, places[0].client_port):
         raise StartupError(
-            f"--client-port-base={client_port_base}: the cluster in {directory} listens from port "
-            f"{places[0].client_port} on; omit the flag, or choose another directory"
+            f"--client-port-base={client_port_base}: the cluster in {directory} uses ports starting at "
+            f"{places[0].client_port}; omit the flag, or choose another directory"
         )
     if secure and not places[0].secure:
         raise StartupError(f"--secure: the cluster in {directory} was created without TLS; choose another directory")

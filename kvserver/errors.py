@@ -313,7 +313,8 @@ class DowngradeRefusedError(KvError):
     code = Code.FAILED_PRECONDITION
     message = (
         "kvserver: there is no downgrade to enable: while the cluster version is that of the older release, stop a "
-        "member and start it with that release; once the version has grown, restore a snapshot with the older release"
+        "member and start it with that release; once the version has been raised, restore a snapshot with the older "
+        "release"
     )
 
 
@@ -414,7 +415,7 @@ class StateReplacedError(KvError):
     """A long read was aborted because a snapshot from another member replaced the state."""
 
     code = Code.UNAVAILABLE
-    message = "kvserver: this member was far behind and got a newer state meanwhile; ask again"
+    message = "kvserver: this member was far behind and installed a snapshot during the request; retry"
 
 
 class StartupError(Exception):

@@ -100,7 +100,7 @@ def test_a_directory_keeps_its_cluster(tmp_path: Path) -> None:
     assert len({port for place in places for port in (place.client_port, place.peer_port)}) == 6
     with pytest.raises(StartupError, match="has 3 members"):
         places_of(tmp_path, 5, None)
-    with pytest.raises(StartupError, match="listens from port"):
+    with pytest.raises(StartupError, match="uses ports starting at"):
         places_of(tmp_path, 3, 1)
 
 

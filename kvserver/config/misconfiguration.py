@@ -40,7 +40,7 @@ def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[
         if used := next((other for other in others if _in_use(given, name, other)), None):
             found[name] = (used, where)
             notices.append(
-                f"{where} is {text}, but was read as {used} before: going on with the files in "
+                f"{where} is {text}, but was read as {used} before: continuing with the files in "
                 f"{Path(_place(given, name, used)).absolute()}. Stop the member and move them to "
                 f"{_place(given, name, text)}"
             )
@@ -52,7 +52,7 @@ def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[
             said = f"{where} is {text}: the quotation marks are part of the value, as docker --env-file passes them"
             if _in_use(given, name, text):
                 place = Path(_place(given, name, text)).absolute()
-                said += f"; going on with the files in {place}. Stop the member, move them and remove the marks"
+                said += f"; continuing with the files in {place}. Stop the member, move them and remove the quotes"
             elif name in _FOLDERS:
                 raise ConfigError(f"{said}, and would be part of the folder's name; remove them")
             notices.append(said)

@@ -70,7 +70,7 @@ class AuthEnabledDuringCallError(KvError):
     """Authentication was enabled during an anonymous call. The client must retry with credentials."""
 
     code = Code.UNAVAILABLE
-    message = "kvserver: authentication was enabled meanwhile, call again"
+    message = "kvserver: authentication was enabled during the request; retry"
 
 
 class CallHead(Protocol):

@@ -183,7 +183,7 @@ class CertDirectory:
                 pem = path.read_bytes()
                 found.append(Listed(holder, expiry_of(pem), _serial_of(pem) in revoked))
         except ValueError as error:
-            raise StartupError(f"{path} is damaged: {error}") from error
+            raise StartupError(f"{path} is corrupt: {error}") from error
         return found
 
     def _copy_revoked(self, folder: Path) -> None:

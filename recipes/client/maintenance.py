@@ -272,7 +272,9 @@ async def _checked_parts(rpc: Rpc) -> AsyncGenerator[bytes]:
     finally:
         stream.cancel()
     if tail != digest.digest():
-        raise ClientError(Code.DATA_LOSS, f"the snapshot was damaged in transit: checksum mismatch after {size} bytes")
+        raise ClientError(
+            Code.DATA_LOSS, f"the snapshot was corrupted in transit: checksum mismatch after {size} bytes"
+        )
 
 
 async def _receive(rpc: Rpc, file: BinaryIO) -> int:

@@ -85,4 +85,4 @@ def test_quotation_marks_are_refused_unless_the_files_are_there(tmp_path: Path, 
     for written in (quoted, str(meant)):
         config = Config.load([], {variable: written})
         assert getattr(config, field) == quoted
-        assert "going on with the files" in config.notices[-1]
+        assert "continuing with the files" in config.notices[-1]

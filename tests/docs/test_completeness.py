@@ -24,11 +24,11 @@ def test_the_reference_has_every_public_name(package: str) -> None:
 @pytest.mark.slow
 def test_troubleshooting_explains_every_message() -> None:
     missing = unexplained()
-    assert not missing, "quote them in docs/troubleshooting.md:\n" + "\n".join(missing)
+    assert not missing, "quote them in full in docs/troubleshooting.md:\n" + "\n".join(missing)
 
 
 @pytest.mark.slow
-def test_troubleshooting_quotes_only_what_is_said() -> None:
+def test_troubleshooting_quotes_only_whole_messages() -> None:
     assert not outdated()
 
 

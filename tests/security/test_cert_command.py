@@ -52,7 +52,7 @@ def test_the_list_shows_what_expires_next(tmp_path: Path, capsys: pytest.Capture
     assert rows[-1][::2] == ["clients/thief", "revoked"]
     (tmp_path / "clients-ca.crl").write_text("garbage")
     assert main(["list", certs]) == 1
-    assert "clients-ca.crl is damaged" in capsys.readouterr().err
+    assert "clients-ca.crl is corrupt" in capsys.readouterr().err
 
 
 def test_a_renewed_certificate_is_for_the_same_hosts(tmp_path: Path) -> None:

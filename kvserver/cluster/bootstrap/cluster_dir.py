@@ -121,7 +121,7 @@ class ClusterDir:
             self.record = MachineRecord.decode(path.read_bytes()) if path.exists() else MachineRecord()
         except ValueError as error:
             raise DataDirError(
-                f"{path} is damaged; start with an empty --data-dir to rejoin as a new member"
+                f"{path} is corrupt; start with an empty --data-dir to rejoin as a new member"
             ) from error
 
     def save(self, record: MachineRecord) -> None:
@@ -232,7 +232,7 @@ class ClusterDir:
             for path in kept:
                 shutil.rmtree(path)
             log.warning(
-                "this machine was removed before it received any data, and joins again: check that the members can "
+                "this machine was removed before it received any data, and is rejoining: check that the members can "
                 "connect to its peer URL"
             )
             return

@@ -46,7 +46,7 @@ def _choose(invocation: Invocation, client: Client) -> str:
                     {f"memberID:{status.header.member_id}", "alarm:CORRUPT"} <= {*text.split()}
                     for text in status.errors
                 ):
-                    raise CallError(Code.DATA_LOSS, "its data is damaged")
+                    raise CallError(Code.DATA_LOSS, "its data is corrupt")
                 revisions[endpoint] = status.header.revision
                 if not status.leader:
                     raise CallError(Code.UNAVAILABLE, "it has no leader")

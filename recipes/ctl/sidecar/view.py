@@ -222,6 +222,6 @@ class _StableMirror(Mirror):
 
     def _on_rejected(self, error: ClientError) -> None:
         if not self._is_rejected:
-            logger.error("cannot watch %r any more: %s; keeping the last known values", self._selection.key, error)
+            logger.error("can no longer watch %r: %s; keeping the last known values", self._selection.key, error)
         self._is_rejected = True
         self.relist(RETRY_SECONDS)

@@ -87,7 +87,7 @@ class AwaitedResult:
         if key := await self._key_in(pool if worker is None else self._inbox(worker), revision, thorough=True):
             return key
         raise NoResultError(
-            f"pool {pool.name!r} has neither job {self._id} nor its result: the result has expired (keep=) or "
+            f"pool {pool.name!r} has neither job {self._id} nor its result: the result expired (keep=) or "
             "was deleted, or the job was cancelled or discarded; submit it again"
         )
 
