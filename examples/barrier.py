@@ -1,12 +1,14 @@
-"""A barrier: workers stand still while an operator holds it, and go on when it falls.
+"""Barrier: workers block while an operator holds it, and resume when it is released.
 
     python -m examples.barrier --endpoints 127.0.0.1:2379
 
 It prints::
 
-    maintenance begins
-    maintenance ends
-    3 workers go on
+    maintenance started
+    maintenance finished
+    worker resumed
+    worker resumed
+    worker resumed
 """
 
 from __future__ import annotations
@@ -18,15 +20,20 @@ from recipes import Barrier, Client
 
 
 async def main(kv: Client) -> None:
-    """Hold three workers up."""
+    """Block three workers during maintenance."""
+
+    async def worker() -> None:
+        await Barrier(kv, "examples/barrier").wait(timeout=60)
+        print("worker resumed")
+
     maintenance = Barrier(kv, "examples/barrier")
     await maintenance.hold()
-    print("maintenance begins")
-    workers = asyncio.gather(*(Barrier(kv, "examples/barrier").wait(timeout=60) for _ in range(3)))
+    print("maintenance started")
+    workers = asyncio.gather(*(worker() for _ in range(3)))
     await asyncio.sleep(0.1)  # the maintenance
-    print("maintenance ends" if not workers.done() else "somebody worked meanwhile")
+    print("maintenance finished")
     await maintenance.release()
-    print(f"{len(await workers)} workers go on")
+    await workers
 
 
 if __name__ == "__main__":

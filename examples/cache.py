@@ -1,4 +1,4 @@
-"""A cache: keys in memory, read without asking a server, with what changes told.
+"""Cache: an in-memory copy of a key prefix, with change notifications.
 
     python -m examples.cache --endpoints 127.0.0.1:2379
 
@@ -17,8 +17,8 @@ from recipes import Cache, Client
 
 
 async def main(kv: Client) -> None:
-    """Keep a prefix in memory while somebody changes it."""
-    await kv.delete("examples/cache/", prefix=True)  # so that the example can be run again
+    """Read from the cache, then receive two changes."""
+    await kv.delete("examples/cache/", prefix=True)  # reset after an earlier run
     await kv.put("examples/cache/color", "red")
     async with Cache(kv, "examples/cache") as cache, cache.changes() as changes:
         print(f"the color is {cache['examples/cache/color'].text}")

@@ -1,11 +1,11 @@
-"""A counter that many change at once, and numbers that are never given twice.
+"""Atomic counter, and unique ids that are allocated in blocks.
 
     python -m examples.counter --endpoints 127.0.0.1:2379
 
 It prints::
 
-    20 visits counted
-    60 orders, 60 different numbers, 6 requests
+    visits: 20
+    order ids: 60 allocated, 60 unique
 """
 
 from __future__ import annotations
@@ -17,20 +17,17 @@ from recipes import Client, Counter, IdSequence
 
 
 async def main(kv: Client) -> None:
-    """Count in many tasks at once."""
+    """Increment and allocate from concurrent tasks."""
     visits = Counter(kv, "examples/visits")
     await visits.set(0)
     await asyncio.gather(*(Counter(kv, "examples/visits").add() for _ in range(20)))
-    print(f"{await visits.get()} visits counted")
+    print(f"visits: {await visits.get()}")
 
     await kv.delete("examples/orders")
+    # Each sequence reserves ten ids per write.
     shops = [IdSequence(kv, "examples/orders", block=10) for _ in range(3)]
     numbers = await asyncio.gather(*(shop.next() for shop in shops for _ in range(20)))
-    blocks = await kv.get("examples/orders")
-    assert blocks is not None
-    print(
-        f"{len(numbers)} orders, {len(set(numbers))} different numbers, {blocks.version} requests"
-    )
+    print(f"order ids: {len(numbers)} allocated, {len(set(numbers))} unique")
 
 
 if __name__ == "__main__":

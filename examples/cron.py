@@ -1,10 +1,11 @@
-"""Cron: two processes keep the same timetable, and each time falls to one of them.
+"""Cron: two schedulers share a schedule, and each run happens on only one of them.
 
     python -m examples.cron --endpoints 127.0.0.1:2379
 
 It prints::
 
-    the job ran at 2 different times, though 2 processes wait for them
+    report 1 sent
+    report 2 sent
 """
 
 from __future__ import annotations
@@ -16,22 +17,19 @@ from recipes import Client, Cron, Fire
 
 
 async def main(kv: Client) -> None:
-    """Run something every second, in two processes, until it has run twice."""
-    times = []
-    # Every second; or "0 3 * * mon-fri".
-    processes = [Cron(kv, "examples-report", 1) for _ in range(2)]
+    """Run a job every second, and stop after two runs."""
+    # The schedule is an interval in seconds, or an expression such as "0 3 * * mon-fri".
+    schedulers = [Cron(kv, "examples-report", 1) for _ in range(2)]
+    unsent = [1, 2]
 
     async def report(fire: Fire) -> None:
-        times.append(fire.time)
-        if len(times) == 2:
-            for cron in processes:
+        if unsent:
+            print(f"report {unsent.pop(0)} sent")
+        if not unsent:
+            for cron in schedulers:
                 cron.stop()
 
-    await asyncio.gather(*(cron.run(report) for cron in processes))
-    print(
-        f"the job ran at {len(set(times[:2]))} different times, "
-        f"though {len(processes)} processes wait for them"
-    )
+    await asyncio.gather(*(cron.run(report) for cron in schedulers))
 
 
 if __name__ == "__main__":

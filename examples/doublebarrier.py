@@ -1,11 +1,18 @@
-"""A double barrier: three measurements begin together, and none is evaluated before all have ended.
+"""Double barrier: three workers start a benchmark together, and report when all have finished.
 
     python -m examples.doublebarrier --endpoints 127.0.0.1:2379
 
 It prints::
 
-    3 had come when the first began
-    3 had ended when the first was evaluated
+    worker ready
+    worker ready
+    worker ready
+    worker running
+    worker running
+    worker running
+    worker reporting
+    worker reporting
+    worker reporting
 """
 
 from __future__ import annotations
@@ -17,20 +24,16 @@ from recipes import Client, DoubleBarrier
 
 
 async def main(kv: Client) -> None:
-    """Start them one after the other."""
-    log: list[str] = []
+    """Run three workers that take different times."""
 
-    async def measure(seconds: float) -> None:
-        log.append("came")
+    async def worker(seconds: float) -> None:
+        print("worker ready")
         async with DoubleBarrier(kv, "examples/doublebarrier", 3, ttl=10):
-            log.append("began")
-            await asyncio.sleep(seconds)  # the measurement
-            log.append("ended")
-        log.append("evaluated")
+            print("worker running")
+            await asyncio.sleep(seconds)  # the benchmark
+        print("worker reporting")
 
-    await asyncio.gather(*(measure(seconds) for seconds in (0.1, 0.2, 0.3)))
-    print(f"{log[: log.index('began')].count('came')} had come when the first began")
-    print(f"{log[: log.index('evaluated')].count('ended')} had ended when the first was evaluated")
+    await asyncio.gather(*(worker(seconds) for seconds in (0.1, 0.2, 0.3)))
 
 
 if __name__ == "__main__":

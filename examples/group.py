@@ -1,10 +1,10 @@
-"""A group: processes that know who is there, and hear of those who join and leave.
+"""Group membership: a live list of members, with join and leave notifications.
 
     python -m examples.group --endpoints 127.0.0.1:2379
 
 It prints::
 
-    there: ada (4 cores)
+    members: ada (4 cores)
     bob joined
     bob left
 """
@@ -16,10 +16,10 @@ from recipes import Client, Group
 
 
 async def main(kv: Client) -> None:
-    """Watch a group while bob comes and goes."""
+    """Watch a group while bob joins and leaves."""
     group = Group(kv, "examples")
     async with group.join("ada", data="4 cores"), group.view() as view, view.changes() as changes:
-        print("there:", ", ".join(f"{member.id} ({member.data})" for member in view.members))
+        print("members:", ", ".join(f"{member.id} ({member.data})" for member in view.members))
         async with group.join("bob"):
             change = await changes.next()
             print(change.member.id, change.kind)

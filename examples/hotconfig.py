@@ -1,4 +1,4 @@
-"""Hot configuration: always whole and valid, with a history and a way back.
+"""Hot reload: validated settings, with history and rollback.
 
     python -m examples.hotconfig --endpoints 127.0.0.1:2379
 
@@ -6,11 +6,11 @@ It prints::
 
     pool size 4
     pool size 4 -> 8
-    refused: pool_size: Input should be greater than or equal to 1; still 8
+    rejected: pool_size: Input should be greater than or equal to 1; still 8
     rolled back, pool size 4
     rollback by ann: too many connections
     publish by ann: more load
-    publish by ann: the beginning
+    publish by ann: initial version
 """
 
 from __future__ import annotations
@@ -24,35 +24,35 @@ from recipes import Client, HotConfig
 
 
 class Settings(BaseModel):
-    """What the application can be told."""
+    """The application's settings."""
 
     pool_size: int = Field(default=4, ge=1)
 
 
 async def main(kv: Client) -> None:
-    """Change a configuration well, badly, and back."""
+    """Publish a valid change, store an invalid one, and roll back."""
     key = "examples/hotconfig"
     async with HotConfig(kv, key, model=Settings, default=Settings()) as config:
-        told = asyncio.Event()
+        resized = asyncio.Event()
 
         @config.on_change("pool_size")
         def resize(old: int, new: int) -> None:
-            if not told.is_set():
+            if not resized.is_set():
                 print(f"pool size {old} -> {new}")
-            told.set()
+            resized.set()
 
         first = await config.publish(
-            Settings(), who="ann", why="the beginning", expect_version=config.version
+            Settings(), who="ann", why="initial version", expect_version=config.version
         )
         await config.wait_for(lambda _: config.version == first)
         print(f"pool size {config.current.pool_size}")
 
         await config.publish(Settings(pool_size=8), who="ann", why="more load")
-        await told.wait()
+        await resized.wait()
 
-        await kv.put(key, '{"pool_size": 0}')  # by hand, past all checks
+        await kv.put(key, '{"pool_size": 0}')  # bypasses validation
         error = await config.wait_refused()
-        print(f"refused: {error.reason}; still {config.current.pool_size}")
+        print(f"rejected: {error.reason}; still {config.current.pool_size}")
 
         back = await config.store.rollback(first, who="ann", why="too many connections")
         await config.wait_for(lambda _: config.version == back)

@@ -1,19 +1,21 @@
-"""A job runner on several machines: the elected one does the jobs, and what it writes is fenced.
+"""A job runner with failover: the leader runs the jobs, and its writes are fenced.
 
-``runner`` is the program; ``main`` starts two of them and lets the first stand still in the middle
-of a job, as a machine does that swaps or is moved. ::
+``runner`` is the application. ``main`` starts two of them, and simulates a long pause of the first
+in the middle of a job. ::
 
     python -m examples.jobrunner --endpoints 127.0.0.1:2379
 
 It prints::
 
-    north does report-1
-    north does report-2
-    north stands still
-    south does report-2
-    south does report-3
-    north wakes up, and its report-2 is refused
-    3 reports, each written once
+    north runs report-1
+    north runs report-2
+    north pauses and loses its lease
+    south runs report-2
+    south runs report-3
+    north resumes; its result for report-2 is rejected
+    report-1 was written by north
+    report-2 was written by south
+    report-3 was written by south
 """
 
 from __future__ import annotations
@@ -28,15 +30,15 @@ from recipes.testing import expire_session
 JOBS = ("report-1", "report-2", "report-3")
 
 Work = Callable[[str, str, Leadership], Awaitable[None]]
-"""Does one job: who, which, and the leadership it is done under."""
+"""Runs one job, given the runner's name, the job and the leadership."""
 
 
 async def runner(kv: Client, name: str, work: Work) -> None:
-    """Do what is left to do, whenever this machine leads."""
+    """Become the leader, and run the remaining jobs."""
     async with Election(kv, "runner", ttl=10, on_lost="event").lead(name) as leadership:
         for job in JOBS:
             if await kv.get(f"results/{job}"):
-                continue  # an earlier leader did it
+                continue  # completed by an earlier leader
             await work(name, job, leadership)
             # Only the leader's result counts, and only the first.
             written = await kv.txn(
@@ -44,24 +46,22 @@ async def runner(kv: Client, name: str, work: Work) -> None:
                 then=[Put(f"results/{job}", name)],
             )
             if not written:
-                print(f"{name} wakes up, and its {job} is refused")
+                print(f"{name} resumes; its result for {job} is rejected")
                 return
 
 
 async def main(kv: Client) -> None:
-    """Start two runners, and stop the first in the middle of its second job."""
+    """Start two runners, and pause the first in the middle of its second job."""
     kv = kv.namespaced("examples/jobrunner/")
-    await kv.delete("results/", prefix=True)  # so that the example can be run again
-    awake = asyncio.Event()
+    await kv.delete("results/", prefix=True)  # reset after an earlier run
+    resumed = asyncio.Event()
 
     async def work(name: str, job: str, leadership: Leadership) -> None:
-        print(f"{name} does {job}")
+        print(f"{name} runs {job}")
         if (name, job) == ("north", "report-2"):
-            print("north stands still")
-            await expire_session(
-                leadership.session
-            )  # what the servers do when they hear nothing for 10 s
-            await awake.wait()
+            print("north pauses and loses its lease")
+            await expire_session(leadership.session)  # as after 10 s without a renewal
+            await resumed.wait()
 
     async with kv.watch("results/", prefix=True) as results, asyncio.TaskGroup() as runners:
         runners.create_task(runner(kv, "north", work))
@@ -70,10 +70,9 @@ async def main(kv: Client) -> None:
         runners.create_task(runner(kv, "south", work))
         while (await results.next()).key != "results/report-3":
             pass
-        awake.set()
-    written = await kv.range("results/", prefix=True)
-    once = all(item.version == 1 for item in written)
-    print(f"{len(written)} reports, {'each written once' if once else 'some written twice'}")
+        resumed.set()
+    for item in await kv.range("results/", prefix=True):
+        print(f"{item.key.removeprefix('results/')} was written by {item.text}")
 
 
 if __name__ == "__main__":

@@ -1,13 +1,13 @@
-"""A latch: a report is made as soon as all three tables are loaded.
+"""Countdown latch: a report starts when all three tables are loaded.
 
     python -m examples.latch --endpoints 127.0.0.1:2379
 
 It prints::
 
-    users loaded, 2 to go
-    orders loaded, 1 to go
-    payments loaded, 0 to go
-    the report is made
+    users loaded, 2 remaining
+    orders loaded, 1 remaining
+    payments loaded, 0 remaining
+    report started
 """
 
 from __future__ import annotations
@@ -19,19 +19,16 @@ from recipes import Client, CountDownLatch
 
 
 async def main(kv: Client) -> None:
-    """Wait in one task, count down in others."""
+    """Wait in one task, and count down in another."""
     loaded = CountDownLatch(kv, "examples/latch", 3)
     await loaded.reset()  # it may be open from an earlier run
 
-    async def report() -> None:
-        await CountDownLatch(kv, "examples/latch", 3).wait(timeout=60)
-        print("the report is made")
-
-    reporting = asyncio.create_task(report())
+    ready = asyncio.create_task(CountDownLatch(kv, "examples/latch", 3).wait(timeout=60))
     for table in ("users", "orders", "payments"):
         left = await loaded.count_down()
-        print(f"{table} loaded, {left} to go")
-    await reporting
+        print(f"{table} loaded, {left} remaining")
+    await ready
+    print("report started")
 
 
 if __name__ == "__main__":

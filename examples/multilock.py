@@ -1,11 +1,11 @@
-"""Several locks at once: money moves between accounts, each of which others may lock as well.
+"""MultiLock: transfers lock two accounts each, in either order, without deadlock.
 
     python -m examples.multilock --endpoints 127.0.0.1:2379
 
 It prints::
 
-    40 transfers in opposite directions, and nobody waited for ever
-    ada 50, bob 50
+    40 concurrent transfers completed
+    balances: ada 50, bob 50
 """
 
 from __future__ import annotations
@@ -17,36 +17,36 @@ from recipes import Client, MultiLock, Put
 
 
 async def balance(kv: Client, name: str) -> int:
-    """Return what somebody has."""
+    """Return an account's balance."""
     item = await kv.get(f"examples/balances/{name}")
     return 0 if item is None else int(item.text)
 
 
 async def transfer(kv: Client, source: str, target: str) -> None:
-    """Move one coin; both accounts are locked, in whichever order they are named."""
+    """Move one coin while both accounts are locked."""
     async with MultiLock(
         kv, [f"examples/accounts/{source}", f"examples/accounts/{target}"]
     ) as held:
-        have, has = await balance(kv, source), await balance(kv, target)
+        debited, credited = await balance(kv, source), await balance(kv, target)
         await kv.txn(
             when=held.guards(),
             then=[
-                Put(f"examples/balances/{source}", str(have - 1)),
-                Put(f"examples/balances/{target}", str(has + 1)),
+                Put(f"examples/balances/{source}", str(debited - 1)),
+                Put(f"examples/balances/{target}", str(credited + 1)),
             ],
         )
 
 
 async def main(kv: Client) -> None:
-    """Transfer to and fro at the same time."""
+    """Transfer in both directions concurrently."""
     for name in ("ada", "bob"):
         await kv.put(f"examples/balances/{name}", "50")
     transfers = [
         transfer(kv, *names) for names in (("ada", "bob"), ("bob", "ada")) for _ in range(20)
     ]
     await asyncio.gather(*transfers)
-    print(f"{len(transfers)} transfers in opposite directions, and nobody waited for ever")
-    print(f"ada {await balance(kv, 'ada')}, bob {await balance(kv, 'bob')}")
+    print(f"{len(transfers)} concurrent transfers completed")
+    print(f"balances: ada {await balance(kv, 'ada')}, bob {await balance(kv, 'bob')}")
 
 
 if __name__ == "__main__":

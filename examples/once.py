@@ -1,13 +1,13 @@
-"""Once: three processes want the same migration, one does it, all have the result.
+"""Once: of three instances, one runs the migration, and all get its result.
 
     python -m examples.once --endpoints 127.0.0.1:2379
 
 It prints::
 
-    somebody migrates
-    3 tables
-    3 tables
-    3 tables
+    running the migration
+    web-1 starts with schema v3
+    web-2 starts with schema v3
+    web-3 starts with schema v3
 """
 
 from __future__ import annotations
@@ -19,19 +19,20 @@ from recipes import Client, Once
 
 
 async def start(kv: Client) -> str:
-    """Start a process that needs the migration to have happened."""
+    """Run the migration or wait for it, and return its result."""
     async with Once(kv, "examples-migration") as once:
         if once.mine:
-            print("somebody migrates")
-            once.set_result("3 tables")
+            print("running the migration")
+            once.set_result("schema v3")
     return once.result
 
 
 async def main(kv: Client) -> None:
-    """Start three at the same time."""
-    await Once(kv, "examples-migration").reset()  # so that the example can be run again
-    for result in await asyncio.gather(*(start(kv) for _ in range(3))):
-        print(result)
+    """Start three instances concurrently."""
+    await Once(kv, "examples-migration").reset()  # reset after an earlier run
+    results = await asyncio.gather(*(start(kv) for _ in range(3)))
+    for number, result in enumerate(results, 1):
+        print(f"web-{number} starts with {result}")
 
 
 if __name__ == "__main__":

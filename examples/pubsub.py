@@ -1,4 +1,4 @@
-"""Publish and subscribe: all see the same messages in the same order, also who comes late.
+"""Pub/sub: all subscribers receive the same messages in order, even if they start late.
 
     python -m examples.pubsub --endpoints 127.0.0.1:2379
 
@@ -6,9 +6,9 @@ It prints::
 
     live: paid 7
     live: sent 7
-    from the beginning: paid 7
-    from the beginning: sent 7
-    going on after "paid 7": sent 7
+    replayed: paid 7
+    replayed: sent 7
+    resumed: sent 7
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ async def main(kv: Client) -> None:
             if message.text == "sent 7":
                 break
 
-    remembered = 0  # an offset is all that a subscriber has to remember
+    offset = 0  # a subscriber needs only its last offset to resume
     async with orders.subscribe(replay=True) as late:
         async for message in late.messages():
-            print(f"from the beginning: {message.text}")
+            print(f"replayed: {message.text}")
             if message.text == "sent 7":
                 break
-            remembered = message.offset
+            offset = message.offset
 
-    async with orders.subscribe(after=remembered) as again:
-        async for message in again.messages():
-            print(f'going on after "paid 7": {message.text}')
+    async with orders.subscribe(after=offset) as resumed:
+        async for message in resumed.messages():
+            print(f"resumed: {message.text}")
             break
 
 

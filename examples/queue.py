@@ -1,14 +1,14 @@
-"""A queue: urgent things first, failures tried again, and what never works put aside.
+"""Job queue: priorities, retries and dead letters.
 
     python -m examples.queue --endpoints 127.0.0.1:2379
 
 It prints::
 
-    to ada: sent
-    to bob: sent
-    to nobody: failed at try 1
-    to nobody: failed at try 2
-    given up: to nobody, because of LookupError: no such person
+    mail to ada: sent
+    mail to bob: sent
+    mail to eve: attempt 1 failed
+    mail to eve: attempt 2 failed
+    dead letter: mail to eve (LookupError: unknown recipient)
 """
 
 from __future__ import annotations
@@ -18,24 +18,24 @@ from recipes import Client, Queue
 
 
 async def main(kv: Client) -> None:
-    """Put three letters, handle them until the queue is empty, look at what was given up."""
+    """Enqueue three jobs, process them, and list the dead letters."""
     queue = Queue(kv, "examples-mail", max_tries=2, retry_delay=0)
-    await queue.put("to nobody", priority=200)
-    await queue.put("to bob")
-    await queue.put("to ada", priority=10)
+    await queue.put("mail to eve", priority=200)
+    await queue.put("mail to bob")
+    await queue.put("mail to ada", priority=10)
 
     async with queue.consumer() as jobs:
         while (job := await jobs.try_claim()) is not None:
             try:
-                async with job:  # done at the end of the body, tried again after an exception
-                    if job.text == "to nobody":
-                        raise LookupError("no such person")
+                async with job:  # acknowledged on success, retried after an exception
+                    if job.text == "mail to eve":
+                        raise LookupError("unknown recipient")
                     print(f"{job.text}: sent")
             except LookupError:
-                print(f"{job.text}: failed at try {job.tries}")
+                print(f"{job.text}: attempt {job.tries} failed")
 
     for letter in await queue.dead_letters():
-        print(f"given up: {letter.text}, because of {letter.error}")
+        print(f"dead letter: {letter.text} ({letter.error})")
         await queue.discard(letter)
 
 

@@ -1,10 +1,10 @@
-"""A rate limiter: a service allows 50 calls a second, and three processes share them.
+"""Rate limiter: three clients share a limit of 50 calls per second.
 
     python -m examples.ratelimiter --endpoints 127.0.0.1:2379
 
 It prints::
 
-    60 calls made, at most 50 a second
+    60 calls at 50 per second took over a second
 """
 
 from __future__ import annotations
@@ -15,25 +15,19 @@ import time
 from examples.running import run
 from recipes import Client, RateLimiter
 
-RATE = 50
-
 
 async def main(kv: Client) -> None:
-    """Call as fast as the limiter lets three processes."""
-    calls: list[float] = []
+    """Make 20 calls from each client, as fast as the limiter allows."""
 
-    async def process() -> None:
-        async with RateLimiter(kv, "examples-service", RATE, burst=1) as limiter:
+    async def client() -> None:
+        async with RateLimiter(kv, "examples-service", 50, burst=1) as limiter:
             for _ in range(20):
-                await limiter.acquire()
-                calls.append(time.monotonic())  # the call
+                await limiter.acquire()  # the rate-limited call goes after this
 
-    await asyncio.gather(*(process() for _ in range(3)))
-    allowed = RATE * (calls[-1] - calls[0]) + 1 + 3  # the burst, and one for each process
-    print(
-        f"{len(calls)} calls made, "
-        f"{'at most' if len(calls) <= allowed else 'more than'} {RATE} a second"
-    )
+    started = time.monotonic()
+    await asyncio.gather(*(client() for _ in range(3)))
+    seconds = time.monotonic() - started
+    print(f"60 calls at 50 per second took {'over' if seconds > 1 else 'under'} a second")
 
 
 if __name__ == "__main__":

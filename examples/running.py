@@ -1,4 +1,4 @@
-"""What the examples share: ``run(main)`` parses ``--endpoints`` and runs ``main(kv)``."""
+"""The examples' entry point: ``run(main)`` parses ``--endpoints`` and runs ``main(kv)``."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from recipes import Client, RecipeError
 
 
 def run(main: Callable[[Client], Awaitable[None]]) -> None:
-    """Run an example as a program; its module's docstring is its help."""
+    """Run an example as a program; its module docstring is the help text."""
     parser = argparse.ArgumentParser(
         description=inspect.getdoc(inspect.getmodule(main)),
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -20,7 +20,7 @@ def run(main: Callable[[Client], Awaitable[None]]) -> None:
     parser.add_argument(
         "--endpoints",
         default="127.0.0.1:2379",
-        help="the servers, h1:p,h2:p (default: %(default)s)",
+        help="comma-separated HOST:PORT list (default: %(default)s)",
     )
     arguments = parser.parse_args()
 

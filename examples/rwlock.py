@@ -1,12 +1,12 @@
-"""A read-write lock: reports are read together, and never while somebody rewrites the table.
+"""Read-write lock: readers share it, and a writer holds it exclusively.
 
     python -m examples.rwlock --endpoints 127.0.0.1:2379
 
 It prints::
 
-    two reports at the same time, both of version 1
-    a writer has to wait for them
-    the next report is of version 2
+    two readers hold the lock and see version 1
+    the writer must wait
+    after the write, a reader sees version 2
 """
 
 from __future__ import annotations
@@ -29,19 +29,15 @@ async def main(kv: Client) -> None:
     one, other = RWLock(kv, "examples/rwlock"), RWLock(kv, "examples/rwlock")
 
     async with one.read_lock(), other.read_lock():
-        first, second = await version(kv), await version(kv)
-        print(
-            "two reports at the same time, both of version "
-            f"{first if first == second else 'something else'}"
-        )
+        print(f"two readers hold the lock and see version {await version(kv)}")
         if await one.write_lock().try_acquire() is None:
-            print("a writer has to wait for them")
+            print("the writer must wait")
 
     async with one.write_lock() as held:
         await kv.txn(when=[held.guard()], then=[Put(KEY, "2")])
 
     async with other.read_lock():
-        print(f"the next report is of version {await version(kv)}")
+        print(f"after the write, a reader sees version {await version(kv)}")
 
 
 if __name__ == "__main__":

@@ -1,35 +1,30 @@
-"""A semaphore: five downloads, never more than two at a time, whichever machines they run on.
+"""Semaphore: at most two downloads at a time, across all machines.
 
     python -m examples.semaphore --endpoints 127.0.0.1:2379
 
 It prints::
 
-    5 downloads done, never more than 2 at a time
+    downloads 1 and 2 are running
+    download 3 must wait
+    download 2 finished, download 3 is running
 """
 
 from __future__ import annotations
-
-import asyncio
 
 from examples.running import run
 from recipes import Client, Semaphore
 
 
 async def main(kv: Client) -> None:
-    """Start everything at once; the semaphore lets two in."""
-    running = most = done = 0
-
-    async def download() -> None:
-        nonlocal running, most, done
-        async with Semaphore(kv, "examples/semaphore", 2, ttl=10):
-            running += 1
-            most = max(most, running)
-            await asyncio.sleep(0.05)  # the work
-            running -= 1
-            done += 1
-
-    await asyncio.gather(*(download() for _ in range(5)))
-    print(f"{done} downloads done, {'never' if most <= 2 else 'sometimes'} more than 2 at a time")
+    """Request three permits of a semaphore that has two."""
+    first, second, third = (Semaphore(kv, "examples/semaphore", 2, ttl=10) for _ in range(3))
+    async with first:
+        async with second:
+            print("downloads 1 and 2 are running")
+            if await third.try_acquire() is None:
+                print("download 3 must wait")
+        async with third:
+            print("download 2 finished, download 3 is running")
 
 
 if __name__ == "__main__":

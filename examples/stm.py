@@ -1,10 +1,10 @@
-"""A transaction as a function: it reads and writes as if alone, and runs again when it was not.
+"""Software transactional memory: a function runs atomically, and is retried on conflict.
 
     python -m examples.stm --endpoints 127.0.0.1:2379
 
 It prints::
 
-    10 purchases
+    10 of 15 purchases succeeded
     0 left, 10 sold
 """
 
@@ -17,7 +17,7 @@ from recipes import STM, Client, Transaction
 
 
 async def buy(tx: Transaction) -> bool:
-    """Take one from the stock, if there is any."""
+    """Sell one item, if any is in stock."""
     stock, sold = int(await tx.get("examples/stock") or 0), int(await tx.get("examples/sold") or 0)
     if stock == 0:
         return False
@@ -27,11 +27,11 @@ async def buy(tx: Transaction) -> bool:
 
 
 async def main(kv: Client) -> None:
-    """Let fifteen buyers at a stock of ten."""
+    """Run fifteen concurrent purchases against a stock of ten."""
     await kv.put("examples/stock", "10")
     await kv.put("examples/sold", "0")
     bought = await asyncio.gather(*(STM(kv).run(buy, timeout=60) for _ in range(15)))
-    print(f"{sum(bought)} purchases")
+    print(f"{sum(bought)} of {len(bought)} purchases succeeded")
     left, sold = await kv.get("examples/stock"), await kv.get("examples/sold")
     assert left is not None
     assert sold is not None

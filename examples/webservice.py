@@ -1,16 +1,16 @@
-"""A web service (Tornado) that registers itself, and takes over its configuration while it runs.
+"""A Tornado service that registers itself and hot-reloads its settings.
 
-``service`` is the service; ``main`` plays the rest of the world: it starts two instances, calls
-them as another service would, and changes their configuration. ::
+``service`` is the application. ``main`` starts two instances, calls them as another service would,
+and changes their settings. ::
 
     python -m examples.webservice --endpoints 127.0.0.1:2379
 
 It prints::
 
-    two instances answer: hello, ada
-    after the change: good evening, ada
-    an invalid change is refused, and they go on: good evening, ada
-    one is stopped, the other answers: good evening, ada
+    two instances: hello, ada
+    after a change: good evening, ada
+    after an invalid change: good evening, ada
+    after one instance stops: good evening, ada
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ CONFIG = "config/greeter"
 
 
 class Settings(BaseModel):
-    """What the service can be told."""
+    """The service's settings."""
 
     greeting: str = Field(default="hello", min_length=1)
 
 
 class Greeting(RequestHandler):
-    """Greets whom the path names."""
+    """Greets the name in the path."""
 
     def initialize(self, config: HotConfig[Settings]) -> None:
-        """Take the configuration; each request reads what is in force then."""
+        """Store the configuration; each request reads its active version."""
         self._config = config
 
     def get(self, name: str) -> None:
@@ -50,21 +50,21 @@ class Greeting(RequestHandler):
 
 @asynccontextmanager
 async def service(kv: Client) -> AsyncIterator[HotConfig[Settings]]:
-    """Serve on a free port, registered for as long as it answers."""
+    """Serve on a free port, registered while the health check passes."""
     async with HotConfig(kv, CONFIG, model=Settings, default=Settings()) as config:
         server = HTTPServer(Application([(r"/greet/(\w+)", Greeting, {"config": config})]))
         sockets = bind_sockets(0, "127.0.0.1")
         server.add_sockets(sockets)
         address = f"127.0.0.1:{sockets[0].getsockname()[1]}"
 
-        async def answers() -> bool:
+        async def healthy() -> bool:
             return (await AsyncHTTPClient().fetch(f"http://{address}/greet/me")).code == 200
 
         try:
-            async with Registry(kv).register("greeter", address, ttl=10, check=answers, drain=0.2):
+            async with Registry(kv).register("greeter", address, ttl=10, check=healthy, drain=0.2):
                 yield config
         finally:
-            # By now nobody finds it any more; requests under way are answered.
+            # The instance has drained and deregistered by now.
             server.stop()
             await server.close_all_connections()
 
@@ -77,28 +77,28 @@ async def call(greeters: Discovery) -> str:
 
 
 async def main(kv: Client) -> None:
-    """Start two instances, and change what they do."""
+    """Start two instances, and change their settings."""
     kv = kv.namespaced("examples/webservice/")
-    await kv.delete(CONFIG)  # so that the example can be run again
+    await kv.delete(CONFIG)  # reset after an earlier run
     async with Registry(kv).discover("greeter") as greeters, service(kv) as first:
         async with AsyncExitStack() as stack:
             second = await stack.enter_async_context(service(kv))
             await greeters.wait_for(lambda view: len(view.available) == 2)
-            print(f"two instances answer: {' '.join({await call(greeters), await call(greeters)})}")
+            print(f"two instances: {' '.join({await call(greeters), await call(greeters)})}")
 
             store = ConfigStore(kv, CONFIG)
             await store.publish('{"greeting": "good evening"}', why="it is late")
             for config in (first, second):
                 await config.wait_for(lambda settings: settings.greeting == "good evening")
-            print(f"after the change: {' '.join({await call(greeters), await call(greeters)})}")
+            print(f"after a change: {' '.join({await call(greeters), await call(greeters)})}")
 
             await store.publish('{"greeting": ""}')
             for config in (first, second):
                 await config.wait_refused()
-            print(f"an invalid change is refused, and they go on: {await call(greeters)}")
+            print(f"after an invalid change: {await call(greeters)}")
 
         await greeters.wait_for(lambda view: len(view.available) == 1)
-        print(f"one is stopped, the other answers: {await call(greeters)}")
+        print(f"after one instance stops: {await call(greeters)}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Runs the tour, or one role of it when the tour starts this module as a process of its own."""
+"""Runs the demo, or one of its client processes if a role is given."""
 
 from __future__ import annotations
 
@@ -9,6 +9,6 @@ from examples.demo import roles, tour
 
 if __name__ == "__main__":
     if len(sys.argv) > 1:
-        asyncio.run(roles.play(*sys.argv[1:]))
+        asyncio.run(roles.run(*sys.argv[1:]))
     else:
         sys.exit(tour.main())

@@ -1,6 +1,6 @@
-"""What the processes of the tour run: ordinary code on the recipes, one function a role.
+"""The demo's client processes, one function per role.
 
-Each takes the node's address and the process's name, and says what it does on standard output.
+Each takes the cluster's endpoints and the process name, and logs to standard output.
 """
 
 from __future__ import annotations
@@ -26,76 +26,76 @@ TTL_SECONDS = 5
 
 
 class Settings(BaseModel):
-    """The configuration that one of the programs follows."""
+    """The settings that the ``app`` role hot-reloads."""
 
     pool_size: int = Field(gt=0, le=100)
     greeting: str = "hello"
 
 
-def say(text: str) -> None:
-    """Print a line at once: the tour listens."""
+def log(text: str) -> None:
+    """Print a line unbuffered, because the supervisor waits for it."""
     print(text, flush=True)
 
 
 async def service(endpoint: str, name: str) -> None:
-    """A service: registers itself under a lease and serves until it is killed."""
+    """Register as a service instance, until killed."""
     async with (
         Client(endpoint) as kv,
         Registry(kv).register(
             "payments", f"10.0.0.{name[-1]}:8443", instance_id=name, ttl=TTL_SECONDS
         ),
     ):
-        say("registered")
+        log("registered")
         await asyncio.Event().wait()
 
 
 async def worker(endpoint: str, name: str) -> None:
-    """A worker: takes the lock, and writes under the protection of its fencing token."""
+    """Acquire the lock, and make a guarded write."""
     async with Client(endpoint) as kv:
-        say("wants the lock")
+        log("requests the lock")
         async with Lock(kv, "jobs/nightly", ttl=TTL_SECONDS, owner=name) as held:
-            say(f"holds the lock, fencing token {held.fencing_token}")
+            log(f"holds the lock, fencing token {held.fencing_token}")
             result = await kv.txn(when=[held.guard()], then=[Put("results/nightly", f"by {name}")])
-            say(f"guarded write {'accepted' if result.succeeded else 'refused'}")
+            log(f"guarded write {'accepted' if result.succeeded else 'rejected'}")
             # The first holder hangs in its work until it is killed; the next one finishes.
             if name == "worker-1":
                 await asyncio.Event().wait()
-        say("released the lock")
+        log("released the lock")
 
 
 async def candidate(endpoint: str, name: str) -> None:
-    """A candidate: leads when it is its turn, until it is killed."""
+    """Campaign, then lead until killed."""
     async with Client(endpoint) as kv:
-        say("campaigns")
+        log("campaigns")
         async with Election(kv, "elections/scheduler", ttl=TTL_SECONDS).lead(name) as leadership:
-            say(f"leads, fencing token {leadership.fencing_token}")
+            log(f"leads, fencing token {leadership.fencing_token}")
             await asyncio.Event().wait()
 
 
 async def subscriber(endpoint: str, name: str) -> None:
-    """A subscriber: replays what was published before it came, then follows."""
+    """Replay the topic, then receive new messages."""
     async with Client(endpoint) as kv, Topic(kv, "orders").subscribe(replay=True) as messages:
-        say("subscribed")
+        log("subscribed")
         async for message in messages:
             if isinstance(message, Resync):
-                say(f"missed messages up to offset {message.trimmed}")
+                log(f"missed messages up to offset {message.trimmed}")
             else:
-                say(f"received {message.text}")
+                log(f"received {message.text}")
 
 
-async def follower(endpoint: str, name: str) -> None:
-    """A program that follows its configuration while it runs."""
+async def app(endpoint: str, name: str) -> None:
+    """Hot-reload the settings."""
     async with Client(endpoint) as kv, HotConfig(kv, "config/app", model=Settings) as config:
 
         @config.on_change("pool_size")
         def resize(old: int, new: int) -> None:
-            say(f"pool resized from {old} to {new}")
+            log(f"pool resized from {old} to {new}")
 
         @config.on_invalid
-        def refused(error: Exception) -> None:
-            say(f"refused an invalid configuration, still at pool_size={config.current.pool_size}")
+        def rejected(error: Exception) -> None:
+            log(f"rejected invalid settings, keeps pool_size={config.current.pool_size}")
 
-        say(f"runs with pool_size={config.current.pool_size}")
+        log(f"runs with pool_size={config.current.pool_size}")
         await asyncio.Event().wait()
 
 
@@ -104,12 +104,12 @@ ROLES: dict[str, Callable[[str, str], Awaitable[None]]] = {
     "worker": worker,
     "candidate": candidate,
     "subscriber": subscriber,
-    "follower": follower,
+    "app": app,
 }
 
 
-async def play(role: str, endpoint: str, name: str) -> None:
-    """Run one role; the tour ends the process."""
+async def run(role: str, endpoint: str, name: str) -> None:
+    """Run one role; the supervisor kills the process."""
     if role not in ROLES:
-        sys.exit(f"no role {role!r}; there are {', '.join(ROLES)}")
+        sys.exit(f"unknown role {role!r}; choose from {', '.join(ROLES)}")
     await ROLES[role](endpoint, name)

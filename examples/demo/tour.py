@@ -1,4 +1,4 @@
-"""The play: scenes on a cluster of three members; each ends with something that must be true."""
+"""The demo's scenarios on a three-member cluster. Each checks its outcome and returns a summary."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import sys
 import time
 
 from examples.demo.roles import Settings
-from examples.demo.stage import MissedCueError, Stage
+from examples.demo.supervisor import DemoError, Supervisor
 from kvserver.commands.console import ConsoleProcess
 from recipes import (
     Client,
@@ -27,7 +27,7 @@ from recipes import (
 )
 from recipes.testing import EmbeddedCluster
 
-FAMILY = (
+EXAMPLES = (
     "rwlock",
     "semaphore",
     "multilock",
@@ -37,129 +37,126 @@ FAMILY = (
     "stm",
     "consumergroup",
 )
-"""The examples that show the rest of the family: each prints a line or two."""
+"""The example programs that the last scenario runs."""
 
 
-async def discovery(stage: Stage, kv: Client) -> str:
-    """Services register; the one that dies disappears."""
-    stage.heading("1. Service discovery: three processes register under leases, one is killed")
+async def discovery(demo: Supervisor, kv: Client) -> str:
+    """Three instances register; the killed one is deregistered."""
+    demo.heading("1. Service discovery: three processes register under leases, one is killed")
     async with Registry(kv).discover("payments") as payments:
         names = ["service-1", "service-2", "service-3"]
-        await stage.start("service", *names)
+        await demo.start("service", *names)
         await payments.wait_for(lambda view: len(view.available) == 3, timeout=60)
-        stage.note(f"view: {', '.join(f'{one.id} at {one.address}' for one in payments.available)}")
-        stage.note(f"round robin picks: {', '.join(payments.pick().id for _ in range(4))}")
-        await stage.kill("service-2")
+        demo.note(f"view: {', '.join(f'{one.id} at {one.address}' for one in payments.available)}")
+        demo.note(f"round robin picks: {', '.join(payments.pick().id for _ in range(4))}")
+        await demo.kill("service-2")
         died = time.monotonic()
         await payments.wait_for(lambda view: len(view.available) == 2, timeout=60)
-        stage.note(
-            f"its lease ran out after {time.monotonic() - died:.1f} s: "
-            "only two are left in the view"
-        )
+        demo.note(f"its lease expired after {time.monotonic() - died:.1f} s: two instances remain")
         left = sorted(one.id for one in payments.available)
     if left != ["service-1", "service-3"]:
-        raise MissedCueError(f"the view holds {left}")
-    return "a dead instance leaves the view when its lease ends"
+        raise DemoError(f"the view holds {left}")
+    return "a crashed instance is deregistered when its lease expires"
 
 
-async def locking(stage: Stage, kv: Client) -> str:
+async def locking(demo: Supervisor, kv: Client) -> str:
     """Two workers contend; the holder dies; its token is fenced off."""
-    stage.heading("2. A lock with fencing: the holder is killed, the next one gets a larger token")
-    await stage.start("worker", "worker-1")
-    first = int((await stage.expect("worker-1", "holds the lock")).split()[-1])
-    await stage.expect("worker-1", "guarded write accepted")
+    demo.heading("2. Distributed lock: the holder is killed, the next gets a larger fencing token")
+    await demo.start("worker", "worker-1")
+    first = int((await demo.expect("worker-1", "holds the lock")).split()[-1])
+    await demo.expect("worker-1", "guarded write accepted")
     lock = Lock(kv, "jobs/nightly")
     async with asyncio.timeout(60), kv.watch("jobs/nightly/", prefix=True) as queue:
-        await stage.start("worker", "worker-2")
+        await demo.start("worker", "worker-2")
         async for _ in queue:
             if await lock.waiters():
                 break
     holder = await lock.holder()
     assert holder is not None
-    stage.note(
+    demo.note(
         f"holder: {holder.text}; waiting: {', '.join(one.text for one in await lock.waiters())}"
     )
-    await stage.kill("worker-1")
-    second = int((await stage.expect("worker-2", "holds the lock")).split()[-1])
-    await stage.expect("worker-2", "released the lock")
+    await demo.kill("worker-1")
+    second = int((await demo.expect("worker-2", "holds the lock")).split()[-1])
+    await demo.expect("worker-2", "released the lock")
     if second <= first:
-        raise MissedCueError(f"fencing tokens went from {first} to {second}")
-    stage.note(
-        f"tokens grew from {first} to {second}: "
-        "a store that checks them refuses the dead holder's late writes"
+        raise DemoError(f"fencing tokens went from {first} to {second}")
+    demo.note(
+        f"the token rose from {first} to {second}: "
+        "a store that checks it rejects the old holder's writes"
     )
-    return "a lock passes on when its holder dies, and tokens only grow"
+    return "a lock is released when its holder crashes, and fencing tokens increase"
 
 
-async def election(stage: Stage, kv: Client) -> str:
+async def election(demo: Supervisor, kv: Client) -> str:
     """Three candidates; the leader dies; another takes over."""
-    stage.heading("3. Leader election: three candidates, the leader is killed, another takes over")
+    demo.heading("3. Leader election: three candidates, the leader is killed, another takes over")
     names = ["candidate-1", "candidate-2", "candidate-3"]
-    await stage.start("candidate", *names)
-    leader, _ = await stage.expect_one_of(names, "leads")
-    await stage.kill(leader)
+    await demo.start("candidate", *names)
+    leader, _ = await demo.expect_one_of(names, "leads")
+    await demo.kill(leader)
     died = time.monotonic()
-    successor, _ = await stage.expect_one_of([name for name in names if name != leader], "leads")
-    stage.note(f"{successor} took over {time.monotonic() - died:.1f} s after the death of {leader}")
+    successor, _ = await demo.expect_one_of([name for name in names if name != leader], "leads")
+    demo.note(f"{successor} took over {time.monotonic() - died:.1f} s after {leader} was killed")
     now = await Election(kv, "elections/scheduler").leader()
     if now is None or now.text != successor:
-        raise MissedCueError(f"the election shows {now}, not {successor}")
-    return "a dead leader is replaced"
+        raise DemoError(f"the election shows {now}, not {successor}")
+    return "a standby replaces a crashed leader"
 
 
-async def pubsub(stage: Stage, kv: Client) -> str:
-    """A subscriber replays what it missed and follows."""
-    stage.heading("4. Publish and subscribe: a late subscriber replays, then follows")
+async def pubsub(demo: Supervisor, kv: Client) -> str:
+    """A subscriber replays the topic, then receives new messages."""
+    demo.heading("4. Pub/sub: a late subscriber replays the topic, then receives new messages")
     orders = Topic(kv, "orders")
     for number in range(1, 4):
         await orders.publish(f"order {number}")
-    stage.note("published order 1 to 3 before anybody listens")
-    await stage.start("subscriber", "subscriber")
-    await stage.expect("subscriber", "received order 3")
+    demo.note("published orders 1 to 3 before the subscriber started")
+    await demo.start("subscriber", "subscriber")
+    await demo.expect("subscriber", "received order 3")
     await orders.publish("order 4")
-    await stage.expect("subscriber", "received order 4")
-    return "a subscriber sees every message in order, also those from before it came"
+    await demo.expect("subscriber", "received order 4")
+    return "a subscriber receives every message in order, including earlier ones"
 
 
-async def configuration(stage: Stage, kv: Client) -> str:
-    """A change is taken over live; an invalid one is refused."""
-    stage.heading("5. Hot configuration: a change is taken over live, an invalid one is refused")
+async def configuration(demo: Supervisor, kv: Client) -> str:
+    """A valid change is applied; an invalid one is rejected."""
+    demo.heading("5. Hot reload: a valid change is applied, an invalid one is rejected")
     async with HotConfig(kv, "config/app", model=Settings, default=Settings(pool_size=4)) as config:
         await config.publish(Settings(pool_size=8))
-        await stage.start("follower", "follower")
-        await stage.expect("follower", "runs with pool_size=8")
+        await demo.start("app", "app")
+        await demo.expect("app", "runs with pool_size=8")
         await config.publish(Settings(pool_size=16))
-        await stage.expect("follower", "pool resized from 8 to 16")
-        stage.note("somebody writes pool_size=-1 past all checks")
+        await demo.expect("app", "pool resized from 8 to 16")
+        demo.note("writing pool_size=-1 directly, bypassing validation")
         await kv.put("config/app", '{"pool_size": -1}')
-        await stage.expect("follower", "refused an invalid configuration")
+        await demo.expect("app", "rejected invalid settings")
         try:
             await config.publish(Settings.model_construct(pool_size=-2))
         except ConfigInvalidError:
-            stage.note("publishing an invalid configuration is refused before it is written")
+            demo.note("publish() rejects invalid settings before storing them")
         else:
-            raise MissedCueError("an invalid configuration was published")
-    return "configuration changes live, and a bad one never takes effect"
+            raise DemoError("an invalid configuration was published")
+    return "settings reload without a restart, and invalid ones are never applied"
 
 
-async def fencing(stage: Stage, kv: Client) -> str:
+async def fencing(demo: Supervisor, kv: Client) -> str:
     """A write guarded by a token that is no longer valid."""
-    stage.heading("6. Why fencing matters: a write with a token that is no longer valid")
+    demo.heading("6. Fencing: a former lock holder tries to write")
     async with Lock(kv, "jobs/fenced", ttl=5) as held:
         stale = held.guard()
     result = await kv.txn(when=[stale], then=[Put("results/fenced", "too late")])
     if result.succeeded:
-        raise MissedCueError("a write guarded by a released lock was accepted")
-    stage.note("the write was refused, although its author still believed in the lock")
-    return "a guarded write of a former holder is refused"
+        raise DemoError("a write guarded by a released lock was accepted")
+    demo.note("the guard rejected the write")
+    return "a former holder's guarded write is rejected"
 
 
-async def failover(stage: Stage, kv: Client, cluster: EmbeddedCluster) -> str:
+async def failover(demo: Supervisor, kv: Client, cluster: EmbeddedCluster) -> str:
     """The cluster loses its leader while a lock is held."""
-    stage.heading("7. The cluster's leader is killed while a lock is held")
+    demo.heading("7. Failover: the cluster's leader is killed while a lock is held")
     async with Lock(kv, "jobs/failover", ttl=15) as held:
         leader = await asyncio.to_thread(cluster.leader)
-        stage.note(
+        demo.note(
             f"lock held with token {held.fencing_token}; {leader.name} leads the cluster: kill -9"
         )
         await asyncio.to_thread(leader.kill)
@@ -169,15 +166,15 @@ async def failover(stage: Stage, kv: Client, cluster: EmbeddedCluster) -> str:
                 result = await kv.txn(when=[held.guard()], then=[Put("results/failover", "done")])
                 break
             except OutcomeUnknownError:
-                stage.note(
-                    "the answer to a write was lost with the leader; "
-                    "writing the same again does no harm"
+                demo.note(
+                    "the response to a write was lost with the leader; "
+                    "the write is idempotent, so it is retried"
                 )
         if not result.succeeded:
-            raise MissedCueError("the lock was lost with the leader")
-        stage.note(
+            raise DemoError("the lock was lost with the leader")
+        demo.note(
             f"the next guarded write was accepted {time.monotonic() - died:.1f} s later, "
-            "the lock still held"
+            "with the lock still held"
         )
     await asyncio.to_thread(leader.start)
     written = await kv.put("results/failover", "compared")
@@ -187,25 +184,25 @@ async def failover(stage: Stage, kv: Client, cluster: EmbeddedCluster) -> str:
             await one.get("results/failover")  # linearizable, so the member has caught up
             hashes.add((await one.maintenance.hash_kv(revision=written.revision)).hash)
     if len(hashes) != 1:
-        raise MissedCueError(f"the members' hashes differ: {hashes}")
-    stage.note(f"{leader.name} is back and has caught up: all members have the same hash")
-    return "a lock outlives the leader of the cluster, and no member falls behind for good"
+        raise DemoError(f"the members' hashes differ: {hashes}")
+    demo.note(f"{leader.name} restarted and caught up: all members have the same hash")
+    return "a lock survives a cluster failover, and the restarted member catches up"
 
 
-async def family(stage: Stage, kv: Client) -> str:
-    """What else there is, from the example programs."""
-    stage.heading("8. The rest of the family (examples/*.py)")
-    for name in FAMILY:
+async def more_recipes(demo: Supervisor, kv: Client) -> str:
+    """Run some of the example programs."""
+    demo.heading("8. More recipes (examples/*.py)")
+    for name in EXAMPLES:
         printed = io.StringIO()
         with contextlib.redirect_stdout(printed):
             await importlib.import_module(f"examples.{name}").main(kv)
         for line in printed.getvalue().splitlines():
-            stage.note(f"{name:>13} | {line}")
-    return f"{len(FAMILY)} more recipes, each a short program"
+            demo.note(f"{name:>13} | {line}")
+    return f"{len(EXAMPLES)} more recipes, each a short program"
 
 
 async def run() -> int:
-    """Play all scenes on an embedded cluster.
+    """Run all scenarios on an embedded cluster.
 
     Returns:
         The process's exit code.
@@ -215,44 +212,44 @@ async def run() -> int:
         cluster = await stack.enter_async_context(EmbeddedCluster(3))
         endpoints = ",".join(cluster.endpoints)
         kv = await stack.enter_async_context(cluster.client())
-        stage = await stack.enter_async_context(Stage(endpoints))
+        demo = await stack.enter_async_context(Supervisor(endpoints))
         print(
-            f"Three members serve; try: etcdctl --endpoints {endpoints} endpoint status -w table",
+            f"Cluster started; try: etcdctl --endpoints {endpoints} endpoint status -w table",
             flush=True,
         )
-        proved: list[str] = []
+        summary: list[str] = []
         try:
-            for scene in (discovery, locking, election, pubsub, configuration, fencing):
-                proved.append(await scene(stage, kv))
-            proved.append(await failover(stage, kv, cluster))
-            proved.append(await family(stage, kv))
-        except (MissedCueError, RecipeError, TimeoutError) as error:
-            print(f"\nThe tour failed: {type(error).__name__}: {error}", file=sys.stderr)
+            for scenario in (discovery, locking, election, pubsub, configuration, fencing):
+                summary.append(await scenario(demo, kv))
+            summary.append(await failover(demo, kv, cluster))
+            summary.append(await more_recipes(demo, kv))
+        except (DemoError, RecipeError, TimeoutError) as error:
+            print(f"\nThe demo failed: {type(error).__name__}: {error}", file=sys.stderr)
             return 1
-        stage.heading(f"Done in {time.monotonic() - started:.0f} s. What you saw:")
-        for fact in proved:
-            stage.note(f"- {fact}")
+        demo.heading(f"Done in {time.monotonic() - started:.0f} s. Summary:")
+        for fact in summary:
+            demo.note(f"- {fact}")
         if sys.stdin.isatty() and sys.stdout.isatty():
-            await show_console(stage, cluster)
+            await show_console(demo, cluster)
     return 0
 
 
-async def show_console(stage: Stage, cluster: EmbeddedCluster) -> None:
-    """Leave the cluster and its programs running, to be looked at in a browser, until Ctrl-C."""
+async def show_console(demo: Supervisor, cluster: EmbeddedCluster) -> None:
+    """Serve the web console, and keep the cluster and its clients running until Ctrl-C."""
     console = ConsoleProcess(cluster.endpoints)
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGINT, stop.set)
     try:
         address = await console.start()
         if address is not None:
-            stage.heading(f"See it all in a browser: {address}  (Ctrl-C ends everything)")
+            demo.heading(f"Web console: {address}  (Ctrl-C to stop)")
             await stop.wait()
     finally:
         await console.stop()
 
 
 def main() -> int:
-    """Run the tour; answers the exit code."""
+    """Run the demo, and return the exit code."""
     try:
         return asyncio.run(run())
     except KeyboardInterrupt:

@@ -1,8 +1,8 @@
-"""A whole program: a pool of worker processes that count primes, and a manager that watches them.
+"""A pool of worker processes that count primes, and a manager that monitors them.
 
     python -m examples.worker_pool
 
-starts a node of its own, or takes ``--endpoints``. The manager gives out ranges of numbers, one of
-them to cy alone, shows who is how far, and adds up what comes back. Cy's process dies half-way; its
-range goes to the others, and is counted once.
+It starts an embedded server unless ``--endpoints`` is given. The manager submits ranges of numbers,
+shows their progress, and sums the results. One range is assigned to the worker cy, which crashes
+halfway; that range is reassigned, and counted once.
 """

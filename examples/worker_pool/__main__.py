@@ -17,7 +17,7 @@ RANGE = 50_000
 
 
 async def start_worker(endpoints: str, name: str) -> asyncio.subprocess.Process:
-    """Start a worker as a process of its own; cy will not live long."""
+    """Start a worker process; cy is set up to crash."""
     command = [
         sys.executable,
         "-m",
@@ -31,7 +31,7 @@ async def start_worker(endpoints: str, name: str) -> asyncio.subprocess.Process:
 
 
 async def show(view: WorkView) -> None:
-    """Print who is how far, whenever that changes."""
+    """Print the workers' progress whenever it changes."""
     shown: list[str] = []
 
     def state() -> list[str]:
@@ -39,34 +39,34 @@ async def show(view: WorkView) -> None:
             f"{each.worker} {each.done:4.0%} of {each.note}" for each in view.jobs if each.note
         )
 
-    def has_news(_: WorkView) -> bool:
+    def has_changed(_: WorkView) -> bool:
         return state() not in ([], shown)
 
     while True:
-        await view.wait_for(has_news)
+        await view.wait_for(has_changed)
         shown = state()
         print("  " + " | ".join(shown))
 
 
 async def manage(endpoints: str) -> None:
-    """Start workers, give them ranges, watch them, add up their results."""
+    """Start the workers, submit ranges, monitor them, and sum the results."""
     async with Client(endpoints) as kv, Work(kv, POOL).view() as view:
         pool = Work(kv, POOL)
         processes = [await start_worker(endpoints, name) for name in WORKERS]
         showing = None
         try:
             await view.wait_for(lambda view: set(WORKERS) <= view.workers.keys())
-            print(f"{', '.join(view.workers)} are there")
+            print("workers:", ", ".join(view.workers))
             showing = asyncio.create_task(show(view))
             ranges = [f"{first}-{first + RANGE}" for first in range(0, LIMIT, RANGE)]
             jobs = [await pool.submit(ranges[0], worker="cy")]
             jobs += [await pool.submit(each) for each in ranges[1:]]
 
-            # Its claim ends with its session; then what is in its inbox can go to the others.
+            # Cy's claim expires with its session; then its inbox can be reassigned.
             await view.wait_for(
                 lambda view: "cy" not in {*view.workers, *(each.worker for each in view.jobs)}
             )
-            print(f"cy died; {await pool.reassign('cy')} range goes to the others")
+            print(f"cy crashed; {await pool.reassign('cy')} range reassigned")
 
             results = [int(await pool.result(job)) for job in jobs]
             print(f"{sum(results)} primes below {LIMIT}")
@@ -84,9 +84,9 @@ async def manage(endpoints: str) -> None:
 def main() -> None:
     """Run the manager, or a worker."""
     parser = argparse.ArgumentParser(prog="python -m examples.worker_pool", description=__doc__)
-    parser.add_argument("--endpoints", help="the servers, h1:p,h2:p; a node of its own by default")
-    parser.add_argument("--worker", metavar="NAME", help="be a worker")
-    parser.add_argument("--dies", action="store_true", help="as a worker, die half-way")
+    parser.add_argument("--endpoints", help="HOST:PORT list (default: an embedded server)")
+    parser.add_argument("--worker", metavar="NAME", help="run as a worker")
+    parser.add_argument("--dies", action="store_true", help="as a worker, crash halfway")
     arguments = parser.parse_args()
     try:
         if arguments.worker:

@@ -1,4 +1,4 @@
-"""A worker: takes ranges, counts their primes, and says how far it is."""
+"""A worker: claims ranges, counts their primes, and reports its progress."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from recipes import Client, Work
 
 POOL = "examples-primes"
 STEPS = 4
-"""Reports a range."""
+"""Progress reports per range."""
 
 
 def count_primes(first: int, last: int) -> int:
@@ -24,12 +24,12 @@ def count_primes(first: int, last: int) -> int:
 
 
 async def work(endpoints: str, name: str, dies: bool) -> None:
-    """Work until told to stop.
+    """Process jobs until interrupted.
 
     Args:
         endpoints: The servers.
         name: The worker's name.
-        dies: Whether this process ends without a word half-way through a range.
+        dies: Whether this process crashes halfway through a range.
     """
     async with (
         Client(endpoints) as kv,

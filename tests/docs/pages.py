@@ -6,6 +6,7 @@ the code itself, not a directive, so that a git host shows it too.
 
 from __future__ import annotations
 
+import ast
 import hashlib
 import io
 import pkgutil
@@ -95,10 +96,26 @@ def _generate(match: re.Match[str]) -> str:
     return "\n\n".join([match[1].rstrip(), *filter(None, parts), "<!-- end -->"])
 
 
+def excerpt(reference: str) -> str:
+    """Return the code at ``FILE``, ``FILE::NAME`` or ``FILE::FIRST..LAST``; the names are top-level definitions."""
+    path, _, names = reference.partition("::")
+    source = (ROOT / path).read_text()
+    if not names:
+        return source
+    spans = {}
+    for node in ast.parse(source).body:
+        if isinstance(node, ast.Assign):
+            spans[ast.unparse(node.targets[0])] = node.lineno, node.end_lineno
+        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            spans[node.name] = (*node.decorator_list, node)[0].lineno, node.end_lineno
+    first, _, last = names.partition("..")
+    return "".join(source.splitlines(keepends=True)[spans[first][0] - 1 : spans[last or first][1]])
+
+
 def with_code(text: str) -> str:
     """Return a page's text with the present code of the files that it names, and the present reference."""
     text = CONSTANT.sub(lambda match: match[1] + tables.amount(match[2]) + match[3], text)
-    return GENERATED.sub(_generate, TAKEN.sub(lambda match: match[1] + (ROOT / match[2]).read_text() + match[4], text))
+    return GENERATED.sub(_generate, TAKEN.sub(lambda match: match[1] + excerpt(match[2]) + match[4], text))
 
 
 def digest(source: Path) -> str:
@@ -117,7 +134,7 @@ def draw_terminal(source: Path) -> str:
     from rich.console import Console
     from rich.text import Text
 
-    from examples.demo.stage import COLOURS
+    from examples.demo.supervisor import COLOURS
 
     text = Text(source.read_text().rstrip())
     text.highlight_regex(r"(?m)^(\$ .*|\d\. .*)$", "bold")
@@ -125,7 +142,7 @@ def draw_terminal(source: Path) -> str:
         text.highlight_regex(rf"(?m)^ +{role}(-\d+)?(?= \|)", f"color({colour - 30})")
     console = Console(record=True, width=max(map(len, text.plain.splitlines())) + 1, file=io.StringIO())
     console.print(text, end="\n\n")
-    drawn = console.export_svg(title="a tour of the recipes", unique_id=source.stem)
+    drawn = console.export_svg(title="kvserver demo", unique_id=source.stem)
     return re.sub(r"\s*@font-face \{.*?\}", "", drawn, flags=re.DOTALL)  # a page's pictures load nothing from elsewhere
 
 

@@ -22,6 +22,6 @@ def test_worker_pool(kv_node: EmbeddedNode) -> None:
     command = [sys.executable, "-m", "examples.worker_pool", "--endpoints", kv_node.endpoint]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=True)
     lines = done.stdout.splitlines()
-    assert lines[0] == "ada, bob, cy are there"
+    assert lines[0] == "workers: ada, bob, cy"
     assert lines[-1] == "33860 primes below 400000"
-    assert "cy died; 1 range goes to the others" in lines
+    assert "cy crashed; 1 range reassigned" in lines

@@ -1,4 +1,4 @@
-"""Starts the processes of the tour, shows what they say, and waits for what they should say."""
+"""Starts the demo's processes, prints their output, and waits for expected lines."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ import signal
 import sys
 from types import TracebackType
 
-COLOURS = {"service": 36, "worker": 33, "candidate": 35, "subscriber": 32, "follower": 34}
-CUE_SECONDS = 60.0
-"""How long the tour waits for any one thing to happen; everything takes a few seconds at most."""
+COLOURS = {"service": 36, "worker": 33, "candidate": 35, "subscriber": 32, "app": 34}
+TIMEOUT_SECONDS = 60.0
+"""The timeout for each expected line; they normally take a few seconds at most."""
 
 
-class MissedCueError(Exception):
-    """Something that should have happened did not; says what, and what happened instead."""
+class DemoError(Exception):
+    """A scenario did not have its expected outcome."""
 
 
-class Stage:
-    """The processes and the lines they have said.
+class Supervisor:
+    """The running processes and their output.
 
     Args:
-        endpoint: the node's address.
+        endpoint: The cluster's endpoints.
     """
 
     def __init__(self, endpoint: str) -> None:
@@ -30,7 +30,7 @@ class Stage:
         self._processes: dict[str, asyncio.subprocess.Process] = {}
         self._listeners: list[asyncio.Task[None]] = []
         self._lines: list[tuple[str, str]] = []
-        self._spoken = asyncio.Condition()
+        self._new_line = asyncio.Condition()
 
     async def start(self, role: str, *names: str) -> None:
         """Start a process of the role for each name."""
@@ -39,7 +39,7 @@ class Stage:
                 *(sys.executable, "-m", "examples.demo", role, self._endpoint, name),
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.STDOUT,
-                start_new_session=True,  # Ctrl-C is for the tour, which ends them
+                start_new_session=True,  # Ctrl-C goes to the demo, which kills them
             )
             self._processes[name] = process
             self._listeners.append(asyncio.create_task(self._listen(role, name, process)))
@@ -52,18 +52,18 @@ class Stage:
         await process.wait()
 
     async def expect(self, name: str, text: str) -> str:
-        """Wait until a process has said a line that begins with ``text``, and answer the line.
+        """Wait until a process has printed a line that begins with ``text``, and return it.
 
         Raises:
-            MissedCueError: it has not, in time.
+            DemoError: The wait timed out.
         """
         return (await self.expect_one_of([name], text))[1]
 
     async def expect_one_of(self, names: list[str], text: str) -> tuple[str, str]:
-        """Wait until one of several processes has said such a line; answers who, and the line.
+        """Wait until one of several processes prints such a line; return its name and the line.
 
         Raises:
-            MissedCueError: none has, in time.
+            DemoError: The wait timed out.
         """
 
         def found() -> tuple[str, str] | None:
@@ -73,23 +73,23 @@ class Stage:
             return None
 
         try:
-            async with asyncio.timeout(CUE_SECONDS), self._spoken:
-                await self._spoken.wait_for(lambda: found() is not None)
+            async with asyncio.timeout(TIMEOUT_SECONDS), self._new_line:
+                await self._new_line.wait_for(lambda: found() is not None)
         except TimeoutError:
-            said = [line for name, line in self._lines if name in names]
-            raise MissedCueError(
-                f'{" or ".join(names)} did not say "{text}...", but {said}'
+            printed = [line for name, line in self._lines if name in names]
+            raise DemoError(
+                f'{" or ".join(names)} did not print "{text}...", only {printed}'
             ) from None
-        cue = found()
-        assert cue is not None
-        return cue
+        match = found()
+        assert match is not None
+        return match
 
     def heading(self, text: str) -> None:
-        """Show the title of a scene."""
+        """Show the title of a scenario."""
         print(f"\n{self._paint(text, 1)}", flush=True)
 
     def note(self, text: str) -> None:
-        """Show what the tour itself does or sees."""
+        """Show what the demo itself does or observes."""
         print(f"  {text}", flush=True)
 
     def _paint(self, text: str, code: int) -> str:
@@ -100,11 +100,11 @@ class Stage:
         async for raw in process.stdout:
             line = raw.decode().rstrip()
             print(f"  {self._paint(f'{name:>12}', COLOURS[role])} | {line}", flush=True)
-            async with self._spoken:
+            async with self._new_line:
                 self._lines.append((name, line))
-                self._spoken.notify_all()
+                self._new_line.notify_all()
 
-    async def __aenter__(self) -> Stage:
+    async def __aenter__(self) -> Supervisor:
         return self
 
     async def __aexit__(
