@@ -12,6 +12,7 @@ subtrees:
               - file: tutorials/discover-services
               - file: tutorials/hot-configuration
               - file: tutorials/publish-subscribe
+              - file: tutorials/build-a-shop
       - file: examples
       - file: how-to/index
         subtrees:
@@ -38,6 +39,7 @@ subtrees:
               - file: how-to/run-cron-jobs-and-scripts
               - file: how-to/dns-service-discovery
               - file: how-to/use-with-other-languages
+      - file: etcd-client
       - file: kvctl
       - file: console
   - caption: Operations

@@ -124,7 +124,7 @@ async def test_the_page_works_as_printed(name: str, tmp_path: Path, monkeypatch:
 
 
 def test_the_readmes_program_prints_what_it_says_and_one_line_without_a_server(tmp_path: Path) -> None:
-    program = next(step for step in steps((ROOT / "README.md").read_text()) if step.kind == "python")
+    program = next(step for step in steps(own_text(ROOT / "README.md")) if step.kind == "python")
 
     def run(endpoint: str) -> str:
         code = program.code.replace("127.0.0.1:2379", endpoint)

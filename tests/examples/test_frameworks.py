@@ -69,6 +69,29 @@ def test_fastapi(kv_node: EmbeddedNode, tmp_path: Path) -> None:
         assert not kv.range("services/greeter/", prefix=True).first
 
 
+def test_the_quickstart_of_the_readme(kv_node: EmbeddedNode, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    """Only the port differs from the README, and the cron job runs every second."""
+    pytest.importorskip("fastapi")
+    pytest.importorskip("uvicorn")
+    port = free_port()
+    source = (EXAMPLES / "quickstart.py").read_text().replace("8000", str(port)).replace('"0 3 * * *"', "1")
+    (tmp_path / "quickstart.py").write_text(source)
+    env = environment(kv_node, tmp_path, PYTHONUNBUFFERED="1")
+    order = f"http://127.0.0.1:{port}/orders/1"
+    with (
+        Client(kv_node.endpoint) as kv,
+        Registry(kv).discover("shop") as shops,
+        program(tmp_path, "uvicorn", "quickstart:app", f"--port={port}", env=env) as server,
+    ):
+        shops.wait_for(lambda view: view.available, timeout=SECONDS)
+        assert call(order, "POST") == '{"order":1,"price":10}'
+        change = [sys.executable, "-m", "recipes.ctl", "config", "set", "config/shop", "price=12"]
+        subprocess.run(change, env=env, timeout=SECONDS, check=True)
+        until(lambda: call(order, "POST") == '{"order":1,"price":12}', "the price was not reloaded")
+        until(lambda: "sending the report" in capfd.readouterr().out, "the cron job did not run")
+        server.kill()  # SIGTERM would drain for five seconds
+
+
 def test_flask_under_gunicorn_stays_up_during_a_reload_and_drains_at_sigterm(
     kv_node: EmbeddedNode, tmp_path: Path
 ) -> None:

@@ -77,7 +77,7 @@ def test_every_module_can_be_imported() -> None:
 
 def test_the_program_of_the_readme(node: EmbeddedNode) -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    program, printed = re.search(r"```python\n(.*?)```\s+```text\n(.*?)\n```", readme, re.DOTALL).groups()
+    program, printed = re.search(r"```python\n([^`]*)```\s+```text\n(.*?)\n```", readme, re.DOTALL).groups()
     program, count = re.subn(r"Client\(.*?\)", f"Client({node.endpoint!r}, timeout=60)", program)
     assert count == 1
     assert run("-c", program) == (0, printed)
