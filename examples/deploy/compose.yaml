@@ -9,7 +9,7 @@
 #     docker compose -f examples/deploy/compose.yaml exec node1 kvserver cert client shop
 #     docker compose -f examples/deploy/compose.yaml cp node1:/data/shop .
 #
-# For machines that matter see docs/how-to/deploy-a-cluster.md.
+# For production, see docs/how-to/deploy-a-cluster.md.
 
 x-node: &node
   build: # no "image": builds that share a name can collide

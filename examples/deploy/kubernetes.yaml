@@ -3,7 +3,7 @@
 #     kvserver token create --new | kubectl create secret generic kvserver-token --from-file=join.token=/dev/stdin
 #     kubectl apply --filename examples/deploy/kubernetes.yaml
 
-# Where programs connect: the members that are ready.
+# The client Service, which routes to ready members.
 apiVersion: v1
 kind: Service
 metadata:
@@ -14,8 +14,8 @@ spec:
   ports:
     - {name: client, port: 2379}
 ---
-# Where members find each other: kvserver-0.kvserver-members and so on. A member is ready only once it has found a
-# majority, so the names must be there before.
+# The headless Service for peer discovery: kvserver-0.kvserver-members and so on. A member is ready only once it has a
+# quorum, so these names must resolve before that.
 apiVersion: v1
 kind: Service
 metadata:
@@ -29,7 +29,7 @@ spec:
     - {name: client, port: 2379}
     - {name: peer, port: 2380}
 ---
-# Whoever drains machines takes one member at a time.
+# Node drains evict one member at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -47,9 +47,9 @@ metadata:
 spec:
   replicas: 3
   serviceName: kvserver-members
-  # All start together: the first one alone would wait for a majority for ever.
+  # Start all pods together: the first alone would wait forever for a quorum.
   podManagementPolicy: Parallel
-  # A new image is taken over by one member after the other, each when the one before is ready.
+  # A rolling update replaces one member at a time, and waits until it is ready.
   updateStrategy:
     type: RollingUpdate
   selector:
@@ -92,7 +92,7 @@ spec:
             - {name: ETCDCTL_CERT, value: /data/member/cluster/admin.crt}
             - {name: ETCDCTL_KEY, value: /data/member/cluster/admin.key}
           args:
-            # The founders. It stays as it is with any number of pods.
+            # The initial members. Leave this unchanged when you scale.
             - --join=kvserver-0.kvserver-members,kvserver-1.kvserver-members,kvserver-2.kvserver-members
             - --token-file=/token/join.token
             - --name=$(POD)
@@ -104,8 +104,8 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          # Not ready: no requests. Not alive: restarted. Without a majority a restart helps nobody, and /livez does not ask
-          # for one. A member that starts answers nothing until it has found a majority, so it gets a day for that.
+          # /livez does not need a quorum, because a restart would not restore one. A starting member answers no probe
+          # until it has a quorum, so the startup probe allows a day.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 5
