@@ -99,7 +99,7 @@ def signature(name: str, function: object) -> str:
     renamed = {old: new for old, new in ALIASED_PARAMETERS.items() if {old, new} <= found.parameters.keys()}
     for each in found.parameters.values():
         plain = each.default is each.empty or "<" not in repr(each.default)
-        if each.name not in ("self", "cls", *renamed.values()):
+        if each.name not in ("self", "cls", *renamed.values()) and not each.name.startswith("_"):
             default = each.default if plain else _Verbatim("...")
             shown = renamed.get(each.name, each.name)
             parameters.append(each.replace(name=shown, annotation=written(each.annotation), default=default))

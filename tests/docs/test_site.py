@@ -60,7 +60,7 @@ def browser() -> Iterator[Browser]:
         ("idempotency", "how-to/idempotency.html"),
         ("fencing", "explanation/sessions-and-fencing.html"),
         ("Kubernetes", "how-to/run-on-kubernetes.html"),
-        ("python-etcd3", "index.html"),
+        ("python-etcd3", "etcd-client.html"),
         ("Lock.acquire", "reference/locks.html#lock-acquire"),
         ("HotConfig", "reference/config.html#hotconfig"),
         ("put_many", "reference/jobs.html#queue-put-many"),
@@ -85,6 +85,7 @@ def test_the_right_page_is_among_the_first_three_hits(browser: Browser, site: st
         ("reference/recipes.html#semaphore", "reference/locks.html#semaphore"),
         ("reference/recipes.html#recipes.queue.Queue.put_many", "reference/jobs.html#queue-put-many"),
         ("reference/recipes.html#recipes.queue.QueueStats", "reference/jobs.html#queuestats"),
+        ("reference/recipes.html#recipes.group.Member", "reference/primitives.html#member"),
         ("reference/client.html#recipes.client.client.Client.get", "reference/client.html#client-get"),
     ],
 )
