@@ -44,6 +44,7 @@ from recipes.discovery.shared_registration import SharedRegistration
 from recipes.jobs.cron.cron import Cron
 from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.queue import Queue
+from recipes.jobs.queue.worker_loop import PREFETCH_MAX
 from recipes.locks.election import Election
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
@@ -310,6 +311,7 @@ class BaseService(Generic[Enqueued]):
         max_tries: int = 5,
         retry_delay: float | timedelta = 5.0,
         concurrency: int = 1,
+        prefetch: int = 0,
         timeout: float | timedelta | None = None,
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
         max_items: int | None = None,
@@ -325,6 +327,7 @@ class BaseService(Generic[Enqueued]):
         max_tries: int = 5,
         retry_delay: float | timedelta = 5.0,
         concurrency: int = 1,
+        prefetch: int = 0,
         timeout: float | timedelta | None = None,
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
         max_items: int | None = None,
@@ -341,6 +344,7 @@ class BaseService(Generic[Enqueued]):
             max_tries: Attempts before a call is dead-lettered.
             retry_delay: Seconds before the first retry; each further delay is four times as long.
             concurrency: How many calls run concurrently in each process.
+            prefetch: How many more calls each process claims in advance; see ``Queue.run``.
             timeout: Seconds after which an attempt fails. Defaults to no limit.
             keep: How long dead letters are kept; None keeps them forever.
             max_items: ``enqueue`` raises ``QueueFullError`` above this many unfinished calls. Defaults to no limit.
@@ -357,6 +361,7 @@ class BaseService(Generic[Enqueued]):
             )
             queue = self._runtime.per_connection(create)
             whole_number("concurrency", concurrency)
+            whole_number("prefetch", prefetch, least=0, most=PREFETCH_MAX)
             Handler(function, timeout)  # validates the timeout now
             hook = self._dead_letter_hook(on_dead_letter)
 
@@ -365,7 +370,12 @@ class BaseService(Generic[Enqueued]):
                 return queue()
 
             def run() -> Awaitable[None]:
-                options: dict[str, Any] = {"ttl": self._ttl, "drain": self._drain, "timeout": timeout}
+                options: dict[str, Any] = {
+                    "ttl": self._ttl,
+                    "drain": self._drain,
+                    "timeout": timeout,
+                    "prefetch": prefetch,
+                }
                 return queue().run(task._handle, concurrency=concurrency, on_dead_letter=hook, **options)
 
             invoke = self._invoker(function, signature)

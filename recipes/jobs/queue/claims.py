@@ -1,16 +1,18 @@
-"""The txn that claims queue items, and recovery when its response is lost.
+"""Claims queue items, counts their attempts, and recovers when a response is lost.
 
 One txn acknowledges finished jobs and claims the next ones::
 
-    the acknowledgements, each guarded by its own claim
-    if nothing more urgent was enqueued since the scan:
-        for each job wanted:
-            if the first candidate exists and is unclaimed: claim it, read it, count its first attempt
-            else if the second one is: ...
+    the acknowledgements, guarded by their claims
     under contention: read which other candidates are still free
+    if nothing more urgent was enqueued since the scan: the claims (see claim_txn)
 
 For an item that is redelivered or has headers, a second txn counts the attempt before the job is delivered. A suspect
 (:mod:`recipes._core.crash_isolation`) may have to wait for its turn, and its attempt is counted only then.
+
+A prefetched item must not lose an attempt before it starts, and one that crashes its worker must not be retried
+forever. So the first time that an item is prefetched, its record is only marked (running, with no attempts); the job
+starts without a request, and the worker's next one counts the attempt. Any other prefetched item is counted by a txn
+just before it starts.
 
 A txn whose response was lost is not retried: a retry would claim other items, and the original may still arrive. The
 consumer writes ``voided/<lease>``, which fences all txns based on its earlier scans, and then reads back its claims.
@@ -22,7 +24,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Literal, Protocol, TypeVar
 
 from kvserver.errors import TooManyOperationsError
 from kvserver.proto.rpc_pb2 import Compare, ResponseOp, TxnRequest
@@ -43,8 +45,9 @@ from recipes.errors import (
     may_have_written,
 )
 from recipes.jobs.queue.candidates import Candidates
+from recipes.jobs.queue.claim_txn import FIRST_ATTEMPT, ClaimTxn, Won
 from recipes.jobs.queue.job import Claim, Job, QueueItem
-from recipes.jobs.queue.keys import CLAIMS, READY, TRIES, id_in, segment_end
+from recipes.jobs.queue.keys import READY, id_in, segment_end
 from recipes.jobs.queue.scan import QueueLike, QueueScanner, keys_of
 from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries
 
@@ -53,7 +56,7 @@ logger = logger_with_fields("recipes.queue.claims")
 T = TypeVar("T")
 
 JOBS_MAX = 32
-"""Maximum jobs claimed, and acknowledged, per txn. With nesting, this uses 80 of etcd's 128 operations."""
+"""Maximum jobs claimed, and acknowledged, per txn. With nesting, this uses about 100 of etcd's 128 operations."""
 
 CONTESTED_JOBS_MAX = 8
 """The limit under contention: a small txn loses less, and the first slots work while the others are filled."""
@@ -61,9 +64,8 @@ CONTESTED_JOBS_MAX = 8
 UNIQUE_BYTES = 6
 """Random bytes in a claim's value, by which an attempt recognises its own claims."""
 
-_FIRST_TRY = Tries(1, running=True)
-_FIRST_TRY_RECORD = _FIRST_TRY.encode().encode()
-_BLANK_RECORD = Tries().encode().encode()
+CHAINED_TXNS = 16
+"""After a flat txn fails, or an item has an attempt record, this many txns use the chained encoding."""
 
 
 @dataclass(slots=True)
@@ -74,8 +76,8 @@ class Claimed:
         place: The item's position in the queue.
         value: The payload.
         token: The create revision of the claim.
-        tries: The item's attempt record.
-        counted: Whether the record includes this attempt.
+        tries: The item's attempt record, including this attempt.
+        to_count: When the worker has to store that record, unless it is stored already.
         is_suspect: Whether the item's previous consumer died.
     """
 
@@ -83,7 +85,7 @@ class Claimed:
     value: bytes
     token: int
     tries: Tries
-    counted: bool
+    to_count: Literal["before start", "after start"] | None = None
     is_suspect: bool = False
 
     def job(self, kind: type[Job], queue: QueueLike, session: Session) -> Job:
@@ -96,12 +98,12 @@ class Claimed:
 
 
 class Piggyback(Protocol):
-    """Txns that are sent in the same request as a claim, with callbacks for their outcome."""
+    """Operations that are sent in the same request as a claim, with callbacks for their outcome."""
 
-    txns: list[Txn]
+    request: TxnRequest
 
-    def completed(self, succeeded: Sequence[bool]) -> None:
-        """Handle the response: ``succeeded`` has one entry per txn."""
+    def completed(self, responses: Sequence[ResponseOp]) -> None:
+        """Handle the responses to the operations."""
         ...
 
     def failed(self, error: ClientError) -> None:
@@ -127,6 +129,7 @@ class Claimer:
         self.isolates = False
         self._jobs_allowed = JOBS_MAX
         self._store_is_full = False
+        self._chained_txns = 0
 
     @property
     def jobs_max(self) -> int:
@@ -140,7 +143,12 @@ class Claimer:
         self.candidates.learn(await self._scanner.scan(self.candidates.to_read(wanted)))
 
     async def claim(
-        self, session: Session, wanted: int, along: Piggyback | None = None, rather: Sequence[Claimer] = ()
+        self,
+        session: Session,
+        wanted: int,
+        along: Piggyback | None = None,
+        rather: Sequence[Claimer] = (),
+        slots: int = JOBS_MAX,
     ) -> list[Claimed] | None:
         """Make one attempt to claim candidates. Requires at least one candidate, and must not be cancelled.
 
@@ -149,9 +157,10 @@ class Claimer:
             wanted: The maximum number of items.
             along: Other txns to send in the same request.
             rather: Claimers of higher-priority queues that were empty at their last scan.
+            slots: How many of the jobs start immediately. The others are prefetched.
 
         Returns:
-            The items in order, with their attempts counted, or None if a more urgent item may have been enqueued.
+            The items in order, or None if a more urgent item may have been enqueued.
 
         Raises:
             SessionLostError: the session was lost.
@@ -163,21 +172,24 @@ class Claimer:
         if self._jobs_allowed == 1:
             del chains[0][1:]
         name = to_bytes(f"{self._owner} {secrets.token_hex(UNIQUE_BYTES)}")
-        carried = along.txns if along else []
+        is_flat = not (self._chained_txns or candidates.is_contended)
+        claims = ClaimTxn(self._store, chains, slots, name, session.lease_id, is_flat)
+        request = TxnRequest() if along is None else along.request
+        carried = len(request.success)
         near = candidates.near(wanted)
         checks = self._contention_reads(near, candidates.to_check(wanted)) if candidates.is_contended else []
-        request = Txn(then=[*carried, *checks]).message(self._client.namespace)
-        self._compose(request.success.add().request_txn, chains, name, session, rather)
+        request.success.extend([check.encode(self._client.namespace) for check in checks])
+        self._compose(request.success.add().request_txn, claims, session.lease_id, rather)
         candidates.sent()
         try:
             response = await self._client.rpc.kv.txn(request, timeout=self._timeout(session), read_only=False)
         except ClientError as error:
             candidates.invalidate()
             self._store_is_full = error.message == NO_SPACE_TEXT
-            if along:
+            if along is not None:
                 along.failed(error)
             if may_have_written(error):
-                if found := await self._recover(session, chains, name, error):
+                if found := await self._recover(session, claims, error):
                     return await self._count(session, found)
             elif (error.message == TooManyOperationsError.message or is_too_large(error)) and self._jobs_allowed > 1:
                 self._jobs_allowed //= 2
@@ -196,43 +208,37 @@ class Claimer:
             raise
         self._store_is_full = False
         *responses, last = response.responses[:]
-        if along:
-            along.completed([response.response_txn.succeeded for response in responses[: len(carried)]])
+        if along is not None:
+            along.completed(responses[:carried])
         if not last.response_txn.succeeded:
             candidates.invalidate()
             return None
         revision = response.header.revision
-        taken, gone = self._parse(near, checks[-1], responses[len(carried) :]) if checks else (set(), set())
-        claimed = self._won(chains, last.response_txn.responses[:], revision, gone)
-        candidates.record_txn(near, taken, gone, len(claimed), revision)
-        return await self._count(session, claimed)
+        taken, gone = self._parse(near, checks[-1], responses[carried:]) if checks else (set(), set())
+        won = claims.won(last.response_txn.responses[:], gone)
+        if (is_flat and not won) or any(one.record for one in won):
+            self._chained_txns = CHAINED_TXNS
+        elif self._chained_txns:
+            self._chained_txns -= 1
+        if won or not is_flat:  # a failed flat txn does not show which item is unavailable
+            candidates.record_txn(near, taken, gone, len(won), revision)
+        return await self._count(session, [(one, revision) for one in won])
 
     def _timeout(self, session: Session) -> float:
         return max(ATTEMPT_SECONDS_MIN, min(self._client._core.config.timeout_seconds, session.remaining))
 
-    # Request and response. Hot path: messages are built in place, because nested Txns are copied at each level.
+    # request and response
 
-    def _compose(
-        self,
-        txn: TxnRequest,
-        chains: list[list[ItemPosition]],
-        name: bytes,
-        session: Session,
-        rather: Sequence[Claimer],
-    ) -> None:
-        namespace, lease = self._client.namespace, session.lease_id
+    def _compose(self, txn: TxnRequest, claims: ClaimTxn, lease: int, rather: Sequence[Claimer]) -> None:
+        namespace = self._client.namespace
         voided = namespace + to_bytes(self._store.voided_key(lease))
         txn.compare.add(key=voided, target=Compare.MOD, result=Compare.LESS, mod_revision=self.candidates.revision + 1)
         if not self.candidates.untried:
-            self._unless_put_before(txn, f"{READY}{max(chain[-1].priority for chain in chains):03d}/".encode())
+            priority = max([chain[-1].priority for chain in claims.chains])
+            self._unless_put_before(txn, f"{READY}{priority:03d}/".encode())
         for other in rather:
             other._unless_put_before(txn, segment_end(READY).encode())
-        for chain in chains:
-            branch = txn.success
-            for place in chain:
-                link = branch.add().request_txn
-                self._compose_link(link, place, name, lease)
-                branch = link.failure
+        claims.compose(txn)
         if bookmark := self._scanner.to_share():
             txn.success.append(Put(self._store.bookmark_key, bookmark.encode(), lease=lease).encode(namespace))
 
@@ -245,41 +251,6 @@ class Claimer:
             result=Compare.LESS,
             create_revision=self.candidates.revision + 1,
         )
-
-    def _compose_link(self, link: TxnRequest, place: ItemPosition, name: bytes, lease: int) -> None:
-        key, item_id = self._client.namespace + to_bytes(place.key), to_bytes(place.id)
-        claim, tries = self._base + CLAIMS.encode() + item_id, self._base + TRIES.encode() + item_id
-        when, then = link.compare.add, link.success.add
-        when(key=claim, target=Compare.CREATE, create_revision=0)
-        when(key=key, target=Compare.CREATE, create_revision=place.create_revision)
-        then().request_range.key = key
-        then(request_put={"key": claim, "value": name, "lease": lease})
-        count = then().request_txn
-        # A value comparison is false for a missing key, so only a missing or blank record is overwritten. A missing one
-        # must be created here: a full store admits a new permanent key only beside a leased one.
-        count.compare.add(key=tries, target=Compare.VALUE, result=Compare.NOT_EQUAL, value=_BLANK_RECORD)
-        count.success.add().request_range.key = tries
-        count.failure.add(request_put={"key": tries, "value": _FIRST_TRY_RECORD})
-
-    def _won(
-        self, chains: list[list[ItemPosition]], responses: list[ResponseOp], token: int, tried: set[str]
-    ) -> list[Claimed]:
-        """Return the items that the chains claimed, and add the id of every attempted candidate to ``tried``."""
-        claimed = []
-        for chain, response in zip(chains, responses, strict=False):
-            inner = [response]
-            for place in chain:
-                tried.add(place.id)
-                link = inner[0].response_txn
-                inner = link.responses[:]
-                if link.succeeded:
-                    count, tries = inner[2].response_txn, _FIRST_TRY
-                    if count.succeeded:
-                        tries = Tries.decode(self._range(count.responses[0]).first)
-                    value = inner[0].response_range.kvs[0].value
-                    claimed.append(Claimed(place, value, token, tries, not count.succeeded))
-                    break
-        return claimed
 
     def _contention_reads(self, near: list[ItemPosition], to_check: int) -> list[Get]:
         """Return the reads that show which candidates other consumers have claimed and, optionally, finished."""
@@ -306,10 +277,8 @@ class Claimer:
 
     # after the txn
 
-    async def _recover(
-        self, session: Session, chains: list[list[ItemPosition]], name: bytes, error: ClientError
-    ) -> list[Claimed]:
-        """Return the items claimed by a txn that failed with ``error``, and fence it against claiming any later."""
+    async def _recover(self, session: Session, txn: ClaimTxn, error: ClientError) -> list[tuple[Won, int]]:
+        """Return the items that a failed txn claimed, with their tokens, and fence it against claiming any later."""
         store, client = self._store, self._client
         if isinstance(error, OutcomeUnknownError):
             await self._retry_call(session, partial(client.put, store.voided_key(session.lease_id), "", lease=session))
@@ -318,40 +287,47 @@ class Claimer:
             return self._retry_call(session, partial(client.get, key))
 
         claimed = []
-        for place in (place for chain in chains for place in chain):
+        for number, place in ((number, place) for number, chain in enumerate(txn.chains) for place in chain):
             claim = await read(store.claim_key(place.id))
-            if claim is not None and claim.value == name and (item := await read(place.key)) is not None:
-                token, tries = claim.create_revision, Tries.decode(await read(store.tries_key(place.id)))
-                claimed.append(Claimed(place, item.value, token, tries, tries.mod_revision == token))
+            if claim is not None and claim.value == txn.name and (item := await read(place.key)) is not None:
+                token, record = claim.create_revision, await read(store.tries_key(place.id))
+                earlier = None if record is None or record.mod_revision == token else record
+                claimed.append((Won(place, item.value, number >= txn.slots, earlier), token))
         return claimed
 
-    async def _count(self, session: Session, claimed: list[Claimed]) -> list[Claimed]:
-        """Count the attempts that the claim txn did not. Return the items that have not exceeded ``max_tries``."""
-        store = self._store
-        left, counts = [], []
-        for one in sorted(claimed, key=lambda one: one.place):
-            if not one.counted:
-                if one.tries.count >= store.max_tries:
+    async def _count(self, session: Session, won: list[tuple[Won, int]]) -> list[Claimed]:
+        """Write the records that the claim txn could not. Return the items that have attempts left, in order."""
+        left, writes = [], []
+        for (place, value, is_prefetched, record), token in sorted(won):
+            one = Claimed(place, value, token, FIRST_ATTEMPT, "after start" if is_prefetched else None)
+            if record is not None:
+                one.tries = stored = Tries.decode(record)
+                if stored.count >= self._store.max_tries:
                     await self._dead_letter(session, one)
                     continue
-                one.is_suspect = one.tries.running
-                one.tries, one.counted = replace(one.tries, count=one.tries.count + 1, running=True), True
-                if not (one.is_suspect and self.isolates):
-                    counts.append(self._counting(one))
+                one.is_suspect = stored.running and stored.count > 0
+                one.tries = replace(stored, count=stored.count + 1, running=True)
+                if is_prefetched and not (stored.count or stored.running):
+                    writes.append(self.counting(one, replace(stored, running=True)))
+                elif is_prefetched or (one.is_suspect and self.isolates):
+                    one.to_count = "before start"
+                else:
+                    writes.append(self.counting(one))
             left.append(one)
-        if counts:
-            await self._retry_call(session, partial(self._client.txn, then=counts))
+        if writes:
+            await self._retry_call(session, partial(self._client.txn, then=writes))
         return left
 
-    async def start(self, session: Session, suspect: Claimed) -> bool:
-        """Count the attempt of a suspect that is about to run. Return whether its claim still exists."""
-        txn = self._counting(suspect)
+    async def start(self, session: Session, claimed: Claimed) -> bool:
+        """Count the attempt of a job that is about to run. Return whether its claim still exists."""
+        txn = self.counting(claimed)
         return bool(await self._retry_call(session, partial(self._client.txn, txn.when, txn.then)))
 
-    def _counting(self, claimed: Claimed) -> Txn:
+    def counting(self, claimed: Claimed, tries: Tries | None = None) -> Txn:
+        """Return the txn that stores an item's attempt record while it is claimed."""
         store, item_id = self._store, claimed.place.id
         guard = fence(self._client, store.claim_key(item_id), claimed.token)
-        return Txn([guard], [Put(store.tries_key(item_id), claimed.tries.encode())])
+        return Txn([guard], [Put(store.tries_key(item_id), (tries or claimed.tries).encode())])
 
     async def _dead_letter(self, session: Session, claimed: Claimed) -> None:
         """Dead-letter an item that has no attempts left because its consumers died."""

@@ -30,7 +30,7 @@ from recipes.jobs.queue.claims import Claimed, Claimer
 from recipes.jobs.queue.idle_consumers import IdleConsumers
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.scan import FREE_ITEMS, QueueLike, QueueScan
-from recipes.jobs.queue.store import QueueWatcher
+from recipes.jobs.queue.watcher import QueueWatcher
 from recipes.locks.contender import Contender
 
 logger = logger_with_fields("recipes.queue.consumer")
@@ -202,12 +202,12 @@ class Consumer(Openable):
 
     async def _until_free(self, session: Session, to_read: int) -> QueueScan:
         """Watch the queue until an item is free. Only the first idle consumer calls this."""
-        watcher = QueueWatcher(self._client, self._store.base)
+        watcher = QueueWatcher(self._store)
         session.add_listener(watcher.session_changed)
         try:
             while True:
                 session.check()
-                watcher.changed.clear()
+                watcher.reset()
                 scan = await self._queue._scanner.scan(to_read)
                 if scan.free:
                     return scan
@@ -222,6 +222,8 @@ class Consumer(Openable):
                     pass  # an item is due, or it is time to rescan
                 if watcher.error is not None:
                     raise watcher.error
+                if (news := watcher.next_scan(scan)) is not None:
+                    return news
         finally:
             session.remove_listener(watcher.session_changed)
             watcher.close()

@@ -23,6 +23,8 @@ from datetime import datetime, timedelta
 from types import TracebackType
 from typing import Any, Self, TypeVar, overload
 
+from kvserver.proto.rpc_pb2 import Compare as CompareMessage
+from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
 from recipes._base.log_fields import logger_with_fields
@@ -176,9 +178,7 @@ class Job(Held):
         self._settled = ""
         self._is_suspect = False  # recipes._core.crash_isolation
         self._body: LossScope | None = None
-        self._batch_ack: Callable[[Job], bool] | None = (
-            None  # batches the acknowledgement: recipes.jobs.queue.worker_loop
-        )
+        self._batch_ack: Callable[[Job], bool] | None = None  # set by a worker loop
         self._doubt: OutcomeUnknownError | None = None
 
     @property
@@ -257,8 +257,9 @@ class Job(Held):
 
     async def _acknowledge(self, then: list[Operation]) -> int:
         outcome = self._outcome()
+        removal = Delete(self._place.key), Delete(self._store.tries_key(self.id))
         try:
-            return await self._store.kept.write(outcome, lambda kept: self._end([*self._removal(), *then, *kept]))
+            return await self._store.kept.write(outcome, lambda kept: self._end([*removal, *then, *kept]))
         except (OutcomeUnknownError, SessionLostError):
             raise
         except Exception as error:
@@ -272,17 +273,20 @@ class Job(Held):
                 logger.warning(_NOT_RETURNED, self._what, late, extra=self._attempt.fields)
             raise
 
-    def _removal(self) -> list[Operation]:
-        return [Delete(self._place.key), Delete(self._store.tries_key(self.id))]
-
     @property
     def _is_acknowledged(self) -> bool:
         return self._settled == _ACKNOWLEDGED
 
-    async def _ack_txn(self) -> Txn:
-        """Return the acknowledgement of a batched job, to be nested in another txn."""
-        outcome = await self._store.kept.attached(self._outcome())
-        return Txn([self.guard()], [Delete(self._contender.key), *self._removal(), *self._ending(), *outcome])
+    async def _compose_ack(self, txn: TxnRequest) -> None:
+        """Add this job's acknowledgement to a batch. Hot path: builds the messages in place."""
+        namespace, then = self._client.namespace, txn.success.add
+        claim = namespace + self._contender.key
+        txn.compare.add(key=claim, target=CompareMessage.CREATE, create_revision=self._contender.token)
+        then().request_delete_range.key = claim
+        then().request_delete_range.key = namespace + to_bytes(self._place.key)
+        then().request_delete_range.key = namespace + to_bytes(self._store.tries_key(self._place.id))
+        for operation in (*self._ending(), *await self._store.kept.attached(self._outcome())):
+            txn.success.append(operation.encode(namespace))
 
     async def _ack_alone(self, doubt: OutcomeUnknownError | None) -> None:
         """Acknowledge a batched job separately. ``doubt`` is the error of a txn that may already have done so."""

@@ -33,7 +33,7 @@ from recipes.jobs.queue.producer import Enqueue
 from recipes.jobs.queue.scan import QueueScanner
 from recipes.jobs.queue.search import Search
 from recipes.jobs.queue.store import QueueStore, Tries
-from recipes.jobs.queue.worker_loop import WorkerLoop
+from recipes.jobs.queue.worker_loop import PREFETCH_MAX, WorkerLoop
 
 __all__ = ["Queue", "QueueItem", "QueueStats"]
 
@@ -274,6 +274,7 @@ class Queue:
         handler: Callable[[Job], Awaitable[None] | None],
         *,
         concurrency: int = 1,
+        prefetch: int = 0,
         retry_delay: float | timedelta | None = None,
         ttl: int | timedelta = 10,
         owner: str | None = None,
@@ -290,6 +291,10 @@ class Queue:
         Args:
             handler: Processes one item. The item is acknowledged when the handler returns.
             concurrency: The maximum number of items processed concurrently.
+            prefetch: The number of items to claim in advance, so that short handlers do not wait for a request. Other
+                workers and :meth:`cancel` cannot take these items, and more urgent ones wait behind them. They are
+                released on shutdown, and lose no attempt if the worker dies before starting them. An attempt that
+                starts just before a crash may go uncounted, at most once per item.
             retry_delay: Overrides the queue's ``retry_delay``.
             ttl: Seconds until claimed items are redelivered if this process dies.
             owner: An informational name stored in claims. Defaults to the host name and process id.
@@ -311,13 +316,14 @@ class Queue:
         """
         checked = Handler(handler, timeout)
         whole_number("concurrency", concurrency)
+        whole_number("prefetch", prefetch, least=0, most=PREFETCH_MAX)
         drain_seconds = duration("drain", drain, zero=True)
         queue, hook = self, self._hook(on_dead_letter, timeout)
         if retry_delay is not None or hook is not None:
             retry_delay = self._store.retry_delay if retry_delay is None else retry_delay
             queue = Queue(self._client, self.name, max_tries=self.max_tries, retry_delay=retry_delay, keep=self._keep)
         jobs = queue.consumer(ttl=ttl, owner=owner)
-        loop = partial(WorkerLoop([jobs], checked, concurrency).run, drain_seconds)
+        loop = partial(WorkerLoop([jobs], checked, concurrency, prefetch=prefetch).run, drain_seconds)
         if hook is not None:
             queue._store.hook_call = hook.call
             loop = partial(hook.run_beside, loop, concurrency=concurrency, ttl=ttl, drain=drain_seconds)

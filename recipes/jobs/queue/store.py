@@ -1,4 +1,4 @@
-"""A queue's storage: its keys, the delivery order, and the watch for new items.
+"""A queue's storage: its keys and the delivery order.
 
 Keys, under ``queues/<name>/``:
 
@@ -21,26 +21,20 @@ items that are due and unclaimed. Delivery is by lowest priority number, then de
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from kvserver.proto import kv_pb2
 from recipes._base.log_fields import logger_with_fields
 from recipes._core.expiry import Expiry
 from recipes._core.metadata import now_ms
 from recipes.client.client import Client
-from recipes.client.key_ranges import to_bytes
-from recipes.client.lease_clock import SessionState
 from recipes.client.server_clock import servers_now
 from recipes.client.txn import Compare, CreateRevision, Put
 from recipes.client.types import KeyValue
-from recipes.client.watch import Subscription, WatchSink, WatchSpec
-from recipes.errors import ClientError, CompactedError
 from recipes.jobs.queue.keys import (
     BOOKMARK,
     CLAIMS,
@@ -51,12 +45,9 @@ from recipes.jobs.queue.keys import (
     TRIES,
     VOIDED,
     queue_base,
-    segment_end,
 )
 
 logger = logger_with_fields("recipes.queue.store")
-
-_READY, _DELAYED, _CLAIMS = (segment[:-1].encode() for segment in (READY, DELAYED, CLAIMS))
 
 ID_BYTES = 8
 """Random bytes in an item id."""
@@ -135,7 +126,8 @@ class Tries:
         count: The number of deliveries.
         error: The last error.
         mod_revision: The record's mod revision, or 0 if none is stored.
-        running: Whether the last attempt is unsettled. Without a claim, this means that its consumer died.
+        running: Whether the last attempt is unsettled. Without a claim, this means that its consumer died. With no
+            attempts, it marks an item that was prefetched (:mod:`recipes.jobs.queue.claims`).
         dead_at: When the item was dead-lettered, in Unix seconds on the consumer's clock, or 0 if unknown.
         metadata: The item's headers; see :mod:`recipes._core.metadata`. Earlier releases drop them when they claim it.
     """
@@ -265,63 +257,3 @@ class QueueStore:
     def is_free(self, place: ItemPosition) -> list[Compare]:
         """Return the conditions that an item still exists and is unclaimed."""
         return [CreateRevision(place.key) == place.create_revision, CreateRevision(self.claim_key(place.id)) == 0]
-
-
-class QueueWatcher(WatchSink):
-    """Watches a queue for events that require a scan: new items and released claims.
-
-    Events arrive in whole revisions. That distinguishes an acknowledgement, which deletes a claim together with its
-    item, from a release, which deletes only the claim.
-
-    Attributes:
-        changed: Set when a scan is needed.
-        error: The error, if the server rejected the watch.
-    """
-
-    def __init__(self, client: Client, base: str) -> None:
-        self._client = client
-        self._start = client.namespace + to_bytes(base + CLAIMS)
-        self._end = client.namespace + to_bytes(
-            segment_end(base + READY)
-        )  # "0" comes after "/": the parts up to ready/
-        self._cut = len(client.namespace) + len(base)
-        self._subscription: Subscription | None = None
-        self.changed = asyncio.Event()
-        self.error: ClientError | None = None
-
-    def follow(self, revision: int) -> None:
-        """Start watching at ``revision``, unless the watch is already running."""
-        if self._subscription is None or self._subscription.closed:
-            spec = WatchSpec(self._start, self._end, progress=True)
-            self._subscription = self._client._core.watches.add(spec, self, start_revision=revision)
-
-    def close(self) -> None:
-        """Stop watching."""
-        if self._subscription is not None:
-            self._subscription.close()
-
-    def session_changed(self, state: SessionState) -> None:
-        """Wake the consumer when its session is lost."""
-        if state is SessionState.LOST:
-            self.changed.set()
-
-    def on_resumed(self) -> None:
-        self.changed.set()  # the server may omit deletions that were compacted meanwhile (etcd #18089)
-
-    def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
-        unclaimed: set[bytes] = set()
-        deleted: set[bytes] = set()
-        for event in events:
-            kind, _, rest = event.kv.key[self._cut :].partition(b"/")
-            item_id = rest.rpartition(b"/")[2]
-            if event.type == kv_pb2.Event.DELETE:
-                (unclaimed if kind == _CLAIMS else deleted).add(item_id)
-            elif kind in (_READY, _DELAYED):
-                self.changed.set()
-        if unclaimed - deleted:
-            self.changed.set()
-
-    def on_failed(self, error: ClientError) -> None:
-        if not isinstance(error, CompactedError):
-            self.error = error
-        self.changed.set()

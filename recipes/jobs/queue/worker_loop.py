@@ -1,10 +1,10 @@
 """The worker loop behind ``Queue.run`` and ``Work.run``.
 
 One task sends all requests, one *round* at a time. A round acknowledges finished jobs and, in the same txn, claims
-items for every free slot. So a worker never holds more jobs than slots, and needs fewer requests per job under load.
+items for every free slot and for the prefetch buffer. So a worker never holds more jobs than both can take, and needs
+fewer requests per job under load.
 
-An acknowledgement that no round picks up soon, or whose round fails, is sent separately, like ``Job.ack``. A queue that
-is empty or heavily contended is skipped until the worker reaches the head of its wait list.
+A queue that is empty or heavily contended is skipped until the worker reaches the head of its wait list.
 
 A job whose previous worker died runs alone in the process (:mod:`recipes._core.crash_isolation`).
 """
@@ -12,8 +12,9 @@ A job whose previous worker died runs alone in the process (:mod:`recipes._core.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextvars import Context
+from functools import partial
 from typing import Any
 
 from kvserver.errors import Code
@@ -24,9 +25,9 @@ from recipes._core.handler_runner import drain_jobs, handle_one
 from recipes.client.cancellation import opening
 from recipes.client.idempotent_writes import shielded
 from recipes.client.lease_clock import now
-from recipes.client.session import Attempts, Session
-from recipes.client.txn import Txn
-from recipes.errors import ClientError, OutcomeUnknownError, SessionLostError, may_have_written
+from recipes.client.session import Session
+from recipes.errors import ClientError, OutcomeUnknownError, SessionLostError
+from recipes.jobs.queue.ack_batcher import AckBatcher
 from recipes.jobs.queue.claims import Claimed
 from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
 from recipes.jobs.queue.job import Job
@@ -34,8 +35,8 @@ from recipes.jobs.queue.scan import QueueScan
 
 logger = logger_with_fields("recipes.queue.slots")
 
-ACK_WAIT_SECONDS = 0.5
-"""How long an acknowledgement waits for a round before it is sent separately."""
+PREFETCH_MAX = 1000
+"""The largest ``prefetch``. Each prefetched item is released by its own request on shutdown."""
 
 QUICK_SECONDS = 0.02
 """Jobs shorter than this mostly cause contention. Workers that were crowded out return one per this interval."""
@@ -67,9 +68,7 @@ class WorkerLoop:
         handler: Processes one job.
         concurrency: The number of slots.
         prepare: Called before the handler. On failure it must release the job; the next round raises its error.
-
-    Attributes:
-        txns: The acknowledgements of the current round.
+        prefetch: The number of jobs to claim beyond the slots.
     """
 
     def __init__(
@@ -78,23 +77,24 @@ class WorkerLoop:
         handler: Callable[[Any], Awaitable[None]],
         concurrency: int,
         prepare: Callable[[Any], Awaitable[None]] | None = None,
+        prefetch: int = 0,
     ) -> None:
         self._client = consumers[0]._client
         self._sources = [_Source(consumer) for consumer in consumers]
         self._handler = handler
         self._prepare = prepare
         self._concurrency = concurrency
-        # A job that occupies a slot is in one of these three.
+        self._capacity = concurrency + prefetch
+        # A job that the worker holds is in one of these three.
+        self._prefetched: deque[tuple[Job, _Source, Claimed]] = deque()
         self._running: dict[asyncio.Task[None], Job] = {}
-        self._finished: list[Job] = []
-        self._carried: list[Job] = []
-        self.txns: list[Txn] = []
+        self._acks = AckBatcher(self._client, self._start)
         self._suspects: set[Job] = set()  # running jobs that are waiting to run in isolation
-        self._claiming = False
+        self._claiming = self._starting = False
         self._waiters: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
-        self._timer: asyncio.TimerHandle | None = None
-        self._finished_at = 0.0
+        self._round_ended = asyncio.Event()
+        self._is_stopping: Callable[[], bool] = lambda: False
         self._jobs_are_quick = False
         self._stopped = False
         self._error: Exception | None = None  # from another task, raised by the next round
@@ -105,15 +105,19 @@ class WorkerLoop:
         Raises:
             ClientError: a permanent error occurred.
         """
+        task = asyncio.current_task()
+        assert task is not None, "a coroutine runs in a task"
+        cancelling = task.cancelling()
+        self._is_stopping = lambda: self._stopped or task.cancelling() > cancelling
         with worker_loop(self._is_busy):
             try:
                 await opening(self._client, self._rounds())
             finally:
                 self._stopped = True
-                if self._timer is not None:
-                    self._timer.cancel()
-                self.failed(OutcomeUnknownError(Code.CANCELLED, "the worker was stopped before the response arrived"))
-                self._send_alone(self._finished)
+                self._acks.close(OutcomeUnknownError(Code.CANCELLED, "the worker stopped before the response arrived"))
+                while self._prefetched:
+                    job, _, _ = self._prefetched.popleft()
+                    self._start(job, release_jobs([job]))
                 await drain_jobs(self._running, drain)
 
     # rounds
@@ -123,6 +127,7 @@ class WorkerLoop:
         try:
             while True:
                 self._changed.clear()
+                self._start_prefetched()
                 self._claiming = True
                 may_claim = not is_isolating()
                 self._claiming = may_claim
@@ -130,10 +135,12 @@ class WorkerLoop:
                     busy = await self._round(may_claim)
                 except (SessionLostError, ClientError) as error:
                     self._claiming = False
-                    self._send_alone(self._carried)
+                    self._round_ended.set()
+                    self._acks.failed()
                     await backoff.wait_out(error)
                     continue
                 self._claiming = False
+                self._round_ended.set()
                 if busy:
                     backoff.reset()
                 else:
@@ -147,7 +154,7 @@ class WorkerLoop:
 
     def _is_busy(self) -> bool:
         """Return whether a crash of the process would cost a job of this loop an attempt."""
-        if self._claiming or self._finished or self._carried:
+        if self._claiming or self._starting or self._acks:
             return True
         return any(job not in self._suspects and not job.lost.is_set() for job in self._running.copy().values())
 
@@ -157,7 +164,7 @@ class WorkerLoop:
             error, self._error = self._error, None
             raise error
         for source in self._sources if may_claim else ():
-            if not source.awake or len(self._running) >= self._concurrency:
+            if not source.awake or self._room <= 0:
                 continue
             session = await source.consumer._live_session()
             if await self._has_candidates(source):
@@ -168,17 +175,17 @@ class WorkerLoop:
                     await shielded(release_jobs([*taken]))
                     raise
                 for job, claimed in taken.items():
-                    if claimed.is_suspect:
-                        self._start_alone(job, source, claimed)
+                    if claimed.to_count is None:
+                        self._launch(job, source, claimed)
                     else:
-                        self._start(job, self._handle(job))
+                        self._prefetched.append((job, source, claimed))
                 if source.claimer.candidates.crowded:
                     self._rest(source, session, QUICK_SECONDS if self._jobs_are_quick else 0)
                 return True
             self._rest(source, session)
-        if not self._finished:
+        if not (self._acks.finished or self._acks.counts):
             return False
-        await shielded(self._acknowledge())
+        await shielded(self._acks.send(self._sources[-1].claimer.jobs_max))
         return True
 
     async def _has_candidates(self, source: _Source) -> bool:
@@ -192,17 +199,23 @@ class WorkerLoop:
             await claimer.scan(wanted)
         return bool(claimer.candidates.free)
 
+    @property
+    def _room(self) -> int:
+        """The number of jobs that the worker can claim once the finished ones are acknowledged."""
+        return self._capacity - len(self._running) - len(self._prefetched)
+
     def _wanted(self, source: _Source) -> int:
-        return max(1, min(source.claimer.jobs_max, self._concurrency - len(self._running)))
+        return max(1, min(source.claimer.jobs_max, self._room))
 
     async def _claim(self, source: _Source, session: Session, taken: dict[Job, Claimed]) -> None:
         claimer, before = source.claimer, self._sources[: self._sources.index(source)]
-        await self._load(claimer.jobs_max)
-        wanted = min(claimer.jobs_max, self._concurrency - len(self._running) - len(self._finished))
+        await self._acks.load(claimer.jobs_max)
+        wanted = min(claimer.jobs_max, self._room - len(self._acks.finished))
         if wanted <= 0:  # separately sent acknowledgements occupy their slots until they complete
-            self._send_alone(self._carried)
+            self._acks.failed()
             return
-        claimed = await claimer.claim(session, wanted, self, [other.claimer for other in before])
+        slots = 0 if self._prefetched else self._concurrency - len(self._running)
+        claimed = await claimer.claim(session, wanted, self._acks, [other.claimer for other in before], slots)
         if claimed is None:
             for other in before:
                 other.awake = True
@@ -235,6 +248,8 @@ class WorkerLoop:
                 self._error = error
             source.awake, source.in_line = True, False
             self._changed.set()
+            self._round_ended.clear()
+            await self._round_ended.wait()  # leaving the list would delay the claim, and wake the next worker in vain
         finally:
             await line.abandon(end_session=False)
 
@@ -249,29 +264,56 @@ class WorkerLoop:
     def _ended(self, task: asyncio.Task[None]) -> None:
         job = self._running.pop(task, None)
         if job is not None:
+            self._acks.counts.pop(job, None)
+            self._start_prefetched()
             if not job._is_acknowledged:  # it may be free again, ahead of all cached candidates
                 for source in self._sources:
                     source.claimer.candidates.invalidate()
             self._changed.set()
 
-    def _start_alone(self, job: Job, source: _Source, claimed: Claimed) -> None:
-        suspect = Suspect(is_last=job.tries >= job._store.max_tries)
-        self._suspects.add(job)
-        job.lost.add_callback(suspect.close)
-        self._start(job, self._handle_alone(job, suspect, source, claimed)).add_done_callback(lambda _: suspect.close())
+    def _start_prefetched(self) -> None:
+        """Fill the free slots from the buffer."""
+        while self._prefetched and len(self._running) < self._concurrency and not self._is_stopping():
+            self._starting = True  # before the check: see crash_isolation
+            try:
+                if is_isolating():
+                    return
+                job, source, claimed = self._prefetched.popleft()
+                if not job.lost.is_set():
+                    self._launch(job, source, claimed)
+            finally:
+                self._starting = False
+
+    def _launch(self, job: Job, source: _Source, claimed: Claimed) -> None:
+        if claimed.to_count != "before start":
+            if claimed.to_count == "after start":
+                self._acks.counts[job] = partial(source.claimer.counting, claimed)
+            self._start(job, self._handle(job))
+        elif not claimed.is_suspect:
+            self._start(job, self._count_and_handle(job, source, claimed))
+        else:
+            suspect = Suspect(is_last=job.tries >= job._store.max_tries)
+            self._suspects.add(job)
+            job.lost.add_callback(suspect.close)
+            task = self._start(job, self._handle_alone(job, suspect, source, claimed))
+            task.add_done_callback(lambda _: suspect.close())
 
     async def _handle_alone(self, job: Job, suspect: Suspect, source: _Source, claimed: Claimed) -> None:
+        while not (self._stopped or job.lost.is_set() or suspect.try_start()):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
+        self._suspects.remove(job)
+        await (self._count_and_handle(job, source, claimed) if suspect.is_started else release_jobs([job]))
+
+    async def _count_and_handle(self, job: Job, source: _Source, claimed: Claimed) -> None:
         try:
-            while not (self._stopped or job.lost.is_set() or suspect.try_start()):  # noqa: ASYNC110
-                await asyncio.sleep(POLL_SECONDS)
-            self._suspects.remove(job)
-            if not suspect.is_started:
-                await release_jobs([job])
-            elif await source.claimer.start(job.session, claimed):
-                logger.info("%r runs alone: the worker of its previous attempt died", job, extra=job._attempt.fields)
-                await self._handle(job)
+            if not await source.claimer.start(job.session, claimed):
+                return
         except (SessionLostError, ClientError) as error:
             self._error = error
+            return
+        if claimed.is_suspect:
+            logger.info("%r runs alone: the worker of its previous attempt died", job, extra=job._attempt.fields)
+        await self._handle(job)
 
     async def _handle(self, job: Job) -> None:
         if self._prepare is not None:
@@ -294,64 +336,7 @@ class WorkerLoop:
         if self._stopped or task is None:
             return False
         del self._running[task]
-        if not self._finished:
-            self._finished_at = now()
-        self._finished.append(job)
+        self._acks.add(job)
+        self._start_prefetched()
         self._changed.set()
-        if self._timer is None:
-            self._send_overdue()
         return True
-
-    # acknowledgements
-
-    async def _load(self, most: int) -> None:
-        """Add up to ``most`` finished jobs to this round."""
-        self._carried, self._finished = self._finished[:most], self._finished[most:]
-        self._finished_at = now()
-        self.txns = [await job._ack_txn() for job in self._carried]
-
-    async def _acknowledge(self) -> None:
-        await self._load(self._sources[-1].claimer.jobs_max)
-        if not self._carried:
-            return
-        try:
-            result = await self._client.txn(then=self.txns, timeout=Attempts(self._carried[-1].session).timeout)
-        except ClientError as error:
-            self.failed(error)
-        else:
-            self.completed([bool(response) for response in result.responses])
-
-    def completed(self, succeeded: Sequence[bool]) -> None:
-        """Complete the jobs acknowledged in this round."""
-        for job, was_held in zip(self._carried, succeeded, strict=False):  # empty once run() has returned
-            job.lost.set()
-            if not was_held:
-                logger.warning("%s", job.lost_error(), extra=job._attempt.fields)
-        self._carried = []
-
-    def failed(self, error: ClientError) -> None:
-        """Fall back to acknowledging each job of this round separately."""
-        doubt = OutcomeUnknownError(error.code, error.message) if may_have_written(error) else None
-        self._send_alone(self._carried, doubt)
-
-    def _send_overdue(self) -> None:
-        self._timer = None
-        if (left := self._finished_at + ACK_WAIT_SECONDS - now()) <= 0:
-            self._send_alone(self._finished)
-        elif self._finished:
-            self._timer = asyncio.get_running_loop().call_later(left, self._send_overdue, context=Context())
-
-    def _send_alone(self, jobs: list[Job], doubt: OutcomeUnknownError | None = None) -> None:
-        """Acknowledge each job in its own task, and clear the list."""
-        for job in jobs:
-            self._start(job, _ack(job, doubt))
-        jobs.clear()
-
-
-async def _ack(job: Job, doubt: OutcomeUnknownError | None) -> None:
-    try:
-        await job._ack_alone(doubt)
-    except SessionLostError as error:
-        logger.warning("%s", error, extra=job._attempt.fields)
-    except ClientError:
-        logger.exception("%r failed", job, extra=job._attempt.fields)

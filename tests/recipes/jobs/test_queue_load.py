@@ -17,9 +17,9 @@ from kvserver.errors import Code
 from kvserver.proto.rpc_pb2 import RangeResponse, TxnResponse
 from recipes import Client, Delete, Job, OutcomeUnknownError, Put, Queue
 from recipes.client.channel import Channel
+from recipes.jobs.queue import ack_batcher
 from recipes.jobs.queue import candidates as queue_candidates
 from recipes.jobs.queue import scan as queue_head
-from recipes.jobs.queue import worker_loop as _slots
 from recipes.jobs.queue.store import ItemPosition
 from tests.recipes.conftest import Connect
 from tests.support.etcd import GenuineEtcd
@@ -33,7 +33,7 @@ SECONDS = 60
 def _time_stands_still(monkeypatch: pytest.MonkeyPatch) -> None:
     """What a worker remembers does not age, so that counts do not depend on the machine."""
     monkeypatch.setattr(queue_candidates, "now", lambda: 1.0)
-    monkeypatch.setattr(_slots, "ACK_WAIT_SECONDS", 3600)
+    monkeypatch.setattr(ack_batcher, "ACK_WAIT_SECONDS", 3600)
 
 
 @dataclass

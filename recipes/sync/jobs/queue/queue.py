@@ -191,6 +191,7 @@ class Queue(BlockingProxy):
         handler: Callable[[Job], None],
         *,
         concurrency: int = 1,
+        prefetch: int = 0,
         retry_delay: float | timedelta | None = None,
         ttl: int | timedelta = 10,
         owner: str | None = None,
@@ -207,6 +208,10 @@ class Queue(BlockingProxy):
         Args:
             handler: Processes one item. The item is acknowledged when the handler returns.
             concurrency: The maximum number of items processed concurrently.
+            prefetch: The number of items to claim in advance, so that short handlers do not wait for a request. Other
+                workers and :meth:`cancel` cannot take these items, and more urgent ones wait behind them. They are
+                released on shutdown, and lose no attempt if the worker dies before starting them. An attempt that
+                starts just before a crash may go uncounted, at most once per item.
             retry_delay: Overrides the queue's ``retry_delay``.
             ttl: Seconds until claimed items are redelivered if this process dies.
             owner: An informational name stored in claims. Defaults to the host name and process id.
@@ -230,6 +235,7 @@ class Queue(BlockingProxy):
             self._inner.run(
                 as_handler(handler),
                 concurrency=concurrency,
+                prefetch=prefetch,
                 retry_delay=retry_delay,
                 ttl=ttl,
                 owner=owner,

@@ -1,0 +1,137 @@
+"""Batches a worker's acknowledgements, so that they share a request with its next claim.
+
+An acknowledgement that no request picks up soon, or whose batch fails, is sent separately, like ``Job.ack``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from contextvars import Context
+from typing import Any
+
+from kvserver.proto.rpc_pb2 import ResponseOp, TxnRequest
+from recipes._base.log_fields import logger_with_fields
+from recipes.client.client import Client
+from recipes.client.lease_clock import now
+from recipes.client.session import Attempts
+from recipes.client.txn import Txn
+from recipes.errors import ClientError, OutcomeUnknownError, SessionLostError, may_have_written
+from recipes.jobs.queue.job import Job
+
+logger = logger_with_fields("recipes.queue.slots")
+
+ACK_WAIT_SECONDS = 0.5
+"""How long an acknowledgement waits for a request before it is sent separately."""
+
+GROUP_JOBS = 16
+"""Acknowledgements per nested txn, which applies all or none. Each has up to five operations."""
+
+
+class AckBatcher:
+    """The pending acknowledgements of one worker: a :class:`~recipes.jobs.queue.claims.Piggyback`.
+
+    Args:
+        client: The client.
+        start: Runs a job's separate acknowledgement as a task.
+
+    Attributes:
+        finished: The jobs that wait for a request.
+        counts: Txns that count the attempts of running jobs, which started without that. They are sent only once.
+        request: The batch that :meth:`load` has built.
+    """
+
+    def __init__(self, client: Client, start: Callable[[Job, Coroutine[Any, Any, None]], object]) -> None:
+        self._client = client
+        self._start = start
+        self.finished: list[Job] = []
+        self.counts: dict[Job, Callable[[], Txn]] = {}
+        self.request = TxnRequest()
+        self._loaded: list[Job] = []
+        self._timer: asyncio.TimerHandle | None = None
+        self._finished_at = 0.0
+
+    def __len__(self) -> int:
+        return len(self.finished) + len(self._loaded)
+
+    def add(self, job: Job) -> None:
+        """Acknowledge a job with the next request."""
+        if not self.finished:
+            self._finished_at = now()
+        self.finished.append(job)
+        self.counts.pop(job, None)
+        if self._timer is None:
+            self._send_overdue()
+
+    async def load(self, most: int) -> None:
+        """Build the next request from up to ``most`` acknowledgements and as many counts."""
+        self._loaded, self.finished = self.finished[:most], self.finished[most:]
+        self._finished_at = now()
+        self.request = request = TxnRequest()
+        for number, job in enumerate(self._loaded[:]):
+            if not number % GROUP_JOBS:
+                group = request.success.add().request_txn
+            await job._compose_ack(group)
+        for job in [*self.counts][:most]:
+            count = self.counts.pop(job)
+            if not job._settled:
+                request.success.append(count().encode(self._client.namespace))
+
+    async def send(self, most: int) -> None:
+        """Send a batch without a claim."""
+        jobs = self.finished or [*self.counts]
+        timeout = Attempts(jobs[0].session).timeout
+        await self.load(most)
+        if not self.request.success:
+            return
+        try:
+            response = await self._client.rpc.kv.txn(self.request, timeout=timeout)
+        except ClientError as error:
+            self.failed(error)
+        else:
+            self.completed(response.responses[:])
+
+    def completed(self, responses: Sequence[ResponseOp]) -> None:
+        """Complete the jobs of the batch. In a group with a lost job, each is acknowledged separately."""
+        loaded, self._loaded = self._loaded, []  # empty after close()
+        for first, response in zip(range(0, len(loaded), GROUP_JOBS), responses, strict=False):
+            group = loaded[first : first + GROUP_JOBS]
+            if response.response_txn.succeeded:
+                for job in group:
+                    job.lost.set()
+            else:
+                self._send_alone(group)
+
+    def failed(self, error: ClientError | None = None) -> None:
+        """Acknowledge each job of the batch separately. Without an ``error``, the batch was not sent."""
+        doubt = OutcomeUnknownError(error.code, error.message) if error and may_have_written(error) else None
+        self._send_alone(self._loaded, doubt)
+
+    def close(self, error: ClientError) -> None:
+        """Send all acknowledgements separately. ``error`` is the outcome of a batch that is in flight."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self.failed(error)
+        self._send_alone(self.finished)
+
+    def _send_overdue(self) -> None:
+        self._timer = None
+        if (left := self._finished_at + ACK_WAIT_SECONDS - now()) <= 0:
+            self._send_alone(self.finished)
+        elif self.finished:
+            self._timer = asyncio.get_running_loop().call_later(left, self._send_overdue, context=Context())
+
+    def _send_alone(self, jobs: list[Job], doubt: OutcomeUnknownError | None = None) -> None:
+        """Acknowledge each job in its own task, and clear the list."""
+        for job in jobs:
+            self._start(job, _ack(job, doubt))
+        jobs.clear()
+
+
+async def _ack(job: Job, doubt: OutcomeUnknownError | None) -> None:
+    try:
+        await job._ack_alone(doubt)
+    except SessionLostError as error:
+        logger.warning("%s", error, extra=job._attempt.fields)
+    except ClientError:
+        logger.exception("%r failed", job, extra=job._attempt.fields)
