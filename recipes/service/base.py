@@ -370,13 +370,15 @@ class BaseService(Generic[Enqueued]):
                 return queue()
 
             def run() -> Awaitable[None]:
-                options: dict[str, Any] = {
-                    "ttl": self._ttl,
-                    "drain": self._drain,
-                    "timeout": timeout,
-                    "prefetch": prefetch,
-                }
-                return queue().run(task._handle, concurrency=concurrency, on_dead_letter=hook, **options)
+                return queue().run(
+                    task._handle,
+                    concurrency=concurrency,
+                    prefetch=prefetch,
+                    ttl=self._ttl,
+                    drain=self._drain,
+                    timeout=timeout,
+                    on_dead_letter=hook,
+                )
 
             invoke = self._invoker(function, signature)
             task: Task[Any, Any, Enqueued] = Task(function, signature, running_queue, invoke, self._submit, task_name)

@@ -138,6 +138,9 @@ class Candidates:
         """Record that a txn is in flight."""
         self.untried, self._sent_at = False, now()
 
+    def record_conflict(self) -> None:
+        """Record that an all-or-nothing txn failed. The next txn shows which item was unavailable."""
+
     def record_txn(self, near: list[ItemPosition], claimed: set[str], gone: set[str], won: int, revision: int) -> None:
         """Update the candidates with the result of a txn.
 
@@ -163,3 +166,29 @@ class Candidates:
         self._round_trip = self._heard_at - self._sent_at
         if not left:
             self.invalidate()  # competing consumers may be far ahead
+
+
+class PrefetchCandidates(Candidates):
+    """The candidates of a worker that prefetches, and so claims rarely and in large batches.
+
+    Competing batches cannot avoid each other without departing far from the queue's order. So under contention each
+    batch takes the head of a new scan, and a worker that loses all of it is crowded out.
+    """
+
+    _is_fresh = False  # whether the last txn was the first since a scan
+
+    def sent(self) -> None:
+        self._is_fresh = self._heard_at > self._sent_at
+        super().sent()
+
+    def record_conflict(self) -> None:
+        self._evidence = CONTENTION_TXNS
+        self.invalidate()
+
+    def record_txn(self, near: list[ItemPosition], claimed: set[str], gone: set[str], won: int, revision: int) -> None:
+        self.free[: len(near)] = [place for place in near if place.id not in gone]
+        self._evidence = CONTENTION_TXNS if len(gone) > won else max(0, self._evidence - 1)
+        self.crowded = not won and self._more and self._is_fresh
+        if self._evidence or not self.free:
+            self._found = len(self.free)  # the next scan needs only one batch
+            self.invalidate()

@@ -220,7 +220,9 @@ class Claimer:
             self._chained_txns = CHAINED_TXNS
         elif self._chained_txns:
             self._chained_txns -= 1
-        if won or not is_flat:  # a failed flat txn does not show which item is unavailable
+        if is_flat and not won:
+            candidates.record_conflict()
+        else:
             candidates.record_txn(near, taken, gone, len(won), revision)
         return await self._count(session, [(one, revision) for one in won])
 

@@ -28,7 +28,8 @@ from recipes.client.lease_clock import now
 from recipes.client.session import Session
 from recipes.errors import ClientError, OutcomeUnknownError, SessionLostError
 from recipes.jobs.queue.ack_batcher import AckBatcher
-from recipes.jobs.queue.claims import Claimed
+from recipes.jobs.queue.candidates import PrefetchCandidates
+from recipes.jobs.queue.claims import JOBS_MAX, Claimed
 from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.scan import QueueScan
@@ -51,10 +52,12 @@ class _Source:
         news: The scan that this task made on reaching the head of the list.
     """
 
-    def __init__(self, consumer: Consumer) -> None:
+    def __init__(self, consumer: Consumer, prefetches: bool) -> None:
         self.consumer = consumer
         self.claimer = consumer._new_claimer()
         self.claimer.isolates = True
+        if prefetches:
+            self.claimer.candidates = PrefetchCandidates()
         self.awake = True
         self.in_line = False
         self.news: QueueScan | None = None
@@ -80,11 +83,12 @@ class WorkerLoop:
         prefetch: int = 0,
     ) -> None:
         self._client = consumers[0]._client
-        self._sources = [_Source(consumer) for consumer in consumers]
+        self._sources = [_Source(consumer, prefetch > 0) for consumer in consumers]
         self._handler = handler
         self._prepare = prepare
         self._concurrency = concurrency
         self._capacity = concurrency + prefetch
+        self._refill = min(JOBS_MAX, (prefetch + 1) // 2)  # the buffer is refilled in batches
         # A job that the worker holds is in one of these three.
         self._prefetched: deque[tuple[Job, _Source, Claimed]] = deque()
         self._running: dict[asyncio.Task[None], Job] = {}
@@ -164,7 +168,7 @@ class WorkerLoop:
             error, self._error = self._error, None
             raise error
         for source in self._sources if may_claim else ():
-            if not source.awake or self._room <= 0:
+            if not source.awake or self._room < (self._refill if self._prefetched else 1):
                 continue
             session = await source.consumer._live_session()
             if await self._has_candidates(source):
