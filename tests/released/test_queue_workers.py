@@ -27,6 +27,8 @@ pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
 WORKERS = 30
 SLOTS = 3
+PREFETCH = {"0": 4, "4": 4}
+"""By process: one that is killed and one that is not. The third process of this release does not prefetch."""
 PROCESSES = int(os.environ.get("QUEUE_WORKERS_PROCESSES", "6"))
 ITEMS = int(os.environ.get("QUEUE_WORKERS_ITEMS", "600"))
 SECONDS = 100
@@ -45,7 +47,9 @@ async def work(endpoint, name):
             else:
                 await kv.txn(when=[job.guard()], then=[Put("queues/mail/handled/" + job.id, str(job.fencing_token))])
 
-        await Queue(kv, "mail", max_tries=100, retry_delay=0).run(handle, concurrency={SLOTS}, ttl=2, owner=name)
+        options = dict(prefetch={PREFETCH}[name]) if name in {PREFETCH} else dict()
+        queue = Queue(kv, "mail", max_tries=100, retry_delay=0)
+        await queue.run(handle, concurrency={SLOTS}, ttl=2, owner=name, **options)
 
 async def main():
     await asyncio.gather(*(work(*sys.argv[1:]) for _ in range({WORKERS // PROCESSES})))
@@ -86,7 +90,8 @@ class Judge:
             self.claims[item] = event
             self._claimed[item] += 1
             self._handled.discard(item)
-            assert sum(claim.item.lease_id == event.item.lease_id for claim in self.claims.values()) <= SLOTS
+            held = sum(claim.item.lease_id == event.item.lease_id for claim in self.claims.values())
+            assert held <= SLOTS + PREFETCH.get(event.text.split()[0], 0)
         elif kind == "claims":
             del self.claims[item]
         elif kind == "handled":

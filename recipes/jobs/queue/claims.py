@@ -78,7 +78,7 @@ class Claimed:
         token: The create revision of the claim.
         tries: The item's attempt record, including this attempt.
         to_count: When the worker has to store that record, unless it is stored already.
-        is_suspect: Whether the item's previous consumer died.
+        was_running: Whether the item's previous consumer died, before or after starting it.
     """
 
     place: ItemPosition
@@ -86,14 +86,19 @@ class Claimed:
     token: int
     tries: Tries
     to_count: Literal["before start", "after start"] | None = None
-    is_suspect: bool = False
+    was_running: bool = False
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether a consumer died during the item's previous attempt."""
+        return self.was_running and self.tries.count > 1
 
     def job(self, kind: type[Job], queue: QueueLike, session: Session) -> Job:
         """Return the job for this item."""
         place, tries = self.place, self.tries
         claim = Claim(session.client, queue._store.claim_key(place.id), self.token)
         job = kind(queue, claim, session, place, QueueItem._of(place.id, self.value, place.priority, tries))
-        job._is_suspect = self.is_suspect
+        job._is_suspect, job._was_running = self.is_suspect, self.was_running
         return job
 
 
@@ -307,7 +312,7 @@ class Claimer:
                 if stored.count >= self._store.max_tries:
                     await self._dead_letter(session, one)
                     continue
-                one.is_suspect = stored.running and stored.count > 0
+                one.was_running = stored.running
                 one.tries = replace(stored, count=stored.count + 1, running=True)
                 if is_prefetched and not (stored.count or stored.running):
                     writes.append(self.counting(one, replace(stored, running=True)))

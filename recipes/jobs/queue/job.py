@@ -176,7 +176,7 @@ class Job(Held):
         self._attempt = Attempt({"queue": self._store.name, "job_id": item.id, "attempt": item.tries}, item)
         self._place = place
         self._settled = ""
-        self._is_suspect = False  # recipes._core.crash_isolation
+        self._is_suspect = self._was_running = False  # see recipes.jobs.queue.claims.Claimed
         self._body: LossScope | None = None
         self._batch_ack: Callable[[Job], bool] | None = None  # set by a worker loop
         self._doubt: OutcomeUnknownError | None = None
@@ -325,7 +325,7 @@ class Job(Held):
         Raises:
             SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
-        await self._settle(replace(self._record(self.item.error), count=self.tries - 1, running=self._is_suspect), 0)
+        await self._settle(replace(self._record(self.item.error), count=self.tries - 1, running=self._was_running), 0)
 
     @property
     def _has_tries_left(self) -> bool:

@@ -21,6 +21,7 @@ from recipes.jobs.queue import ack_batcher
 from recipes.jobs.queue import candidates as queue_candidates
 from recipes.jobs.queue import scan as queue_head
 from recipes.jobs.queue.store import ItemPosition
+from recipes.jobs.queue.watcher import QueueWatcher
 from tests.recipes.conftest import Connect
 from tests.support.etcd import GenuineEtcd
 
@@ -293,3 +294,23 @@ async def slow_to_end(job: Job) -> None:
     """Outlast a few rounds, so that claims pile up."""
     for _ in range(2):
         await job.session.client.get(job.key)
+
+
+async def test_an_idle_worker_claims_a_new_item_with_its_first_request(
+    kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    producer, original, follow = Queue(await connect(), "mail"), Channel.unary, QueueWatcher.follow
+    watching, requests = asyncio.Event(), []
+
+    async def record(self: Channel, path: bytes, message: bytes, *args: Any, **options: Any) -> bytes:
+        if self is kv._core.channel and watching.is_set():
+            requests.append(message)
+        return await original(self, path, message, *args, **options)
+
+    monkeypatch.setattr(Channel, "unary", record)
+    monkeypatch.setattr(QueueWatcher, "follow", lambda *args: (follow(*args), watching.set()))
+    async with working([Queue(kv, "mail")]) as following:
+        await watching.wait()
+        item_id = await producer.put("x")
+        await following(1)
+    assert f"claims/{item_id}".encode() in requests[0]

@@ -1,0 +1,217 @@
+"""``prefetch=``: a worker claims items in advance, and they lose nothing by it."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+
+import pytest
+
+from kvserver.errors import Code
+from recipes import Client, Job, OutcomeUnknownError, Queue, Work
+from recipes.client.channel import Channel
+from recipes.jobs.queue.store import Tries
+from recipes.testing import expire_session
+from tests.recipes.jobs.test_crash_isolation import crash
+from tests.recipes.jobs.test_queue_load import Meter, fill, meter, working
+from tests.support.waiting import eventually
+
+__all__ = ["meter"]
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 60
+HEADERS = pytest.mark.parametrize("headers", [None, {"trace": "1"}], ids=["plain", "headers"])
+
+
+async def claimed(queue: Queue, count: int) -> None:
+    async def is_reached() -> bool:
+        return (await queue.stats()).claimed == count
+
+    await eventually(is_reached)
+
+
+async def attempts(queue: Queue, count: int) -> list[tuple[str, int]]:
+    """Return the next items with the number of the attempt that a new consumer gets."""
+    async with queue.consumer() as jobs:
+        taken = [await jobs.claim(timeout=SECONDS) for _ in range(count)]
+        return [(job.text, job.tries) for job in taken]
+
+
+@pytest.mark.parametrize("kind", [Queue, Work])
+async def test_order_concurrency_and_the_number_of_claims(kv: Client, kind: type[Queue | Work]) -> None:
+    ids, recipe = await fill(Queue(kv, "mail"), 100), kind(kv, "mail")
+    started, running, most_running, most_claimed = [], set[str](), 0, 0
+
+    async def handle(job: Job) -> None:
+        nonlocal most_running, most_claimed
+        started.append((job.id, job.tries))
+        running.add(job.id)
+        most_running = max(most_running, len(running))
+        count = (await kv.range("queues/mail/claims/", prefix=True, revision=job.fencing_token)).count
+        most_claimed = max(most_claimed, count)
+        running.remove(job.id)
+        if len(started) == len(ids):
+            recipe.stop()
+
+    await asyncio.wait_for(recipe.run(handle, concurrency=2, prefetch=10), SECONDS)
+    assert sorted(started) == [(one, 1) for one in sorted(ids)]
+    assert kind is Work or started == [(one, 1) for one in ids]  # a pool announces each job before it starts
+    assert (most_running, most_claimed) == (2, 12)
+    assert not await kv.range("queues/", prefix=True)
+
+
+@HEADERS
+async def test_short_handlers_share_requests(kv: Client, meter: Meter, headers: dict[str, str] | None) -> None:
+    queue = Queue(kv, "mail")
+    for _ in range(4):
+        await queue.put_many(["x"] * 100, headers=headers)
+    meter.each(1)
+    async with working([queue], prefetch=64) as following:
+        assert [job.headers for job in await following(400)] == [headers or {}] * 400
+        assert meter.each(400)[0] < 0.5
+
+
+async def test_stop_releases_prefetched_items_while_a_handler_still_runs(kv: Client) -> None:
+    queue, started = Queue(kv, "mail"), []
+    await fill(queue, 4)
+
+    async def handle(job: Job) -> None:
+        started.append(job.text)
+        await claimed(queue, 4)
+        queue.stop()
+        await claimed(queue, 1)
+
+    await asyncio.wait_for(queue.run(handle, prefetch=8), SECONDS)
+    assert started == ["0"]
+    assert await attempts(queue, 3) == [("1", 1), ("2", 1), ("3", 1)]
+
+
+async def test_no_prefetched_item_starts_after_stop(kv: Client) -> None:
+    queue, started = Queue(kv, "mail"), []
+    await fill(queue, 4)
+
+    async def handle(job: Job) -> None:
+        started.append(job.text)
+        queue.stop()
+
+    await asyncio.wait_for(queue.run(handle, prefetch=8), SECONDS)
+    assert started == ["0"]
+
+
+@HEADERS
+async def test_a_dead_worker_costs_only_its_started_items_an_attempt(
+    kv: Client, headers: dict[str, str] | None
+) -> None:
+    queue = Queue(kv, "mail", max_tries=1)
+    ids = await queue.put_many(["done", "started", "waiting", "last"], headers=headers)
+
+    async def is_counted() -> bool:
+        return Tries.decode(await kv.get(queue._store.tries_key(ids[1]))).count == 1
+
+    async def handle(job: Job) -> None:
+        if job.text == "started":
+            await eventually(is_counted)
+            await kv.revoke_lease(job.session.lease_id)
+            queue.stop()
+            await job.lost.wait()
+
+    await asyncio.wait_for(queue.run(handle, prefetch=8, drain=0), SECONDS)
+    assert await attempts(queue, 2) == [("waiting", 1), ("last", 1)]
+    assert [letter.text for letter in await queue.dead_letters()] == ["started"]
+
+
+async def test_a_worker_that_lost_its_session_claims_its_prefetched_items_again(kv: Client) -> None:
+    queue = Queue(kv, "mail")
+    await fill(queue, 4)
+
+    async def handle(job: Job) -> None:
+        if (job.text, job.tries) == ("0", 1):
+            await expire_session(job.session)
+
+    async with working([queue], handle, prefetch=8) as following:
+        jobs = await following(5)
+    assert [(job.text, job.tries) for job in jobs] == [("0", 1), ("0", 2), ("1", 1), ("2", 1), ("3", 1)]
+
+
+async def test_prefetched_suspects_run_alone(kv: Client) -> None:
+    queue = Queue(kv, "mail")
+    await queue.put_many(["suspect"] * 3)
+    await crash(queue, 3)
+    await queue.put_many(["before"] * 3, priority=0)
+    await queue.put_many(["after"] * 3)
+    running, company = set[str](), []
+
+    async def handle(job: Job) -> None:
+        running.add(job.id)
+        await kv.get("a round trip")
+        company.append((job.text, job.tries, len(running)))
+        running.remove(job.id)
+
+    async with working([queue], handle, concurrency=2, prefetch=8) as following:
+        await following(9)
+    assert [seen for seen in company if seen[0] == "suspect"] == [("suspect", 2, 1)] * 3
+
+
+async def test_a_prefetching_claim_whose_response_is_lost(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue, original = Queue(kv, "mail", max_tries=1), Channel.unary
+    ids, lost = await fill(queue, 5), []
+
+    async def lose(self: Channel, path: bytes, message: bytes, *args: object, **options: object) -> bytes:
+        response = await original(self, path, message, *args, **options)
+        if not lost and ids[4].encode() in message:
+            lost.append(response)
+            raise OutcomeUnknownError(Code.UNAVAILABLE, "lost")
+        return response
+
+    monkeypatch.setattr(Channel, "unary", lose)
+    async with working([queue], prefetch=8) as following:
+        assert [(job.id, job.tries) for job in await following(5)] == [(one, 1) for one in ids]
+    assert lost
+    assert not await kv.range("", prefix=True)
+
+
+async def test_competing_workers_handle_each_item_once(kv: Client) -> None:
+    ids = await fill(Queue(kv, "mail"), 600)
+    async with working([Queue(kv, "mail") for _ in range(5)], prefetch=16) as following:
+        assert sorted((job.id, job.tries) for job in await following(600)) == [(one, 1) for one in sorted(ids)]
+    assert not await kv.range("", prefix=True)
+
+
+WORKER = """
+import os, sys
+from recipes.sync import Client, Queue
+
+def handle(job):
+    if job.text == "poison":
+        os._exit(1)
+    if job.text == "last":
+        queue.stop()
+
+with Client(sys.argv[1], namespace=sys.argv[2], timeout=60) as kv:
+    queue = Queue(kv, "mail", max_tries=2)
+    queue.run(handle, prefetch=8, ttl=60)
+"""
+
+
+@pytest.mark.processes
+async def test_a_prefetched_item_that_kills_its_worker_is_dead_lettered(
+    kv: Client, endpoint: str, namespace: str
+) -> None:
+    queue = Queue(kv, "mail")
+    await queue.put_many(["first", "poison", "next", "last"])
+    crashes = 0
+    while await (await asyncio.create_subprocess_exec(sys.executable, "-c", WORKER, endpoint, namespace)).wait():
+        crashes += 1
+        assert crashes <= 3, "two attempts, and at most one that was not counted"
+        for lease in await kv.leases():
+            await kv.revoke_lease(lease)
+    assert [(letter.text, letter.tries) for letter in await queue.dead_letters()] == [("poison", 2)]
+
+
+@pytest.mark.parametrize("prefetch", [-1, 1001, 0.5])
+@pytest.mark.parametrize("kind", [Queue, Work])
+async def test_invalid_prefetch(kv: Client, kind: Callable[[Client, str], Queue | Work], prefetch: int) -> None:
+    with pytest.raises((TypeError, ValueError), match="prefetch"):
+        await kind(kv, "mail").run(print, prefetch=prefetch)
