@@ -24,8 +24,8 @@ HEADER_BYTES_MAX = 4096
 ORDERING_KEY_BYTES_MAX = 256
 """A longer ordering key, URL-encoded, still orders its messages, but consumers do not see it."""
 
-STAMP_PATTERN = r"@([0-9a-f]{11})(?:@([^@?]*))?"
-_STAMP = re.compile(STAMP_PATTERN)
+TIME_PATTERN = r"@([0-9a-f]{11})"
+_STAMP = re.compile(rf"{TIME_PATTERN}(?:@([^@?]*))?")
 
 
 def now_ms() -> int:

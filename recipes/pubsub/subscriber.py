@@ -22,7 +22,7 @@ from recipes._base.callables import check_function, perform
 from recipes._base.lifecycle import Reader
 from recipes._base.log_fields import logger_with_fields
 from recipes._base.serialization import Model, parse_model
-from recipes._core.metadata import STAMP_PATTERN, headers_in, key_in, time_in
+from recipes._core.metadata import TIME_PATTERN, headers_in, key_in, time_in
 from recipes.client.client import Client
 from recipes.client.forking import Origin
 from recipes.client.retry import Retry
@@ -43,7 +43,7 @@ PAGE_MESSAGES_FIRST = 16
 PAGE_BYTES = 4 * 1024 * 1024
 """Target page size, estimated from the messages of the previous page."""
 
-_GENERATED_ID = re.compile(rf"[0-9a-f]{{24}}({STAMP_PATTERN})-\d\d")
+_GENERATED_ID = re.compile(rf"[0-9a-f]{{24}}({TIME_PATTERN})-\d\d")
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ class Message:
     @property
     def key(self) -> str | None:
         """The ordering key. None if unset, longer than 256 bytes URL-encoded, or :attr:`published_at` is None."""
-        return key_in(self._stamp)
+        return key_in(self._metadata)
 
     @property
     def text(self) -> str:
