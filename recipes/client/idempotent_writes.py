@@ -80,6 +80,7 @@ async def commit_once(
     id: str = "",
     variants: str = "",
     verify: Callable[[], Awaitable[int | None]] | None = None,
+    failed: ClientError | None = None,
 ) -> int | None:
     """Run a txn that creates ``marker`` at most once, retrying if the response is lost.
 
@@ -91,6 +92,7 @@ async def commit_once(
         verify: Required if ``marker`` may be deleted while ``when`` stays true. Called after each lost response, before
             the retry. Returns a revision if the txn was applied and None if it is safe to retry. Raises
             ``CompactedError`` if that can no longer be determined.
+        failed: The error of a first attempt that the caller sent itself.
 
     Returns:
         The revision at which the txn was applied, or None if the conditions failed and it never will be.
@@ -109,6 +111,9 @@ async def commit_once(
     absent = [CreateRevision(read.key, prefix=read.prefix) == 0 for read in markers]
     while True:
         try:
+            if failed is not None:
+                first, failed = failed, None
+                raise first
             if unverified and verify is not None and (revision := await verify()) is not None:
                 return revision
             unverified = False

@@ -7,6 +7,9 @@ An item's key is only short-lived proof of the put: a consumer may finish the it
   producers whose attempts are voided too simply retry;
 - the store's history then shows whether the item ever existed (:mod:`recipes.jobs.queue.key_history`). The producer
   retries only if it did not.
+
+Concurrent puts share their first attempt (:mod:`recipes.jobs.queue.group_commit`), except those with an id, a delay or
+a size limit.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from recipes.client.lease_clock import now
 from recipes.client.txn import CreateRevision, Get, ModRevision, Operation, Put, Txn
 from recipes.errors import ClientError, CompactedError, DeadlineExceededError, OutcomeUnknownError
 from recipes.jobs.queue.capacity import Capacity, Usage
+from recipes.jobs.queue.group_commit import commit_in_group
 from recipes.jobs.queue.key_history import key_existed
 from recipes.jobs.queue.keys import RECEIPTS
 from recipes.jobs.queue.store import Origin, QueueStore, Tries
@@ -57,8 +61,12 @@ class Enqueue:
         self._earlier = None if id is None else Origin.of(id)
         self._is_named = id is not None and self._earlier is None
         self._metadata = encode_metadata(headers, in_id=not self._is_named)
+        self._seconds = timeout
         self._deadline = now() + timeout
         self._result_key = result_key
+        self._name = ""  # the id of the call
+        self._ids: list[str] = []
+        self._puts: list[Operation] = []
         self._marker = ""  # the key that the put creates
         self._traces: list[str] = []  # other keys that prove the put, after the item has moved or finished
 
@@ -68,15 +76,28 @@ class Enqueue:
 
     async def run(self, values: Sequence[bytes], priority: int, delay: float) -> list[str]:
         """Put the items unless they were put before; return their ids."""
-        store, origin = self._store, self._earlier
-        if origin is None:
-            since, usage = await self._read(len(values))
-            origin = Origin(priority, since, await store.due_ms(delay) if delay else 0)
-        name, ids, puts = self._compose(origin, values)
+        store, since, usage, failed = self._store, 0, None, None
+
+        def compose(revision: int) -> list[Operation]:
+            nonlocal since
+            since = revision
+            return self._compose(Origin(priority, revision), values)
+
         if self._earlier is not None:
-            if await self._earlier_call_succeeded(name, origin.revision):
-                return ids
+            self._compose(self._earlier, values)
+            if await self._earlier_call_succeeded(self._name, self._earlier.revision):
+                return self._ids
             since, usage = await self._read(len(values))
+        elif self._is_named or delay or self._capacity is not None:
+            since, usage = await self._read(len(values))
+            self._compose(Origin(priority, since, await store.due_ms(delay) if delay else 0), values)
+        else:
+            size = sum(map(len, values)) + len(values) * len(self._metadata)
+            outcome = await commit_in_group(store, compose, len(values), size, self._seconds)
+            if outcome is True:
+                return self._ids
+            failed = outcome or None
+        name, ids, puts = self._name, self._ids, self._puts
         untraced = [] if self._id is None else [CreateRevision(key) == 0 for key in self._traces]
         while True:
             when, then, full = [ModRevision(store.fence_key) < since + 1, *untraced], puts, None
@@ -87,7 +108,14 @@ class Enqueue:
                     full = self._capacity.full(usage)
             verify = partial(self._verify, since)
             if not full and await commit_once(
-                self._client, self._marker, then, when=when, timeout=self._timeout, id=name, verify=verify
+                self._client,
+                self._marker,
+                then,
+                when=when,
+                timeout=self._timeout,
+                id=name,
+                verify=verify,
+                failed=failed,
             ):
                 return ids
             if self._id is not None and await self._find_trace():
@@ -97,13 +125,14 @@ class Enqueue:
             if now() >= self._deadline:
                 raise DeadlineExceededError(f"queue {store.name!r}: the put timed out; nothing was stored")
             since, usage = await self._read(None)
+            failed = None
 
     async def prepare(self, value: bytes, priority: int, delay: float) -> Handoff:
         """Return the put as an operation. It cannot fail the caller's txn, so ``max_items`` is checked now."""
         store = self._store
         since, usage = await self._read(None)  # operations write no counter, so a cached count would miss them
         origin = self._earlier or Origin(priority, since, await store.due_ms(delay) if delay else 0)
-        name, _, puts = self._compose(origin, [value])
+        puts, name = self._compose(origin, [value]), self._name
         unless = [] if self._id is None else [CreateRevision(key) for key in (self._marker, *self._traces)]
         receipt = f"{store.base}{RECEIPTS}{name}"
         capacity = self._capacity
@@ -111,8 +140,8 @@ class Enqueue:
             raise capacity.full(usage)
         return await prepare_handoff(self._client, name, receipt, puts, unless=unless, timeout=self._timeout)
 
-    def _compose(self, origin: Origin, values: Sequence[bytes]) -> tuple[str, list[str], list[Operation]]:
-        """Return the id of the call, the ids of its items, and the writes. Set the keys that prove them."""
+    def _compose(self, origin: Origin, values: Sequence[bytes]) -> list[Operation]:
+        """Return the writes. Set the id of the call, the ids of its items, and the keys that prove the put."""
         store = self._store
         name = origin.new_id() if self._id is None else self._id
         ids = [name] if len(values) == 1 else [f"{name}-{place:02d}" for place in range(len(values))]
@@ -132,7 +161,8 @@ class Enqueue:
             puts = [*puts, *records] if len(ids) == 1 else [Txn(then=puts), Txn(then=records)]
         elif self._is_named:
             puts.append(Put(self._marker, Tries().encode()))
-        return name, ids, puts
+        self._name, self._ids, self._puts = name, ids, puts
+        return puts
 
     async def _read(self, count: int | None) -> tuple[int, Usage | None]:
         """Return the revision and, for a bounded queue, its usage: cached if that has room for ``count`` items."""

@@ -54,9 +54,8 @@ async def test_concurrent_producers_fill_it_exactly(
     assert len(stored) == (await Queue(kv, "mail").stats()).ready == most
 
 
-@pytest.mark.parametrize("most", [None, 1000])
-async def test_producers_do_not_conflict_below_the_limit(kv: Client, meter: Meter, most: int | None) -> None:
-    await asyncio.gather(*(Queue(kv, "mail", max_items=most).put("x") for _ in range(50)))
+async def test_producers_do_not_conflict_below_the_limit(kv: Client, meter: Meter) -> None:
+    await asyncio.gather(*(Queue(kv, "mail", max_items=1000).put("x") for _ in range(50)))
     assert meter.requests == 2 * 50
 
 

@@ -1,0 +1,172 @@
+"""Concurrent puts share their requests, and each keeps its own order, outcome and cancellation."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from kvserver.errors import Code
+from recipes import Client, ClientError, OutcomeUnknownError, Queue
+from recipes.client.channel import Channel
+from recipes.jobs.queue import group_commit
+from recipes.testing import compact
+from tests.recipes.conftest import Connect
+from tests.recipes.jobs.test_put_once import take_all
+from tests.recipes.jobs.test_queue_load import Meter, meter
+from tests.recipes.unreliable import Deliver, lose_response
+
+__all__ = ["meter"]
+
+pytestmark = pytest.mark.asyncio
+
+TEXTS = ["to ada", "to bob", "to eve"]
+
+
+@pytest.fixture
+def _grouped(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make every put of ``kv`` join a group, as if another were running directly."""
+
+    class Busy(set):
+        def __contains__(self, key: Any) -> bool:
+            return any(getattr(part, "_core", None) is kv._core for part in key)
+
+    monkeypatch.setattr(group_commit, "_direct", Busy())
+
+
+def after_first_read(monkeypatch: pytest.MonkeyPatch, action: Callable[[], Awaitable[object]]) -> None:
+    """Run ``action`` after the server has responded to the next read, and before the client sees the response."""
+    original, actions = Channel.unary, [action]
+
+    async def unary(self: Channel, path: bytes, *args: Any, **options: Any) -> bytes:
+        response = await original(self, path, *args, **options)
+        if path.endswith(b"/Range") and actions:
+            await actions.pop()()
+        return response
+
+    monkeypatch.setattr(Channel, "unary", unary)
+
+
+async def test_concurrent_puts_share_two_requests_per_group(kv: Client, meter: Meter) -> None:
+    puts = (Queue(kv, "mail").put(str(n), priority=n, headers={"n": str(n)}) for n in range(101))
+    ids = await asyncio.gather(*puts)
+    assert meter.requests == 2 * 3  # one direct put and two groups
+    for number in range(3):
+        item = await Queue(kv, "mail").pop()
+        assert (item.id, item.text, item.headers) == (ids[number], str(number), {"n": str(number)})
+    assert (await Queue(kv, "mail").stats()).ready == 98
+
+
+@pytest.mark.usefixtures("_grouped")
+async def test_queues_and_namespaces_do_not_share_a_group(kv: Client) -> None:
+    queues = [Queue(kv, "mail"), Queue(kv, "post"), Queue(kv.namespaced("other/"), "mail")]
+    await asyncio.gather(*map(Queue.put, queues, TEXTS))
+    assert [await take_all(queue) for queue in queues] == [[text] for text in TEXTS]
+
+
+@pytest.mark.usefixtures("_grouped")
+async def test_a_put_never_uses_a_read_that_began_before_it(
+    kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, other, late = Queue(kv, "mail"), Queue(await connect(), "mail"), []
+
+    async def put_elsewhere_then_here() -> None:
+        for text in ("first", "second"):
+            await other.put(text)
+        late.append(asyncio.create_task(queue.put("third")))
+        await asyncio.sleep(0)  # lets that put begin
+
+    after_first_read(monkeypatch, put_elsewhere_then_here)
+    await queue.put("concurrent")
+    await late[0]
+    assert [text for text in await take_all(queue) if text != "concurrent"] == ["first", "second", "third"]
+
+
+@pytest.mark.parametrize("arrives", ["before the retry", "after the retry"])
+@pytest.mark.usefixtures("_grouped")
+async def test_a_group_is_put_once(kv: Client, monkeypatch: pytest.MonkeyPatch, arrives: str) -> None:
+    queue, taken = Queue(kv, "mail"), []
+
+    async def meanwhile(deliver: Deliver) -> None:
+        if arrives == "before the retry":
+            await deliver()
+            taken.extend([(await queue.pop()).text for _ in range(2)])
+
+    lost = lose_response(monkeypatch, b"to ada", meanwhile)
+    await asyncio.gather(*map(queue.put, TEXTS))
+    taken += await take_all(queue)
+    if arrives == "after the retry":
+        await lost[0]()
+    assert sorted(taken + await take_all(queue)) == TEXTS
+
+
+@pytest.mark.usefixtures("_grouped")
+async def test_each_put_of_a_group_reports_its_own_outcome(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue, popped = Queue(kv, "mail"), []
+
+    async def meanwhile(deliver: Deliver) -> None:
+        await deliver()
+        popped.append(await queue.pop())
+        await compact(kv)
+
+    lose_response(monkeypatch, b"to ada", meanwhile)
+    outcomes = await asyncio.gather(*map(queue.put, TEXTS), return_exceptions=True)
+    assert [outcome.id for outcome in outcomes if isinstance(outcome, OutcomeUnknownError)] == [popped[0].id]
+    assert sum(isinstance(outcome, str) for outcome in outcomes) == len(await take_all(queue)) == 2
+
+
+@pytest.mark.usefixtures("_grouped")
+async def test_a_voided_group_is_retried(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue = Queue(kv, "mail")
+    after_first_read(monkeypatch, lambda: kv.put(queue._store.fence_key, ""))
+    await asyncio.gather(*map(queue.put, TEXTS))
+    assert sorted(await take_all(queue)) == TEXTS
+
+
+@pytest.mark.usefixtures("_grouped")
+async def test_a_failed_read_fails_every_put(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def deny() -> None:
+        raise ClientError(Code.PERMISSION_DENIED, "denied")
+
+    queue = Queue(kv, "mail")
+    after_first_read(monkeypatch, deny)
+    outcomes = await asyncio.gather(*map(queue.put, TEXTS), return_exceptions=True)
+    assert [outcome.message for outcome in outcomes] == ["denied"] * 3
+    assert await take_all(queue) == []
+
+
+@pytest.mark.parametrize(("count", "size"), [(129, 1), (2, 1_000_000)])
+@pytest.mark.usefixtures("_grouped")
+async def test_a_group_above_the_server_limits_is_split(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, count: int, size: int
+) -> None:
+    monkeypatch.setattr(group_commit, "GROUP_ITEMS_MAX", count)
+    monkeypatch.setattr(group_commit, "GROUP_BYTES_MAX", count * size)
+    queue = Queue(kv, "mail")
+    await asyncio.gather(*(queue.put("x" * size) for _ in range(count)))
+    assert (await queue.stats()).ready == count
+
+
+@pytest.mark.parametrize("cancelled", [1, 3])
+@pytest.mark.parametrize("moment", ["before the read", "during the read"])
+@pytest.mark.usefixtures("_grouped")
+async def test_a_cancelled_put_leaves_its_group(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, cancelled: int, moment: str
+) -> None:
+    async def cancel() -> None:
+        for task in tasks[:cancelled]:
+            task.cancel()
+
+    queue = Queue(kv, "mail")
+    tasks = [asyncio.create_task(queue.put(text)) for text in TEXTS]
+    if moment == "before the read":
+        await asyncio.sleep(0)  # lets the puts begin
+        await cancel()
+    else:
+        after_first_read(monkeypatch, cancel)
+    await asyncio.wait(tasks)
+    await queue.put("to zoe")
+    assert sorted(await take_all(queue)) == [*TEXTS[cancelled:], "to zoe"]
+    assert not group_commit._open
