@@ -197,7 +197,7 @@ async def test_a_result_that_has_expired_is_not_waited_for(kv: Client) -> None:
         job_id = await work.submit("cat.png")
         assert await work.result(job_id, timeout=SECONDS) == b"small"
         await kv.revoke_lease((await kv.range(f"work.results/thumbnails/{job_id}"))[0].lease_id)
-        with pytest.raises(NoResultError, match="has expired"):
+        with pytest.raises(NoResultError, match="the result expired"):
             await work.result(job_id, timeout=SECONDS)
     work.stop()
     await running
