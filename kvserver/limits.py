@@ -279,7 +279,7 @@ APPLY_OPERATIONS_AT_ONCE = 400
 """An apply batch ends after this many operations of long txns and deleted keys: 2 to 4 ms."""
 
 TXN_OPERATIONS_FEW = 8
-"""A txn with at most this many operations costs about as much as any other entry."""
+"""Up to this many operations, a txn takes about as long as any other entry; up to this many puts, as much space."""
 
 TXN_BYTES_AT_ONCE = 8192
 """A txn up to this size is parsed and validated in one step (up to 2 ms), whatever its operation count."""

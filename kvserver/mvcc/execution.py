@@ -73,6 +73,12 @@ def _evaluate_branch(
             path.append(request)
 
 
+def _may_fail(store: Store, txn: Txn) -> bool:
+    """Return whether an operation on any branch may be unable to run, so that the path must be checked."""
+    summary = txn.summary
+    return not (summary.is_plain and (not summary.leases or all(map(store.leases.exists, summary.leases))))
+
+
 def _check_path(store: Store, requests: Iterable[Operation], unbounded: list[bytes], revisions: list[int]) -> None:
     """Check that the next operations on a path can run. Ranges are checked by :func:`_check_revisions`.
 
@@ -123,6 +129,9 @@ _FIELDS: dict[int, Callable[[KeyValue | Compare], int | bytes]] = {
 }
 """Field getters by compare target. Compare and KeyValue use the same field names."""
 
+_VALUE = Compare.VALUE
+_byte_size = RangeRequest.ByteSize
+
 _RESULTS: dict[int, Callable[[int | bytes, int | bytes], bool]] = {
     Compare.EQUAL: operator.eq,
     Compare.NOT_EQUAL: operator.ne,
@@ -148,7 +157,7 @@ def _holds_of(compare: Compare, records: Sequence[bytes]) -> bool:
 def _compare(compare: Compare, current: KeyValue | None) -> bool:
     """Evaluate a compare for one key. All numbers of a missing key are 0."""
     target = compare.target
-    if current is None and target == Compare.VALUE:
+    if current is None and target == _VALUE:
         return False  # a missing value is indistinguishable from an empty one
     holds = _RESULTS.get(compare.result)
     if holds is None:
@@ -175,18 +184,14 @@ def execute(store: Store, txn: Txn, header: Header) -> SerializedResponse:
     _evaluate(store, txn, revision, outcomes, path)
     succeeded = outcomes[0]
     requests = txn.success if succeeded else txn.failure
-    if len(requests) == 1:
-        request = requests[0]
-        if type(request) is PutRequest and not (
-            request.lease or request.ignore_lease or request.ignore_value or request.prev_kv
-        ):
-            # Fast path for most locks, elections and updates: a plain put cannot fail and needs no write txn.
-            store.put(request.key, request.value)
-            return header(revision + 1) + (_SUCCEEDED if succeeded else b"") + _put_response(revision + 1)
-    revisions: list[int] = []
-    _check_path(store, path, [], revisions)
-    if revisions:
+    if _may_fail(store, txn):
+        revisions: list[int] = []
+        _check_path(store, path, [], revisions)
         _check_revisions(store, revisions, revision)
+    elif len(requests) == 1 and type(request := requests[0]) is PutRequest and not request.prev_kv:
+        # Fast path for most conditional writes: a single put needs no write txn.
+        store.put(request.key, request.value, request.lease)
+        return header(revision + 1) + (_SUCCEEDED if succeeded else b"") + _put_response(revision + 1)
     store.begin()
     try:
         parts = _run(store, requests, iter(outcomes[1:]), revision)
@@ -196,6 +201,7 @@ def execute(store: Store, txn: Txn, header: Header) -> SerializedResponse:
 
 
 _SUCCEEDED = b"\x10\x01"
+_COUNT_ONE = b"\x20\x01"
 
 
 def _run(store: Store, requests: Iterable[Operation], outcomes: Iterator[bool], revision: int) -> list[bytes]:
@@ -237,14 +243,17 @@ def _run(store: Store, requests: Iterable[Operation], outcomes: Iterator[bool], 
         else:
             assert type(request) is RangeRequest
             current = revision + 1 if store.txn_changes else revision
-            result = store.range(request.key, request.range_end, options_of(request), current)
-            response = [_header(current), *result.kvs, range_tail(result)]
+            key = request.key
+            if _byte_size(request) == 2 + len(key):  # no other field is set
+                record = store.get(key) if current >= store.revision else store.get_at(key, current)
+                response = [_header(current)] if record is None else [_header(current), record, _COUNT_ONE]
+            else:
+                result = store.range(key, request.range_end, options_of(request), current)
+                response = [_header(current), *result.kvs, range_tail(result)]
             field = 0x0A
         size = sum(map(len, response))
-        if size < 0x7E:
-            parts.append(b"\x1a%c%c%c%b" % (size + 2, field, size, b"".join(response)))
-        elif size < _JOINED_BYTES_MAX:
-            parts.append(b"".join([_frame(field, size), *response]))
+        if size < _JOINED_BYTES_MAX:
+            parts.append(_frame(field, size) + b"".join(response))
         else:
             parts += (_frame(field, size), *response)
     return parts
@@ -257,6 +266,7 @@ _EMPTY_HEADER = b"\x0a\x00"
 """The header of a nested txn's response, as in etcd."""
 
 
+@lru_cache(maxsize=1024)
 def _frame(field: int, size: int) -> bytes:
     """Return the framing that precedes an inner response of ``size`` bytes."""
     length = varint(size)
@@ -273,9 +283,6 @@ def _header(revision: int) -> bytes:
 @lru_cache(maxsize=1)
 def _put_response(revision: int) -> bytes:
     """Encode the inner response to a put without ``prev_kv``."""
-    if 0x4000 <= revision < 0x200000:
-        low, middle, high = revision & 0x7F | 0x80, revision >> 7 & 0x7F | 0x80, revision >> 14
-        return b"\x1a\x08\x12\x06\x0a\x04\x18%c%c%c" % (low, middle, high)
     number = varint(revision)
     size = len(number)
     return b"\x1a%c\x12%c\x0a%c\x18%b" % (size + 5, size + 3, size + 1, number)
@@ -296,7 +303,7 @@ def touches_more(store: Store, txn: Txn, limit: int) -> bool:
     if txn.length > limit:
         return True  # estimating thousands of ranges would itself be slow
     keys = 0
-    for request in txn.ranges:
+    for request in txn.summary.ranges:
         if type(request) is RangeRequest:
             keys += store.estimate(request.key, request.range_end, options_of(request))
         else:
@@ -319,7 +326,8 @@ def execute_slices(store: Store, txn: Txn, header: Header) -> Generator[None, No
         outcomes: list[bool] = []
         path: list[Operation] = []
         yield from _evaluate_slices(store, txn, revision, outcomes, path)
-        yield from _check_path_slices(store, path, revision)
+        if len(txn.summary.leases) > SLICE_OPERATIONS or _may_fail(store, txn):
+            yield from _check_path_slices(store, path, revision)
         succeeded = outcomes[0]
         steps = _run_slices(store, txn, succeeded, iter(outcomes[1:]), revision)
         if not txn.is_read_only:
@@ -352,13 +360,13 @@ _Large: TypeAlias = Txn | RangeRequest | DeleteRangeRequest
 def _batches(txn: Txn, succeeded: bool) -> Iterator[list[Operation] | _Large]:
     """Split a branch into lists of operations that run in one step, and single large operations."""
     requests = txn.success if succeeded else txn.failure
-    if not (txn.is_nested or txn.ranges):
+    if not (txn.is_nested or txn.has_ranges):
         yield from (requests[start : start + SLICE_OPERATIONS] for start in range(0, len(requests), SLICE_OPERATIONS))
         return
     batch: list[Operation] = []
     length = 0
     for request in requests:
-        if (type(request) is Txn and (request.ranges or request.length > BATCH_OPERATIONS)) or (
+        if (type(request) is Txn and (request.has_ranges or request.length > BATCH_OPERATIONS)) or (
             (type(request) is RangeRequest or type(request) is DeleteRangeRequest) and request.range_end
         ):
             if batch:

@@ -120,7 +120,8 @@ class OrderedKeys:
             if bucket[place] == key:
                 del bucket[place]
                 self._length -= 1
-                self._shrunk(position)
+                if place == len(bucket) or (len(bucket) < LOAD // 4 and len(self._buckets) > 1):
+                    self._shrunk(position)
                 return
         raise KeyError(key)
 
@@ -228,6 +229,8 @@ class OrderedKeys:
         if end is not None and end <= start:
             return 0
         low, low_place, high, high_place = self._bounds(start, end)
+        if low == high:
+            return high_place - low_place
         if low == 0 and low_place == 0 and end is None:
             return self._length
         return sum(map(len, self._buckets[low:high])) - low_place + high_place

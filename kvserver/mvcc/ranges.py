@@ -13,11 +13,13 @@ from itertools import islice
 from operator import attrgetter
 from typing import NamedTuple, TypeAlias, TypeVar
 
-from kvserver import errors
 from kvserver.limits import MVCC_SLICE_RECORDS as SLICE_RECORDS
 from kvserver.mvcc.records import decode_all, without_values
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import RangeRequest
+
+# Bound once, because looking up an attribute of a protobuf class is slow.
+_DESCEND, _KEY = RangeRequest.DESCEND, RangeRequest.KEY
 
 
 class RangeOptions(NamedTuple):
@@ -44,24 +46,15 @@ class RangeOptions(NamedTuple):
     @property
     def backwards(self) -> bool:
         """Whether the result is in descending key order."""
-        return self.sort_order == RangeRequest.DESCEND and self.sort_target == RangeRequest.KEY
+        return self.sort_order == _DESCEND and self.sort_target == _KEY
 
     def fetched_of(self, count: int) -> int:
         """Return the maximum number of keys to fetch from a range of ``count`` keys."""
         if self.count_only:
             return 0
-        if 0 < self.limit < count and self.sort_target == RangeRequest.KEY and not self.filtered:
+        if 0 < self.limit < count and self.sort_target == _KEY and not self.filtered:
             return self.limit
         return count
-
-    def check(self) -> None:
-        """Validate the options.
-
-        Raises:
-            InvalidSortOptionError: The sort order or target is unknown.
-        """
-        if not (0 <= self.sort_order <= RangeRequest.DESCEND and 0 <= self.sort_target <= RangeRequest.VALUE):
-            raise errors.InvalidSortOptionError
 
 
 @dataclass(slots=True)
@@ -104,7 +97,7 @@ class RangeBuilder:
         self._matched = 0
         # One sorted run of (field, position, record) per slice, at most ``limit`` long and stored in reverse.
         self._runs: list[list[_Item]] = []
-        self._descending = options.sort_order == RangeRequest.DESCEND
+        self._descending = options.sort_order == _DESCEND
         self._field = _SORT_FIELDS.get(options.sort_target)
 
     @property
@@ -172,6 +165,24 @@ class RangeBuilder:
                 if start:
                     yield
         return RangeResult(records, count, more)
+
+
+def shaped(records: list[bytes], count: int, options: RangeOptions) -> RangeResult:
+    """Filter, sort and limit fetched records in one step. ``count`` is the number of keys in the range."""
+    if options.count_only or not records:
+        return RangeResult([], count, False)
+    if options.sort_target != _KEY:
+        builder = RangeBuilder(options)
+        builder.take(records)
+        return run(builder.result(count))
+    matched = count
+    if options.filtered:
+        records = _filtered(records, options)
+        matched = len(records)
+    more = 0 < options.limit < matched
+    if more:
+        del records[options.limit :]
+    return RangeResult(without_values(records) if options.keys_only else records, count, more)
 
 
 def _drain(run: list[_Item]) -> Iterator[_Item]:

@@ -23,6 +23,8 @@ parse_key_value = KeyValue.FromString
 serialize_key_value = KeyValue.SerializeToString
 """Decode and encode an unframed key-value. Bound once because they are used on hot paths."""
 
+_parse_records = RangeResponse.FromString
+
 PREFIXES = tuple([b"\x12" + number for number in NUMBERS])
 """``0x12 length`` for bodies of up to 16,383 bytes."""
 
@@ -75,7 +77,7 @@ def decode_all(records: Sequence[bytes]) -> Sequence[KeyValue]:
     """Decode records that are not tombstones. Many small records are decoded in one call, which is 3x faster."""
     if len(records) < 4 or sum(map(len, records)) > RESPONSE_PART_BYTES:
         return [decode(record) for record in records]
-    return RangeResponse.FromString(b"".join(records)).kvs[:]
+    return _parse_records(b"".join(records)).kvs[:]
 
 
 def key_of(record: bytes) -> bytes:
@@ -161,7 +163,7 @@ def without_values(records: Sequence[bytes]) -> list[bytes]:
     found = []
     for message in decode_all(records):
         message.value = b""
-        found.append(frame_record(message.SerializeToString()))
+        found.append(frame_record(serialize_key_value(message)))
     return found
 
 

@@ -25,6 +25,8 @@ from kvserver.proto.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 Header = Callable[[int], bytes]
 """Encodes the framed response header for a revision."""
 
+_ORDER_MAX, _TARGET_MAX = RangeRequest.DESCEND, RangeRequest.VALUE
+
 
 def check_range(request: RangeRequest) -> None:
     """Validate a range request.
@@ -35,8 +37,13 @@ def check_range(request: RangeRequest) -> None:
     """
     if not request.key:
         raise errors.EmptyKeyError
-    if request.sort_order or request.sort_target:
-        options_of(request).check()
+    if not has_known_sort(request):
+        raise errors.InvalidSortOptionError
+
+
+def has_known_sort(request: RangeRequest) -> bool:
+    """Return whether a range request's sort order and target are valid."""
+    return 0 <= request.sort_order <= _ORDER_MAX and 0 <= request.sort_target <= _TARGET_MAX
 
 
 def check_put(request: PutRequest) -> None:
@@ -182,8 +189,9 @@ def apply_put(store: Store, request: PutRequest, header: Header) -> bytes:
 def apply_delete_range(store: Store, request: DeleteRangeRequest, header: Header) -> SerializedResponse:
     """Execute a delete and return the serialized response."""
     deleted = store.delete_range(request.key, request.range_end)
-    parts = [header(store.revision), *delete_range_body(deleted, request.prev_kv)]
-    return join_if_small(parts)
+    if len(deleted) == 1 and not request.prev_kv:
+        return header(store.revision) + b"\x10\x01"
+    return join_if_small([header(store.revision), *delete_range_body(deleted, request.prev_kv)])
 
 
 def apply_delete_range_slices(

@@ -22,7 +22,7 @@ from kvserver.mvcc import snapshot
 from kvserver.mvcc.compaction import CompactionJob
 from kvserver.mvcc.hashing import hash_slices
 from kvserver.mvcc.history import MEMBER_BYTES, NATIVE, extended, pack_pair
-from kvserver.mvcc.ranges import RangeBuilder, RangeOptions, RangeResult, run
+from kvserver.mvcc.ranges import RangeBuilder, RangeOptions, RangeResult, run, shaped
 from kvserver.mvcc.reader import RangeReader
 from kvserver.mvcc.records import (
     PREFIXES,
@@ -103,7 +103,8 @@ class Store(Versions):
                 changes += 1 if isinstance(entry, bytes) else len(entry)
                 if changes > SLICE_KEYS // 2:
                     return self.count_kept(key, end)
-        return options.fetched_of(self._order.count(key, end)) + changes
+        count = self._order.count(key, end)
+        return (count and options.fetched_of(count)) + changes
 
     def range(self, key: bytes, range_end: bytes = b"", options: RangeOptions = _ALL, pinned: int = 0) -> RangeResult:
         r"""Read [key, range_end) in one step.
@@ -111,17 +112,16 @@ class Store(Versions):
         Args:
             key: The first key.
             range_end: The exclusive end. Empty for a single key, or ``b"\\0"`` for all keys >= ``key``.
-            options: The revision, limit, sorting and filters. The caller must have run ``options.check()``.
+            options: The revision, limit, sorting and filters.
             pinned: The revision to read if the options name none. It must be pinned or current, which is the default.
 
         Raises:
             CompactedError: The revision is below the compact revision.
             FutureRevisionError: The revision is above the current revision.
         """
-        if not range_end and options == _ALL:
-            record = self.get_at(key, pinned) if 0 < pinned < self._current else self.get(key)
-            return RangeResult([], 0, False) if record is None else RangeResult([record], 1, False)
-        return run(self.range_slices(key, range_end, options, pinned))
+        return self._small_range(key, range_end, options, pinned) or run(
+            self.range_slices(key, range_end, options, pinned)
+        )
 
     def range_slices(
         self, key: bytes, range_end: bytes, options: RangeOptions = _ALL, pinned: int = 0
@@ -131,6 +131,14 @@ class Store(Versions):
         Arguments and errors are as for :meth:`range`, and errors are raised in the first step. The revision is pinned
         from the first step until the generator finishes or is closed.
         """
+        if result := self._small_range(key, range_end, options, pinned):
+            return result
+        revision = options.revision if options.revision > 0 else pinned or self._current
+        with RangeReader(self, key, exclusive_end(key, range_end), revision, SLICE_KEYS) as reader:
+            return (yield from self._read_slices(reader, options))
+
+    def _small_range(self, key: bytes, range_end: bytes, options: RangeOptions, pinned: int) -> RangeResult | None:
+        """Check the revision, and read a single key or one slice of current keys. Return None for any other range."""
         current = self._current
         revision = options.revision
         if revision > current:
@@ -141,20 +149,18 @@ class Store(Versions):
             raise errors.CompactedError
         if not range_end:
             record = self.get(key) if revision == current else self.get_at(key, revision)
-            found = [] if record is None else [record]
-            return self._shaped(found, len(found), options)
+            return RangeResult([], 0, False) if record is None else shaped([record], 1, options)
+        if revision != current or self._suspended:
+            return None
         end = exclusive_end(key, range_end)
-        if revision == current and not self._suspended:
-            count = self._order.count(key, end)
-            wanted = options.fetched_of(count)
-            if not wanted:
-                return RangeResult([], count, False)
-            if wanted <= SLICE_KEYS:
-                live = self._live
-                take = self._order.last if options.backwards else self._order.range
-                return self._shaped([live[k] for k in take(key, end, wanted)], count, options)
-        with RangeReader(self, key, end, revision, SLICE_KEYS) as reader:
-            return (yield from self._read_slices(reader, options))
+        count = self._order.count(key, end)
+        wanted = count and options.fetched_of(count)
+        if not wanted:
+            return RangeResult([], count, False)
+        if wanted > SLICE_KEYS:
+            return None
+        take = self._order.last if options.backwards else self._order.range
+        return shaped(list(map(self._live.__getitem__, take(key, end, wanted))), count, options)
 
     @staticmethod
     def _read_slices(reader: RangeReader, options: RangeOptions) -> Generator[None, None, RangeResult]:
@@ -196,15 +202,6 @@ class Store(Versions):
         """
         with RangeReader(self, key, end, revision, SLICE_KEYS) as reader:
             yield from reader.slices()
-
-    @staticmethod
-    def _shaped(records: list[bytes], count: int, options: RangeOptions) -> RangeResult:
-        """Filter, sort and limit fetched records."""
-        if options is _ALL:
-            return RangeResult(records, count, False)
-        builder = RangeBuilder(options)
-        builder.take(records)
-        return run(builder.result(count))
 
     # -- writing ----------------------------------------------------------------------------------------------------
 

@@ -13,16 +13,34 @@ from typing import TypeAlias
 
 from kvserver import errors
 from kvserver.limits import APPLY_KEYS_AT_ONCE, TXN_BYTES_AT_ONCE
-from kvserver.mvcc.requests import (
-    check_delete_range,
-    check_put,
-    check_range,
-)
+from kvserver.mvcc.requests import check_delete_range, check_put, check_range, has_known_sort
 from kvserver.proto.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 
 # Bound once, because looking up a method of a protobuf message is slow.
 _parse_request = TxnRequest.FromString
 _which_oneof = RequestOp.WhichOneof
+_byte_size = RequestOp.ByteSize
+
+
+class Summary:
+    """What a txn and its nested txns contain, on all branches. It spares most txns further walks over their operations.
+
+    Attributes:
+        put_keys: The key of each put.
+        leases: The leases that puts name.
+        deletes: The deletes.
+        ranges: The multi-key compares, reads and deletes.
+        is_plain: Whether the txn can only fail for a duplicate key or a missing lease.
+    """
+
+    __slots__ = ("deletes", "is_plain", "leases", "put_keys", "ranges")
+
+    def __init__(self) -> None:
+        self.put_keys: list[bytes] = []
+        self.leases: set[int] = set()
+        self.deletes: list[DeleteRangeRequest] = []
+        self.ranges: list[RangeRequest | DeleteRangeRequest | Compare] = []
+        self.is_plain = True
 
 
 class Txn:
@@ -35,52 +53,40 @@ class Txn:
         success: The success branch, with nested txns unpacked. An empty operation is None.
         failure: The failure branch, in the same form.
         is_nested: Whether a branch contains another txn.
-        is_read_only: Whether neither branch writes. Such a txn needs no log entry.
         is_too_long: Whether a list exceeds the limit, in which case all lists are empty.
-        has_put: Whether a branch puts a key.
-        ranges: The multi-key compares, reads and deletes of all branches.
+        has_ranges: Whether this txn or a nested one has a multi-key compare, read or delete.
         length: The maximum number of compares and requests that can be executed.
+        summary: The summary of the outermost txn.
     """
 
-    __slots__ = (
-        "compares",
-        "failure",
-        "has_put",
-        "is_nested",
-        "is_read_only",
-        "is_too_long",
-        "length",
-        "ranges",
-        "success",
-    )
+    __slots__ = ("compares", "failure", "has_ranges", "is_nested", "is_too_long", "length", "success", "summary")
 
-    def __init__(self, request: TxnRequest, operations_max: int = sys.maxsize) -> None:
+    def __init__(self, request: TxnRequest, operations_max: int = sys.maxsize, summary: Summary | None = None) -> None:
         """Unpack a request.
 
         Args:
             request: The request.
             operations_max: The maximum list length. A nested txn's limit is reduced by its parent's longest list. Log
                 entries need no limit, because they were checked before being proposed.
+            summary: The parent's summary, for a nested txn.
         """
         compares, success, failure = request.compare, request.success, request.failure
         count, successes, failures = len(compares), len(success), len(failure)
         longest = successes if successes > failures else failures
         self.length = count + longest
         left = operations_max - (count if count > longest else longest)
-        self.is_nested = self.has_put = False
-        self.is_read_only = True
-        self.ranges: list[RangeRequest | DeleteRangeRequest | Compare] = []
+        self.summary = summary = summary or Summary()
+        ranges = len(summary.ranges)
+        self.is_nested = False
         self.is_too_long = left < 0
-        if self.is_too_long:
-            self.compares, self.success, self.failure = [], [], []
-        else:
-            # Slicing returns a list. Iterating over the field itself is three times slower.
-            self.compares = compares[:] if count else []
-            for compare in self.compares:
-                if compare.range_end:
-                    self.ranges.append(compare)
-            self.success = self._requests(success[:], left) if successes else []
-            self.failure = self._requests(failure[:], left) if failures else []
+        if left < 0:
+            summary.is_plain = False
+            count = successes = failures = 0
+        # Slicing returns a list. Iterating over the field itself is three times slower.
+        self.compares = self._compares(compares[:]) if count else []
+        self.success = self._requests(success[:], left) if successes else []
+        self.failure = self._requests(failure[:], left) if failures else []
+        self.has_ranges = len(summary.ranges) > ranges
 
     @classmethod
     def parse(cls, message: bytes, operations_max: int = sys.maxsize) -> Txn:
@@ -96,50 +102,61 @@ class Txn:
         """Whether the txn has too many operations to process in one step."""
         return self.length > APPLY_KEYS_AT_ONCE
 
+    @property
+    def is_read_only(self) -> bool:
+        """Whether no branch of the outermost txn writes. Such a txn needs no log entry."""
+        return not (self.summary.put_keys or self.summary.deletes)
+
+    def _compares(self, compares: list[Compare]) -> list[Compare]:
+        for compare in compares:
+            if compare.range_end:
+                self.summary.ranges.append(compare)
+            if not compare.key:
+                self.summary.is_plain = False
+        return compares
+
     def _requests(self, operations: list[RequestOp], operations_max: int) -> list[Operation]:
         requests: list[Operation] = []
+        summary = self.summary
         for operation in operations:
             kind = _which_oneof(operation, "request")
             if kind == "request_put":
-                requests.append(operation.request_put)
-                self.has_put = True
-                self.is_read_only = False
+                requests.append(put := operation.request_put)
+                summary.put_keys.append(key := put.key)
+                if lease := put.lease:
+                    summary.leases.add(lease)
+                if not key or put.ignore_value or put.ignore_lease:
+                    summary.is_plain = False
             elif kind == "request_range":
-                ranged = operation.request_range
-                requests.append(ranged)
-                if ranged.range_end:
-                    self.ranges.append(ranged)
+                requests.append(read := operation.request_range)
+                if read.range_end:
+                    summary.ranges.append(read)
+                if read.revision or not (read.key and has_known_sort(read)):
+                    summary.is_plain = False
             elif kind == "request_delete_range":
-                deletion = operation.request_delete_range
-                requests.append(deletion)
+                requests.append(deletion := operation.request_delete_range)
+                summary.deletes.append(deletion)
                 if deletion.range_end:
-                    self.ranges.append(deletion)
-                self.is_read_only = False
+                    summary.ranges.append(deletion)
+                if not deletion.key:
+                    summary.is_plain = False
             elif kind == "request_txn":
-                requests.append(self._with_nested(Txn(operation.request_txn, operations_max)))
+                requests.append(nested := Txn(operation.request_txn, operations_max, summary))
+                self.length += nested.length
+                self.is_nested = True
             else:
                 requests.append(None)
+                summary.is_plain = False
         return requests
 
-    def _with_nested(self, nested: Txn) -> Txn:
-        """Merge a nested txn's properties into this txn, and return the nested txn."""
-        self.ranges += nested.ranges
-        self.length += nested.length
-        self.is_nested = True
-        if not nested.is_read_only:
-            self.is_read_only = False
-            self.has_put |= nested.has_put
-        return nested
-
     @classmethod
-    def slices(cls, request: TxnRequest) -> Generator[None, None, Txn]:
+    def slices(cls, request: TxnRequest, summary: Summary | None = None) -> Generator[None, None, Txn]:
         """Incrementally unpack a request from the log."""
-        txn = cls(TxnRequest())
+        txn = cls(TxnRequest(), summary=summary)
         txn.length = len(request.compare) + max(len(request.success), len(request.failure))
+        ranges = len(txn.summary.ranges)
         for start in range(0, len(request.compare), SLICE_OPERATIONS):
-            compares = request.compare[start : start + SLICE_OPERATIONS]
-            txn.compares += compares
-            txn.ranges += [compare for compare in compares if compare.range_end]
+            txn.compares += txn._compares(request.compare[start : start + SLICE_OPERATIONS])
             yield
         for operations, requests in ((request.success, txn.success), (request.failure, txn.failure)):
             for start in range(0, len(operations), SLICE_OPERATIONS):
@@ -149,6 +166,7 @@ class Txn:
                 else:
                     requests += txn._requests(some, sys.maxsize)
                 yield
+        txn.has_ranges = len(txn.summary.ranges) > ranges
         return txn
 
     def _nested_slices(self, operations: list[RequestOp]) -> Generator[None, None, list[Operation]]:
@@ -156,13 +174,13 @@ class Txn:
         requests: list[Operation] = []
         length = self.length
         for operation in operations:
-            if not _is_nested(operation):
+            if not _is_nested(operation) or _byte_size(operation) <= _SMALL_TXN_BYTES:
                 requests += self._requests([operation], sys.maxsize)
-            elif (nested := operation.request_txn).ByteSize() <= _SMALL_TXN_BYTES:
-                requests.append(self._with_nested(Txn(nested)))
             else:
                 yield  # measuring a large txn takes a step
-                requests.append(self._with_nested((yield from Txn.slices(nested))))
+                requests.append(nested := (yield from Txn.slices(operation.request_txn, self.summary)))
+                self.length += nested.length
+                self.is_nested = True
             if self.length - length >= BATCH_OPERATIONS:
                 length = self.length
                 yield
@@ -209,16 +227,17 @@ def check_txn(txn: Txn) -> None:
         KeyNotFoundError: An operation is empty.
         DuplicateKeyError: A key is put twice, or both put and deleted.
     """
-    puts: list[bytes] = []
-    deletes: list[DeleteRangeRequest] = []
-    _check_lists(txn, puts, deletes)
+    summary = txn.summary
+    if not summary.is_plain:
+        _check_lists(txn)
+    puts, deletes = summary.put_keys, summary.deletes
     if puts and len(puts) + len(deletes) > 1 and _overlap(puts, deletes):
         _written(txn.success)
         _written(txn.failure)
 
 
-def _check_lists(txn: Txn, puts: list[bytes], deletes: list[DeleteRangeRequest]) -> None:
-    """Check each compare and operation, and collect the keys put and the deletes of all branches."""
+def _check_lists(txn: Txn) -> None:
+    """Check each compare and operation of all branches."""
     if txn.is_too_long:
         raise errors.TooManyOperationsError
     for compare in txn.compares:
@@ -226,13 +245,11 @@ def _check_lists(txn: Txn, puts: list[bytes], deletes: list[DeleteRangeRequest])
             raise errors.EmptyKeyError
     for request in txn.success + txn.failure:
         if type(request) is Txn:
-            _check_lists(request, puts, deletes)
+            _check_lists(request)
         elif type(request) is PutRequest:
             check_put(request)
-            puts.append(request.key)
         elif type(request) is DeleteRangeRequest:
             check_delete_range(request)
-            deletes.append(request)
         elif type(request) is RangeRequest:
             check_range(request)
         else:
@@ -247,6 +264,8 @@ def _overlap(puts: list[bytes], deletes: list[DeleteRangeRequest]) -> bool:
     keys = set(puts)
     if len(keys) < len(puts):
         return True
+    if not deletes:
+        return False
     intervals = _Intervals()
     for request in deletes:
         if request.range_end:

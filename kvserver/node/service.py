@@ -290,10 +290,10 @@ class NodeService:
             self._engine.read(lambda error: done(error) if error is not None else self._read_txn(caller, txn, done))
         elif size > self.request_bytes_max:
             done(errors.RequestTooLargeError())
-        elif size <= self._admission.credit_bytes and txn.length <= limits.TXN_OPERATIONS_FEW:
+        elif size <= self._admission.credit_bytes and len(txn.summary.put_keys) <= limits.TXN_OPERATIONS_FEW:
             self._admission.credit_bytes -= size
             self._propose(log_records.TXN, raw, txn, done)
-        elif txn.has_put:
+        elif txn.summary.put_keys:
             self._admission.submit(
                 Write(size, txn.length, self._proposer(log_records.TXN, log_records.RESERVE_TXN, raw, txn), done)
             )
@@ -303,7 +303,7 @@ class NodeService:
     def _read_txn(self, caller: Caller | None, txn: Txn, done: Done) -> None:
         store = self._store
         try:
-            if txn.is_long or (txn.ranges and touches_more(store, txn, store.SLICE_KEYS)):
+            if txn.is_long or (txn.has_ranges and touches_more(store, txn, store.SLICE_KEYS)):
                 steps = self._machine.read_txn_slices(txn)
                 if self.users.enabled and txn.is_long:
                     steps = self.users.authorized_slices(caller, txn, steps)

@@ -22,9 +22,9 @@ def varint(number: int) -> bytes:
     if 0 <= number < 0x4000:
         return NUMBERS[number]
     if 0 < number < 0x200000:
-        return bytes((number & 0x7F | 0x80, number >> 7 & 0x7F | 0x80, number >> 14))
+        return _BYTES[number & 0x7F | 0x80] + NUMBERS[number >> 7]
     if 0 < number < 0x10000000:
-        return bytes((number & 0x7F | 0x80, number >> 7 & 0x7F | 0x80, number >> 14 & 0x7F | 0x80, number >> 21))
+        return _BYTES[number & 0x7F | 0x80] + _BYTES[number >> 7 & 0x7F | 0x80] + NUMBERS[number >> 14]
     number &= 0xFFFF_FFFF_FFFF_FFFF
     out = bytearray()
     while number > 0x7F:

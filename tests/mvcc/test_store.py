@@ -10,6 +10,7 @@ from kvserver.mvcc import hashing as hashing_module
 from kvserver.mvcc import store as store_module
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.records import decode
+from kvserver.mvcc.requests import check_range
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import RangeRequest
 
@@ -147,7 +148,7 @@ def test_sorting(target: int, order: int, found: bytes, slice_keys: int, monkeyp
 @pytest.mark.parametrize("option", [{"sort_order": 3}, {"sort_order": -1}, {"sort_target": 5}])
 def test_unknown_sorting(option: dict[str, int]) -> None:
     with pytest.raises(errors.InvalidSortOptionError):
-        RangeOptions(**option).check()
+        check_range(RangeRequest(key=b"a", **option))
 
 
 @pytest.mark.parametrize(

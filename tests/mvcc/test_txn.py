@@ -13,7 +13,7 @@ from kvserver.mvcc import Store
 from kvserver.mvcc.execution import SLICE_OPERATIONS, execute, execute_slices, touches_more
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.records import body_of
-from kvserver.mvcc.txn import Txn, check_txn
+from kvserver.mvcc.txn import Summary, Txn, check_txn
 from kvserver.node.core.transport import whole
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import (
@@ -299,7 +299,9 @@ def test_taken_apart_in_steps_a_txn_is_the_same(seed: int, monkeypatch: pytest.M
             [described(each) if isinstance(each, Txn) else each for each in branch]
             for branch in (txn.success, txn.failure)
         ]
-        return [*branches, *(getattr(txn, name) for name in Txn.__slots__ if name not in ("success", "failure"))]
+        summary = [getattr(txn.summary, name) for name in Summary.__slots__]
+        others = [getattr(txn, name) for name in Txn.__slots__ if name not in ("success", "failure", "summary")]
+        return [*branches, *summary, *others]
 
     message = request(3)
     assert described(run(Txn.slices(message))) == described(Txn(message))

@@ -521,7 +521,7 @@ class StateMachine:
         if not isinstance(request, Txn):
             return self._apply_txn_of(None, data, request, self._apply_txn)
         self.txns += 1
-        if (request.ranges or request.length > APPLY_KEYS_AT_ONCE) and (
+        if (request.has_ranges or request.length > APPLY_KEYS_AT_ONCE) and (
             touches_more(self.store, request, APPLY_KEYS_AT_ONCE)
         ):
             return LongEntry(execute_slices(self.store, request, self.headers.framed))
@@ -771,7 +771,7 @@ class StateMachine:
     def _apply_shrinking_txn(self, data: bytes, request: object) -> Result | Job:
         if not isinstance(request, Txn):
             return self._apply_txn_of(None, data, request, self._apply_shrinking_txn)
-        if request.has_put:
+        if request.summary.put_keys:
             raise errors.NoSpaceError
         return self._apply_txn(data, request)
 
