@@ -47,8 +47,8 @@ from recipes.errors import (
 from recipes.jobs.queue.candidates import Candidates
 from recipes.jobs.queue.claim_txn import FIRST_ATTEMPT, ClaimTxn, Won
 from recipes.jobs.queue.job import Claim, Job, QueueItem
-from recipes.jobs.queue.keys import READY, id_in, segment_end
-from recipes.jobs.queue.scan import QueueLike, QueueScanner, keys_of
+from recipes.jobs.queue.keys import READY, segment_end
+from recipes.jobs.queue.scan import QueueLike, QueueScanner, ids_of, keys_of
 from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries
 
 logger = logger_with_fields("recipes.queue.claims")
@@ -271,7 +271,7 @@ class Claimer:
 
     def _parse(self, near: list[ItemPosition], listing: Get, responses: list[ResponseOp]) -> tuple[set[str], set[str]]:
         """Return the ids that the contention reads show as claimed, and the candidate ids that they show as deleted."""
-        claimed = set(map(id_in, keys_of(self._range(responses[0]))))
+        claimed = set(ids_of(self._range(responses[0])))
         if len(responses) == 1:
             return claimed, set()
         items = self._range(responses[1])

@@ -13,9 +13,10 @@ from __future__ import annotations
 
 import json
 import logging
+from bisect import bisect_right
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from itertools import groupby, takewhile
+from itertools import chain, compress, takewhile
 from typing import Protocol
 
 from kvserver.errors import TooManyOperationsError
@@ -121,10 +122,16 @@ class Bookmark:
 
 @dataclass(frozen=True, slots=True)
 class _Listing:
-    """The first keys between two marks, with their create revisions, and whether others may follow."""
+    """The first keys between two marks, with their create revisions and item ids, and whether others may follow."""
 
     keys: dict[str, int]
+    ids: list[str]
     more: bool
+
+    @classmethod
+    def of(cls, found: RangeResult, more: bool) -> _Listing:
+        keys = keys_of(found)
+        return cls(keys, [key.rpartition("/")[2] for key in keys], more)
 
 
 class QueueScanner:
@@ -168,17 +175,16 @@ class QueueScanner:
             known = {item_id for item_id in bookmark.unseen if next(responses).count}
             total = next(responses, claims).count
 
-            known.update(id_in(claim.key) for claim in claims)
+            known.update(ids_of(claims))
             claimed = known.union(map(id_in, bookmark.loose))
             listings = [
-                _Listing(keys_of(found), found.more or (ends_early and found is ranges[-1])) for found in ranges
+                _Listing.of(found, found.more or (ends_early and found is ranges[-1])) for found in ranges
             ]
             for (start, end), listing in zip(self._gaps(bookmark), listings, strict=True):
                 if listing.more:  # treat unread items as still claimed: omitting a claim could hide a free item
                     last = max(listing.keys, default=start)
                     known.update(id_in(key) for key in bookmark.loose if last <= key < end)
-            keys = [key for listing in listings for key in listing.keys]
-            listed = claimed.intersection(map(id_in, keys))
+            listed = claimed.intersection(chain.from_iterable([listing.ids for listing in listings]))
             if sum(marked.values()) + len(listed | known) != total and bookmark.marks:
                 bookmark, limit = Bookmark(), total + wanted
                 continue
@@ -192,7 +198,7 @@ class QueueScanner:
                     continue
             marks = {lane: key for lane, key in bookmark.marks.items() if marked[lane]}
             self._falls_behind = result.revision - self._bookmark.revision > RARE_REVISIONS or total > MANY_CLAIMS
-            self._bookmark = self._advanced(marks, keys, listed, tuple(known - listed), result.revision)
+            self._bookmark = self._advanced(marks, listings, listed, tuple(known - listed), result.revision)
             self._worth_sharing = self._falls_behind and len(claims) >= UNMARKED_CLAIMS
             self._claims_listed, self._claims_new = len(listed), len(claims) if bookmark.marks else 0
             self._horizon = self._reach(ranges[-1]) if ends_early or ranges[-1].count > LONG_BACKLOG else ""
@@ -252,19 +258,23 @@ class QueueScanner:
         return QueueScan(free, bool(unfinished), later, revision, now())
 
     def _free(self, listing: _Listing, claimed: set[str]) -> list[ItemPosition]:
-        place = self._store.place
-        places = [place(key, created) for key, created in listing.keys.items() if id_in(key) not in claimed]
-        return list(filter(None, places))
+        place, keys = self._store.place, zip(listing.keys.items(), listing.ids, strict=True)
+        return list(filter(None, [place(*key) for key, item_id in keys if item_id not in claimed]))
 
     def _advanced(
-        self, marks: dict[str, str], keys: list[str], claimed: set[str], unseen: tuple[str, ...], revision: int
+        self, marks: dict[str, str], listings: list[_Listing], claimed: set[str], unseen: tuple[str, ...], revision: int
     ) -> Bookmark:
         """Return a bookmark with each mark advanced past the claimed items that follow it."""
         if len(unseen) > UNSEEN_CLAIMS_MAX or not (marks or len(claimed) >= MARKED_CLAIMS_MIN):
             return Bookmark()
-        loose = {key for key in keys if id_in(key) in claimed}
-        for lane, in_lane in groupby(keys, self._store.lane):
-            run = list(takewhile(loose.__contains__, in_lane))
+        keys = list(chain.from_iterable([listing.keys for listing in listings]))
+        ids = chain.from_iterable([listing.ids for listing in listings])
+        loose = set(compress(keys, map(claimed.__contains__, ids)))
+        end = 0
+        while (start := end) < len(keys):
+            lane = self._store.lane(keys[start])
+            end = bisect_right(keys, lane, start + 1, key=self._store.lane)
+            run = list(takewhile(loose.__contains__, keys[start:end]))
             may_begin = len(run) >= MARKED_CLAIMS_MIN and len(marks) < LANES_MAX
             if may_begin or (lane in marks and len(run) > UNMARKED_CLAIMS):
                 marks[lane] = run[-UNMARKED_CLAIMS]
@@ -291,3 +301,8 @@ def keys_of(found: RangeResult) -> dict[str, int]:
     """Return the keys of a range with their create revisions. Hot path: avoids creating an object per key."""
     cut = found._cut
     return {raw.key[cut:].decode("utf-8", "surrogateescape"): raw.create_revision for raw in found._raw.kvs[:]}
+
+
+def ids_of(found: RangeResult) -> list[str]:
+    """Return the item ids in the keys of a range. Hot path, like :func:`keys_of`."""
+    return [raw.key.rpartition(b"/")[2].decode("utf-8", "surrogateescape") for raw in found._raw.kvs[:]]

@@ -49,6 +49,8 @@ from recipes.jobs.queue.keys import (
 
 logger = logger_with_fields("recipes.queue.store")
 
+_READY = READY[:-1]
+
 ID_BYTES = 8
 """Random bytes in an item id."""
 
@@ -244,8 +246,8 @@ class QueueStore:
             kind, first, second, item_id = key[len(self.base) :].split("/")
             if not item_id:
                 return None
-            if kind == READY[:-1]:
-                return ItemPosition(int(first), True, int(second), item_id, key, create_revision)
+            if kind == _READY:  # hot path: the named tuple's own constructor is a Python function
+                return tuple.__new__(ItemPosition, (int(first), True, int(second), item_id, key, create_revision))
             return ItemPosition(int(second), False, int(first), item_id, key, create_revision)
         except ValueError:
             if not key.endswith("/"):  # otherwise it is a sentinel: recipes.jobs.queue.key_history
