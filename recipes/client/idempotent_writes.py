@@ -70,6 +70,37 @@ async def shielded(work: Coroutine[Any, Any, T]) -> T:
     return task.result()
 
 
+class Shield:
+    """:func:`shielded` for a loop that writes continuously, without the cost of a task per write.
+
+    Within :meth:`run`, ``with shield:`` defers cancellation until the end of the block.
+    """
+
+    def __init__(self) -> None:
+        self._is_up = False
+        self._cancelled: asyncio.CancelledError | None = None
+
+    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run ``work`` in a task, and forward cancellations to it while it is not in a ``with`` block."""
+        task = asyncio.get_running_loop().create_task(work)
+        while not task.done():
+            try:
+                await asyncio.wait({task})
+            except asyncio.CancelledError as error:
+                self._cancelled = error
+                if not self._is_up or error.args == (CUT_OFF,):
+                    task.cancel(*error.args)
+        return task.result()
+
+    def __enter__(self) -> None:
+        self._is_up = True
+
+    def __exit__(self, *exception: object) -> None:
+        self._is_up = False
+        if self._cancelled is not None:
+            raise asyncio.CancelledError(*self._cancelled.args)
+
+
 async def commit_once(
     client: Client,
     marker: str,

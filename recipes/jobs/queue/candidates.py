@@ -58,14 +58,14 @@ class Candidates:
         revision: The revision of the scan that found them.
         heard_revision: The revision of the last update.
         untried: Whether no claim was attempted since the scan.
-        crowded: Whether the last txn lost every candidate although it allowed for contention.
+        crowded: Whether the last two txns lost every candidate although they allowed for contention.
     """
 
     def __init__(self) -> None:
         self.free: list[ItemPosition] = []
         self.revision = self.heard_revision = 0
         self.untried = self.crowded = False
-        self._more = False
+        self._more = self._was_beaten = False
         self._found = 0
         self._until = self._heard_at = self._sent_at = self._round_trip = 0.0
         self._contention = 0.0  # items taken by other consumers between two txns
@@ -156,7 +156,8 @@ class Candidates:
         lost = len(near) - len(left) - won
         self._missed += (len(unclaimed) - len(left) - won - self._missed) * WEIGHT
         self._evidence = CONTENTION_TXNS if claimed else max(0, self._evidence - 1)
-        self.crowded = not won and self._more and self._evidence > 0 and self._contention >= LINKS_MAX - 1
+        is_beaten = not won and self._more and self._evidence > 0 and self._contention >= LINKS_MAX - 1
+        self.crowded, self._was_beaten = is_beaten and self._was_beaten, is_beaten
         if lost and not self.is_contended:
             self.invalidate()  # the txn did not check what else was taken
             self._contention = max(lost, LINKS_MAX - 1)

@@ -177,9 +177,7 @@ class QueueScanner:
 
             known.update(ids_of(claims))
             claimed = known.union(map(id_in, bookmark.loose))
-            listings = [
-                _Listing.of(found, found.more or (ends_early and found is ranges[-1])) for found in ranges
-            ]
+            listings = [_Listing.of(found, found.more or (ends_early and found is ranges[-1])) for found in ranges]
             for (start, end), listing in zip(self._gaps(bookmark), listings, strict=True):
                 if listing.more:  # treat unread items as still claimed: omitting a claim could hide a free item
                     last = max(listing.keys, default=start)

@@ -23,7 +23,7 @@ from recipes._base.log_fields import logger_with_fields
 from recipes._core.crash_isolation import POLL_SECONDS, Suspect, is_isolating, worker_loop
 from recipes._core.handler_runner import drain_jobs, handle_one
 from recipes.client.cancellation import opening
-from recipes.client.idempotent_writes import shielded
+from recipes.client.idempotent_writes import Shield, shielded
 from recipes.client.lease_clock import now
 from recipes.client.session import Session
 from recipes.errors import ClientError, OutcomeUnknownError, SessionLostError
@@ -96,6 +96,7 @@ class WorkerLoop:
         self._suspects: set[Job] = set()  # running jobs that are waiting to run in isolation
         self._claiming = self._starting = False
         self._waiters: set[asyncio.Task[None]] = set()
+        self._shield = Shield()
         self._changed = asyncio.Event()
         self._round_ended = asyncio.Event()
         self._is_stopping: Callable[[], bool] = lambda: False
@@ -115,7 +116,7 @@ class WorkerLoop:
         self._is_stopping = lambda: self._stopped or task.cancelling() > cancelling
         with worker_loop(self._is_busy):
             try:
-                await opening(self._client, self._rounds())
+                await opening(self._client, self._shield.run(self._rounds()))
             finally:
                 self._stopped = True
                 self._acks.close(OutcomeUnknownError(Code.CANCELLED, "the worker stopped before the response arrived"))
@@ -174,7 +175,8 @@ class WorkerLoop:
             if await self._has_candidates(source):
                 taken: dict[Job, Claimed] = {}
                 try:
-                    await shielded(self._claim(source, session, taken))
+                    with self._shield:
+                        await self._claim(source, session, taken)
                 except BaseException:
                     await shielded(release_jobs([*taken]))
                     raise
@@ -189,7 +191,8 @@ class WorkerLoop:
             self._rest(source, session)
         if not (self._acks.finished or self._acks.counts):
             return False
-        await shielded(self._acks.send(self._sources[-1].claimer.jobs_max))
+        with self._shield:
+            await self._acks.send(self._sources[-1].claimer.jobs_max)
         return True
 
     async def _has_candidates(self, source: _Source) -> bool:
@@ -340,6 +343,7 @@ class WorkerLoop:
         if self._stopped or task is None:
             return False
         del self._running[task]
+        task.remove_done_callback(self._ended)
         self._acks.add(job)
         self._start_prefetched()
         self._changed.set()
