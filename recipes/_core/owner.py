@@ -15,18 +15,16 @@ caller: ContextVar[object | None] = ContextVar("recipes_caller", default=None)
 
 It applies only on that loop: every task and thread that copies the context would otherwise be the same holder."""
 
+stand_ins: dict[threading.Thread, threading.Thread] = {}
+"""For each pooled thread that is running a function, the owner of the locks acquired by that function.
 
-class _ThreadState(threading.local):
-    stand_in: threading.Thread | None = None
-
-
-this_thread = _ThreadState()
-"""``stand_in`` owns locks in place of a pooled thread while that thread runs one function."""
+Not a ``threading.local``: one that is created before gevent's monkey-patching is shared by all greenlets."""
 
 
 def blocking_caller() -> threading.Thread:
     """Return the owner of locks that blocking code acquires on this thread."""
-    return this_thread.stand_in or threading.current_thread()
+    thread = threading.current_thread()
+    return stand_ins.get(thread, thread)
 
 
 def current_caller() -> object:

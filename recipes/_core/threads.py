@@ -12,14 +12,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import queue
 import threading
 from collections.abc import Callable
 from contextvars import Context
-from queue import Empty, SimpleQueue
 from typing import TypeVar
 
 from recipes._base.callables import ABANDONED, DRAINED, called_by, perform_blocking
-from recipes._core.owner import this_thread
+from recipes._core.owner import stand_ins
 from recipes._core.telemetry import in_current_trace
 from recipes.client.forking import after_fork_in_child
 
@@ -35,7 +35,7 @@ _STILL_RUNNING = "waiting for %r to return: it should check 'revoked' or 'lost';
 IDLE_SECONDS = 2.0
 """A thread exits after this much idle time, which also frees its ``threading.local`` state."""
 
-_Inbox = SimpleQueue[tuple[Callable[[], bool], Callable[[], None]]]
+_Inbox = queue.SimpleQueue[tuple[Callable[[], bool], Callable[[], None]]]
 
 _idle: dict[_Inbox, bool] = {}
 """The inboxes of idle threads, oldest first. Removing one is atomic and gives the remover control of its thread."""
@@ -54,11 +54,13 @@ class _CallOwner(threading.Thread):
         return self.thread is not None
 
     def perform(self, function: Callable[[], bool]) -> bool:
-        this_thread.stand_in = self
+        thread = threading.current_thread()
+        stand_ins[thread] = self
         try:
             return function()
         finally:
-            self.thread = this_thread.stand_in = None
+            self.thread = None
+            del stand_ins[thread]
 
 
 async def call_on_thread(function: Callable[..., T], *args: object) -> T:
@@ -126,7 +128,7 @@ def run_on_thread(function: Callable[[], bool], ended: Callable[[], None]) -> No
     try:
         inbox, _ = _idle.popitem()
     except KeyError:
-        inbox = SimpleQueue()
+        inbox = queue.SimpleQueue()  # looked up now: gevent may have patched it since the import
         threading.Thread(target=_serve, args=(inbox,), name="recipes-work", daemon=True).start()
     inbox.put((in_current_trace(function), ended))
 
@@ -135,7 +137,7 @@ def _serve(inbox: _Inbox) -> None:
     while True:
         try:
             function, ended = inbox.get(timeout=IDLE_SECONDS)
-        except Empty:
+        except queue.Empty:
             if _idle.pop(inbox, False):
                 return
             continue

@@ -1,7 +1,8 @@
 """The library's two daemon threads, each with an event loop, started on first use.
 
 The *lease loop* only renews leases. It runs no user code, so a blocked application cannot lose a lock. The *background
-loop* runs the recipes of ``recipes.sync``. A forked child starts its own threads.
+loop* runs the recipes of ``recipes.sync``. A forked child starts its own threads. Under gevent, see
+:mod:`recipes.client.gevent_loops`.
 
 At process exit, registered objects get a short time to clean up. ``atexit`` triggers this, except in children of
 ``multiprocessing`` and Celery, which leave through ``os._exit`` and have their own hooks.
@@ -65,9 +66,11 @@ class _NoIdleThreads(ThreadPoolExecutor):
 class _LoopThread:
     """An event loop on a daemon thread."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, *, needs_os_thread: bool = False) -> None:
         self._name = name
+        self._needs_os_thread = needs_os_thread
         self._lock = threading.RLock()
+        self._expects_threads = False
         self.started: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
 
     def loop(self) -> asyncio.AbstractEventLoop:
@@ -78,10 +81,7 @@ class _LoopThread:
             return started[0]
         with self._lock:
             if self.started is None:
-                loop = asyncio.new_event_loop()
-                loop.set_default_executor(_NoIdleThreads())
-                thread = threading.Thread(target=_serve, args=(loop,), name=self._name, daemon=True)
-                thread.start()
+                loop, thread = self._start()
                 if self.started is None:
                     self.started = (loop, thread)
                     if _is_uwsgi_master():
@@ -91,6 +91,26 @@ class _LoopThread:
                 else:  # a signal handler on this thread started a loop first
                     loop.call_soon_threadsafe(loop.stop)
             return self.started[0]
+
+    def _start(self) -> tuple[asyncio.AbstractEventLoop, threading.Thread]:
+        self._expects_threads = not is_gevent_patched()
+        if not self._expects_threads:
+            from recipes.client.gevent_loops import start_on_greenlet, start_on_os_thread
+
+            return (start_on_os_thread if self._needs_os_thread else start_on_greenlet)(self._name, _serve)
+        loop = asyncio.new_event_loop()
+        thread = threading.Thread(target=_serve, args=(loop,), name=self._name, daemon=True)
+        thread.start()
+        return loop, thread
+
+    def warn_if_patched_since(self) -> None:
+        """Warn once if gevent has patched the process since the loop started. A running loop cannot be moved."""
+        if self.started is not None and self._expects_threads and is_gevent_patched():
+            self._expects_threads = False
+            logger.warning(
+                "gevent patched this process after a client had started, so handlers may hang: call "
+                "gevent.monkey.patch_all() first, with gunicorn --preload at the top of gunicorn.conf.py"
+            )
 
     def forget(self) -> None:
         """Forget the parent's thread after a fork, and a lock that another thread may have held."""
@@ -107,7 +127,7 @@ class _LoopThread:
             thread.join(STOP_SECONDS_MAX)
 
 
-_leases = _LoopThread("recipes-leases")
+_leases = _LoopThread("recipes-leases", needs_os_thread=True)
 _background = _LoopThread("recipes-background")
 _exit_hooks: WeakSet[ExitHook] = WeakSet()
 _exiting = False
@@ -128,6 +148,12 @@ def background_loop() -> asyncio.AbstractEventLoop:
         return started[0]
     _leases.loop()  # now, because an atexit handler that takes the first lock may no longer start a thread
     return _background.loop()
+
+
+def is_gevent_patched() -> bool:
+    """Return whether gevent has replaced threads with greenlets."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and monkey.is_module_patched("threading")
 
 
 def _is_uwsgi_master() -> bool:
@@ -172,6 +198,7 @@ def close_at_exit(thing: ExitHook) -> None:
     """Register ``thing.end()`` to run at process exit. Keeps only a weak reference."""
     _exit_hooks.add(thing)
     _install_child_exit_hooks()
+    _background.warn_if_patched_since()
 
 
 def _after_fork() -> None:
@@ -186,7 +213,7 @@ after_fork_in_child(_after_fork)
 
 
 def _serve(loop: asyncio.AbstractEventLoop) -> None:
-    asyncio.set_event_loop(loop)
+    loop.set_default_executor(_NoIdleThreads())
     try:
         loop.run_forever()
         for _ in range(CLEANUP_ROUNDS):

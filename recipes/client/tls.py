@@ -90,6 +90,9 @@ class ReloadingContext(ssl.SSLContext):
         paths: The files; empty entries are skipped.
     """
 
+    # A plain attribute: the inherited setter recurses forever if gevent patches ssl after this module is imported.
+    verify_mode = ssl.CERT_REQUIRED
+
     def __new__(cls, *_: object) -> Self:
         return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
 

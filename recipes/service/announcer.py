@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -18,6 +19,7 @@ from urllib.parse import urlsplit
 
 from recipes._base.callables import run_in_background
 from recipes._base.lifecycle import start_detached
+from recipes.client.background import is_gevent_patched
 from recipes.client.client import Client
 from recipes.client.forking import Origin, keep, register_after_fork
 from recipes.client.lease_clock import now
@@ -198,7 +200,9 @@ class SigtermInterceptor:
         if self._is_drained:
             return
         self._is_drained = True
-        if hasattr(signal, "pthread_kill"):  # interrupts the system call in which the main thread may be blocked
+        if is_gevent_patched():  # a thread's ident is that of a greenlet, and the handler must not run in this callback
+            sys.modules["gevent"].spawn(signal.raise_signal, signal.SIGTERM)
+        elif hasattr(signal, "pthread_kill"):  # interrupts the system call in which the main thread may be blocked
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
         else:
             signal.raise_signal(signal.SIGTERM)

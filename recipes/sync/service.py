@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import queue
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Self, TypeVar, Unpack, cast
 
 from recipes._base.serialization import Storable
@@ -149,12 +149,12 @@ class Service(BaseService[str]):
 
         This is all that a Django management command needs in its ``handle``.
         """
-        signals: SimpleQueue[bool] = SimpleQueue()  # safe to use in a signal handler, unlike threading.Event
+        signals: queue.SimpleQueue[bool] = queue.SimpleQueue()  # safe in a signal handler, unlike threading.Event
         try:
             with on_stop_signals(lambda: signals.put(True)):
                 self._start(consume=True, register=False)
                 while True:
-                    with suppress(Empty):
+                    with suppress(queue.Empty):
                         signals.get(timeout=SIGNAL_POLL_SECONDS)
                         break
         finally:

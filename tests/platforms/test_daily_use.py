@@ -68,7 +68,7 @@ def read_until(process: subprocess.Popen[str], pattern: str) -> str:
 
 
 def test_every_module_can_be_imported() -> None:
-    left_out = ("__main__", "_build", "posix" if WINDOWS else "windows")
+    left_out = ("__main__", "_build", "gevent", "posix" if WINDOWS else "windows")
     for package in (kvserver, recipes):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             if not module.name.rpartition(".")[2].startswith(left_out):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import replace
 from typing import Any, NamedTuple
 from unittest import mock
@@ -22,7 +23,7 @@ class PlantedBug(NamedTuple):
 
 
 def _handler_as_caller() -> object:
-    return owner.this_thread.stand_in or owner.current_caller()
+    return owner.stand_ins.get(threading.current_thread()) or owner.current_caller()
 
 
 BUGS = {

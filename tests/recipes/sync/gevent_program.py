@@ -1,0 +1,135 @@
+"""Blocking recipes under gevent. Arguments: the endpoint, the namespace, and when to patch (``first`` or ``last``)."""
+
+import sys
+
+from gevent import monkey
+
+if sys.argv[3] == "first":
+    monkey.patch_all()
+
+import asyncio
+import os
+import signal
+import subprocess
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+
+import gevent
+from gevent.event import Event
+
+from recipes.client.tls import Tls, reloading_context
+from recipes.sync import Client, HotConfig, Lock, Service
+
+if sys.argv[3] == "last":  # as with gunicorn --preload
+    monkey.patch_all()
+
+kv = Client(sys.argv[1], namespace=sys.argv[2], timeout=30)
+
+
+@dataclass
+class Settings:
+    level: int = 0
+
+
+def greenlets_exclude_each_other() -> None:
+    lock, counter = Lock(kv, "counter"), [0]
+
+    def increment() -> None:
+        for _ in range(10):
+            with lock:
+                seen = counter[0]
+                kv.put("counter", str(seen))  # yields
+                counter[0] = seen + 1
+
+    gevent.joinall([gevent.spawn(increment) for _ in range(5)], raise_error=True)
+    assert counter == [50]
+
+
+def the_application_sees_no_event_loop() -> None:
+    assert asyncio._get_running_loop() is None  # Django's ORM checks this
+    assert asyncio.run(asyncio.to_thread(kv.get, "missing")) is None
+
+
+def leases_are_renewed_while_no_greenlet_yields() -> None:
+    with Lock(kv, "long", ttl=6) as held:
+        session = held.session._inner  # its proxy would yield
+        before = session.remaining
+        while (remaining := session.remaining) <= before:
+            assert remaining > 0
+            before = remaining
+            monkey.get_original("time", "sleep")(0.05)
+
+
+def interrupted_calls_leave_nothing_behind() -> None:
+    with Lock(kv, "busy"):
+        with gevent.Timeout(0.1, False):
+            Lock(kv, "busy").acquire()
+            raise AssertionError("acquired twice")
+        waiter = gevent.spawn(Lock(kv, "busy").acquire)
+        while not Lock(kv, "busy").waiters():
+            time.sleep(0.01)
+        waiter.kill()
+    holding = Event()
+
+    def hold() -> None:
+        with Lock(kv, "busy", ttl=600):
+            holding.set()
+            Event().wait()
+
+    holder = gevent.spawn(hold)
+    holding.wait()
+    holder.kill()
+    with Lock(kv, "busy", timeout=30):
+        pass
+
+
+def settings_reload_in_parent_and_child() -> None:
+    with HotConfig(kv, "settings", model=Settings, default=Settings()) as config:
+        changed = Event()
+        config.on_change()(lambda old, new: changed.set())
+        subprocess.run(["true"], check=True)  # gevent forks in Python, which runs the fork hooks
+        if not (child := os.fork()):
+            try:
+                kv.put("settings", '{"level": 1}')
+                while config.current.level != 1:
+                    time.sleep(0.01)
+                os._exit(0)
+            finally:
+                os._exit(1)
+        assert os.waitpid(child, 0) == (child, 0)
+        changed.wait()
+        assert config.current.level == 1
+
+
+def a_service_runs_tasks_on_greenlets_and_delays_sigterm() -> None:
+    svc = Service("shop", endpoints=sys.argv[1], namespace=sys.argv[2])
+    svc.register(port=8000, address="127.0.0.1", check=None, drain=0.1)
+    hubs, both = [], Event()
+
+    @svc.task(concurrency=2)
+    def meet() -> None:
+        hubs.append(gevent.get_hub())
+        if len(hubs) == 2:
+            both.set()
+        both.wait()
+
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("SIGTERM was not delayed"))
+    with svc:
+        meet.enqueue()
+        meet.enqueue()
+        both.wait()
+        assert hubs == [gevent.get_hub()] * 2
+        signal.raise_signal(signal.SIGTERM)
+        with suppress(SystemExit):
+            Event().wait()
+
+
+reloading_context(Tls())
+greenlets_exclude_each_other()
+the_application_sees_no_event_loop()
+leases_are_renewed_while_no_greenlet_yields()
+interrupted_calls_leave_nothing_behind()
+settings_reload_in_parent_and_child()
+a_service_runs_tasks_on_greenlets_and_delays_sigterm()
+Lock(kv, "held at exit", ttl=600).acquire()
