@@ -35,7 +35,7 @@ _moved = yaml.safe_load(Path(__file__).with_name("_redirects.yml").read_text())
 redirects = {old: f"/{new}.html" for old, new in _moved.items() if "#" not in old}
 html_context = {
     "moved_sections": {
-        f"{_moved[page]}#{section}": new
+        f"{_moved.get(page, page)}#{section}": new
         for old, new in _moved.items()
         for page, _, section in [old.partition("#")]
         if section

@@ -26,10 +26,15 @@ PAGES = pytest.mark.parametrize("page", pages(), ids=lambda page: str(page.relat
 
 
 @cache
+def headings(page: Path) -> set[str]:
+    """Return the names that a git host gives a page's headings. Sphinx resolves links only to these."""
+    return set(numbered(map(anchor, HEADING.findall(CODE.sub("", page.read_text())))))
+
+
+@cache
 def anchors(page: Path) -> set[str]:
-    """Return the names that a git host gives a page's headings."""
-    text = CODE.sub("", page.read_text())
-    return {*numbered(map(anchor, HEADING.findall(text))), *re.findall(r'<a id="(.*?)">', text)}
+    """Return the fragments that a URL of a page can have."""
+    return headings(page) | set(re.findall(r'<a id="(.*?)">', page.read_text()))
 
 
 def exists(link: str) -> bool:
@@ -53,8 +58,8 @@ def test_links_to_released_pages_keep_working() -> None:
     assert not broken
 
 
-def test_redirects_lead_from_removed_pages_to_present_ones() -> None:
-    assert not [old for old in REDIRECTS if exists(old.partition("#")[0])]
+def test_redirected_links_are_gone_and_their_targets_exist() -> None:
+    assert not [old for old in REDIRECTS if exists(old)]
     assert not [new for new in REDIRECTS.values() if not exists(new)]
 
 
@@ -66,7 +71,7 @@ def test_links_lead_somewhere(page: Path) -> None:
             continue
         name, _, place = link.partition("#")
         target = (page.parent / name).resolve() if name else page
-        if not target.exists() or (place and place not in anchors(target)):
+        if not target.exists() or (place and place not in headings(target)):
             broken.append(link)
     assert not broken
 

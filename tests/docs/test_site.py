@@ -69,8 +69,8 @@ def browser() -> Iterator[Browser]:
 def test_the_right_page_is_among_the_first_three_hits(browser: Browser, site: str, query: str, page: str) -> None:
     browser.open(f"{site}search.html?{urlencode({'q': query})}")
     hits = WebDriverWait(browser.driver, SECONDS_MAX, 0.1).until(lambda driver: driver.execute_script(HITS))
-    print(query, hits[:5])
-    assert any(hit.startswith(page) for hit in hits[:3])
+    print(query, hits[:3])
+    assert any(hit.startswith(page) for hit in hits[:3]), hits[:5]
 
 
 @pytest.mark.parametrize(
@@ -78,6 +78,8 @@ def test_the_right_page_is_among_the_first_three_hits(browser: Browser, site: st
     [
         ("how-to/undo-a-mistake.html", "how-to/recover-deleted-keys.html"),
         ("how-to/work-through-a-queue.html#handle-items", "how-to/job-queues.html#handle-items"),
+        ("trust.html#what-nobody-has-tried", "trust.html#not-tested"),
+        ("how-to/deploy-a-cluster.html#what---join-does", "how-to/deploy-a-cluster.html#bootstrap-with---join"),
         ("operations.html#what-the-exit-codes-mean", "reference/server.html#exit-codes"),
         ("explanation/comparison.html#how-fast", "explanation/speed.html"),
         ("reference/recipes.html", "reference/index.html"),
@@ -92,6 +94,7 @@ def test_the_right_page_is_among_the_first_three_hits(browser: Browser, site: st
 def test_released_urls_lead_to_the_present_section(browser: Browser, site: str, old: str, new: str) -> None:
     browser.open(site + old)
     WebDriverWait(browser.driver, SECONDS_MAX, 0.1).until(lambda driver: driver.current_url == site + new)
+    assert browser.driver.execute_script("return !location.hash || !!document.querySelector(':target')")
 
 
 @pytest.mark.parametrize("page", ["index", "tutorials/locks", "reference/locks", "reference/limits"])
