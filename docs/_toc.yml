@@ -90,6 +90,7 @@ subtrees:
               - file: reference/kvctl
               - file: reference/limits
               - file: reference/alerts
+              - file: reference/server-benchmarks
       - file: versions
   - caption: Development
     entries:
