@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections.abc import Callable, Sequence
 from contextvars import Context
 from typing import TypeAlias
 
 from kvserver.proto import kv_pb2, rpc_pb2
 from recipes._base.lifecycle import start_detached
+from recipes.client.calling_thread import deferred, on_calling_thread
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import fence
 from recipes.client.key_ranges import to_bytes
@@ -58,12 +60,9 @@ class LeasedKey:
         self._on_deleted: Callable[[], None] | None = None
         self._checking: asyncio.Task[None] | None = None
         self.key = prefix + f"{self._lease_id:x}-{os.urandom(UNIQUE_BYTES).hex()}".encode()
+        self._full_key = client.namespace + self.key
         self.token = 0
         self.deleted = False
-
-    @property
-    def _full_key(self) -> bytes:
-        return self._client.namespace + self.key
 
     def guard(self) -> Compare:
         """Return the txn condition that the key still exists, for fencing."""
@@ -87,10 +86,16 @@ class LeasedKey:
 
     def _follow(self, revision: int) -> None:
         """Watch for a deletion after ``revision``, at which the key exists."""
+        when = time.monotonic() + FOLLOW_AFTER_SECONDS
+        if on_calling_thread():
+            deferred.add(self, lambda: self._watch_at(when, revision))
+        else:
+            self._watch_at(when, revision)
+
+    def _watch_at(self, when: float, revision: int) -> None:
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(
-                FOLLOW_AFTER_SECONDS, self._watch, revision, context=Context()
-            )
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(when - time.monotonic(), self._watch, revision, context=Context())
 
     def _watch(self, revision: int) -> None:
         watches = self._client._core.watches
@@ -100,6 +105,7 @@ class LeasedKey:
             self._own = watches.add(spec, WakeSink(self._own_key_event), start_revision=revision + 1)
 
     def _unfollow(self) -> None:
+        deferred.withdraw(self)
         if self._timer is not None:
             self._timer.cancel()
         if self._own is not None:

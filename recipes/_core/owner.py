@@ -9,6 +9,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from recipes.client.background import on_background_thread
+from recipes.client.calling_thread import on_calling_thread
 
 caller: ContextVar[object | None] = ContextVar("recipes_caller", default=None)
 """The blocking caller on whose behalf code runs on the background loop.
@@ -29,12 +30,11 @@ def blocking_caller() -> threading.Thread:
 
 def current_caller() -> object:
     """Return the current lock owner: the running task, or the thread of a blocking caller."""
+    if on_calling_thread():
+        return blocking_caller()
     if (who := caller.get()) is not None and on_background_thread():
         return who
-    try:
-        task = asyncio.current_task()
-    except RuntimeError:  # no loop runs here
-        return blocking_caller()
+    task = asyncio.current_task()
     if sys.version_info < (3, 12):
         while task is not None and (outer := _in_wait_for(task)) is not None:
             task = outer

@@ -2,7 +2,8 @@
 
 One connection at a time carries all calls (:mod:`recipes.client.connection_pool`). When it fails or its server has no
 leader, the channel tries the next endpoint, with a jittered backoff once all have failed. A channel is bound to the
-event loop that first uses it, and is reset in a forked child.
+event loop that first uses it, and is reset in a forked child. A blocking caller may make the first attempt of a unary
+call itself (:mod:`recipes.client.direct`).
 
 The retry rule (the *unknown outcome* rule):
 
@@ -35,7 +36,9 @@ from recipes._base.error_classification import (
 )
 from recipes._base.lifecycle import result_of, start_detached
 from recipes.client.background import background_loop, on_background_thread
+from recipes.client.calling_thread import running_loop, to_loop
 from recipes.client.connection_pool import Pool
+from recipes.client.direct import DirectCalls
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import after_fork_hooks, keep, notice_fork, register_after_fork
 from recipes.client.health_check import ServerHealthCheck
@@ -83,6 +86,7 @@ class Channel:
         "_closed",
         "_connecting",
         "_connection",
+        "_direct",
         "_health_check",
         "_in_background",
         "_last_failure",
@@ -120,6 +124,7 @@ class Channel:
         self._rounds_failed = 0
         self._last_failure = ""
         self._pool = Pool(self.config, self._rng, self._prepare)
+        self._direct = DirectCalls()
         self._health_check = ServerHealthCheck(
             self._elsewhere, lambda: self._metadata, self._leave, self._on_unresponsive
         )
@@ -132,6 +137,7 @@ class Channel:
         elif self._loop is not None:
             keep(asyncio.all_tasks(self._loop))  # collecting them would run their cleanup here
         self._pool.abandon()
+        self._direct.abandon()
         self._rng.seed()  # otherwise all workers of a prefork server retry in lockstep
         self._begin()
 
@@ -199,10 +205,23 @@ class Channel:
         connection = self._connection
         if timeout is None:
             timeout = self._timeout
-        if connection is None or connection.closed or asyncio.get_running_loop() is not self._loop:
-            return await self._unary_with_retries(path, message, timeout, read_only, local, None)
         metadata = self._local_metadata if local else self._metadata
-        call = connection.unary(path, message, timeout_seconds=timeout, metadata=metadata)
+        loop = running_loop()
+        if connection is None or connection.closed or (loop is not None and loop is not self._loop):
+            await to_loop()
+            return await self._unary_with_retries(path, message, timeout, read_only, local, None)
+        if loop is not None:
+            call = connection.unary(path, message, timeout_seconds=timeout, metadata=metadata)
+        elif (direct := self._direct.unary(connection, path, message, timeout, metadata)) is None:
+            await to_loop()
+            return await self._unary_on_loop(path, message, timeout, read_only=read_only, local=local)
+        elif direct.done() and direct.exception() is None:
+            return direct.result()
+        else:
+            await to_loop()
+            if not (call := direct).done():
+                self._direct.adopt(call)
+                self._health_check.include(call)
         if read_only:
             self._note_read(call, path, message)
         try:
@@ -212,8 +231,10 @@ class Channel:
             failed.code = protocol_code(error.code, error.message)
         await self._after_failure(connection, failed, metadata, timeout, read_only, (path, message))
         if call.deadline is not None:
-            timeout = call.deadline - self._loop.time()
+            timeout = call.deadline - call.get_loop().time()
         return await self._unary_with_retries(path, message, timeout, read_only, local, failed)
+
+    _unary_on_loop = unary  # a wrapper of ``unary`` sees each call once
 
     async def _unary_with_retries(
         self, path: bytes, message: bytes, timeout: float, read_only: bool, local: bool, failed: GrpcError | None
@@ -409,6 +430,8 @@ class Channel:
             self._connection = connection
             if self._several:
                 self._health_check.follow(connection)
+            if self._in_background:
+                self._direct.follow(connection, self.connected_to)
             return connection
         finally:
             self._connecting = None
@@ -434,6 +457,7 @@ class Channel:
 
     def drop(self) -> None:
         """Abort the current connection to simulate a network failure in tests."""
+        self._direct.abort()
         if self._connection is not None:
             self._connection.abort()
 
@@ -443,6 +467,7 @@ class Channel:
             return
         self._closed = True
         self._connection = None
+        self._direct.abort()
         await self._health_check.close()
         for task in (self._connecting, self._authenticating):
             if task is not None:

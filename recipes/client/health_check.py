@@ -53,6 +53,7 @@ class ServerHealthCheck:
         self._last_call = 0
         self._bytes_received = 0
         self._pinged = False
+        self._included: dict[UnaryFuture, bool] = {}  # whether the call was pending at the last check
         self._hedged_reads: set[asyncio.Task[None]] = set()
 
     def follow(self, connection: GrpcConnection) -> None:
@@ -64,8 +65,14 @@ class ServerHealthCheck:
         self._pinged = False
         self._timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check)
 
+    def include(self, call: UnaryFuture) -> None:
+        """Also monitor a call on another connection to the same server."""
+        if self._timer is not None:
+            self._included[call] = False
+
     def stop(self) -> None:
         """Stop monitoring."""
+        self._included = {}
         self._connection = None
         if self._timer is not None:
             self._timer.cancel()
@@ -86,7 +93,9 @@ class ServerHealthCheck:
             self._timer = None
             return
         self._timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check)
-        waiting = connection.unanswered(self._last_call)
+        included = [call for call, is_old in self._included.items() if is_old and not call.done()]
+        self._included = {call: True for call in self._included if not call.done()}
+        waiting = connection.unanswered(self._last_call) + included
         self._last_call = connection.last_call
         is_silent = connection.bytes_received == self._bytes_received
         self._bytes_received = connection.bytes_received
@@ -94,9 +103,9 @@ class ServerHealthCheck:
         if not waiting:
             return
         if is_silent and was_pinged:
+            waiting = [*connection.unanswered(connection.last_call), *self._included]
             self.stop()
             self._leave_silent(connection)
-            waiting = connection.unanswered(connection.last_call)
         elif is_silent:
             self._pinged = connection.probe()
         reads = [call for call in waiting if call.request is not None]

@@ -2,6 +2,9 @@
 
 A subclass of :class:`Acquirable` defines the queues to join and the handle that the holder gets. This module implements
 ownership, timeouts, reentrancy, and cancelling the ``async with`` body on loss.
+
+The public methods may start on a blocking caller's thread (:mod:`recipes.client.calling_thread`), so the lists of
+holdings and bodies are copied before they are searched.
 """
 
 from __future__ import annotations
@@ -11,16 +14,19 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
 from types import TracebackType
-from typing import Generic, Literal, TypedDict, TypeVar, overload
+from typing import Generic, Literal, TypedDict, TypeVar, cast, overload
 from weakref import WeakSet
 
 from recipes._base.arguments import TimeLimit, check_timeout, default_owner
+from recipes._base.instruments import instruments, tracer
 from recipes._base.lifecycle import any_thread, start_detached
 from recipes._core.owner import current_caller, is_running
 from recipes._core.telemetry import LockWait
+from recipes.client.calling_thread import WAIT_SECONDS, on_calling_thread, on_error, resume, to_loop
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
 from recipes.client.key_ranges import to_text
+from recipes.client.lease_clock import now
 from recipes.client.session import Session, check_ttl
 from recipes.client.types import KeyValue
 from recipes.errors import (
@@ -81,6 +87,7 @@ class Acquirable(Generic[H]):
     _WAITED_FOR = "it is held by {}"
     _SHAREABLE = True
     _TAKES_SPARE_LEASES = True
+    _RUNS_ON_CALLING_THREAD = False
 
     _traced_as: tuple[str, str] | None = None
     """The kind and the name in telemetry. None for an election's candidate, who may wait forever by design."""
@@ -143,12 +150,16 @@ class Acquirable(Generic[H]):
         return None if holding is None else holding.held
 
     def _holding_of(self, who: object) -> Holding[H] | None:
-        own = (holding for holding in self._holdings if holding.caller is who)
-        return next(own, self._holdings[-1] if self._holdings else None)
+        holding = None
+        for holding in self._holdings.copy():
+            if holding.caller is who:
+                break
+        return holding
 
     def is_held_by(self, who: object) -> bool:
         """Return whether ``who``, usually a task, has acquired this object and not released it."""
-        return any(holding.caller is who for holding in self._holdings)
+        holding = self._holding_of(who)
+        return holding is not None and holding.caller is who
 
     @overload
     async def acquire(self, blocking: Literal[False, 0]) -> H | None: ...  # type: ignore[overload-overlap]
@@ -186,20 +197,70 @@ class Acquirable(Generic[H]):
                 raise TypeError(f"acquire({blocking}, {timeout}): pass only one timeout")
             timeout = blocking
         who = current_caller()
-        self._check_caller(who)
         timeout = check_timeout(timeout)
+        acquisition = await self._new_acquisition(who, timeout, waits=True)
+        self._check_caller(who)
         if (again := self._enter_again(who)) is not None:
             return again
-        acquisition = Acquisition(self._client, self._shared, self._ttl, waits=True)
         with nullcontext() if self._traced_as is None else LockWait(*self._traced_as):
             return await self._wait(who, acquisition, timeout)
 
+    async def _new_acquisition(self, who: object, timeout: float | None, *, waits: bool) -> Acquisition:
+        """Return a new acquisition. A blocking caller keeps running it only in the simple case."""
+        stays = (
+            on_calling_thread()
+            and self._RUNS_ON_CALLING_THREAD
+            and self._shared is None
+            and self._client._core.has_spare_leases
+            and (timeout is None or timeout > 2 * WAIT_SECONDS)
+            and not self.is_held_by(who)
+            and tracer() is None  # OpenTelemetry takes locks
+            and instruments() is None
+        )
+        if not stays:
+            await to_loop()
+            return Acquisition(self._client, self._shared, self._ttl, waits=waits)
+        acquisition = Acquisition(self._client, None, self._ttl, waits=waits)
+        await on_error(lambda: self._discard(acquisition))
+        return acquisition
+
+    async def _before_release(self, holding: Holding[H]) -> None:
+        """Move a blocking caller's release to the loop, unless the loop has had no part in the acquisition."""
+        is_simple = self._RUNS_ON_CALLING_THREAD and self._shared is None and holding.depth == 1
+        if is_simple and holding.caller is current_caller():
+            await on_error(lambda: self._discard(holding.acquisition, holding))
+            if not holding.held.lost.is_set() and holding.acquisition.detach_from_loop():
+                return
+        await to_loop()
+
+    async def _discard(self, acquisition: Acquisition, known: Holding[H] | None = None) -> None:
+        """Give up an acquisition after a blocking call failed at an arbitrary point."""
+        holding = known or next((one for one in self._holdings.copy() if one.acquisition is acquisition), None)
+        if holding is not None:
+            if holding in self._holdings:
+                self._holdings.remove(holding)
+            for entry in self._bodies.copy():
+                if entry[0] is holding:
+                    self._bodies.remove(entry)
+            holding.held._dismiss()
+            holding.held.lost.set()
+        await acquisition.discard()
+
     async def _wait(self, who: object, acquisition: Acquisition, timeout: float | None) -> H | None:
         try:
+            work = self._acquire(who, acquisition, timeout)
             if timeout is None:
-                return await self._acquire(who, acquisition, None)
-            async with TimeLimit(timeout, lambda time: f"{self._what} was not acquired in {time}", AcquireTimeoutError):
-                return await self._acquire(who, acquisition, timeout)
+                return await work
+            began = now()
+            if on_calling_thread():  # only a task can have a time limit
+                try:
+                    work.send(None)
+                except StopIteration as done:
+                    return cast("H | None", done.value)
+                await to_loop()
+            sentence = f"{self._what} was not acquired in "
+            async with TimeLimit(timeout, lambda time: sentence + time, AcquireTimeoutError, now() - began):
+                return await resume(work)
         except AcquireTimeoutError as error:
             raise await self._explain(error, acquisition, timeout) from None
         finally:
@@ -231,21 +292,22 @@ class Acquirable(Generic[H]):
             ClientError: the cluster rejected the request or was unreachable.
         """
         who = current_caller()
+        acquisition = await self._new_acquisition(who, None, waits=False)
         if (again := self._enter_again(who)) is not None:
             return again
         try:
-            return await self._acquire(who, Acquisition(self._client, self._shared, self._ttl, waits=False), None)
+            return await self._acquire(who, acquisition, None)
         finally:
             self._acquiring -= 1
 
     def _enter_again(self, who: object) -> H | None:
         """Return the existing handle on a reentrant acquire; otherwise record that an acquire has started."""
-        mine = next((holding for holding in self._holdings if holding.caller is who), None)
+        mine = self._holding_of(who) if self.is_held_by(who) else None
         if mine is not None and self._reentrant:
             mine.held.check()
             mine.depth += 1
             return mine.held
-        if mine is not None and mine.held.lost.is_set() and all(holding is not mine for holding, _ in self._bodies):
+        if mine is not None and mine.held.lost.is_set() and all(one is not mine for one, _ in self._bodies.copy()):
             # Lost but never released: allow a retry loop to acquire again.
             self._holdings.remove(mine)
             mine.held._dismiss()
@@ -269,7 +331,9 @@ class Acquirable(Generic[H]):
                 return None
             held = self._hold(acquisition.places, acquisition.session)
             held.check()
-        except BaseException:
+        except BaseException as error:
+            if on_calling_thread() or isinstance(error, GeneratorExit):
+                raise  # the blocking caller runs _discard
             if held is not None:
                 held._dismiss()
             await acquisition.abandon()
@@ -293,6 +357,9 @@ class Acquirable(Generic[H]):
         """
         who = current_caller()
         holding = self._holding_of(who)
+        if holding is not None and on_calling_thread():
+            await self._before_release(holding)
+            holding = self._holding_of(who)
         if holding is None:
             if self._inherited:  # lost with the fork
                 return False
@@ -319,22 +386,28 @@ class Acquirable(Generic[H]):
     async def __aenter__(self) -> H:
         held = await self.acquire(timeout=self._timeout)
         holding = self._holdings[-1]
-        if holding.held is not held:  # reentrant acquire
-            holding = next(holding for holding in self._holdings if holding.held is held)
+        if holding.held is not held:  # reentrant acquire, or another thread's
+            holding = next(holding for holding in self._holdings.copy() if holding.held is held)
         self._bodies.append((holding, LossScope(held) if self._on_lost == "cancel" else None))
         return held
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        holding, body = self._bodies.pop(0 if len(self._bodies) == 1 else self._body_of(current_caller()))
+        holding, body = entry = self._own_body()
+        if on_calling_thread():
+            await self._before_release(holding)
+        self._bodies.remove(entry)
         unreleased = holding in self._holdings
         try:
             if body is not None:
                 await body.leave(kind)
-        finally:
-            if holding in self._holdings:
+        except BaseException:
+            if holding in self._holdings and not on_calling_thread():
                 await self._release(holding)
+            raise
+        if holding in self._holdings:
+            await self._release(holding)
         if kind is None and body is not None and unreleased:
             for place in holding.acquisition.places:
                 if place.deleted:  # the body finished before the watch reported the deletion
@@ -342,9 +415,13 @@ class Acquirable(Generic[H]):
                         f"{self._what} is no longer held: another client deleted its key {to_text(place.key)!r}"
                     )
 
-    def _body_of(self, who: object) -> int:
-        """Return the index of the caller's body, else the last: one task may enter a generator and another leave it."""
-        return next((index for index in reversed(range(len(self._bodies))) if self._bodies[index][0].caller is who), -1)
+    def _own_body(self) -> tuple[Holding[H], LossScope | None]:
+        """Return the caller's innermost body, else the last: one task may enter a generator and another leave it."""
+        bodies = self._bodies[::-1]
+        if len(bodies) == 1:
+            return bodies[0]
+        who = current_caller()
+        return next((entry for entry in bodies if entry[0].caller is who), bodies[0])
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._what}, {'held' if self._holdings else 'not held'})"

@@ -31,6 +31,12 @@ MADE_ON_ANY_THREAD = frozenset({"Client", "Lock", "MultiLock", "RWLock", "Semaph
 than creating one. A module-level client must not start a thread in the master of a prefork server.
 """
 
+STARTED_ON_CALLING_THREAD = {
+    "Client": {"get", "range", "put", "delete", "txn"},
+    "Acquirable": {"acquire", "try_acquire", "release", "__aenter__", "__aexit__"},
+}
+"""By class, the methods that follow the rules of :mod:`recipes.client.calling_thread`."""
+
 SERIALIZERS = {
     "Storable": ("recipes._base.serialization", "to_value"),
     "Sequence[Storable]": ("recipes.sync.serializing", "serialized_values"),
@@ -268,13 +274,17 @@ class ClassWriter:
                 f"    @classmethod\n    def {key}({parameters}) -> {returns}:\n{text}"
                 f'        return cast("{returns}", {asked})'
             )
+        starts_here = key in STARTED_ON_CALLING_THREAD.get(self.name[1], ())
+        here = ", here=True" if starts_here else ""
         if key == "__aexit__":
             self.module.bridge.add("leave")
             swallows = "" if returns == "None" else "return "
-            return f"    def __exit__({parameters}) -> {returns}:\n        {swallows}leave(self._inner, {handed})"
+            work = f"{swallows}leave(self._inner, {handed}{here})"
+            return f"    def __exit__({parameters}) -> {returns}:\n        {work}"
         if key == "__aenter__":
             self.module.bridge.add("enter")
-            return self.method("__enter__", parameters, returns, "", "enter(self._inner)", self.result(member, returns))
+            work = f"enter(self._inner{here})"
+            return self.method("__enter__", parameters, returns, "", work, self.result(member, returns))
         if key == "__anext__":
             self.module.bridge.add("advance")
             turned = self.result(member, returns)
@@ -294,8 +304,9 @@ class ClassWriter:
             work = f"Stream(self._inner.{key}({handed}))"
             return self.method(key, parameters, f"Stream[{item}]", text, work, None)
         if isinstance(node, ast.AsyncFunctionDef):
-            self.module.bridge.add("run")
-            work = f"run(self._inner.{key}({handed}))"
+            run = "run_here" if starts_here else "run"
+            self.module.bridge.add(run)
+            work = f"{run}(self._inner.{key}({handed}))"
         else:
             work = self.called(key, handed, any_thread="any_thread" in decorators)
         function = self.function_type(member, node.returns)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 from recipes._base.serialization import to_value
 from recipes.client import client as source
 from recipes.client.client import PAGE_KEYS
-from recipes.sync.bridge import BlockingProxy, Stream, call, enter, leave, run, wrap
+from recipes.sync.bridge import BlockingProxy, Stream, call, enter, leave, run, run_here, wrap
 from recipes.sync.serializing import serialized_operations
 
 if TYPE_CHECKING:
@@ -158,7 +158,7 @@ class Client(BlockingProxy):
             CompactedError: ``revision`` has been compacted.
             ClientError: the call failed.
         """
-        return run(self._inner.get(key, revision=revision, serializable=serializable, timeout=timeout))
+        return run_here(self._inner.get(key, revision=revision, serializable=serializable, timeout=timeout))
 
     def range(
         self,
@@ -184,7 +184,7 @@ class Client(BlockingProxy):
 
         Use :meth:`scan` for large ranges.
         """
-        return run(
+        return run_here(
             self._inner.range(
                 key,
                 prefix=prefix,
@@ -248,7 +248,7 @@ class Client(BlockingProxy):
             LeaseNotFoundError: the lease does not exist.
             OutcomeUnknownError: the response was lost; the write may have been applied.
         """
-        return run(self._inner.put(key, to_value(value), lease=lease, previous=previous, timeout=timeout))
+        return run_here(self._inner.put(key, to_value(value), lease=lease, previous=previous, timeout=timeout))
 
     def delete(
         self,
@@ -265,7 +265,7 @@ class Client(BlockingProxy):
         Raises:
             OutcomeUnknownError: the response was lost; the delete may have been applied.
         """
-        return run(
+        return run_here(
             self._inner.delete(
                 key, prefix=prefix, range_end=range_end, from_key=from_key, previous=previous, timeout=timeout
             )
@@ -299,7 +299,7 @@ class Client(BlockingProxy):
             if not taken:
                 print(taken.range(0).first)
         """
-        return run(
+        return run_here(
             self._inner.txn(when, serialized_operations(then), serialized_operations(otherwise), timeout=timeout)
         )
 

@@ -1,0 +1,283 @@
+"""A second connection of a busy blocking client, on which the calling thread sends a request and reads the response.
+
+It leads to the same address as the channel's connection and serves one thread at a time; other threads use the loop.
+It carries only first attempts. The channel handles a failure like any other, and a call that takes longer than
+:data:`~recipes.client.calling_thread.WAIT_SECONDS` moves to the loop together with its connection. A connection whose
+caller was interrupted is never used again, and is closed when it is garbage-collected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import select
+import socket
+import ssl
+import time
+import weakref
+from collections.abc import Callable
+from contextvars import Context
+from typing import Any, NamedTuple, cast
+
+from kvserver.wire.client import GrpcConnection, UnaryFuture
+from kvserver.wire.headers import Field
+from recipes.client.background import post
+from recipes.client.calling_thread import WAIT_SECONDS
+from recipes.client.endpoints import Endpoint
+from recipes.client.settings import SocketFile
+
+logger = logging.getLogger(__name__)
+
+BUSY_CALLS = 20
+"""A client opens the connection once it has made this many calls within :data:`IDLE_SECONDS`."""
+
+IDLE_SECONDS = 2.0
+"""The connection is closed after one to two such periods without a call, long before a NAT or proxy would drop it."""
+
+REDIAL_CALLS = 1000
+"""How many calls use the loop after a failed connect."""
+
+REQUEST_BYTES_MAX = 8192
+"""Larger requests use the loop. Smaller ones always fit into the buffer of an idle socket."""
+
+_RECEIVE_BYTES = 65536  # more than a TLS record, so no data stays in the TLS layer, where polling would miss it
+
+
+class _Transport:
+    """The part of an asyncio transport that a connection uses, over a non-blocking socket."""
+
+    def __init__(self, sock: socket.socket, lost: Callable[[Exception | None], None]) -> None:
+        self.socket = sock
+        self.reader: asyncio.AbstractEventLoop | None = None
+        self._lost = weakref.WeakMethod(lost)  # no cycle, so that dropping the connection closes the socket
+
+    def write(self, data: bytes) -> None:
+        try:
+            if self.socket.send(data) < len(data):
+                self.close(ConnectionError("the server does not read"))
+        except OSError as error:
+            self.close(_from_socket(error))
+
+    def close(self, error: Exception | None = None) -> None:
+        if self.reader is not None and self.socket.fileno() >= 0:
+            self.reader.remove_reader(self.socket)
+        self.socket.close()
+        if (lost := self._lost()) is not None:
+            lost(error)
+
+    abort = close
+
+
+class _Address(NamedTuple):
+    """Where a channel's connection leads."""
+
+    connection: GrpcConnection
+    family: int
+    peer: Any
+    context: ssl.SSLContext | None
+    server_name: str | None
+
+
+class _DirectConnection(GrpcConnection):
+    """A connection that its caller drives, until the loop adopts it. Creating it connects, or raises ``OSError``."""
+
+    def __init__(self, address: _Address) -> None:
+        like = self.parent = address.connection
+        scheme, authority = (value.decode() for _, value in like._common[:2])
+        keepalive = like._keepalive_seconds, like._keepalive_timeout_seconds
+        super().__init__(like._loop, like._loop.create_future(), authority, scheme, like.limits, *keepalive)
+        self._greeted_future = None
+        self.is_aborted = False
+        sock = socket.socket(address.family)
+        weakref.finalize(self, sock.close).atexit = False
+        sock.setblocking(False)
+        if address.family != socket.AF_UNIX:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.connect_ex(address.peer)
+        until = time.monotonic() + WAIT_SECONDS
+        self._poller = select.poll()
+        self._poller.register(sock, select.POLLOUT)
+        self._wait(until)
+        self._poller.modify(sock, select.POLLIN)
+        sock.getpeername()  # raises unless connected
+        if address.context is not None:
+            sock = address.context.wrap_socket(sock, server_hostname=address.server_name, do_handshake_on_connect=False)
+            weakref.finalize(self, sock.close).atexit = False
+        while isinstance(sock, ssl.SSLSocket) and sock.version() is None:
+            try:
+                sock.do_handshake()
+            except ssl.SSLWantReadError:
+                if not self._wait(until):
+                    raise
+        self.wire = _Transport(sock, self.connection_lost)
+        self._transport = cast(asyncio.Transport, self.wire)
+        self._flush()
+        while not (self.greeted or self.closing) and self._wait(until):
+            self._read()
+
+    def _wait(self, until: float) -> bool:
+        seconds = until - time.monotonic()
+        return seconds > 0 and bool(self._poller.poll(seconds * 1000))
+
+    def _read(self) -> None:
+        try:
+            data = self.wire.socket.recv(_RECEIVE_BYTES)
+        except (BlockingIOError, ssl.SSLWantReadError):
+            return
+        except OSError as error:
+            self.wire.close(_from_socket(error))
+            return
+        if data:
+            self.data_received(data)
+        else:
+            self.wire.close()
+
+    def is_usable(self) -> bool:
+        """Process what arrived since the last call, such as a GOAWAY, and return whether a call can start."""
+        while not self.closing and self._poller.poll(0):
+            self._read()
+        return not self.closed
+
+    def send_and_wait(self, call: UnaryFuture) -> None:
+        """Send the call that was just started, and read until it has ended or the loop has to take over."""
+        self._flush()
+        until = time.monotonic() + WAIT_SECONDS
+        while not call.done() and self._wait(until):
+            self._read()
+
+    def adopt(self) -> None:
+        """Let the loop finish the call in flight, and then close the connection."""
+        self.wire.reader = self._loop
+        self._loop.add_reader(self.wire.socket, self._read)
+        self.draining = True
+        self.connection_made(cast(asyncio.Transport, self.wire))
+        self._expire()
+
+    def _schedule(self) -> None:
+        if self.wire.reader is not None:
+            super()._schedule()
+
+    def _arm(self, deadline: float) -> None:
+        if self.wire.reader is not None:
+            super()._arm(deadline)
+
+
+class DirectCalls:
+    """Opens, lends and closes a channel's direct connection. Only :meth:`unary` runs on the calling thread."""
+
+    def __init__(self) -> None:
+        self._address: _Address | None = None
+        self._current: _DirectConnection | None = None
+        self._idle: list[_DirectConnection] = []  # popping the connection is what makes a thread its user
+        self._adopted: set[GrpcConnection] = set()
+        self._calls = 0
+        self._counted_since = 0.0
+        self._used = False
+
+    def follow(self, connection: GrpcConnection, endpoint: Endpoint | None) -> None:
+        """Connect to this connection's peer from now on."""
+        self._forget()
+        if connection._transport is None or not hasattr(select, "poll"):  # Windows has no poll
+            return
+        info = connection._transport.get_extra_info
+        sock, tls = info("socket"), info("ssl_object")
+        peer = endpoint.path if isinstance(endpoint, SocketFile) else info("peername")
+        if sock is not None and peer is not None:
+            self._address = _Address(connection, sock.family, peer, tls and tls.context, tls and tls.server_hostname)
+
+    def unary(
+        self, parent: GrpcConnection, path: bytes, message: bytes, timeout: float, metadata: tuple[Field, ...]
+    ) -> UnaryFuture | None:
+        """Make a call, or return None if it has to use the loop. Pass a call that is not done to :meth:`adopt`."""
+        if len(message) > REQUEST_BYTES_MAX or not timeout > WAIT_SECONDS:
+            return None
+        try:
+            direct = self._idle.pop()
+        except IndexError:
+            if self._current is None:
+                self._dial_if_busy()
+            return None
+        if direct is not self._current:
+            return None
+        if direct.parent is not parent or not direct.is_usable():
+            self._current = None
+            return None
+        self._used = True
+        call = direct.unary(path, message, timeout_seconds=timeout, metadata=metadata)
+        direct.send_and_wait(call)
+        if call.done():
+            self._idle.append(direct)
+            if direct is not self._current:  # it was closed meanwhile
+                self._idle.clear()
+        return call
+
+    def _dial_if_busy(self) -> None:
+        present = time.monotonic()
+        if self._calls >= 0 and present - self._counted_since > IDLE_SECONDS:
+            self._calls, self._counted_since = 0, present
+        self._calls += 1
+        if self._calls < BUSY_CALLS or (address := self._address) is None:
+            return
+        self._calls = -REDIAL_CALLS
+        try:
+            direct = _DirectConnection(address)
+        except OSError as error:
+            logger.debug("no direct connection to %s: %s", address.peer, _from_socket(error))
+            return
+        if direct.greeted:
+            post(self._lend, direct)
+
+    def _lend(self, direct: _DirectConnection) -> None:
+        if self._address is not None and self._address.connection is direct.parent:
+            self._forget()
+            self._current, self._used = direct, True
+            self._idle.append(direct)
+            self._close_if_idle(weakref.ref(direct))
+
+    def _close_if_idle(self, reference: weakref.ref[_DirectConnection]) -> None:
+        if self._current is None or self._current is not reference():
+            return
+        if self._used:
+            self._used = False
+            asyncio.get_running_loop().call_later(IDLE_SECONDS, self._close_if_idle, reference, context=Context())
+        else:
+            self._forget()
+
+    def _forget(self) -> None:
+        """Stop lending the connection. It is closed as soon as no thread uses it."""
+        self._current, self._calls = None, 0
+        self._idle.clear()
+
+    def adopt(self, call: UnaryFuture) -> None:
+        """Finish a slow call on the loop."""
+        direct = cast(_DirectConnection, call.connection)
+        if direct is self._current:
+            self._forget()
+        if direct.is_aborted or self._address is None:
+            direct.abort()
+        else:
+            self._adopted.add(direct)
+            direct.on_close(self._adopted.discard)
+            direct.adopt()
+
+    def abort(self) -> None:
+        """Close the connections; calls in flight fail."""
+        if (current := self._current) is not None:
+            current.is_aborted = True
+        self._address = None
+        self._forget()
+        for direct in list(self._adopted):
+            direct.abort()
+
+    def abandon(self) -> None:
+        """Close the inherited sockets in a forked child, which does not affect the parent's."""
+        for direct in (self._current, *self._adopted):
+            if isinstance(direct, _DirectConnection):
+                direct.wire.socket.close()
+
+
+def _from_socket(error: OSError) -> OSError:
+    """Return the error, or raise it if it came from a signal handler, such as the ``TimeoutError`` of an alarm."""
+    if error.errno is None:
+        raise error
+    return error
