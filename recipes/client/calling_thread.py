@@ -59,7 +59,7 @@ def on_error(repair: Repair) -> Generator[Repair, None, None]:
 @coroutine
 def resume(work: Coroutine[Any, Any, T]) -> Generator[Any, None, T]:
     """Await a coroutine that may already have run up to :func:`to_loop`."""
-    return (yield from work)  # type: ignore[misc,no-any-return]
+    return (yield from work)  # type: ignore[no-any-return]
 
 
 class _Deferred:

@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Generic, Literal, TypedDict, TypeVar, cast, overload
 from weakref import WeakSet
 
-from recipes._base.arguments import TimeLimit, check_timeout, default_owner
+from recipes._base.arguments import TimeLimit, default_owner, duration
 from recipes._base.instruments import instruments, tracer
 from recipes._base.lifecycle import any_thread, start_detached
 from recipes._core.owner import current_caller, is_running
@@ -87,6 +87,7 @@ class Acquirable(Generic[H]):
     _WAITED_FOR = "it is held by {}"
     _SHAREABLE = True
     _TAKES_SPARE_LEASES = True
+    _ALWAYS_WAITS = False
     _RUNS_ON_CALLING_THREAD = False
 
     _traced_as: tuple[str, str] | None = None
@@ -110,7 +111,7 @@ class Acquirable(Generic[H]):
         self._shared = session
         self._on_lost = check_on_lost(on_lost)
         self._given_owner = owner
-        self._timeout = check_timeout(timeout)
+        self._timeout = self._check_timeout(timeout)
         self._reentrant = reentrant
         self._acquiring = 0
         self._inherited = False  # whether the parent process held it at the fork
@@ -118,6 +119,9 @@ class Acquirable(Generic[H]):
         self._bodies: list[tuple[Holding[H], LossScope | None]] = []
         self._non_holders: WeakSet[object] = WeakSet()  # callers that hold nothing must not release for others
         register_after_fork(self)
+
+    def _check_timeout(self, timeout: float | timedelta | None) -> float | None:
+        return None if timeout is None else duration("timeout", timeout, zero=not self._ALWAYS_WAITS)
 
     def after_fork(self) -> None:
         """Reset state after a fork. Locks that are already held belong to the parent."""
@@ -178,7 +182,7 @@ class Acquirable(Generic[H]):
             blocking: If False or 0, do not wait, and return None if unavailable, like :meth:`try_acquire`. Another
                 number is treated as ``timeout``.
             timeout: Seconds to wait, including outages. None waits forever, except that the client's timeout limits the
-                initial connection. The constructor's timeout applies only to ``async with``.
+                initial connection. 0 makes one attempt. The constructor's timeout applies only to ``async with``.
 
         Raises:
             AcquireTimeoutError: the timeout expired. The caller leaves the queue immediately, or in the background if
@@ -196,8 +200,12 @@ class Acquirable(Generic[H]):
             if timeout is not None:
                 raise TypeError(f"acquire({blocking}, {timeout}): pass only one timeout")
             timeout = blocking
+        timeout = self._check_timeout(timeout)
+        if timeout == 0:
+            if (held := await self.try_acquire()) is None:
+                raise AcquireTimeoutError(f"{self._not_acquired('0 s')}; {self._WAITED_FOR.format('another client')}")
+            return held
         who = current_caller()
-        timeout = check_timeout(timeout)
         acquisition = await self._new_acquisition(who, timeout, waits=True)
         self._check_caller(who)
         if (again := self._enter_again(who)) is not None:
@@ -258,13 +266,15 @@ class Acquirable(Generic[H]):
                 except StopIteration as done:
                     return cast("H | None", done.value)
                 await to_loop()
-            sentence = f"{self._what} was not acquired in "
-            async with TimeLimit(timeout, lambda time: sentence + time, AcquireTimeoutError, now() - began):
+            async with TimeLimit(timeout, self._not_acquired, AcquireTimeoutError, now() - began):
                 return await resume(work)
         except AcquireTimeoutError as error:
             raise await self._explain(error, acquisition, timeout) from None
         finally:
             self._acquiring -= 1
+
+    def _not_acquired(self, time: str) -> str:
+        return f"{self._what} was not acquired in {time}"
 
     async def _explain(
         self, error: AcquireTimeoutError, acquisition: Acquisition, timeout: float | None

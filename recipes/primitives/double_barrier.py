@@ -180,6 +180,7 @@ class _Entrance(Acquirable[Participation]):
     """A place at the barrier, acquired when its group is admitted."""
 
     _WAITED_FOR = "not all members have arrived"
+    _ALWAYS_WAITS = True
     _SHAREABLE = False  # it remembers its group
     _TAKES_SPARE_LEASES = False  # a member that started over might be admitted twice
 

@@ -45,7 +45,7 @@ class Acquirable(BlockingProxy, Generic[H]):
             blocking: If False or 0, do not wait, and return None if unavailable, like :meth:`try_acquire`. Another
                 number is treated as ``timeout``.
             timeout: Seconds to wait, including outages. None waits forever, except that the client's timeout limits the
-                initial connection. The constructor's timeout applies only to ``with``.
+                initial connection. 0 makes one attempt. The constructor's timeout applies only to ``with``.
 
         Raises:
             AcquireTimeoutError: the timeout expired. The caller leaves the queue immediately, or in the background if

@@ -113,6 +113,14 @@ def waits(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     return event
 
 
+async def test_a_timeout_of_zero_makes_one_attempt(kv: Client, kind: Kind) -> None:
+    async with kind.make(kv, timeout=0):
+        before = await keys(kv)
+        with pytest.raises(AcquireTimeoutError, match=r"not acquired in 0 s; .* another client"):
+            await kind.rival(kv).acquire(timeout=0)
+        assert await keys(kv) == before
+
+
 class Rival:
     """Holds what another wants, and lets go as soon as the other waits."""
 
@@ -351,8 +359,7 @@ async def test_free_again_after_release(kv: Client, kind: Kind) -> None:
         ({"ttl": math.nan}, TypeError, "ttl=nan"),
         ({"ttl": 2.5}, TypeError, "ttl=2.5"),
         ({"ttl": "10"}, TypeError, "ttl='10'"),
-        ({"timeout": 0}, ValueError, "timeout=0: expected seconds above 0"),
-        ({"timeout": -1.0}, ValueError, "timeout=-1.0"),
+        ({"timeout": -1.0}, ValueError, "timeout=-1.0: expected seconds, 0 or more"),
         ({"timeout": math.nan}, ValueError, "timeout=nan"),
         ({"timeout": math.inf}, ValueError, "timeout=inf"),
         ({"timeout": "1"}, TypeError, "timeout='1'"),
