@@ -26,7 +26,19 @@ if TYPE_CHECKING:
     from recipes.client.lease_clock import SessionState
     from recipes.client.session import Session
     from recipes.client.tls import Tls
-    from recipes.client.txn import Compare, CreateRevision, Delete, Get, Lease, ModRevision, Put, Txn, Value, Version
+    from recipes.client.txn import (
+        Compare,
+        CreateRevision,
+        Delete,
+        Get,
+        Lease,
+        ModRevision,
+        Operation,
+        Put,
+        Txn,
+        Value,
+        Version,
+    )
     from recipes.client.types import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult, WatchEvent
     from recipes.client.watcher import Watcher
     from recipes.config.flags import Flag
@@ -180,6 +192,7 @@ __all__ = [
     "NotLeaderError",
     "Once",
     "Openable",
+    "Operation",
     "OutcomeUnknownError",
     "Outliers",
     "Participation",
@@ -311,6 +324,7 @@ _MODULES = {
     "NotLeaderError": "recipes.errors",
     "Once": "recipes.jobs.once.once",
     "Openable": "recipes._base.lifecycle",
+    "Operation": "recipes.client.txn",
     "OutcomeUnknownError": "recipes.errors",
     "Outliers": "recipes.discovery.load_balancing",
     "Participation": "recipes.primitives.double_barrier",

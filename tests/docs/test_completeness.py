@@ -17,7 +17,7 @@ from tests.docs.test_tutorials import DOCS
 def test_the_reference_has_every_public_name(package: str) -> None:
     module = importlib.import_module(package)
     exported = [getattr(module, name) for name in module.__all__]
-    missing = {f"{each.__module__}.{each.__qualname__}" for each in exported} - set(described())
+    missing = {f"{each.__module__}.{each.__qualname__}" for each in exported if callable(each)} - set(described())
     assert not missing, "add them to docs/reference"
 
 

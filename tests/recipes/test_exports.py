@@ -52,6 +52,10 @@ def test_every_class_of_the_reference_can_be_imported_as_it_says() -> None:
     assert [name for name in classes if not (hasattr(recipes, name) and hasattr(recipes.sync, name))] == []
 
 
+def test_the_type_of_txn_operations_is_exported() -> None:
+    assert recipes.sync.Operation == recipes.Operation == recipes.Put | recipes.Get | recipes.Delete | recipes.Txn
+
+
 def test_unknown_names_are_attribute_errors() -> None:
     with pytest.raises(AttributeError, match="nonsense"):
         _ = recipes.nonsense
