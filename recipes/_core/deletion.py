@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import timedelta
 
+from kvserver.errors import Code
 from recipes.client.client import Client
 from recipes.client.txn import CreateRevision, Delete
 from recipes.client.types import DeleteResult
-from recipes.errors import InUseError
+from recipes.errors import ClientError, InUseError
 
 
 async def delete_unless_in_use(
@@ -19,6 +20,7 @@ async def delete_unless_in_use(
     in_use: Sequence[str],
     force: bool,
     timeout: float | timedelta | None,
+    if_permitted: Sequence[str] = (),
 ) -> int:
     """Run ``deletes`` in one txn; return the number of keys removed.
 
@@ -29,12 +31,19 @@ async def delete_unless_in_use(
         in_use: Prefixes that have keys only while consumers are running.
         force: Delete even if consumers are running.
         timeout: Deadline in seconds.
+        if_permitted: More prefixes to delete, unless the user may not write them, as with a role of an earlier release.
 
     Raises:
         InUseError: consumers are running; nothing was deleted.
     """
     unused = [] if force else [CreateRevision(prefix, prefix=True) == 0 for prefix in in_use]
-    result = await client.txn(when=unused, then=deletes, timeout=timeout)
+    optional = [Delete(prefix, prefix=True) for prefix in if_permitted]
+    try:
+        result = await client.txn(when=unused, then=[*deletes, *optional], timeout=timeout)
+    except ClientError as error:
+        if error.code != Code.PERMISSION_DENIED or not optional:
+            raise
+        result = await client.txn(when=unused, then=deletes, timeout=timeout)
     if not result.succeeded:
         raise InUseError(
             f"{what} has running consumers: stop them first, or delete it with force=True (kvctl: --force)"

@@ -12,7 +12,7 @@ from recipes.config.keys import REFUSED, SCHEMA, STAGED
 from recipes.discovery.keys import SERVICES, WORKERS
 from recipes.jobs.cron.keys import BEAT_ENTRIES, CRON_WORKERS, LAST_RUN, OPEN_RUNS, RUN_CLAIMS, RUNS
 from recipes.jobs.once.keys import ONCE
-from recipes.jobs.queue.keys import HOOK_QUEUE, QUEUES, queue_base
+from recipes.jobs.queue.keys import HOOK_QUEUE, QUEUES, hook_base, queue_base
 from recipes.jobs.work.keys import POOLS, inboxes_range, results_prefix
 from recipes.primitives.keys import GROUPS, PARTITIONS, RATE_LIMITS, partitioner_base
 from recipes.pubsub.keys import TopicKeys
@@ -22,7 +22,7 @@ ALL: Access = "readwrite"
 
 
 _TOPIC = TopicKeys("{}")
-_HOOK = queue_base(HOOK_QUEUE + "{}")
+_HOOK = hook_base("{}")
 
 RECIPES: dict[str, tuple[tuple[Access, str], ...]] = {
     "lock": ((ALL, "{}/"),),

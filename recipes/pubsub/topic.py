@@ -41,6 +41,7 @@ from recipes.client.idempotent_writes import commit_once
 from recipes.client.lease_clock import now
 from recipes.client.txn import CreateRevision, Delete, Operation, Put
 from recipes.errors import LeaseNotFoundError
+from recipes.jobs.queue.keys import hook_base
 from recipes.primitives.keys import MEMBERS
 from recipes.pubsub.consumer_group.group_subscriber import DEFAULT_TRIES, GroupSubscriber
 from recipes.pubsub.deduplication import note_revision, published_at, recent_revision
@@ -58,8 +59,8 @@ MESSAGE_BYTES_MAX = 1024 * 1024
 BATCH_MESSAGES_MAX = 60
 """Maximum messages per :meth:`Topic.publish_many`, within the limit of 128 operations per txn."""
 
-DELETED_GROUPS = 100
-"""Consumer groups deleted in one txn, of at most 128 operations."""
+DELETED_GROUPS = 50
+"""Consumer groups deleted in one txn. Each takes two of its 128 operations."""
 
 ID_BYTES = 8
 """Random bytes in a message's id."""
@@ -355,25 +356,25 @@ class Topic:
         """
         client, keys = self._client, self._keys
         # Partitioners are deleted by name: the prefix "orders@" would also match those of the topic "orders@eu".
-        groups = {item.key.split("/")[2] async for item in client.scan(keys.groups, timeout=timeout)}
-        partitions = [keys.partitions(group) for group in sorted(groups)]
-        steps = [partitions[at : at + DELETED_GROUPS] for at in range(0, len(partitions) or 1, DELETED_GROUPS)]
+        groups = sorted({item.key.split("/")[2] async for item in client.scan(keys.groups, timeout=timeout)})
+        steps = [groups[at : at + DELETED_GROUPS] for at in range(0, len(groups) or 1, DELETED_GROUPS)]
         buckets = await client.range(keys.buckets, prefix=True, timeout=timeout)
 
-        async def remove(step: Sequence[str], deletes: Sequence[Delete]) -> int:
-            members = [prefix + MEMBERS for prefix in step]
-            what = f"topic {self.name!r}"
-            return await delete_unless_in_use(client, what, deletes, in_use=members, force=force, timeout=timeout)
+        async def remove(step: Sequence[str], deletes: Sequence[Delete], hooks: Sequence[str] = ()) -> int:
+            what, members = f"topic {self.name!r}", [keys.partitions(group) + MEMBERS for group in step]
+            return await delete_unless_in_use(
+                client, what, deletes, if_permitted=hooks, in_use=members, force=force, timeout=timeout
+            )
 
         for step in steps[1:]:
             await remove(step, [])  # fail before anything is deleted
         removed = 0
         for step in steps:
-            deletes = [Delete(prefix, prefix=True) for prefix in step]
+            deletes = [Delete(keys.partitions(group), prefix=True) for group in step]
             if step is steps[-1]:
                 prefixes = keys.messages, keys.buckets, keys.groups, *keys.dead_letters()
                 deletes += [Delete(keys.floor), *(Delete(prefix, prefix=True) for prefix in prefixes)]
-            removed += await remove(step, deletes)
+            removed += await remove(step, deletes, [hook_base(keys.partitioner(group)) for group in step])
         for lease_id in {item.lease_id for item in buckets} - {0}:  # running publishers then open a new bucket
             with suppress(LeaseNotFoundError):
                 await client.revoke_lease(lease_id, timeout=timeout)

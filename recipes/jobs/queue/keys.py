@@ -42,6 +42,11 @@ def queue_base(name: str) -> str:
     return f"{QUEUES}{name}/"
 
 
+def hook_base(name: str) -> str:
+    """Return the prefix of the pending ``on_dead_letter`` calls of a queue, pool or consumer group."""
+    return queue_base(HOOK_QUEUE + name)
+
+
 def segment_end(prefix: str) -> str:
     """Return the range end of a prefix that ends in a slash."""
     return prefix[:-1] + "0"

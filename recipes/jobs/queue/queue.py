@@ -28,7 +28,7 @@ from recipes.jobs.queue.capacity import BATCH_ITEMS_MAX, Capacity
 from recipes.jobs.queue.consumer import Consumer
 from recipes.jobs.queue.dead_letter_hook import DeadLetterHook, read_dead_item
 from recipes.jobs.queue.job import DELAY_SECONDS_MAX, Job, QueueItem
-from recipes.jobs.queue.keys import COUNTED_SEGMENTS, DEAD
+from recipes.jobs.queue.keys import COUNTED_SEGMENTS, DEAD, hook_base
 from recipes.jobs.queue.producer import Enqueue
 from recipes.jobs.queue.scan import QueueScanner
 from recipes.jobs.queue.search import Search
@@ -487,9 +487,14 @@ class Queue:
         Raises:
             InUseError: consumers are running; nothing was deleted.
         """
-        everything = [Delete(self._store.base, prefix=True)]
         return await delete_unless_in_use(
-            self._client, f"queue {self.name!r}", everything, in_use=self._store.in_use, force=force, timeout=timeout
+            self._client,
+            f"queue {self.name!r}",
+            [Delete(self._store.base, prefix=True)],
+            if_permitted=[hook_base(self.name)],
+            in_use=self._store.in_use,
+            force=force,
+            timeout=timeout,
         )
 
     def __repr__(self) -> str:

@@ -40,6 +40,7 @@ from recipes.client.types import KeyValue
 from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError
 from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
 from recipes.jobs.queue.job import Job, QueueItem
+from recipes.jobs.queue.keys import hook_base
 from recipes.jobs.queue.queue import RETRY_DELAY_SECONDS, Queue
 from recipes.jobs.queue.worker_loop import PREFETCH_MAX, WorkerLoop
 from recipes.jobs.work.keys import POOLS, PROGRESS, WORKERS, inboxes_range, results_prefix
@@ -246,6 +247,7 @@ class Work:
             self._client,
             f"pool {self.name!r}",
             [Delete(prefix, prefix=True) for prefix in prefixes],
+            if_permitted=[hook_base(self.name)],
             in_use=(*store.in_use, workers),
             force=force,
             timeout=timeout,

@@ -44,6 +44,7 @@ from recipes.client.retry import Retry
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, Put
 from recipes.errors import ClientError, RecipeError
 from recipes.jobs.queue.dead_letter_hook import DeadLetterHook
+from recipes.jobs.queue.keys import hook_base
 from recipes.primitives.keys import MEMBERS
 from recipes.primitives.partitioner.partitioner import Partition, Partitioner
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter, DeadLetters
@@ -511,6 +512,7 @@ class GroupSubscriber(Openable):
             self._client,
             f"group {self.group!r} of topic {self._keys.name!r}",
             [Delete(prefix, prefix=True) for prefix in (self._base, partitions, *self._keys.dead_letters(self.group))],
+            if_permitted=[hook_base(self._keys.partitioner(self.group))],
             in_use=[partitions + MEMBERS],
             force=force,
             timeout=timeout,

@@ -14,7 +14,7 @@ import pytest
 from pydantic import BaseModel
 
 from examples import consumergroup
-from recipes import Cache, Client, ConfigStore, Cron, Fire, HotConfig, RateLimiter, Registry, Work
+from recipes import Cache, Client, ConfigStore, Cron, Fire, HotConfig, Queue, RateLimiter, Registry, Topic, Work
 from recipes.client.auth import Permission
 from recipes.errors import ClientError
 from recipes.inventory import permissions
@@ -118,6 +118,33 @@ async def test_cron_runs_with_the_role_of_an_earlier_release(guarded: NodeProces
 
         await cron.run(handler)
         assert len(times) >= 2
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("recipe", "key", "hook", "create"),
+    [
+        ("queue", "queues/old/skip", "old", Queue),
+        ("work", "queues/old/skip", "old", Work),
+        ("topic", "topics.groups/old/g/begin", "old@g", Topic),
+        ("topic", "topics.groups/old/g/begin", "old@g", lambda kv, name: Topic(kv, name).consume("g")),
+    ],
+    ids=["queue", "pool", "topic", "group"],
+)
+async def test_deleting_needs_no_permission_on_the_queue_of_the_hook(
+    guarded: NodeProcess, recipe: str, key: str, hook: str, create: Callable[[Client, str], Queue | Work | Topic]
+) -> None:
+    granted = permissions.permissions(recipe, "old")
+    earlier = [one for one in granted if b"on_dead_letter." not in one.key]
+    async with as_user(guarded, granted) as kv, as_user(guarded, earlier) as old, as_user(guarded, []) as stranger:
+        await kv.put(key, "1")
+        await kv.put(f"queues/on_dead_letter.{hook}/skip", "1")
+        with pytest.raises(ClientError, match="permission denied"):
+            await create(stranger, "old").delete()
+        assert await create(old, "old").delete() == 1
+        assert await kv.get(key) is None
+        await kv.put(key, "1")
+        assert await create(kv, "old").delete() == 2
 
 
 async def use_work(kv: Client, root: Client) -> None:

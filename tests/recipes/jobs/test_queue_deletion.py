@@ -20,7 +20,7 @@ async def all_keys(kv: Client) -> set[str]:
 
 
 async def fill(work: Work) -> None:
-    """Leave a result, a dead letter, and ready, delayed and addressed jobs."""
+    """Leave a result, a dead letter, a call of its hook, and ready, delayed and addressed jobs."""
     await work.queue.put_many(["done", "dead"])
     async with work.worker("ada") as jobs:
         await (await jobs.next(timeout=SECONDS)).ack()
@@ -28,11 +28,13 @@ async def fill(work: Work) -> None:
     await work.submit("ready", id="named")
     await work.submit("addressed", worker="ada")
     await work.queue.put("later", delay=3600)
+    await Queue(work._client, f"on_dead_letter.{work.name}").put("a pending call")
 
 
 async def test_a_pool_is_deleted_whole_and_its_neighbours_stay(kv: Client) -> None:
     for name in ("mail2", "mail.eu", "mailA", "mai"):
         await fill(Work(kv, name))
+    await Queue(kv, "on_dead_letter.mail@billing").put("belongs to a consumer group")
     neighbours = await all_keys(kv)
     await fill(Work(kv, "mail"))
     own = await all_keys(kv) - neighbours
@@ -54,8 +56,8 @@ async def test_a_queue_is_deleted_whole_and_its_neighbours_stay(kv: Client) -> N
     await fill(Work(kv, "mail"))
     await Queue(kv, "mail2").put("x")
     before = await all_keys(kv)
-    own = {key for key in before if key.startswith("queues/mail/")}
-    assert await Queue(kv, "mail").delete() == len(own) == 5
+    own = {key for key in before if key.startswith(("queues/mail/", "queues/on_dead_letter.mail/"))}
+    assert await Queue(kv, "mail").delete() == len(own) == 6
     assert await all_keys(kv) == before - own
 
 

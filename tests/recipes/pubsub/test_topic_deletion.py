@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from recipes import Client, InUseError, Message, Partitioner, Topic
+from recipes import Client, InUseError, Message, Partitioner, Queue, Topic
 from tests.recipes.conftest import Connect
 
 pytestmark = pytest.mark.asyncio
@@ -27,6 +27,7 @@ async def use(kv: Client, name: str, group: str) -> None:
         await (await member.next(timeout=SECONDS)).reject()
         await (await member.next(timeout=SECONDS)).reject()
     await member.retry((await member.dead_letters())[0].message.id)
+    await Queue(kv, f"on_dead_letter.{name}@{group}").put("a pending call")
     for number in range(3):
         await topic.publish(str(number))
 
@@ -39,7 +40,7 @@ async def test_a_topic_is_deleted_without_its_neighbours(kv: Client) -> None:
     await use(kv, "orders", "billing")
     await Topic(kv, "orders", keep_seconds=3600).publish("its lease goes too")
     stored = await keys(kv) - neighbours
-    assert len({key.partition("/")[0] for key in stored}) == 8
+    assert len({key.partition("/")[0] for key in stored}) == 9
     assert await Topic(kv, "orders").delete() == len(stored)
     assert await keys(kv) == neighbours
     assert await Topic(kv, "orders").delete() == 0
@@ -60,7 +61,9 @@ async def test_a_group_is_deleted_without_its_topic_or_other_groups(kv: Client) 
 async def test_a_topic_with_more_groups_than_fit_into_a_txn(kv: Client) -> None:
     for number in range(130):
         await asyncio.gather(
-            kv.put(f"topics.groups/orders/{number}/begin", "oldest"), kv.put(f"partitions/orders@{number}/count", "8")
+            kv.put(f"topics.groups/orders/{number}/begin", "oldest"),
+            kv.put(f"partitions/orders@{number}/count", "8"),
+            kv.put(f"queues/on_dead_letter.orders@{number}/skip", "1"),
         )
     member = await Topic(kv, "orders").consume("zz").open()
     with pytest.raises(InUseError):
