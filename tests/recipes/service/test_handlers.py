@@ -22,6 +22,7 @@ from recipes import (
     Message,
     Put,
     Queue,
+    RateLimiter,
     Registry,
     Service,
     SessionLostError,
@@ -62,6 +63,25 @@ async def test_a_task_is_retried_and_gets_its_arguments_and_job(make, kv: Client
         await ship.options(delay=3600, id="once").enqueue(Order(9))
     stats = await Queue(kv, "orders.ship").stats()
     assert (stats.ready, stats.delayed, stats.dead) == (0, 1, 0)
+
+
+async def test_a_rate_limiter_entered_before_the_service_serves_its_draining_handlers(make, kv: Client):
+    svc, limiter = make(), RateLimiter(kv, "mail", rate=50)
+    started, stopping, sent = asyncio.Event(), asyncio.Event(), []
+
+    @svc.task
+    async def send():
+        started.set()
+        await stopping.wait()
+        await limiter.acquire()
+        sent.append(True)
+
+    async with limiter, svc:
+        await send.enqueue()
+        await started.wait()
+        stopping.set()
+    assert sent
+    assert not await kv.range("limits/", prefix=True)
 
 
 async def test_a_task_hands_off_to_a_subscriber_whose_failure_calls_a_hook(make, endpoint):
