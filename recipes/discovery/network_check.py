@@ -30,7 +30,7 @@ class Probe:
     """
 
     def __init__(self, problem: Callable[[], Awaitable[str]], seconds: float, label: str, log: logging.Logger) -> None:
-        self._problem = problem
+        self.problem = problem
         self._seconds = seconds
         self._label = label
         self._log = log
@@ -41,7 +41,7 @@ class Probe:
         """Run the check and return whether it passed."""
         try:
             async with asyncio.timeout(self._seconds):
-                problem = await self._problem()
+                problem = await self.problem()
         except TimeoutError:
             problem = f"timed out after {self._seconds:g} s"
         except OSError as error:

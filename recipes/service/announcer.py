@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import signal
 import sys
 import threading
@@ -15,7 +16,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType
 from typing import Literal
-from urllib.parse import urlsplit
 
 from recipes._base.callables import run_in_background
 from recipes._base.lifecycle import start_detached
@@ -23,6 +23,7 @@ from recipes.client.background import is_gevent_patched
 from recipes.client.client import Client
 from recipes.client.forking import Origin, keep, register_after_fork
 from recipes.client.lease_clock import now
+from recipes.discovery.network_check import NetworkCheck
 from recipes.discovery.own_address import join_host_port, routable_host
 from recipes.discovery.shared_registration import SharedRegistration
 from recipes.service.gunicorn_master import GunicornMaster
@@ -138,10 +139,7 @@ class Announcer:
 async def _is_port_closed(address: str) -> bool:
     """Return whether the port refuses connections. Other failures prove nothing: it may be busy, or behind NAT."""
     try:
-        url = urlsplit(f"//{address.rpartition('://')[2]}")
-        if url.hostname and url.port:
-            transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, url.hostname, url.port)
-            transport.close()
+        await NetworkCheck("tcp", address, math.inf).problem()
     except (OSError, ValueError) as error:
         return isinstance(error, ConnectionRefusedError)
     return False

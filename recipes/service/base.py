@@ -41,7 +41,7 @@ from recipes.discovery.health_check import Check
 from recipes.discovery.load_balancing import Ejection, Strategy
 from recipes.discovery.own_address import LOOPBACK, PORT_MAX, join_host_port
 from recipes.discovery.shared_registration import SharedRegistration
-from recipes.jobs.cron.cron import Cron
+from recipes.jobs.cron.cron import Cron, check_overlap
 from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.queue import Queue
 from recipes.jobs.queue.worker_loop import PREFETCH_MAX
@@ -474,8 +474,7 @@ class BaseService(Generic[Enqueued]):
         """
         if callable(schedule):
             raise TypeError('@cron takes a schedule: write @svc.cron("0 3 * * *")')
-        if overlap not in ("skip", "wait", "allow"):
-            raise ValueError(f'overlap={overlap!r}: give "skip", "wait" or "allow"')
+        check_overlap(overlap)
 
         def decorate(function: F) -> F:
             signature = HandlerSignature(function, "cron")

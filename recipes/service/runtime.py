@@ -13,10 +13,10 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager
-from contextvars import Context
 from typing import NoReturn, Protocol, TypeVar
 
 from recipes._base.callables import perform
+from recipes._base.lifecycle import start_detached
 from recipes._core.owner import current_caller
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
@@ -177,8 +177,7 @@ class Runtime:
     def _start_handler_loops(self) -> None:
         for description, run in list(self.handler_loops.items()):
             if self._consumes and description not in self._tasks:
-                supervised = self._supervise(description, run)
-                self._tasks[description] = asyncio.create_task(supervised, name=description, context=Context())
+                self._tasks[description] = start_detached(self._supervise(description, run), name=description)
 
     async def _supervise(self, description: str, run: Callable[[], Awaitable[None]]) -> NoReturn:
         retry = Retry(logger, description, max_backoff=RESTART_SECONDS_MAX)
@@ -193,6 +192,11 @@ class Runtime:
             if now() - began > RESTART_SECONDS_MAX:
                 retry.reset()
             await retry.backoff()
+
+    async def drain(self) -> None:
+        """Drain the registration, if there is one. A cancellation does not interrupt the draining."""
+        if self.announcer is not None:
+            await asyncio.wait({self.announcer.drain()})
 
     async def stop(self) -> None:
         """Stop the service. Idempotent; a cancellation cuts the draining short, and the rest is still released."""

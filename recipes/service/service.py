@@ -147,8 +147,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
 
         Under uvicorn and gunicorn this happens at SIGTERM. Call it yourself if your program handles that signal.
         """
-        if self._runtime.announcer is not None:
-            await asyncio.wait({self._runtime.announcer.drain()})
+        await self._runtime.drain()
 
     async def stop(self) -> None:
         """Drain and deregister, let running handlers finish, and close the client. It can be started again."""

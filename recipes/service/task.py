@@ -59,7 +59,7 @@ class TaskArguments:
             else:
                 fields[one.name] = annotation if one.default is one.empty else NotRequired[annotation]
         # A NewType, because an adapter for a TypedDict takes no configuration.
-        schema = NewType("schema", TypedDict("Arguments", fields))  # type: ignore
+        schema = NewType("schema", TypedDict("Arguments", fields))  # type: ignore[misc]
         config = pydantic.ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
         try:
             self._adapter: pydantic.TypeAdapter[dict[str, Any]] = pydantic.TypeAdapter(schema, config=config)
@@ -95,7 +95,7 @@ class TaskArguments:
             values = self._adapter.validate_json(item)
         except ValueError as error:
             raise InvalidPayloadError(validation_summary(error)) from None
-        if unknown := json.loads(item).keys() - values.keys():
+        if unknown := json.loads(item).keys() - values.keys():  # extra="forbid" would apply to nested values too
             raise InvalidPayloadError(f"{', '.join(sorted(unknown))}: no such parameter")
         return values
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import queue
 from collections.abc import Callable, Coroutine, Iterable, Mapping
@@ -125,12 +124,7 @@ class Service(BaseService[str]):
 
     def drain(self) -> None:
         """Mark the instance as draining and wait for the change to propagate; see :meth:`recipes.Service.drain`."""
-
-        async def drained() -> None:
-            if self._runtime.announcer is not None:
-                await asyncio.wait({self._runtime.announcer.drain()})
-
-        run(drained())
+        run(self._runtime.drain())
 
     def stop(self) -> None:
         """Drain and deregister, let running handlers finish, and close the client. It can be started again."""

@@ -14,10 +14,11 @@ import socket
 from collections.abc import AsyncIterator, Mapping
 from contextlib import ExitStack, asynccontextmanager
 
+from recipes.discovery.own_address import LOOPBACK
+
 logger = logging.getLogger(__name__)
 
 NOTIFY_VARIABLE = "KVCTL_NOTIFY"
-LOOPBACK = "127.0.0.1"
 
 
 def notify(environ: Mapping[str, str], state: str, pid: str = "") -> None:

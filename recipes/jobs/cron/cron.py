@@ -82,6 +82,12 @@ RUNS_MAX = 100
 _Overlap: TypeAlias = Literal["skip", "wait", "allow"]
 
 
+def check_overlap(overlap: str) -> None:
+    """Raise ``ValueError`` for an unknown overlap policy."""
+    if overlap not in get_args(_Overlap):
+        raise ValueError(f'overlap={overlap!r}: expected "skip", "wait" or "allow"')
+
+
 @dataclass(frozen=True, slots=True)
 class Fire:
     """A scheduled run that this process must execute. Created by :class:`Cron`.
@@ -210,8 +216,7 @@ class Cron(Reader):
         Raises:
             ClientError: a permanent error occurred, such as permission denied.
         """
-        if overlap not in get_args(_Overlap):
-            raise ValueError(f'overlap={overlap!r}: expected "skip", "wait" or "allow"')
+        check_overlap(overlap)
         work = Handler(handler, timeout)
         delay = duration("retry_delay", retry_delay, zero=True)
         await self._loops.run(self._serve(lambda held: work(self._fire(held.run)), overlap, delay, drain))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import subprocess
 import sys
 from collections.abc import Callable
@@ -22,6 +21,7 @@ from recipes.integrations.upstream import Call, RetryBudget
 from recipes.testing import EmbeddedNode
 from tests.recipes.integrations.backends import Backend
 from tests.recipes.integrations.conftest import register
+from tests.support.platforms import needs_fork
 from tests.support.processes import refusing_port
 from tests.support.waiting import eventually
 
@@ -160,7 +160,7 @@ def test_a_plain_integration_follows_a_restarted_service_s_client(
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@needs_fork
 def test_a_forked_child_has_its_own_connections_and_a_live_view(
     node: EmbeddedNode, namespace: str, cluster: sync.Client, backend: Start
 ) -> None:
