@@ -247,8 +247,10 @@ class HeaderDecoder(Generic[_Value]):
             raise PeerFaultError(ErrorCode.COMPRESSION_ERROR, f"header block: {error}") from None
         return tuple(fields), timeout, unchanged
 
-    def recall(self, block: bytes) -> tuple[_Value, bytes] | None:
-        """Return the cached result for this block's shape, and its ``grpc-timeout``. Hot path: "varying timeout".
+    def recall(self, block: bytes) -> tuple[_Value, bytes, bool] | None:
+        """Return the cached result for this block's shape, its ``grpc-timeout``, and whether the table is unchanged.
+
+        Hot path: "varying timeout".
 
         A shape is a literal ``grpc-timeout`` surrounded by one-byte fields. On a miss, this returns ``None`` and leaves
         the table unchanged; decode the block another way and pass the result to :meth:`remember`.
@@ -322,7 +324,7 @@ class HeaderDecoder(Generic[_Value]):
                 self._blocks.clear()
             self._table.add(TIMEOUT, value)
             self._inserted = inserted + 1
-        return known[0], value
+        return known[0], value, not indexed
 
     def remember(self, value: _Value) -> None:
         """Cache the result for the block last passed to :meth:`recall`."""

@@ -21,6 +21,9 @@ from kvserver.wire.routes import Route, Routes
 
 T = TypeVar("T")
 
+_ROUND_TIMEOUTS = (b"S", b"0m")
+"""The endings of timeouts that are likely to repeat."""
+
 
 class Metadata(Mapping[bytes, bytes]):
     """Metadata by lower-case name. ``-bin`` values are decoded lazily; for a repeated name the first value wins."""
@@ -159,7 +162,11 @@ class HeadReader:
         """
         recalled = self._decoder.recall(block)
         if recalled is not None:
-            return recalled[0].with_timeout(recalled[1])
+            shape, value, unchanged = recalled
+            head = shape.with_timeout(value)
+            if unchanged and value.endswith(_ROUND_TIMEOUTS):
+                self._cache(block, head)
+            return head
         walked = self._decoder.walk(block)
         if walked is None:
             fields, unchanged = self._decoder.decode(block)
@@ -178,11 +185,15 @@ class HeadReader:
             else:
                 self._decoder.remember(known)
                 head = known.with_timeout(timeout)
-        if unchanged and len(block) <= WIRE_HEADER_BLOCK_CACHED_BYTES_MAX:
+        if unchanged:
+            self._cache(block, head)
+        return head
+
+    def _cache(self, block: bytes, head: RoutedHead) -> None:
+        if len(block) <= WIRE_HEADER_BLOCK_CACHED_BYTES_MAX:
             if len(self.blocks) >= WIRE_HEADER_BLOCKS_CACHED:
                 self.blocks.clear()
             self.blocks[block] = head
-        return head
 
     def _build(self, fields: tuple[Field, ...]) -> RoutedHead:
         """Build the head for a decoded header list; any error is stored as its rejection."""

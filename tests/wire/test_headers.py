@@ -9,6 +9,9 @@ from hypothesis import strategies as st
 from kvserver.wire.errors import PeerFaultError
 from kvserver.wire.frames import ErrorCode
 from kvserver.wire.headers import HeaderDecoder, decode_value
+from kvserver.wire.limits import WireLimits
+from kvserver.wire.request_headers import HeadReader
+from kvserver.wire.routes import Routes
 
 names = st.sampled_from([b":path", b":method", b"te", b"user-agent", b"x-a", b"x-b", b"grpc-timeout", b"n" * 200])
 values = st.sampled_from([b"", b"POST", b"/a.B/C", b"5S", b"4999912u", b"v" * 300, b"\xff\xfe", b"trailers"])
@@ -95,9 +98,11 @@ def test_recalled_results_are_those_of_hpack(
             else:
                 block = bytes(encoder.encode([*fields, *metadata], huffman=huffman))
                 block += b"\x00\x0cgrpc-timeout" + bytes((len(timeout[1]),)) + timeout[1]
+            before = list(decoder._entries)
             recalled = decoder.recall(block)
             if recalled is not None:
                 got = [*recalled[0], (b"grpc-timeout", recalled[1])]
+                assert recalled[2] == (list(decoder._entries) == before)
             else:
                 walked = decoder.walk(block)
                 if walked is None:
@@ -125,6 +130,16 @@ def test_most_blocks_with_a_changing_timeout_are_recalled() -> None:
             assert walked is not None
             decoder.remember(walked[0])
     assert recalled > 700
+
+
+def test_a_block_with_a_round_timeout_is_cached_and_others_are_not() -> None:
+    reader, encoder = HeadReader(Routes({}), WireLimits()), Encoder()
+    fields = [*_common, (b":path", b"/a.B/C")]
+    reader.read(bytes(encoder.encode(fields)))
+    start = bytes(encoder.encode(fields)) + b"\x00\x0cgrpc-timeout"
+    blocks = [start + bytes((len(value),)) + value for value in (b"5S", b"4750m", b"4749123u")]
+    assert [reader.read(block).timeout_seconds for block in blocks] == pytest.approx([5, 4.75, 4.749123])
+    assert [block in reader.blocks for block in blocks] == [True, True, False]
 
 
 def test_what_a_byte_does_to_a_huffman_state_depends_on_nothing_else() -> None:
