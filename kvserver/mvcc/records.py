@@ -34,6 +34,9 @@ _EVENT_PREFIXES = tuple([b"\x5a" + number for number in NUMBERS])
 TOMBSTONE = 0x13
 """The first byte of a tombstone. No message field starts with this byte."""
 
+KEY_OFFSET_MAX = 12
+"""In a record, the key follows two tags and two lengths of at most five bytes each."""
+
 
 def is_tombstone(record: bytes) -> bool:
     """Return whether a record is a tombstone."""

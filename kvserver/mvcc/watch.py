@@ -56,7 +56,7 @@ from kvserver.mvcc.events import (
     EventEncoder,
     append,
 )
-from kvserver.mvcc.records import key_of
+from kvserver.mvcc.records import KEY_OFFSET_MAX, key_of
 from kvserver.mvcc.store import Store
 from kvserver.mvcc.watchers import Group, WatcherIndex
 from kvserver.proto.conventions import INVALID_WATCH_ID
@@ -669,6 +669,7 @@ class WatchableStore:
         budget = self._budget
         find = scan.index.find
         lookup_cost = scan.index.lookup_cost
+        prefix, prefix_end = scan.prefix, KEY_OFFSET_MAX + len(scan.prefix)
         store = self.store
         while scan.reached < self.dispatched and scan.room > 0 and store.compact_revision <= scan.reached + 1:
             until = self.dispatched
@@ -676,12 +677,16 @@ class WatchableStore:
                 for record in entry if isinstance(entry, tuple) else (entry,):
                     if record is None:
                         continue
-                    groups = find(key_of(record))
-                    for group in groups:
-                        group.records.append(record)
-                        group.revisions.append(revision)
-                    scan.room -= (1 + len(groups)) * (1 + (len(record) >> 10))
-                    budget.left -= lookup_cost + len(groups)
+                    if record.find(prefix, 0, prefix_end) < 0:  # several times faster than the lookup
+                        scan.room -= 1
+                        budget.left -= 1
+                    else:
+                        groups = find(key_of(record))
+                        for group in groups:
+                            group.records.append(record)
+                            group.revisions.append(revision)
+                        scan.room -= (1 + len(groups)) * (1 + (len(record) >> 10))
+                        budget.left -= lookup_cost + len(groups)
                     if budget.left <= 0:
                         yield
                 scan.reached = revision
@@ -815,14 +820,16 @@ class _LogScan:
 
     Attributes:
         index: The watchers.
+        prefix: The common prefix of all watched keys.
         reached: The last revision that has been read completely.
         room: The remaining scan allowance, which keeps other watchers from starving.
     """
 
-    __slots__ = ("index", "reached", "room")
+    __slots__ = ("index", "prefix", "reached", "room")
 
     def __init__(self, index: WatcherIndex[StoreWatcher], first: int) -> None:
         self.index = index
+        self.prefix = index.common_prefix()
         self.reached = first - 1
         self.room = SYNC_MATCHES
 

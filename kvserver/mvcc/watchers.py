@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
+from itertools import takewhile
 from typing import Generic, Protocol, TypeVar
 
 from kvserver.limits import WATCH_REMEMBERED_KEYS as REMEMBERED_KEYS
@@ -251,6 +252,12 @@ class WatcherIndex(Generic[WatcherT]):
         """Yield all groups. Watchers must not be added or removed during iteration."""
         yield from self._keys.values()
         yield from self._spans.values()
+
+    def common_prefix(self) -> bytes:
+        """Return a prefix that the bounds of all groups share, and so all watched keys. Requires a watcher."""
+        bounds = [*self._keys, *(bound or b"" for span in self._spans for bound in span)]
+        low, high = min(bounds)[:PREFIX_BYTES_MAX], max(bounds)
+        return bytes(byte for byte, _ in takewhile(lambda pair: pair[0] == pair[1], zip(low, high, strict=False)))
 
     def share(self, records: list[bytes]) -> dict[Group[WatcherT], list[bytes]]:
         """Return the matching records for each group.

@@ -13,7 +13,7 @@ from kvserver.mvcc import watch as watch_module
 from kvserver.mvcc.ranges import run
 from kvserver.proto.kv_pb2 import Event
 from tests.mvcc.sinks import Sink
-from tests.mvcc.twin import Twin
+from tests.mvcc.twin import Twin, holds
 
 KEYS = [b"a", b"aa", b"b", b"c", b"d"]
 
@@ -357,3 +357,19 @@ def test_a_compaction_waits_for_what_is_not_announced_yet() -> None:
         assert told == [(b"%d" % number, b"%d" % (number - 1) if number else b"") for number in range(10)]
     run(removal)
     assert [revision for revision, _ in store.log.items(0, 100)] == [store.revision]
+
+
+@pytest.mark.parametrize(("key", "end"), [(b"p/a", b""), (b"p/", b"p0"), (b"p/a", b"p/b"), (b"p/a", b"\0")])
+def test_catching_up_skips_only_records_outside_the_range(key: bytes, end: bytes) -> None:
+    store = Store()
+    watchable = WatchableStore(store)
+    names = [b"o/p/a", b"p", b"p/a", b"p/a" + b"x" * 20_000, b"p/b", b"p0", b"q"]
+    for name in names:
+        store.put(name, b"p/a" * 10_000)
+    store.delete_range(b"\0", b"\0")
+    watchable.flush()
+    sink = Sink()
+    watch_id, _ = watchable.new_stream(sink).watch(key, end, start_revision=2)
+    while watchable.sync_unsynced():
+        pass
+    assert [event.kv.key for event in sink.events(watch_id)] == 2 * [name for name in names if holds(key, end, name)]
