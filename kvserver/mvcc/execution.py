@@ -171,8 +171,10 @@ def _compare(compare: Compare, current: KeyValue | None) -> bool:
 # -- running ----------------------------------------------------------------------------------------------------------
 
 
-def execute(store: Store, txn: Txn, header: Header) -> SerializedResponse:
+def execute(store: Store, txn: Txn, header: Header, *, responds: bool = True) -> SerializedResponse:
     """Run a txn that passed ``txn.check_txn`` and return the serialized response. Hot path (benchmark ``txn``).
+
+    Unless it ``responds``, the reads are skipped, and the result must not be used.
 
     Raises:
         KeyNotFoundError, LeaseNotFoundError, FutureRevisionError, CompactedError: An operation on the path cannot run.
@@ -192,6 +194,8 @@ def execute(store: Store, txn: Txn, header: Header) -> SerializedResponse:
         # Fast path for most conditional writes: a single put needs no write txn.
         store.put(request.key, request.value, request.lease)
         return header(revision + 1) + (_SUCCEEDED if succeeded else b"") + _put_response(revision + 1)
+    if not responds:
+        requests = [request for request in path if type(request) is not RangeRequest]
     store.begin()
     try:
         parts = _run(store, requests, iter(outcomes[1:]), revision)

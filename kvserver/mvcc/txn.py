@@ -212,10 +212,17 @@ def is_long(request: TxnRequest, size: int) -> bool:
     """
     if size <= TXN_BYTES_AT_ONCE:
         return False
-    success, failure = request.success, request.failure
-    if len(request.compare) + len(success) + len(failure) > APPLY_KEYS_AT_ONCE:
-        return True
-    return any(map(_is_nested, success)) or any(map(_is_nested, failure))
+    operations = 0
+    pending = [request]
+    while pending:
+        txn = pending.pop()
+        success, failure = txn.success, txn.failure
+        operations += len(txn.compare) + len(success) + len(failure)
+        if operations > APPLY_KEYS_AT_ONCE:
+            return True
+        pending += [operation.request_txn for operation in filter(_is_nested, success[:] + failure[:])]
+        operations += 2  # unpacking the txn itself
+    return False
 
 
 def check_txn(txn: Txn) -> None:

@@ -13,7 +13,7 @@ from kvserver.mvcc import Store
 from kvserver.mvcc.execution import SLICE_OPERATIONS, execute, execute_slices, touches_more
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.records import body_of
-from kvserver.mvcc.txn import Summary, Txn, check_txn
+from kvserver.mvcc.txn import Summary, Txn, check_txn, is_long
 from kvserver.node.core.transport import whole
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import (
@@ -321,6 +321,13 @@ def test_no_step_carries_out_more_because_operations_are_nested(store: Store, mo
         puts.append(0)
     assert sum(puts) == 500
     assert max(puts) <= SLICE_OPERATIONS
+
+
+@pytest.mark.parametrize(("txns", "expected"), [(2, False), (5, True)])
+def test_nested_operations_count_towards_a_long_txn(txns: int, expected: bool) -> None:
+    half = [put(b"k", bytes(100))] * 30
+    request = TxnRequest(failure=[nested(nested(*half, failure=tuple(half)))] * txns)
+    assert is_long(request, request.ByteSize()) is expected
 
 
 def test_the_failure_branch(store: Store) -> None:

@@ -175,7 +175,7 @@ def test_txns_agree_with_the_model(seed: int, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr("kvserver.mvcc.txn._SMALL_TXN_BYTES", 50 * seed)
     monkeypatch.setattr("kvserver.mvcc.execution._JOINED_BYTES_MAX", 200 * seed)
     rng, model = Random(seed), Model()
-    (direct, _), (sliced, _) = replicas = new_store(), new_store()
+    (direct, _), (sliced, _), (silent, _) = replicas = new_store(), new_store(), new_store()
     seen: Counter[object] = Counter()
     for number in range(1, 300):
         request = random_txn(rng, model.revision)
@@ -195,7 +195,10 @@ def test_txns_agree_with_the_model(seed: int, monkeypatch: pytest.MonkeyPatch) -
                 execute(direct, txn, header)
             with pytest.raises(type(error)):
                 run(steps)
+            with pytest.raises(type(error)):
+                execute(silent, txn, header, responds=False)
         else:
+            execute(silent, txn, header, responds=False)
             assert whole(execute(direct, txn, header)) == whole(run(steps)) == expected
         kvs = model.range(b"\0", b"\0", model.revision)
         for store, lessor in replicas:
@@ -204,7 +207,7 @@ def test_txns_agree_with_the_model(seed: int, monkeypatch: pytest.MonkeyPatch) -
             if number % 10 == 0 and model.revision - 2 > store.compact_revision:
                 run(store.compact(model.revision - 2))
         model.compacted = direct.compact_revision
-    assert list(direct.snapshot()) == list(sliced.snapshot())
+    assert list(direct.snapshot()) == list(sliced.snapshot()) == list(silent.snapshot())
     assert model.revision > 30
     assert len(seen) >= 3, seen
 

@@ -303,6 +303,7 @@ class StateMachine:
         """The identity prefix of the latest named entry, both encoded and decoded."""
         self._appliers = self._trusted_appliers = self._normal_appliers()
         """The trusted appliers are for proposals that have passed the permission check."""
+        self._has_waiter = True
         self.takes_puts = True
         """Whether puts are applied unconditionally: no alarm is raised and authentication is disabled."""
 
@@ -375,7 +376,11 @@ class StateMachine:
                 self.puts += 1
                 self.store.put(request.key, request.value)
                 return b""
-        return self.apply(entry, None)
+        self._has_waiter = False
+        try:
+            return self.apply(entry, None)
+        finally:
+            self._has_waiter = True
 
     def _apply_forwarded(self, data: bytes, request: object) -> Result | Job:
         """Apply a forwarded entry, skipping the proposal id, which only the proposer uses."""
@@ -527,7 +532,7 @@ class StateMachine:
             return LongEntry(execute_slices(self.store, request, self.headers.framed))
         if request.length > TXN_OPERATIONS_FEW:
             self.operations += request.length
-        return execute(self.store, request, self.headers.framed)
+        return execute(self.store, request, self.headers.framed, responds=self._has_waiter)
 
     def _apply_reserve_put(self, data: bytes, request: object) -> Result | Job:
         if not isinstance(request, PutRequest):

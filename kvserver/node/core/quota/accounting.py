@@ -42,11 +42,8 @@ def smallest(budgets: Iterable[Budget]) -> Budget:
     >>> smallest([Budget(100, 0), Budget(300, 50), Budget(200, 70)])
     Budget(quota_bytes=100, memory_bytes=50)
     """
-    known = list(budgets)
-    return Budget(
-        min((budget.quota_bytes for budget in known), default=0),
-        min((budget.memory_bytes for budget in known if budget.memory_bytes), default=0),
-    )
+    quotas, memories = zip(*(list(budgets) or [Budget(0, 0)]), strict=True)
+    return Budget(min(quotas), min(filter(None, memories), default=0))
 
 
 @dataclass(slots=True)

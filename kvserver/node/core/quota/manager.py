@@ -125,9 +125,8 @@ class SpaceManager:
 
     def usage(self, more_bytes: int = 0, more_keys: int = 0) -> Usage:
         """Return the highest usage of any dimension. History counts as live data if it will not be compacted."""
-        usages = self.usages(more_bytes, more_keys)
-        total = max(usage.total for usage in usages)
-        return Usage(max(usage.live for usage in usages) if self._compacts or self.is_removing else total, total)
+        live, total = map(max, zip(*self.usages(more_bytes, more_keys), strict=True))
+        return Usage(live if self._compacts or self.is_removing else total, total)
 
     # -- proposals ------------------------------------------------------------------------------------------------
 
