@@ -13,12 +13,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 
-from kvserver.errors import TooManyOperationsError
-from recipes._core.redelivery import is_too_large
 from recipes.client.idempotent_writes import seconds_until
 from recipes.client.lease_clock import now
 from recipes.client.txn import ModRevision, Operation
-from recipes.errors import ClientError
+from recipes.errors import ClientError, is_transient
 from recipes.jobs.queue.store import QueueStore
 
 GROUP_ITEMS_MAX = 50
@@ -95,10 +93,8 @@ class _Group:
     async def _commit(self, store: QueueStore, deadline: float) -> Outcome:
         self.close()
         result = await _attempt(store, self._waiting(), deadline)
-        if isinstance(result, ClientError) and (
-            is_too_large(result) or result.message == TooManyOperationsError.message
-        ):
-            return False
+        if isinstance(result, ClientError) and not is_transient(result):
+            return False  # the cause may be another put, or the size of the group
         return result
 
     def _waiting(self) -> Iterable[Compose]:

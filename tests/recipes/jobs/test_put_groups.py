@@ -137,6 +137,21 @@ async def test_a_failed_read_fails_every_put(kv: Client, monkeypatch: pytest.Mon
     assert await take_all(queue) == []
 
 
+@pytest.mark.usefixtures("_grouped")
+async def test_a_forbidden_put_does_not_fail_its_group(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue, original = Queue(kv, "mail"), Channel.unary
+
+    async def unary(self: Channel, path: bytes, message: bytes, *args: Any, **options: Any) -> bytes:
+        if b"/ready/000/" in message:
+            raise ClientError(Code.PERMISSION_DENIED, "denied")
+        return await original(self, path, message, *args, **options)
+
+    monkeypatch.setattr(Channel, "unary", unary)
+    urgent, _ = await asyncio.gather(queue.put("urgent", priority=0), queue.put("usual"), return_exceptions=True)
+    assert urgent.message == "denied"
+    assert await take_all(queue) == ["usual"]
+
+
 @pytest.mark.parametrize(("count", "size"), [(129, 1), (2, 1_000_000)])
 @pytest.mark.usefixtures("_grouped")
 async def test_a_group_above_the_server_limits_is_split(
