@@ -72,10 +72,10 @@ class AckBatcher:
             if not number % GROUP_JOBS:
                 group = request.success.add().request_txn
             await job._compose_ack(group)
-        for job in [*self.counts][:most]:
-            count = self.counts.pop(job)
-            if not job._settled:
-                request.success.append(count().encode(self._client.namespace))
+        counts = {job: self.counts.pop(job) for job in [*self.counts][:most]}
+        # Nested, because operations at the top level count towards the limit of the claim beside them.
+        if writes := [count() for job, count in counts.items() if not job._settled]:
+            request.success.append(Txn(then=writes).encode(self._client.namespace))
 
     async def send(self, most: int) -> None:
         """Send a batch without a claim."""

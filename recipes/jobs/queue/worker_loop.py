@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextvars import copy_context
 from functools import partial
 from typing import Any
 
@@ -22,7 +23,7 @@ from recipes._base.lifecycle import start_detached
 from recipes._base.log_fields import logger_with_fields
 from recipes._core.crash_isolation import POLL_SECONDS, Suspect, is_isolating, worker_loop
 from recipes._core.handler_runner import drain_jobs, handle_one
-from recipes.client.cancellation import opening
+from recipes.client.cancellation import closing, opening
 from recipes.client.idempotent_writes import Shield, shielded
 from recipes.client.lease_clock import now
 from recipes.client.session import Session
@@ -88,7 +89,7 @@ class WorkerLoop:
         self._prepare = prepare
         self._concurrency = concurrency
         self._capacity = concurrency + prefetch
-        self._refill = min(JOBS_MAX, (prefetch + 1) // 2)  # the buffer is refilled in batches
+        self._refill = min(JOBS_MAX, max(1, (prefetch + 1) // 2))  # the buffer is refilled in batches
         # A job that the worker holds is in one of these three.
         self._prefetched: deque[tuple[Job, _Source, Claimed]] = deque()
         self._running: dict[asyncio.Task[None], Job] = {}
@@ -97,6 +98,7 @@ class WorkerLoop:
         self._claiming = self._starting = False
         self._waiters: set[asyncio.Task[None]] = set()
         self._shield = Shield()
+        self._context = copy_context()  # a job may be started from the task of the previous one
         self._changed = asyncio.Event()
         self._round_ended = asyncio.Event()
         self._is_stopping: Callable[[], bool] = lambda: False
@@ -148,8 +150,10 @@ class WorkerLoop:
                 self._round_ended.set()
                 if busy:
                     backoff.reset()
+                elif not may_claim or self._has_job_to_start:  # held up by a suspect, perhaps of another thread
+                    await asyncio.sleep(POLL_SECONDS)
                 else:
-                    await (self._changed.wait() if may_claim else asyncio.sleep(POLL_SECONDS))
+                    await self._changed.wait()
         finally:
             self._claiming = False
             for waiter in self._waiters:
@@ -263,7 +267,7 @@ class WorkerLoop:
     # jobs
 
     def _start(self, job: Job, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work, name="recipes-job")
+        task = asyncio.create_task(work, name="recipes-job", context=self._context.copy())
         self._running[task] = job
         task.add_done_callback(self._ended)
         return task
@@ -278,14 +282,19 @@ class WorkerLoop:
                     source.claimer.candidates.invalidate()
             self._changed.set()
 
+    @property
+    def _has_job_to_start(self) -> bool:
+        return bool(self._prefetched) and len(self._running) < self._concurrency
+
     def _start_prefetched(self) -> None:
         """Fill the free slots from the buffer."""
-        while self._prefetched and len(self._running) < self._concurrency and not self._is_stopping():
+        while self._has_job_to_start and not self._is_stopping():
             self._starting = True  # before the check: see crash_isolation
             try:
-                if is_isolating():
+                job, source, claimed = self._prefetched[0]
+                if is_isolating() and not claimed.is_suspect:  # a suspect waits for its turn in its slot
                     return
-                job, source, claimed = self._prefetched.popleft()
+                self._prefetched.popleft()
                 if not job.lost.is_set():
                     self._launch(job, source, claimed)
             finally:
@@ -318,6 +327,9 @@ class WorkerLoop:
         except (SessionLostError, ClientError) as error:
             self._error = error
             return
+        except asyncio.CancelledError:
+            await closing(self._client, release_jobs([job]))  # the attempt may have been counted
+            raise
         if claimed.is_suspect:
             logger.info("%r runs alone: the worker of its previous attempt died", job, extra=job._attempt.fields)
         await self._handle(job)
@@ -335,7 +347,8 @@ class WorkerLoop:
         began = now()
         await self._handler(job)
         self._jobs_are_quick = now() - began < QUICK_SECONDS
-        job._batch_ack = self._batch_ack  # only now: a handler may exit its own `async with job` and continue
+        if not job._is_suspect:  # its isolation lasts until it is acknowledged
+            job._batch_ack = self._batch_ack  # only now: a handler may exit its own `async with job` and continue
 
     def _batch_ack(self, job: Job) -> bool:
         """Batch the acknowledgement of the calling task's job. Return False if the loop has stopped."""

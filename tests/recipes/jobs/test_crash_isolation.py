@@ -96,6 +96,19 @@ async def test_suspects_run_alone_and_other_items_together(kv: Client, kind: typ
     assert company[2:] == [("suspect", 2, 1)] * 3
 
 
+async def test_the_suspects_of_one_claim_wait_concurrently(kv: Client) -> None:
+    queue, waiting = Queue(kv, "mail"), []
+    await queue.put_many(["suspect"] * 3)
+    await crash(queue, 3)
+
+    async def handle(job: Job) -> None:
+        waiting.append(len(crash_isolation._suspects))
+        queue.stop()
+
+    await asyncio.wait_for(queue.run(handle, concurrency=3), SECONDS)
+    assert waiting[0] == 3  # otherwise each would wait for a long job in turn
+
+
 async def test_suspects_that_wait_at_a_stop_lose_no_attempt_and_stay_suspects(kv: Client) -> None:
     queue = Queue(kv, "mail")
     ids = await queue.put_many(["a", "b"])

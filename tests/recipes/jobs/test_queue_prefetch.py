@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any
 
 import pytest
 
 from kvserver.errors import Code
 from recipes import Client, Job, OutcomeUnknownError, Queue, Work
 from recipes.client.channel import Channel
+from recipes.jobs.queue import worker_loop
+from recipes.jobs.queue.claims import JOBS_MAX, Claimer
 from recipes.jobs.queue.store import Tries
 from recipes.testing import expire_session
 from tests.recipes.jobs.test_crash_isolation import crash
@@ -73,6 +78,38 @@ async def test_short_handlers_share_requests(kv: Client, meter: Meter, headers: 
         assert meter.each(400)[0] < 0.5
 
 
+async def test_a_handler_inherits_the_context_of_run_and_not_of_the_previous_handler(kv: Client) -> None:
+    queue, tenant, seen = Queue(kv, "mail"), ContextVar[str]("tenant"), []
+    await fill(queue, 3)
+
+    async def handle(job: Job) -> None:
+        seen.append(tenant.get())
+        tenant.set(job.text)
+
+    tenant.set("worker")
+    async with working([queue], handle, prefetch=8) as following:
+        await following(3)
+    assert seen == ["worker"] * 3
+
+
+async def test_a_full_batch_of_counts_fits_beside_a_full_claim(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+    queue, first, others = Queue(kv, "mail"), asyncio.Event(), asyncio.Event()
+    ids = await fill(queue, 4 * JOBS_MAX)
+    caplog.set_level(logging.INFO, "recipes.queue.claims")
+
+    async def handle(job: Job) -> None:
+        await (first if int(job.text) < JOBS_MAX else others).wait()
+
+    async with working([queue], handle, concurrency=JOBS_MAX, prefetch=2 * JOBS_MAX):
+        await claimed(queue, 3 * JOBS_MAX)
+        first.set()
+        await eventually(lambda: kv.get(queue._store.claim_key(ids[3 * JOBS_MAX])))
+        record = Tries.decode(await kv.get(queue._store.tries_key(ids[JOBS_MAX])))
+        others.set()
+    assert record.count == 1
+    assert "at a time" not in caplog.text
+
+
 async def test_stop_releases_prefetched_items_while_a_handler_still_runs(kv: Client) -> None:
     queue, started = Queue(kv, "mail"), []
     await fill(queue, 4)
@@ -98,6 +135,26 @@ async def test_no_prefetched_item_starts_after_stop(kv: Client) -> None:
 
     await asyncio.wait_for(queue.run(handle, prefetch=8), SECONDS)
     assert started == ["0"]
+
+
+async def test_an_item_that_is_being_counted_at_a_stop_loses_no_attempt(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, original = Queue(kv, "mail"), Claimer.start
+    await queue.put("retried")
+    async with queue.consumer() as jobs:
+        await (await jobs.claim(timeout=SECONDS)).nack()
+    await queue.put("first", priority=0)
+
+    async def start(*args: Any) -> None:
+        await original(*args)
+        queue.stop()
+        await asyncio.Event().wait()  # the response is late
+
+    monkeypatch.setattr(Claimer, "start", start)
+    monkeypatch.setattr("recipes.client.cancellation.CLEANUP_SECONDS", SECONDS)
+    await asyncio.wait_for(queue.run(lambda _: None, prefetch=8, drain=0), SECONDS)
+    assert await attempts(queue, 1) == [("retried", 2)]
 
 
 @HEADERS
@@ -152,6 +209,38 @@ async def test_prefetched_suspects_run_alone(kv: Client) -> None:
     async with working([queue], handle, concurrency=2, prefetch=8) as following:
         await following(9)
     assert [seen for seen in company if seen[0] == "suspect"] == [("suspect", 2, 1)] * 3
+
+
+async def test_a_suspect_is_acknowledged_before_the_next_item_can_crash_the_worker(kv: Client) -> None:
+    queue, confirmed = Queue(kv, "mail"), []
+    await queue.put("suspect")
+    await crash(queue, 1)
+    await queue.put("poison")
+    jobs: list[Job] = []
+
+    async def handle(job: Job) -> None:
+        confirmed.extend(earlier.lost.is_set() for earlier in jobs)
+        jobs.append(job)
+
+    async with working([queue], handle, prefetch=8) as following:
+        await following(2)
+    assert confirmed == [True]
+
+
+async def test_prefetched_items_start_after_a_brief_isolation_on_another_thread(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, isolating = Queue(kv, "mail"), list[bool]()
+    await fill(queue, 2)
+    monkeypatch.setattr(worker_loop, "is_isolating", lambda: bool(isolating) and isolating.pop())
+
+    async def handle(job: Job) -> None:
+        if job.text == "0":
+            await eventually(lambda: kv.range("queues/mail/waiting/", prefix=True))
+            isolating.extend([True, False, True, True])  # it holds whenever the item could start, but not in between
+
+    async with working([queue], handle, prefetch=8) as following:
+        await following(2)
 
 
 async def test_a_prefetching_claim_whose_response_is_lost(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
