@@ -21,7 +21,7 @@ from recipes.config.keys import schema_key
 from recipes.config.reader import BOM
 from recipes.config.reports import ConfigRefusal
 from recipes.config.rollout import describe_reach
-from recipes.config.schema import coerce_scalars, flag_default, rules_at
+from recipes.config.schema import Schema, coerce_scalars, flag_default, rules_at
 from recipes.config.store import DOCUMENT_BYTES_MAX, ConfigStore
 from recipes.ctl.core.application import connected, show
 from recipes.ctl.core.arguments import pairs_of
@@ -89,11 +89,11 @@ def set_fields(invocation: Invocation) -> None:
 
         changes: dict[str, Json] = {}
         created: set[str] = set()
-        for name, _, text in pairs:
-            path = tuple(name.split("."))
+        paths = [tuple(name.split(".")) for name, _, _ in pairs]
+        for path, (name, _, text) in zip(paths, pairs, strict=True):
             changes[name] = parse_value(text, rules_at(schema, path), stored(path))
             group = next((path[:end] for end in range(len(path)) if stored(path[:end]) is None), None)
-            if group is not None and flag_default(schema, group) is None:
+            if group is not None and flag_default(schema, group) is None and not _covers(paths, schema, group):
                 created.add(".".join(group) or store.key)
         version = await store.update(changes, why=why, who=who, check=not invocation.flags.on("unchecked"))
         if not schema:
@@ -110,6 +110,17 @@ def set_fields(invocation: Invocation) -> None:
         return version
 
     _change(invocation, "updated", change)
+
+
+def _covers(paths: list[Path], schema: Schema, group: Path) -> bool:
+    """Return whether the paths set every field that the schema declares in a group."""
+    if group in paths:
+        return True
+    if not any(path[: len(group)] == group for path in paths):
+        return False
+    declared = [rules.get("properties") for rules in rules_at(schema, group)]
+    fields = [(*group, name) for names in declared if isinstance(names, dict) for name in names]
+    return bool(fields) and all(_covers(paths, schema, field) for field in fields)
 
 
 def _plain(store: ConfigStore, document: str) -> Json:

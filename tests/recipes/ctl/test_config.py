@@ -184,6 +184,34 @@ async def test_fields_are_set_and_read(kv: Client, endpoint: str, namespace: str
         assert ("<secret>" in shown, "s3cret" in shown) == (True, False)
 
 
+class Address(pydantic.BaseModel):
+    host: str = "db"
+    port: int = 5432
+
+
+class Pool(pydantic.BaseModel):
+    size: int = 4
+    db: Address = Address()
+
+
+@pytest.mark.parametrize(
+    ("fields", "warns"),
+    [
+        (["size=8"], True),
+        (["size=8", "db.port=1"], True),
+        (["size=8", "db.port=1", "db.host=h"], False),
+    ],
+)
+async def test_the_first_set_warns_only_if_it_leaves_fields_out(
+    kv: Client, endpoint: str, namespace: str, fields: list[str], warns: bool
+) -> None:
+    async with HotConfig(kv, "c", model=Pool, default=Pool(size=2)):
+        await schema_of(kv, "c")
+    options = ["--endpoints", endpoint, "--namespace", namespace, "--wait=0s"]
+    _, err = await both_outputs("config", "set", "c", *fields, *options)
+    assert ("c was not stored before" in err) is warns
+
+
 async def test_publish_lists_its_changes_and_stage_its_reach(kv: Client, endpoint: str, namespace: str) -> None:
     options = ["--endpoints", endpoint, "--namespace", namespace, "--wait=1ms"]
     await kv.put("c", '{"release": "1", "ports": [1], "token": "s3cret"}')
