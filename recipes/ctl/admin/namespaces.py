@@ -1,8 +1,9 @@
-"""Hints for list commands: warnings about unbounded growth, and other namespaces to try when a list is empty."""
+"""Hints for list commands: warnings about unbounded growth, and other namespaces or names to try for an empty list."""
 
 from __future__ import annotations
 
 import asyncio
+import difflib
 import logging
 import shlex
 from collections import Counter
@@ -25,13 +26,13 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 SUGGESTIONS_MAX = 5
-"""Maximum number of namespaces to suggest, largest first."""
+"""Maximum number of namespaces or names to suggest."""
 
 
 def listed(
     invocation: Invocation, kind: RecipeKind, read: Callable[[Client], Awaitable[Sequence[T]]], name: str | None = None
 ) -> Sequence[T]:
-    """Return the result of ``read(client)``. If it is empty, print the namespaces that have matches to stderr.
+    """Return the result of ``read(client)``. If it is empty, print other namespaces or names to try to stderr.
 
     Also warns about unbounded growth. With JSON output, both checks are skipped to save the reads.
 
@@ -59,10 +60,16 @@ def listed(
 
 
 async def _hints(client: Client, kind: RecipeKind, name: str | None) -> list[str]:
-    found = {(role.namespace, role.name) for role in await sample_roles(client, kind) if name in (None, role.name)}
-    counts = Counter(namespace for namespace, _ in sorted(found))
-    if to_text(client.namespace) in counts:
+    known = sorted({(role.namespace, role.name) for role in await sample_roles(client, kind)})
+    counts = Counter(namespace for namespace, other in known if name in (None, other))
+    own = to_text(client.namespace)
+    if own in counts:
         return []
+    if name is not None and not counts:
+        names = [other for namespace, other in known if namespace == own]
+        # A Service names its tasks and cron jobs SERVICE.FUNCTION.
+        similar = [other for other in names if other.endswith(f".{name}")] or difflib.get_close_matches(name, names, 1)
+        return [f"found nothing named {name}: did you mean {other}?" for other in similar[:SUGGESTIONS_MAX]]
     hints = []
     for namespace, count in counts.most_common(SUGGESTIONS_MAX):
         what = kind.counted(count) if name is None else f"{name} is"

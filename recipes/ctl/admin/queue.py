@@ -35,6 +35,8 @@ def retry(invocation: Invocation) -> None:
     count = connected(invocation, lambda client: Queue(client, name).retry(*ids))
     if count < len(set(ids)):
         raise CommandError(EXIT_ERROR, f"{count} of {len(set(ids))} requeued: the rest are not dead letters of {name}")
+    if not count:  # only for its hints: the name or the namespace may be wrong
+        listed(invocation, RecipeKind.QUEUE, lambda client: _dead(client, name), name)
     invocation.line(f"{name}: {count} put back")
 
 

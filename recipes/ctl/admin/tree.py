@@ -35,11 +35,11 @@ $ kvctl config promote config/app"""
 _LOCKS_LONG = """Shows holders and waiters of locks and of anything with the same key layout, including
 'etcdctl lock' and Go's concurrency package. Fencing tokens increase with each holder."""
 
-_CRON_LONG = """Lists a job's runs, newest first, with the process that claimed each. Jobs with retry=True
-also record each run's state: running, finished (with its duration), waiting for a retry
-because its process died, or abandoned. Jobs started by 'cron run' also show the exit code
-and last line of output; -w json shows more output. A scheduled run that no process started
-is listed as missed; the job list counts the missed runs among the last 20."""
+_CRON_LONG = """Lists a job's runs, newest first, with the process that claimed each and its state:
+running, ended, failed, skipped, waiting (for a retry) or given up. Jobs started by 'cron run'
+also show the exit code and last line of output; -w json shows more output. A scheduled run
+that no process started is listed as missed; the job list counts the missed runs among the
+last 20. A job appears in that list only after its first run."""
 
 
 _CONSOLE_LONG = """Serves a live web UI for inspecting and, where permitted, editing the cluster and its recipes.

@@ -38,6 +38,16 @@ def shop() -> Iterator[str]:
         yield node.endpoint
 
 
+def test_an_unknown_name_gets_a_suggestion() -> None:
+    with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv:
+        Queue(kv, "fulfilment-service.ship").put("order 7")
+        for command in (["ship"], ["retry", "ship"], ["fulfillment-service.ship"]):
+            hint = f"found nothing named {command[-1]}: did you mean fulfilment-service.ship?\n"
+            assert kvctl(node.endpoint, "queue", *command)[1] == hint
+        for command in (["mail"], ["fulfilment-service.ship"], ["retry", "fulfilment-service.ship"]):
+            assert not kvctl(node.endpoint, "queue", *command)[1]
+
+
 def test_an_empty_list_names_the_namespace(shop: str) -> None:
     advice = "under shop/: use --namespace shop/ or set KVCTL_NAMESPACE\n"
     assert kvctl(shop, "services") == ("SERVICE  INSTANCES  UP\n", f"2 services {advice}")
