@@ -127,15 +127,15 @@ async def configuration(demo: Supervisor, kv: Client) -> str:
         await demo.expect("app", "runs with pool_size=8")
         await config.publish(Settings(pool_size=16))
         await demo.expect("app", "pool resized from 8 to 16")
-        demo.note("writing pool_size=-1 directly, bypassing validation")
-        await kv.put("config/app", '{"pool_size": -1}')
-        await demo.expect("app", "rejected invalid settings")
         try:
             await config.publish(Settings.model_construct(pool_size=-2))
         except ConfigInvalidError:
             demo.note("publish() rejects invalid settings before storing them")
         else:
             raise DemoError("an invalid configuration was published")
+    demo.note("writing pool_size=-1 directly, bypassing validation")
+    await kv.put("config/app", '{"pool_size": -1}')
+    await demo.expect("app", "rejected invalid settings")
     return "settings reload without a restart, and invalid ones are never applied"
 
 
