@@ -8,8 +8,8 @@ An item's key is only short-lived proof of the put: a consumer may finish the it
 - the store's history then shows whether the item ever existed (:mod:`recipes.jobs.queue.key_history`). The producer
   retries only if it did not.
 
-Concurrent puts share their first attempt (:mod:`recipes.jobs.queue.group_commit`), except those with an id, a delay or
-a size limit.
+Concurrent puts share their first attempt (:mod:`recipes.jobs.queue.group_commit`), except large ones and
+those with an id, a delay or a size limit.
 """
 
 from __future__ import annotations
@@ -31,6 +31,9 @@ from recipes.jobs.queue.keys import RECEIPTS
 from recipes.jobs.queue.store import Origin, QueueStore, Tries
 
 logger = logger_with_fields("recipes.queue.producer")
+
+SHARED_BYTES_MAX = 32 * 1024
+"""A shared attempt has less overhead, and could store an item that is too large to be delayed or dead-lettered."""
 
 
 class Enqueue:
@@ -77,6 +80,7 @@ class Enqueue:
     async def run(self, values: Sequence[bytes], priority: int, delay: float) -> list[str]:
         """Put the items unless they were put before; return their ids."""
         store, since, usage, failed = self._store, 0, None, None
+        size = sum(map(len, values)) + len(values) * len(self._metadata)
 
         def compose(revision: int) -> list[Operation]:
             nonlocal since
@@ -88,11 +92,10 @@ class Enqueue:
             if await self._earlier_call_succeeded(self._name, self._earlier.revision):
                 return self._ids
             since, usage = await self._read(len(values))
-        elif self._is_named or delay or self._capacity is not None:
+        elif self._is_named or delay or self._capacity is not None or size > SHARED_BYTES_MAX:
             since, usage = await self._read(len(values))
             self._compose(Origin(priority, since, await store.due_ms(delay) if delay else 0), values)
         else:
-            size = sum(map(len, values)) + len(values) * len(self._metadata)
             outcome = await commit_in_group(store, compose, len(values), size, self._seconds)
             if outcome is True:
                 return self._ids

@@ -11,7 +11,7 @@ import pytest
 from kvserver.errors import Code
 from recipes import Client, ClientError, OutcomeUnknownError, Queue
 from recipes.client.channel import Channel
-from recipes.jobs.queue import group_commit
+from recipes.jobs.queue import group_commit, producer
 from recipes.testing import compact
 from tests.recipes.conftest import Connect
 from tests.recipes.jobs.test_put_once import take_all
@@ -159,6 +159,7 @@ async def test_a_group_above_the_server_limits_is_split(
 ) -> None:
     monkeypatch.setattr(group_commit, "GROUP_ITEMS_MAX", count)
     monkeypatch.setattr(group_commit, "GROUP_BYTES_MAX", count * size)
+    monkeypatch.setattr(producer, "SHARED_BYTES_MAX", size)
     queue = Queue(kv, "mail")
     await asyncio.gather(*(queue.put("x" * size) for _ in range(count)))
     assert (await queue.stats()).ready == count
