@@ -199,9 +199,12 @@ class Client:
         raw = self._prefix + to_bytes(key)
         if not raw:
             raise ValueError("the key is empty: pass a key, or use range(prefix=True) for all keys")
-        request = rpc_pb2.RangeRequest(key=raw, revision=revision, serializable=serializable)
-        response = await self._range(request, timeout=timeout, local=serializable)
-        return KeyValue(response.kvs[0], self._cut) if response.kvs else None
+        if revision == 0 and not serializable:  # hot: each argument costs time
+            request = rpc_pb2.RangeRequest(key=raw)
+        else:
+            request = rpc_pb2.RangeRequest(key=raw, revision=revision, serializable=serializable)
+        found = (await self._range(request, timeout=timeout, local=serializable)).kvs
+        return KeyValue(found[0], self._cut) if found else None
 
     async def range(
         self,

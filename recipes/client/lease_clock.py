@@ -13,7 +13,9 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 from enum import Enum
+from functools import partial
 
 
 class SessionState(Enum):
@@ -100,9 +102,7 @@ class LeaseClock:
         return SessionState.CONNECTED if now < self.suspends_at else SessionState.SUSPENDED
 
 
-def _boottime() -> float:
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
-
-
-now = _boottime if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic
+now: Callable[[], float] = (
+    partial(time.clock_gettime, time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic
+)
 """A monotonic clock that keeps counting while the machine is suspended, as the server's clock does."""

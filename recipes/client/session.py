@@ -69,6 +69,8 @@ def check_ttl(ttl: int | timedelta) -> int:
         TypeError: the TTL is not an integer.
         ValueError: the TTL is outside the range that servers grant.
     """
+    if type(ttl) is int and TTL_SECONDS_MIN <= ttl <= TTL_SECONDS_MAX:  # hot: twice per lock
+        return ttl
     return whole_seconds("ttl", ttl, least=TTL_SECONDS_MIN, most=TTL_SECONDS_MAX)
 
 

@@ -10,7 +10,6 @@ holdings and bodies are copied before they are searched.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
 from types import TracebackType
@@ -210,7 +209,9 @@ class Acquirable(Generic[H]):
         self._check_caller(who)
         if (again := self._enter_again(who)) is not None:
             return again
-        with nullcontext() if self._traced_as is None else LockWait(*self._traced_as):
+        if self._traced_as is None or on_calling_thread():
+            return await self._wait(who, acquisition, timeout)
+        with LockWait(*self._traced_as):
             return await self._wait(who, acquisition, timeout)
 
     async def _new_acquisition(self, who: object, timeout: float | None, *, waits: bool) -> Acquisition:
@@ -237,7 +238,7 @@ class Acquirable(Generic[H]):
         is_simple = self._RUNS_ON_CALLING_THREAD and self._shared is None and holding.depth == 1
         if is_simple and holding.caller is current_caller():
             await on_error(lambda: self._discard(holding.acquisition, holding))
-            if not holding.held.lost.is_set() and holding.acquisition.detach_from_loop():
+            if holding.acquisition.detach_from_loop():
                 return
         await to_loop()
 

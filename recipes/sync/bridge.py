@@ -275,7 +275,8 @@ def run_here(work: Coroutine[Any, Any, T], undo: Callable[[T], Coroutine[object,
             while (step := work.send(None)) is not None:
                 repair = step
         except StopIteration as done:
-            return cast(T, done.value)
+            result: T = done.value
+            return result
         return run(work, undo)
     except BaseException:
         _end_daemon()
