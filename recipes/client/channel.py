@@ -206,22 +206,22 @@ class Channel:
         if timeout is None:
             timeout = self._timeout
         metadata = self._local_metadata if local else self._metadata
-        loop = running_loop()
-        if connection is None or connection.closed or (loop is not None and loop is not self._loop):
+        call = None
+        if running_loop() is None:  # a blocking caller
+            if connection is not None and not connection.closed:
+                call = self._direct.unary(connection, path, message, timeout, metadata)
+                if call is not None and call.done() and call.exception() is None:
+                    return call.result()
             await to_loop()
-            return await self._unary_with_retries(path, message, timeout, read_only, local, None)
-        if loop is not None:
-            call = connection.unary(path, message, timeout_seconds=timeout, metadata=metadata)
-        elif (direct := self._direct.unary(connection, path, message, timeout, metadata)) is None:
-            await to_loop()
-            return await self._unary_on_loop(path, message, timeout, read_only=read_only, local=local)
-        elif direct.done() and direct.exception() is None:
-            return direct.result()
-        else:
-            await to_loop()
-            if not (call := direct).done():
+            if call is None:
+                connection, metadata = self._connection, self._local_metadata if local else self._metadata
+            elif not call.done():
                 self._direct.adopt(call)
                 self._health_check.include(call)
+        if connection is None or (call is None and (connection.closed or running_loop() is not self._loop)):
+            return await self._unary_with_retries(path, message, timeout, read_only, local, None)
+        if call is None:
+            call = connection.unary(path, message, timeout_seconds=timeout, metadata=metadata)
         if read_only:
             self._note_read(call, path, message)
         try:
@@ -233,8 +233,6 @@ class Channel:
         if call.deadline is not None:
             timeout = call.deadline - call.get_loop().time()
         return await self._unary_with_retries(path, message, timeout, read_only, local, failed)
-
-    _unary_on_loop = unary  # a wrapper of ``unary`` sees each call once
 
     async def _unary_with_retries(
         self, path: bytes, message: bytes, timeout: float, read_only: bool, local: bool, failed: GrpcError | None

@@ -34,6 +34,9 @@ BUSY_CALLS = 20
 IDLE_SECONDS = 2.0
 """The connection is closed after one to two such periods without a call, long before a NAT or proxy would drop it."""
 
+SHARED_CALLS = 100
+"""How many calls use the loop after two threads collided. The loop batches concurrent calls, which is faster."""
+
 REDIAL_CALLS = 1000
 """How many calls use the loop after a failed connect."""
 
@@ -173,6 +176,7 @@ class DirectCalls:
         self._calls = 0
         self._counted_since = 0.0
         self._used = False
+        self._skips = 0
 
     def follow(self, connection: GrpcConnection, endpoint: Endpoint | None) -> None:
         """Connect to this connection's peer from now on."""
@@ -191,11 +195,16 @@ class DirectCalls:
         """Make a call, or return None if it has to use the loop. Pass a call that is not done to :meth:`adopt`."""
         if len(message) > REQUEST_BYTES_MAX or not timeout > WAIT_SECONDS:
             return None
+        if self._skips > 0:
+            self._skips -= 1
+            return None
         try:
             direct = self._idle.pop()
         except IndexError:
             if self._current is None:
                 self._dial_if_busy()
+            else:
+                self._skips = SHARED_CALLS
             return None
         if direct is not self._current:
             return None

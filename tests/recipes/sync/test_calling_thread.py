@@ -35,6 +35,7 @@ PATIENT = 10.0
 @pytest.fixture(autouse=True)
 def _eager(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(direct, "BUSY_CALLS", 1)
+    monkeypatch.setattr(direct, "SHARED_CALLS", 1)
     monkeypatch.setattr(direct, "WAIT_SECONDS", PATIENT)
     monkeypatch.setattr(direct, "IDLE_SECONDS", 600)
 
