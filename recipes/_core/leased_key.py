@@ -60,9 +60,12 @@ class LeasedKey:
         self._on_deleted: Callable[[], None] | None = None
         self._checking: asyncio.Task[None] | None = None
         self.key = prefix + f"{self._lease_id:x}-{os.urandom(UNIQUE_BYTES).hex()}".encode()
-        self._full_key = client.namespace + self.key
         self.token = 0
         self.deleted = False
+
+    @property
+    def _full_key(self) -> bytes:
+        return self._client.namespace + self.key
 
     def guard(self) -> Compare:
         """Return the txn condition that the key still exists, for fencing."""
