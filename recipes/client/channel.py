@@ -429,7 +429,7 @@ class Channel:
             if self._several:
                 self._health_check.follow(connection)
             if self._in_background:
-                self._direct.follow(connection, self.connected_to)
+                self._direct.follow(connection)
             return connection
         finally:
             self._connecting = None

@@ -23,8 +23,6 @@ from kvserver.wire.client import GrpcConnection, UnaryFuture
 from kvserver.wire.headers import Field
 from recipes.client.background import post
 from recipes.client.calling_thread import WAIT_SECONDS
-from recipes.client.endpoints import Endpoint
-from recipes.client.settings import SocketFile
 
 logger = logging.getLogger(__name__)
 
@@ -94,8 +92,7 @@ class _DirectConnection(GrpcConnection):
         sock = socket.socket(address.family)
         weakref.finalize(self, sock.close).atexit = False
         sock.setblocking(False)
-        if address.family != socket.AF_UNIX:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.connect_ex(address.peer)
         until = time.monotonic() + WAIT_SECONDS
         self._poller = select.poll()
@@ -178,14 +175,13 @@ class DirectCalls:
         self._used = False
         self._skips = 0
 
-    def follow(self, connection: GrpcConnection, endpoint: Endpoint | None) -> None:
+    def follow(self, connection: GrpcConnection) -> None:
         """Connect to this connection's peer from now on."""
         self._forget()
         if connection._transport is None or not hasattr(select, "poll"):  # Windows has no poll
             return
         info = connection._transport.get_extra_info
-        sock, tls = info("socket"), info("ssl_object")
-        peer = endpoint.path if isinstance(endpoint, SocketFile) else info("peername")
+        sock, peer, tls = info("socket"), info("peername"), info("ssl_object")
         if sock is not None and peer is not None:
             self._address = _Address(connection, sock.family, peer, tls and tls.context, tls and tls.server_hostname)
 
