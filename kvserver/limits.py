@@ -583,7 +583,7 @@ HEALING_POLL_SECONDS = 0.25
 HEALING_LAPSE_SECONDS = 2.0
 """A member counts as silent or lagging after this long, or after an election timeout if that is longer."""
 
-HEALING_NAMESAKE_SECONDS = 10.0
+HEALING_TAKEOVER_SECONDS = 10.0
 """How long a member must have been silent before an empty machine with its name or address is admitted."""
 
 HEALING_HEALTHY_SECONDS = 10.0

@@ -32,7 +32,7 @@ def members(server: Server) -> dict[int, tuple[str, tuple[str, ...], bool]]:
 async def test_all_members_exchange_addresses_and_one_then_loses_its_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(healer, "HealingTimes", partial(HealingTimes, healthy_seconds=0.2, namesake_seconds=2))
+    monkeypatch.setattr(healer, "HealingTimes", partial(HealingTimes, healthy_seconds=0.2, takeover_seconds=2))
     with Machines(tmp_path, start=False) as machines:
         m1, m2, m3 = machines
         async with serving(machines) as servers:

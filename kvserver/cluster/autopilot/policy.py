@@ -41,7 +41,7 @@ class HealingTimes:
 
     replace_after_seconds: float
     lapse_seconds: float = limits.HEALING_LAPSE_SECONDS
-    namesake_seconds: float = limits.HEALING_NAMESAKE_SECONDS
+    takeover_seconds: float = limits.HEALING_TAKEOVER_SECONDS
     healthy_seconds: float = limits.HEALING_HEALTHY_SECONDS
     forget_seconds: float = limits.HEALING_FORGET_SECONDS
     window_seconds: float = limits.HEALING_WINDOW_SECONDS
@@ -217,15 +217,15 @@ class HealingPolicy:
         if rival.member_id not in self._moves:
             return False
         moved, asked_at = self._moves[rival.member_id]
-        return self._now - asked_at < self._times.namesake_seconds and not _is_same_machine(moved, applicant)
+        return self._now - asked_at < self._times.takeover_seconds and not _is_same_machine(moved, applicant)
 
     def _check_is_gone(self, rival: Member, applicant: Applicant) -> None:
         """Reject a machine while a member with its name or URL may still be alive."""
         times = self._times
         silent_seconds = self.detector.silent_seconds(rival.member_id)
-        if silent_seconds >= times.namesake_seconds:
+        if silent_seconds >= times.takeover_seconds:
             return
-        oldest = self._now - 2 * times.namesake_seconds
+        oldest = self._now - 2 * times.takeover_seconds
         self._asking_since = {one: since for one, since in self._asking_since.items() if since > oldest}
         asking_seconds = self._now - self._asking_since.setdefault(applicant.id, self._now)
         # Only a response well after the first request is certain not to come from the machine's previous incarnation.
@@ -237,7 +237,7 @@ class HealingPolicy:
             )
         raise KvError(
             f"kvserver: this machine is admitted when {_named(rival)}, which has its name or address, has been silent "
-            f"for {times.namesake_seconds:g} s",
+            f"for {times.takeover_seconds:g} s",
             Code.UNAVAILABLE,
         )
 
@@ -312,7 +312,7 @@ class HealingPolicy:
             namesake = self._namesake(voter)
             if not self._can_remove(voter):
                 continue
-            if namesake and self._is_healthy(namesake) and silent_seconds >= self._times.namesake_seconds:
+            if namesake and self._is_healthy(namesake) and silent_seconds >= self._times.takeover_seconds:
                 spare = namesake if namesake.is_learner else ready[0]
             elif self._is_overdue(voter) and self._may_replace_more():
                 if voter.member_id not in self._noted():

@@ -109,7 +109,7 @@ class MachineStatus(JsonValue):
         sees: The sorted IDs at its addresses. Empty until it sees the expected number.
         promise: The proposal that it has promised or started with.
         cluster_id: The cluster whose data it has, or 0.
-        hindrance: Why it cannot bootstrap.
+        hindrance: Why it cannot bootstrap. The name is part of the wire format.
         content: Identifies the backup that it would start from, or "".
     """
 
@@ -216,16 +216,16 @@ class Formation:
         return tuple(dict.fromkeys([*addresses, *(url for founder in founders for url in founder.peer_urls)]))
 
     def decide(
-        self, addresses: Sequence[str], answers: Responses, hindrance: BootstrapBlocker = BootstrapBlocker.NONE
+        self, addresses: Sequence[str], answers: Responses, blocker: BootstrapBlocker = BootstrapBlocker.NONE
     ) -> Wait | Promise | Bootstrap | Join:
         """Return the step to take after a round.
 
         Args:
             addresses: The ``--join`` addresses.
             answers: The responses from the addresses in :meth:`addresses_to_poll`.
-            hindrance: Why this machine cannot bootstrap now.
+            blocker: Why this machine cannot bootstrap now.
         """
-        self._blocker = hindrance
+        self._blocker = blocker
         self._seen = ()
         started = {address: one for address, one in answers.items() if one and one.cluster_id}
         if started:
@@ -278,13 +278,13 @@ class Formation:
         machines = [one.machine for one in standings]
         if len(machines) != self._size:
             return f"bootstrapping needs exactly {self._size} machines, but --join leads to {_named(machines)}"
-        for machine, hindrance in [
+        for machine, blocker in [
             (self._machine, self._blocker),
             *((one.machine, one.hindrance) for one in standings),
         ]:
-            if hindrance:
+            if blocker:
                 return (
-                    f"no machine of --join has data, and {machine} {_BLOCKER_REASONS[hindrance]}. If there was a "
+                    f"no machine of --join has data, and {machine} {_BLOCKER_REASONS[blocker]}. If there was a "
                     "cluster, it is lost: run 'kvserver restore BACKUP' on each machine. To start a new one, give all "
                     "machines empty data directories and a token from 'kvserver token create --new'"
                 )

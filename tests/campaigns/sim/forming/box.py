@@ -152,9 +152,9 @@ class Box:
         if self._unasked or story.chance(2 * story.lateness):
             return
         answers, self._answers = self._answers, None
-        hindrance = BootstrapBlocker.OLD_TOKEN if story.now >= self.token_ends_at else BootstrapBlocker.NONE
+        blocker = BootstrapBlocker.OLD_TOKEN if story.now >= self.token_ends_at else BootstrapBlocker.NONE
         step = self.formation.decide(
-            self.addresses, answers, BootstrapBlocker.FORMER_MEMBER if volume.was_member else hindrance
+            self.addresses, answers, BootstrapBlocker.FORMER_MEMBER if volume.was_member else blocker
         )
         match step:
             case Promise(proposal):

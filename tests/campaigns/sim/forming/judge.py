@@ -107,7 +107,7 @@ class Judge:
         if single.type is ConfChangeType.ADD_LEARNER_NODE:
             name = MemberMessage.FromString(decision.change.context).name
             for member in leader.membership.members():
-                is_gone = self._silence(leader, member.member_id) >= story.times.namesake_seconds
+                is_gone = self._silence(leader, member.member_id) >= story.times.takeover_seconds
                 demand(member.name != name or is_gone, "admitted under the name of a living member")
             return
         if single.type is ConfChangeType.ADD_NODE:
@@ -117,7 +117,7 @@ class Judge:
                 demand(len(raft.conf_state.learners) > 1, "an even number of voters, and no spare to follow")
                 story.count("grow")
         elif single.node_id not in voters:
-            demand(self._silence(leader, single.node_id) >= story.times.namesake_seconds, "a living spare was removed")
+            demand(self._silence(leader, single.node_id) >= story.times.takeover_seconds, "a living spare was removed")
             return
         elif SHRINKING in settings:
             demand(len(voters) > int(settings[SIZE]), "fewer voters than wanted")
@@ -146,7 +146,7 @@ class Judge:
         if at_its_address or sum(one.name == voter.name for one in members) > 1:
             story.count("replace by namesake")
             self._for_strangers.discard(voter.member_id)
-            needed = story.times.namesake_seconds
+            needed = story.times.takeover_seconds
         else:
             story.count("replace by spare")
             self._for_strangers.add(voter.member_id)

@@ -26,7 +26,7 @@ class Story:
         self.times = HealingTimes(
             rng.choice((0, 4, 4, 9)),
             lapse_seconds=2,
-            namesake_seconds=3,
+            takeover_seconds=3,
             healthy_seconds=1.5,
             forget_seconds=5,
             window_seconds=25,
