@@ -60,6 +60,9 @@ _SHIFTS = [_SAME[:0xBE] + _DESCENDING[127 - shift : 192 - shift] + _SAME[0xFF:] 
 _SHAPES_INSERTIONS_MAX = 60
 """The shape cache is cleared after this many insertions, before numbers modulo 128 become ambiguous."""
 
+_SHAPES_MAX = 256
+"""The number of cached shapes. A client can send any number of shapes without an insertion."""
+
 _SHAPE_TABLE_BYTES_MIN = 512
 """A smaller table may evict an entry immediately."""
 
@@ -329,6 +332,8 @@ class HeaderDecoder(Generic[_Value]):
     def remember(self, value: _Value) -> None:
         """Cache the result for the block last passed to :meth:`recall`."""
         if self._shape is not None:
+            if len(self._shapes) >= _SHAPES_MAX:
+                self._shapes.clear()
             self._shapes[self._shape[0]] = (value, self._shape[1])
             self._shape = None
 

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from itertools import product
+
 import pytest
 from hpack import Decoder, Encoder, HeaderTuple, HPACKDecodingError, NeverIndexedHeaderTuple
 from hpack.huffman_table import HUFFMAN_COMPLETE, HUFFMAN_FAIL, HUFFMAN_TABLE, decode_huffman
@@ -130,6 +132,14 @@ def test_most_blocks_with_a_changing_timeout_are_recalled() -> None:
             assert walked is not None
             decoder.remember(walked[0])
     assert recalled > 700
+
+
+def test_the_shape_cache_is_bounded_while_the_table_never_changes() -> None:
+    reader = HeadReader(Routes({}), WireLimits())
+    for static_fields in product(range(0x8F, 0x99), repeat=3):
+        block = b"\x83\x86\x84" + bytes(static_fields) + b"\x00\x0cgrpc-timeout\x025u"
+        assert reader.read(block).timeout_seconds == pytest.approx(5e-6)
+    assert 0 < len(reader._decoder._shapes) < 500
 
 
 def test_a_block_with_a_round_timeout_is_cached_and_others_are_not() -> None:
