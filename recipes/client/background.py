@@ -168,6 +168,8 @@ def post(function: Callable[[T], object], argument: T) -> None:
         try:
             started[0].call_soon_threadsafe(function, argument)
         except RuntimeError:
+            if not started[0].is_closed():
+                raise  # from a signal handler
             logger.debug("the background loop has stopped")
 
 

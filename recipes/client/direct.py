@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, cast
 
 from kvserver.wire.client import GrpcConnection, UnaryFuture
 from kvserver.wire.headers import Field
-from recipes.client.background import post
+from recipes.client.background import is_gevent_patched, post
 from recipes.client.calling_thread import WAIT_SECONDS
 
 logger = logging.getLogger(__name__)
@@ -178,7 +178,8 @@ class DirectCalls:
     def follow(self, connection: GrpcConnection) -> None:
         """Connect to this connection's peer from now on."""
         self._forget()
-        if connection._transport is None or not hasattr(select, "poll"):  # Windows has no poll
+        # Windows has no poll. A TLS context that was created before gevent's patches cannot wrap a socket afterwards.
+        if connection._transport is None or not hasattr(select, "poll") or is_gevent_patched():
             return
         info = connection._transport.get_extra_info
         sock, peer, tls = info("socket"), info("peername"), info("ssl_object")
@@ -244,6 +245,7 @@ class DirectCalls:
             return
         if self._used:
             self._used = False
+            self._skips = max(self._skips, 1)  # or a NAT or proxy would drop the channel's idle connection
             asyncio.get_running_loop().call_later(IDLE_SECONDS, self._close_if_idle, reference, context=Context())
         else:
             self._forget()

@@ -266,7 +266,7 @@ def run(work: Coroutine[object, object, T], undo: Callable[[T], Coroutine[object
 
 def run_here(work: Coroutine[Any, Any, T], undo: Callable[[T], Coroutine[object, object, object]] | None = None) -> T:
     """Like :func:`run`, but run the coroutine on the calling thread until it needs the loop."""
-    if not on_calling_thread() or is_process_exiting():  # this thread has a loop of its own, as with Jupyter or gevent
+    if not on_calling_thread() or is_process_exiting():  # this thread has a loop of its own, as with Jupyter
         return run(work, undo)
     notice_fork()
     repair: Repair | None = None

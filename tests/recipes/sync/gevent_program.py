@@ -44,6 +44,7 @@ def greenlets_exclude_each_other() -> None:
 
     gevent.joinall([gevent.spawn(increment) for _ in range(5)], raise_error=True)
     assert counter == [50]
+    assert kv._inner._channel._direct._address is None  # a TLS context from before the patch cannot wrap its socket
 
 
 def the_application_sees_no_event_loop() -> None:

@@ -8,6 +8,7 @@ import random
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -19,7 +20,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from recipes import AcquireTimeoutError, DeadlineExceededError, OutcomeUnknownError, SessionLostError, Tls
-from recipes.client import direct
+from recipes.client import background, direct
 from recipes.sync import Client, Lock, Semaphore, bridge
 from recipes.testing import EmbeddedNode, FaultProxy, drop_connection
 from tests.recipes.client.secure import SERVER_NAME, Certificates, SecureEtcd
@@ -112,6 +113,17 @@ def test_the_connection_closes_when_idle_and_with_the_client(
     until(lambda: not proxy._pairs)
     with pytest.raises(RuntimeError, match="closed"):
         kv.get("k")
+
+
+def test_a_busy_client_keeps_its_main_connection_in_use(behind: Client) -> None:
+    channel = behind._inner._channel
+    assert channel._connection is not None
+    assert channel._direct._current is not None
+    before = channel._connection.last_call
+    bridge.call(channel._direct._close_if_idle, weakref.ref(channel._direct._current))  # the periodic timer
+    for _ in range(3):
+        behind.get("k")
+    assert channel._connection.last_call == before + 2  # one call: a client's stream IDs are odd
 
 
 def test_a_connection_that_ended_while_idle_fails_no_write(behind: Client, proxy: FaultProxy) -> None:
@@ -278,11 +290,13 @@ def signal_at(step: int, handler: Callable[[], object]) -> Iterator[list[str]]:
         return trace
 
     before = sys.gettrace()
+    gc.disable()  # a finalizer would shift the steps, and Python would ignore an error in it
     sys.settrace(trace)
     try:
         yield stack
     finally:
         sys.settrace(before)
+        gc.enable()
 
 
 STEPS = 6300
@@ -318,6 +332,15 @@ def test_an_interrupt_anywhere_leaves_no_lock_or_lease(client: Client) -> None:
     ]
     gc.collect()  # coroutines that never started warn now, and not in another test
     assert sum(interrupted) > 15
+
+
+def test_waking_the_loop_does_not_swallow_a_handlers_error() -> None:
+    loop = Mock(call_soon_threadsafe=Mock(side_effect=RuntimeError("from a handler")), is_closed=lambda: False)
+    with (
+        patch.object(background, "_background", Mock(wraps=background._background, started=(loop, None))),
+        pytest.raises(RuntimeError, match="from a handler"),
+    ):
+        background.post(id, None)
 
 
 def test_a_signal_handler_may_call_and_lock_anywhere(client: Client) -> None:
