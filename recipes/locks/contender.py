@@ -155,8 +155,8 @@ class Contender(LeasedKey):
         Servers count a queue much faster than they sort it. A crowded queue also skips the check for data keys.
         """
         turn, namespace = self._turn, self._client.namespace
-        for rival in turn.rivals if turn.reads_queue else ():
-            start = namespace + rival
+        for prefix in turn.prefixes if turn.reads_queue else ():
+            start = namespace + prefix
             end = prefix_end(start)
             if crowded or turn.stride:
                 read = add().request_range
@@ -245,7 +245,7 @@ class Contender(LeasedKey):
                 # No contender has joined since the revision at which it was free; on the first pass, none exists.
                 uncontended = [
                     CreateRevision(prefix, prefix=True) < revision + 1 if revision else Lease(prefix, prefix=True) == 0
-                    for prefix in turn.rivals
+                    for prefix in turn.prefixes
                 ]
                 request = self._with_put(Txn([*uncontended, *turn.terms]).message(self._client.namespace))
                 self._add_initial_reads(request.failure.add, crowded=False)
@@ -266,7 +266,7 @@ class Contender(LeasedKey):
             self._entering = False
             blocker = self._initial_blocker(result.responses, crowded=False)
             if blocker is UNKNOWN:
-                blocker = turn.behind(len(await leased_keys(self._client, *turn.rivals, timeout=attempts.timeout)))
+                blocker = turn.behind(len(await leased_keys(self._client, *turn.prefixes, timeout=attempts.timeout)))
             if blocker is not None:
                 return False
             self._entering = True
@@ -355,7 +355,7 @@ class Contender(LeasedKey):
     async def _poll_past_data(self, attempts: Attempts) -> Blocker | None:
         """Return the blocker, skipping data keys. This takes several reads, so the result has no single revision."""
         self._saw_data = True
-        queue = await leased_keys(self._client, *self._turn.rivals, timeout=attempts.timeout)
+        queue = await leased_keys(self._client, *self._turn.prefixes, timeout=attempts.timeout)
         before = [item for item in reversed(queue) if item.create_revision < self.token]
         blocker = self._turn.blocker([before], self.token)
         if blocker is None:
@@ -432,9 +432,9 @@ class Contender(LeasedKey):
         """Return up to ``most`` holder keys, with a short timeout because they are only for an error message."""
         turn = self._turn
         if turn.places > 1:
-            found = await leased_keys(self._client, *turn.rivals, timeout=HOLDERS_SECONDS)
+            found = await leased_keys(self._client, *turn.prefixes, timeout=HOLDERS_SECONDS)
         else:
-            firsts = [await oldest_leased(self._client, rival, timeout=HOLDERS_SECONDS) for rival in turn.rivals]
+            firsts = [await oldest_leased(self._client, prefix, timeout=HOLDERS_SECONDS) for prefix in turn.prefixes]
             found = sorted((item for item in firsts if item is not None), key=lambda item: item.create_revision)
         return found[: min(most, turn.places)]
 

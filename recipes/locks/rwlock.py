@@ -76,12 +76,12 @@ class RWLock:
         """Return a new write lock, which is exclusive."""
         return self._side(WRITERS, WRITERS, READERS)
 
-    def _side(self, side: str, *rivals: str) -> ReadWriteSide:
+    def _side(self, side: str, *conflicting: str) -> ReadWriteSide:
         lock = ReadWriteSide(
             self._client,
             f"{side} lock {self.name!r}",
             self._base + side.encode(),
-            Exclusive(*(queue_prefix(self._base + rival.encode()) for rival in rivals)),
+            Exclusive(*(queue_prefix(self._base + other.encode()) for other in conflicting)),
             self._sides,
             **self._options,
         )

@@ -57,7 +57,7 @@ class Exclusive:
     """Holds when no conflicting contender precedes it.
 
     Args:
-        rivals: The key prefixes of conflicting contenders.
+        prefixes: The key prefixes of conflicting contenders.
 
     Attributes:
         places: The maximum number of concurrent holders.
@@ -73,12 +73,12 @@ class Exclusive:
     reads_queue = True
     terms: tuple[Compare, ...] = ()
 
-    def __init__(self, *rivals: bytes) -> None:
-        self.rivals = rivals
+    def __init__(self, *prefixes: bytes) -> None:
+        self.prefixes = prefixes
 
     def before(self, revision: int = 0) -> list[Get]:
         """Return the reads that find predecessors: keys created up to ``revision``, or all keys if it is 0."""
-        return [newest(prefix, revision, 1) for prefix in self.rivals]
+        return [newest(prefix, revision, 1) for prefix in self.prefixes]
 
     def blocker(self, before: Before, token: int) -> Blocker | None:
         """Return what to wait for, None when it is the contender's turn.
@@ -94,7 +94,7 @@ class Exclusive:
         """Return the blocker behind ``count`` predecessors, for a queue in which only their number matters."""
         if count < self.places:
             return None
-        return Blocker(self.rivals[0], prefix_end(self.rivals[0]), departures=count - self.places + 1)
+        return Blocker(self.prefixes[0], prefix_end(self.prefixes[0]), departures=count - self.places + 1)
 
     async def settle(self, client: Client, timeout: float) -> None:
         """Establish ``terms``, or raise if other clients use different ones."""
@@ -134,7 +134,7 @@ class Permits(SizedRule):
         self.stride = min(size, STRIDE_MAX)
 
     def before(self, revision: int = 0) -> list[Get]:
-        return [newest(self.rivals[0], revision, self._size + self.stride)]
+        return [newest(self.prefixes[0], revision, self._size + self.stride)]
 
     def blocker(self, before: Before, token: int) -> Blocker | None:
         (found,) = before

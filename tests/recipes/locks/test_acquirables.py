@@ -45,7 +45,7 @@ class Kind:
     """One kind of lock: how to make it, and how to make one that keeps it waiting."""
 
     make: Callable[..., AnyLock]
-    rival: Callable[..., AnyLock]
+    competitor: Callable[..., AnyLock]
 
 
 def lock(kv: Client, **options: Any) -> AnyLock:
@@ -117,11 +117,11 @@ async def test_a_timeout_of_zero_makes_one_attempt(kv: Client, kind: Kind) -> No
     async with kind.make(kv, timeout=0):
         before = await keys(kv)
         with pytest.raises(AcquireTimeoutError, match=r"not acquired in 0 s; .* another client"):
-            await kind.rival(kv).acquire(timeout=0)
+            await kind.competitor(kv).acquire(timeout=0)
         assert await keys(kv) == before
 
 
-class Rival:
+class Competitor:
     """Holds what another wants, and lets go as soon as the other waits."""
 
     def __init__(self, lock: AnyLock, waits: asyncio.Event) -> None:
@@ -177,7 +177,7 @@ async def test_cancelled_at_every_await_of_acquire(
     session = await Session(kv, ttl=60).open() if shared else None
     if session is not None:
         base.add(session.lease_id)
-    rival = Rival(kind.rival(kv, ttl=60), waits)
+    competitor = Competitor(kind.competitor(kv, ttl=60), waits)
     locks: list[AnyLock] = []
 
     def make() -> Coroutine[Any, Any, HeldObject]:
@@ -186,22 +186,22 @@ async def test_cancelled_at_every_await_of_acquire(
 
     async def check(number: int, outcome: str) -> None:
         if contended:
-            await rival.end()
+            await competitor.end()
         assert await keys(kv) == [], f"await {number}: {outcome}"
         assert in_use(await kv.leases()) == base, f"await {number}: {outcome}"
         assert not kv._core.watches._subscriptions
         if contended:
-            await rival.hold()
+            await competitor.hold()
 
     async def release(held: HeldObject) -> None:
         await locks[-1].release()
 
     if contended:
-        await rival.hold()
+        await competitor.hold()
     count = await at_every_await(make, check, moment=moment, unless_done=release)
     assert count >= (1 if shared or contended else 2) + (2 if contended else 0)
     if contended:
-        await rival.end()
+        await competitor.end()
     if session is not None:
         assert session.remaining > 0
         await session.close()
@@ -284,7 +284,7 @@ async def test_the_session_expires_at_every_request(
         await observer.revoke_lease(sessions[-1])
 
     interloper = Interloper(kv, monkeypatch, expire)
-    rival = Rival(kind.rival(observer, ttl=60), waits)
+    competitor = Competitor(kind.competitor(observer, ttl=60), waits)
     number = lost = 0
     acted = True
     while acted:
@@ -292,7 +292,7 @@ async def test_the_session_expires_at_every_request(
         async with Session(kv, ttl=60) as session:
             sessions.append(session)
             if contended:
-                await rival.hold()
+                await competitor.hold()
             lock = kind.make(kv, session=session, on_lost="event")
             interloper.arm(number, after=after)
             try:
@@ -309,7 +309,7 @@ async def test_the_session_expires_at_every_request(
                 await observer.delete("result")
                 assert await lock.release() is not acted
             if contended:
-                await rival.end()
+                await competitor.end()
         assert await keys(observer) == [], f"request {number}"
     assert number > 1
     assert lost or (after and not contended)
@@ -325,7 +325,7 @@ async def test_loss_cancels_the_body_and_raises(kv: Client, kind: Kind) -> None:
 
 
 async def test_a_timeout_leaves_nothing_behind(kv: Client, kind: Kind) -> None:
-    async with kind.rival(kv):
+    async with kind.competitor(kv):
         before = await keys(kv)
         with pytest.raises(AcquireTimeoutError, match=r"was not acquired in 0\.05 s"):
             await kind.make(kv).acquire(timeout=0.05)
@@ -345,7 +345,7 @@ async def test_free_again_after_release(kv: Client, kind: Kind) -> None:
             await mine.acquire()
         assert await mine.release()
         assert held.lost.is_set()
-        async with kind.rival(kv):
+        async with kind.competitor(kv):
             pass
     with pytest.raises(NotHeldError):
         await mine.release()

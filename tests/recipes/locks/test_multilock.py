@@ -76,7 +76,7 @@ async def test_one_that_is_lost_while_it_waits_for_another(
 
 @pytest.mark.parametrize("times", [1, 2, 3, 5])
 async def test_cancelled_midway_it_leaves_nothing_also_when_it_is_cancelled_again(kv: Client, times: int) -> None:
-    async with Session(kv, ttl=60) as session, Lock(kv, "c", session=session) as rival:
+    async with Session(kv, ttl=60) as session, Lock(kv, "c", session=session) as competitor:
         async with kv.watch("c/", prefix=True) as line, kv.watch("a/", prefix=True, puts=False) as left:
             acquiring = asyncio.create_task(MultiLock(kv, ["a", "b", "c"], session=session).acquire())
             await line.next(SECONDS)  # it has the others, and waits
@@ -86,7 +86,7 @@ async def test_cancelled_midway_it_leaves_nothing_also_when_it_is_cancelled_agai
             with pytest.raises(asyncio.CancelledError):
                 await acquiring
             await left.next(SECONDS)  # the last of them
-        assert [item.key for item in await kv.range("", prefix=True)] == [rival.key]
+        assert [item.key for item in await kv.range("", prefix=True)] == [competitor.key]
     assert not kv._core.watches._subscriptions
 
 
