@@ -129,7 +129,8 @@ async def handle_one(job: J, handler: Callable[[J], Awaitable[None]]) -> None:
             logger.warning("%s", error, extra=attempt.fields)
         except Exception as error:
             attempt.failed(error)
-            logger.exception("%s failed", name or repr(job), extra=attempt.fields)
+            fields = attempt.fields
+            logger.exception("%s failed on attempt %d", name or repr(job), fields["attempt"], extra=fields)
 
 
 async def drain_jobs(running: Mapping[asyncio.Task[None], Handled], seconds: float) -> None:

@@ -294,7 +294,7 @@ class Queue:
             prefetch: The number of items to claim in advance, so that short handlers do not wait for a request. Other
                 workers and :meth:`cancel` cannot take these items, and more urgent ones wait behind them. They are
                 released on shutdown, and lose no attempt if the worker dies before starting them. An attempt that
-                starts just before a crash may go uncounted, at most once per item.
+                starts just before a crash or during an outage may go uncounted, at most once per item.
             retry_delay: Overrides the queue's ``retry_delay``.
             ttl: Seconds until claimed items are redelivered if this process dies.
             owner: An informational name stored in claims. Defaults to the host name and process id.
