@@ -85,9 +85,9 @@ class Candidates:
         return len(self.free) >= (self.width(wanted) if self._more and not self.untried else 1)
 
     def to_read(self, wanted: int) -> int:
-        """Return how many free items the next scan should find: more than were used from the last scan."""
-        used = self._found - len(self.free)
-        return min(REMEMBERED_MAX, max(FREE_ITEMS, self.width(wanted) + used * 3 // 2))
+        """Return how many free items the next scan should find: as many as were used, and more if they ran out."""
+        used, width = self._found - len(self.free), self.width(wanted)
+        return min(REMEMBERED_MAX, max(FREE_ITEMS, width + (used * 3 // 2 if len(self.free) < width else used)))
 
     def learn(self, scan: QueueScan) -> None:
         """Replace the candidates with the result of a scan."""
@@ -123,15 +123,15 @@ class Candidates:
 
     def chains(self, wanted: int) -> list[list[ItemPosition]]:
         """Return one chain per wanted job, while items last. No id appears twice."""
-        first = self.free[: self.width(wanted)]
-        if len({place.id for place in first}) < len(first):
-            first = sorted({place.id: place for place in reversed(first)}.values())
-        spare = wanted * (self._links(wanted) - 1)
+        first, spare = self.free[: self.width(wanted)], wanted * (self._links(wanted) - 1)
         if len(first) > wanted + spare:
             # Randomize only within one priority.
-            equals = bisect_right(first, first[wanted].priority, key=attrgetter("priority"))
-            others = range(wanted, max(equals, wanted + spare))
-            first[wanted:] = [first[index] for index in sorted(random.sample(others, spare))]
+            equals = len(first)
+            if first[-1].priority != first[wanted].priority:
+                equals = max(wanted + spare, bisect_right(first, first[wanted].priority, key=attrgetter("priority")))
+            first[wanted:] = [first[index] for index in sorted(random.sample(range(wanted, equals), spare))]
+        if len({place.id for place in first}) < len(first):
+            first = sorted({place.id: place for place in reversed(first)}.values())
         return [first[start::wanted] for start in range(min(wanted, len(first)))]
 
     def sent(self) -> None:

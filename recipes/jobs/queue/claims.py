@@ -34,7 +34,7 @@ from recipes.client.idempotent_writes import fence
 from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import is_transient
 from recipes.client.session import ATTEMPT_SECONDS_MIN, Attempts, Session
-from recipes.client.txn import Get, Put, Txn
+from recipes.client.txn import Put, Txn
 from recipes.client.types import KeyValue, RangeResult
 from recipes.errors import (
     NO_SPACE_TEXT,
@@ -47,7 +47,7 @@ from recipes.errors import (
 from recipes.jobs.queue.candidates import Candidates
 from recipes.jobs.queue.claim_txn import FIRST_ATTEMPT, ClaimTxn, Won
 from recipes.jobs.queue.job import Claim, Job, QueueItem
-from recipes.jobs.queue.keys import READY, segment_end
+from recipes.jobs.queue.keys import CLAIMS, READY, segment_end
 from recipes.jobs.queue.scan import QueueLike, QueueScanner, ids_of, keys_of
 from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries
 
@@ -182,8 +182,9 @@ class Claimer:
         request = TxnRequest() if along is None else along.request
         carried = len(request.success)
         near = candidates.near(wanted)
-        checks = self._contention_reads(near, candidates.to_check(wanted)) if candidates.is_contended else []
-        request.success.extend([check.encode(self._client.namespace) for check in checks])
+        to_check = candidates.to_check(wanted) if candidates.is_contended else None
+        if to_check is not None:
+            self._read_contention(request, near, to_check)
         self._compose(request.success.add().request_txn, claims, session.lease_id, rather)
         candidates.sent()
         try:
@@ -219,7 +220,7 @@ class Claimer:
             candidates.invalidate()
             return None
         revision = response.header.revision
-        taken, gone = self._parse(near, checks[-1], responses[carried:]) if checks else (set(), set())
+        taken, gone = (set(), set()) if to_check is None else self._parse(near, responses[carried:])
         won = claims.won(last.response_txn.responses[:], gone)
         if (is_flat and not won) or any(one.record for one in won):
             self._chained_txns = CHAINED_TXNS
@@ -259,25 +260,30 @@ class Claimer:
             create_revision=self.candidates.revision + 1,
         )
 
-    def _contention_reads(self, near: list[ItemPosition], to_check: int) -> list[Get]:
-        """Return the reads that show which candidates other consumers have claimed and, optionally, finished."""
-        ids = sorted([place.id for place in near])
-        first, last = self._store.claim_key(ids[0]), self._store.claim_key(ids[-1])
-        reads = [Get(first, range_end=last + "\0", keys_only=True, min_mod_revision=self.candidates.heard_revision + 1)]
+    def _read_contention(self, txn: TxnRequest, near: list[ItemPosition], to_check: int) -> None:
+        """Add the reads that show which candidates other consumers have claimed and, optionally, finished."""
+        ids, claims, namespace = [place.id for place in near], self._base + CLAIMS.encode(), self._client.namespace
+        read = txn.success.add().request_range
+        read.key, read.range_end = claims + to_bytes(min(ids)), claims + to_bytes(max(ids)) + b"\0"
+        read.keys_only, read.min_mod_revision = True, self.candidates.heard_revision + 1
         if to_check:
-            keys = sorted([place.key for place in near if place.undelayed == near[0].undelayed])
-            reads.append(Get(keys[0], range_end=keys[-1] + "\0", keys_only=True, limit=to_check))
-        return reads
+            is_ready = near[0].undelayed
+            keys = [place.key for place in near if place.undelayed is is_ready]
+            read = txn.success.add().request_range
+            read.key, read.range_end = namespace + to_bytes(min(keys)), namespace + to_bytes(max(keys)) + b"\0"
+            read.keys_only, read.limit = True, to_check
 
-    def _parse(self, near: list[ItemPosition], listing: Get, responses: list[ResponseOp]) -> tuple[set[str], set[str]]:
+    def _parse(self, near: list[ItemPosition], responses: list[ResponseOp]) -> tuple[set[str], set[str]]:
         """Return the ids that the contention reads show as claimed, and the candidate ids that they show as deleted."""
         claimed = set(ids_of(self._range(responses[0])))
         if len(responses) == 1:
             return claimed, set()
         items = self._range(responses[1])
-        there = keys_of(items)
-        start, end = str(listing.key), max(there) if items.more else str(listing.range_end)
-        return claimed, {place.id for place in near if start <= place.key < end and place.key not in there}
+        there, is_ready = keys_of(items), near[0].undelayed
+        if items.more:
+            last = max(there)
+            near = [place for place in near if place.key < last]
+        return claimed, {place.id for place in near if place.key not in there and place.undelayed is is_ready}
 
     def _range(self, response: ResponseOp) -> RangeResult:
         return RangeResult(response.response_range, len(self._client.namespace))
