@@ -4,7 +4,10 @@ Both encodings write the same keys. The *flat* one takes all items or none, and 
 
     if every item exists, is unclaimed and has no attempt record: read them, claim them, record their first attempts
 
-The *chained* one makes progress under contention, and handles items that have a record::
+Generated ids sort like the items' keys. So for a run of consecutive items, one range condition covers all claims,
+another all records, and one read all values.
+
+The *chained* encoding makes progress under contention, and handles items that have a record::
 
     for each job wanted:
         if the first candidate exists and is unclaimed: read it, claim it, record its first attempt or read its record
@@ -75,18 +78,18 @@ class ClaimTxn:
 
     def compose(self, txn: TxnRequest) -> None:
         """Add the claims to the success branch of ``txn``."""
-        flat = txn.success.add().request_txn if self.is_flat else None
-        for number, chain in enumerate(self.chains):
-            record = _FIRST_ATTEMPT_RECORD if number < self.slots else _PREFETCHED_RECORD
-            if flat is not None:
-                tries = self._claim(flat, chain[0])
-                flat.compare.add(key=tries, target=_CREATE, create_revision=0)
-                flat.success.add(request_put={"key": tries, "value": record})
-                continue
+        if self.is_flat:
+            self._compose_flat(txn.success.add().request_txn)
+            return
+        for chain, record in zip(self.chains, self._records(), strict=True):
             branch = txn.success
             for place in chain:
                 link = branch.add().request_txn
-                tries = self._claim(link, place)
+                key, claim, tries = self._keys(place)
+                link.compare.add(key=claim, target=_CREATE, create_revision=0)
+                link.compare.add(key=key, target=_CREATE, create_revision=place.create_revision)
+                link.success.add().request_range.key = key
+                link.success.add(request_put={"key": claim, "value": self.name, "lease": self._lease})
                 # A value comparison is false for a missing key, so only a missing or blank record is overwritten. A
                 # missing one must be created here: a full store admits a new permanent key only beside a leased one.
                 count = link.success.add().request_txn
@@ -95,25 +98,48 @@ class ClaimTxn:
                 count.failure.add(request_put={"key": tries, "value": record})
                 branch = link.failure
 
-    def _claim(self, txn: TxnRequest, place: ItemPosition) -> bytes:
-        """Make ``txn`` read and claim an item if it is free. Return the key of the item's attempt record."""
-        key, item_id = self._namespace + to_bytes(place.key), to_bytes(place.id)
-        claim = self._claims + item_id
-        when, then = txn.compare.add, txn.success.add
-        when(key=claim, target=_CREATE, create_revision=0)
-        when(key=key, target=_CREATE, create_revision=place.create_revision)
-        then().request_range.key = key
-        then(request_put={"key": claim, "value": self.name, "lease": self._lease})
-        return self._tries + item_id
+    def _compose_flat(self, txn: TxnRequest) -> None:
+        when, then, places = txn.compare.add, txn.success.add, [chain[0] for chain in self.chains]
+        keys, claims, tries = zip(*map(self._keys, places), strict=True)
+        if (
+            places[0].undelayed
+            and places[0][:2] == places[-1][:2]
+            and claims == tuple(sorted(claims))
+            and len(keys) > 1
+        ):
+            for run in (claims, tries):
+                when(key=run[0], range_end=run[-1] + b"\0", target=_CREATE, create_revision=0)
+            newest = max([place.create_revision for place in places])
+            then(request_range={"key": keys[0], "range_end": keys[-1] + b"\0", "max_create_revision": newest})
+        else:
+            for key in claims + tries:
+                when(key=key, target=_CREATE, create_revision=0)
+            for key in keys:
+                then().request_range.key = key
+        for place, key, claim, record_key, record in zip(places, keys, claims, tries, self._records(), strict=True):
+            when(key=key, target=_CREATE, create_revision=place.create_revision)
+            then(request_put={"key": claim, "value": self.name, "lease": self._lease})
+            then(request_put={"key": record_key, "value": record})
+
+    def _keys(self, place: ItemPosition) -> tuple[bytes, bytes, bytes]:
+        """Return the keys of an item, its claim and its attempt record."""
+        item_id = to_bytes(place.id)
+        return self._namespace + to_bytes(place.key), self._claims + item_id, self._tries + item_id
+
+    def _records(self) -> list[bytes]:
+        return [
+            _FIRST_ATTEMPT_RECORD if number < self.slots else _PREFETCHED_RECORD for number in range(len(self.chains))
+        ]
 
     def won(self, responses: Sequence[ResponseOp], tried: set[str]) -> list[Won]:
         """Return the claimed items. Add their ids to ``tried``, and those of candidates that were unavailable."""
         won = []
         if self.is_flat:
-            reads = responses[0].response_txn.responses[::3]  # none if the txn failed
-            for number, ((place, *_), read) in enumerate(zip(self.chains, reads, strict=False)):
+            reads = responses[0].response_txn.responses[: -2 * len(self.chains)]  # none if the txn failed
+            values = {item.key: item.value for read in reads for item in read.response_range.kvs[:]}
+            for number, (place, *_) in enumerate(self.chains if reads else ()):
                 tried.add(place.id)
-                won.append(Won(place, read.response_range.kvs[0].value, number >= self.slots, None))
+                won.append(Won(place, values[self._namespace + to_bytes(place.key)], number >= self.slots, None))
             return won
         for number, (chain, response) in enumerate(zip(self.chains, responses, strict=False)):
             inner = [response]
