@@ -10,6 +10,7 @@ gevent is optional, so this module is imported only in a patched process.
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -102,6 +103,13 @@ class _GreenletLoop(asyncio.SelectorEventLoop):
                     gevent.get_hub().handle_system_error(type(error), error)
 
 
+def _swap_task(loop: asyncio.AbstractEventLoop | None, task: object) -> object:
+    """Replace and return the running loop's current task, which is also stored per OS thread from Python 3.14."""
+    if sys.version_info >= (3, 14) and loop is not None:
+        return asyncio.tasks._swap_current_task(loop, task)
+    return None
+
+
 @contextmanager
 def _private_running_loop() -> Iterator[None]:
     """Give the current greenlet its own value of asyncio's running loop, which is stored per OS thread.
@@ -109,13 +117,15 @@ def _private_running_loop() -> Iterator[None]:
     Other greenlets would otherwise see a running loop, so ``asyncio.run`` and Django's ORM would refuse to work.
     """
     current = greenlet.getcurrent()
-    hidden: asyncio.AbstractEventLoop | None = None
+    hidden: tuple[asyncio.AbstractEventLoop | None, object] = None, None
 
     def swap() -> None:
         nonlocal hidden
+        loop, task = hidden
         visible = asyncio._get_running_loop()
-        asyncio._set_running_loop(hidden)
-        hidden = visible
+        hidden = visible, _swap_task(visible, None)
+        asyncio._set_running_loop(loop)
+        _swap_task(loop, task)
 
     def on_switch(event: str, greenlets: tuple[greenlet.greenlet, greenlet.greenlet]) -> None:
         if current in greenlets and greenlets[0] is not greenlets[1]:

@@ -49,7 +49,13 @@ def greenlets_exclude_each_other() -> None:
 
 def the_application_sees_no_event_loop() -> None:
     assert asyncio._get_running_loop() is None  # Django's ORM checks this
-    assert asyncio.run(asyncio.to_thread(kv.get, "missing")) is None
+
+    async def call_from_a_task() -> None:
+        task = asyncio.current_task()
+        assert kv.get("missing") is None
+        assert asyncio.current_task() is task
+
+    asyncio.run(call_from_a_task())
 
 
 def leases_are_renewed_while_no_greenlet_yields() -> None:
