@@ -62,6 +62,9 @@ class ClaimTxn:
         name: The value of the claims, unique to this attempt.
         lease: The lease of the claims.
         is_flat: Whether to use the flat encoding, which ignores all but the first candidate of each chain.
+
+    Attributes:
+        found_records: Whether :meth:`won` saw an item with an attempt record, even a blank one.
     """
 
     def __init__(
@@ -71,6 +74,7 @@ class ClaimTxn:
         self.slots = slots
         self.name = name
         self.is_flat = is_flat
+        self.found_records = False
         self._lease = lease
         self._namespace = store.client.namespace
         base = self._namespace + to_bytes(store.base)
@@ -95,7 +99,7 @@ class ClaimTxn:
                 count = link.success.add().request_txn
                 count.compare.add(key=tries, target=Compare.VALUE, result=Compare.NOT_EQUAL, value=_BLANK_RECORD)
                 count.success.add().request_range.key = tries
-                count.failure.add(request_put={"key": tries, "value": record})
+                count.failure.add(request_put={"key": tries, "value": record, "prev_kv": True})
                 branch = link.failure
 
     def _compose_flat(self, txn: TxnRequest) -> None:
@@ -149,6 +153,7 @@ class ClaimTxn:
                 inner = link.responses[:]
                 if link.succeeded:
                     count, record = inner[2].response_txn, None
+                    self.found_records |= count.succeeded or count.responses[0].response_put.HasField("prev_kv")
                     if count.succeeded:
                         record = RangeResult(count.responses[0].response_range, len(self._namespace)).first
                     won.append(Won(place, inner[0].response_range.kvs[0].value, number >= self.slots, record))

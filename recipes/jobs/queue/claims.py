@@ -65,7 +65,7 @@ UNIQUE_BYTES = 6
 """Random bytes in a claim's value, by which an attempt recognises its own claims."""
 
 CHAINED_TXNS = 16
-"""After a flat txn fails, or an item has an attempt record, this many txns use the chained encoding."""
+"""After an item with an attempt record, this many txns use the chained encoding."""
 
 
 @dataclass(slots=True)
@@ -222,11 +222,9 @@ class Claimer:
         revision = response.header.revision
         taken, gone = (set(), set()) if to_check is None else self._parse(near, responses[carried:])
         won = claims.won(last.response_txn.responses[:], gone)
-        if (is_flat and not won) or any(one.record for one in won):
-            self._chained_txns = CHAINED_TXNS
-        elif self._chained_txns:
-            self._chained_txns -= 1
+        self._chained_txns = CHAINED_TXNS if claims.found_records else max(0, self._chained_txns - 1)
         if is_flat and not won:
+            self._chained_txns = 1
             candidates.record_conflict()
         else:
             candidates.record_txn(near, taken, gone, len(won), revision)
