@@ -130,9 +130,12 @@ class CorruptionChecks:
         for _ in range(limits.CORRUPTION_ATTEMPTS_MAX):
             hashes = await self._collect()
             corrupt = find_corrupt(hashes, self._engine.machine.conf_state.learners)
-            if UNKNOWN not in corrupt or len(hashes) == len(self._engine.machine.membership.members()):
+            are_comparable = len({compact_revision for _, _, compact_revision in hashes.values()}) == 1
+            if UNKNOWN not in corrupt or (
+                are_comparable and len(hashes) == len(self._engine.machine.membership.members())
+            ):
                 break
-            await asyncio.sleep(limits.CORRUPTION_RETRY_SECONDS)  # missing members may break the tie
+            await asyncio.sleep(limits.CORRUPTION_RETRY_SECONDS)  # a missing or compacting member may break the tie
         for member_id in sorted(corrupt):
             log.critical(
                 "found hash mismatch: %s differs from the others (%s)",

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock
+
 import pytest
 
-from kvserver.node.corruption import UNKNOWN, Hash, find_corrupt
+from kvserver import limits
+from kvserver.node.corruption import UNKNOWN, CorruptionChecks, Hash, find_corrupt
+from tests.node.cluster import Cluster
 
 
 @pytest.mark.parametrize(
@@ -40,3 +44,13 @@ def test_the_minority_is_corrupt(hashes: dict[int, Hash], corrupt: set[int]) -> 
 def test_learners_outvote_nobody_but_a_single_voter(voters: str, learners: str, corrupt: set[int]) -> None:
     hashes = {member_id: (ord(state), 20, 1) for member_id, state in enumerate(voters + learners, 1)}
     assert find_corrupt(hashes, list(hashes)[len(voters) :]) == corrupt
+
+
+@pytest.mark.asyncio
+async def test_a_tie_during_a_compaction_is_checked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    leader = Cluster().elect()
+    checks = CorruptionChecks(leader.engine, 1)
+    rounds = [{1: (4, 20, 1), 2: (6, 20, 9), 3: (5, 20, 9)}, {1: (5, 20, 9), 2: (6, 20, 9), 3: (5, 20, 9)}]
+    monkeypatch.setattr(checks, "_collect", AsyncMock(side_effect=rounds))
+    monkeypatch.setattr(limits, "CORRUPTION_RETRY_SECONDS", 0)
+    assert await checks.check() == {2}
