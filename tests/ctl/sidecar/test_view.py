@@ -114,12 +114,12 @@ async def test_a_refusal_leaves_the_view_which_asks_again(
         await kv.auth.grant_role("root", "root")
         await kv.auth.enable()
         proxy.drop()
-        await eventually(lambda: "cannot watch" in caplog.text)
+        await eventually(lambda: "can no longer watch" in caplog.text)
         await root.put("services/db/1", "new")
         assert await view.read(SERVICES) == {"services/db/1": b"old"}
         await root.auth.disable()
         assert await told.get() == {"services/db/1": b"new"}
-        assert caplog.text.count("cannot watch") == 1
+        assert caplog.text.count("can no longer watch") == 1
         await view.close()
 
 
