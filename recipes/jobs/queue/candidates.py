@@ -59,7 +59,10 @@ class Candidates:
         heard_revision: The revision of the last update.
         untried: Whether no claim was attempted since the scan.
         crowded: Whether the last two txns lost every candidate although they allowed for contention.
+        return_seconds: If jobs are quick, consumers that were crowded out return one per this interval.
     """
+
+    return_seconds = 0.02
 
     def __init__(self) -> None:
         self.free: list[ItemPosition] = []
@@ -156,8 +159,7 @@ class Candidates:
         lost = len(near) - len(left) - won
         self._missed += (len(unclaimed) - len(left) - won - self._missed) * WEIGHT
         self._evidence = CONTENTION_TXNS if claimed else max(0, self._evidence - 1)
-        is_beaten = not won and self._more and self._evidence > 0 and self._contention >= LINKS_MAX - 1
-        self.crowded, self._was_beaten = is_beaten and self._was_beaten, is_beaten
+        self._record_outcome(not won and self._evidence > 0 and self._contention >= LINKS_MAX - 1)
         if lost and not self.is_contended:
             self.invalidate()  # the txn did not check what else was taken
             self._contention = max(lost, LINKS_MAX - 1)
@@ -168,14 +170,18 @@ class Candidates:
         if not left:
             self.invalidate()  # competing consumers may be far ahead
 
+    def _record_outcome(self, is_beaten: bool) -> None:
+        self.crowded, self._was_beaten = self._more and is_beaten and self._was_beaten, is_beaten
+
 
 class PrefetchCandidates(Candidates):
     """The candidates of a worker that prefetches, and so claims rarely and in large batches.
 
     Competing batches cannot avoid each other without departing far from the queue's order. So under contention each
-    batch takes the head of a new scan, and a worker that loses all of it is crowded out.
+    batch takes the head of a new scan, and a worker that loses two of them is crowded out.
     """
 
+    return_seconds = 0.1  # a lost batch costs more
     _is_fresh = False  # whether the last txn was the first since a scan
 
     def sent(self) -> None:
@@ -183,13 +189,13 @@ class PrefetchCandidates(Candidates):
         super().sent()
 
     def record_conflict(self) -> None:
-        self._evidence = CONTENTION_TXNS
+        self._evidence, self._was_beaten = CONTENTION_TXNS, self._is_fresh
         self.invalidate()
 
     def record_txn(self, near: list[ItemPosition], claimed: set[str], gone: set[str], won: int, revision: int) -> None:
         self.free[: len(near)] = [place for place in near if place.id not in gone]
         self._evidence = CONTENTION_TXNS if len(gone) > won else max(0, self._evidence - 1)
-        self.crowded = not won and self._more and self._is_fresh
+        self._record_outcome(not won and self._is_fresh)
         if self._evidence or not self.free:
             self._found = len(self.free)  # the next scan needs only one batch
             self.invalidate()

@@ -40,8 +40,11 @@ logger = logger_with_fields("recipes.queue.slots")
 PREFETCH_MAX = 1000
 """The largest ``prefetch``. Each prefetched item is released by its own request on shutdown."""
 
+LINGER_SECONDS = 0.02
+"""While prefetched jobs are waiting, acknowledgements wait this long after a request for the next claim."""
+
 QUICK_SECONDS = 0.02
-"""Jobs shorter than this mostly cause contention. Workers that were crowded out return one per this interval."""
+"""Jobs shorter than this mostly cause contention, so a worker that was crowded out does not return immediately."""
 
 
 class _Source:
@@ -102,6 +105,7 @@ class WorkerLoop:
         self._changed = asyncio.Event()
         self._round_ended = asyncio.Event()
         self._is_stopping: Callable[[], bool] = lambda: False
+        self._linger: asyncio.TimerHandle | None = None
         self._jobs_are_quick = False
         self._stopped = False
         self._error: Exception | None = None  # from another task, raised by the next round
@@ -173,7 +177,7 @@ class WorkerLoop:
             error, self._error = self._error, None
             raise error
         for source in self._sources if may_claim else ():
-            if not source.awake or self._room < (self._refill if self._prefetched else 1):
+            if not (source.awake and self._wants_jobs):
                 continue
             session = await source.consumer._live_session()
             if await self._has_candidates(source):
@@ -189,15 +193,27 @@ class WorkerLoop:
                         self._launch(job, source, claimed)
                     else:
                         self._prefetched.append((job, source, claimed))
-                if source.claimer.candidates.crowded:
-                    self._rest(source, session, QUICK_SECONDS if self._jobs_are_quick else 0)
+                self._start_lingering()
+                if (candidates := source.claimer.candidates).crowded:
+                    self._rest(source, session, candidates.return_seconds if self._jobs_are_quick else 0)
                 return True
             self._rest(source, session)
-        if not (self._acks.finished or self._acks.counts):
+        if not (self._acks.finished or self._acks.counts) or (self._linger and self._prefetched):
             return False
         with self._shield:
             await self._acks.send(self._sources[-1].claimer.jobs_max)
+        self._start_lingering()
         return True
+
+    def _start_lingering(self) -> None:
+        def end() -> None:
+            self._linger = None
+            self._changed.set()
+
+        if self._prefetched:
+            if self._linger is not None:
+                self._linger.cancel()
+            self._linger = asyncio.get_running_loop().call_later(LINGER_SECONDS, end)
 
     async def _has_candidates(self, source: _Source) -> bool:
         claimer = source.claimer
@@ -214,6 +230,10 @@ class WorkerLoop:
     def _room(self) -> int:
         """The number of jobs that the worker can claim once the finished ones are acknowledged."""
         return self._capacity - len(self._running) - len(self._prefetched)
+
+    @property
+    def _wants_jobs(self) -> bool:
+        return self._room >= (self._refill if self._prefetched else 1)
 
     def _wanted(self, source: _Source) -> int:
         return max(1, min(source.claimer.jobs_max, self._room))
@@ -359,5 +379,6 @@ class WorkerLoop:
         task.remove_done_callback(self._ended)
         self._acks.add(job)
         self._start_prefetched()
-        self._changed.set()
+        if self._wants_jobs or not (self._linger and self._prefetched):
+            self._changed.set()
         return True
