@@ -43,6 +43,9 @@ LOSSES_TOLERATED = 0.2
 MISSED_MAX = 0.4
 """Above this average number of items claimed and finished between two txns, listing the items pays off."""
 
+CROWD = 12
+"""Up to this contention, a txn that loses every candidate was unlucky, and a retry is cheaper than the wait list."""
+
 CONTENTION_TXNS = 16
 """Number of txns for which a competing claim counts as evidence of contention."""
 
@@ -58,7 +61,7 @@ class Candidates:
         revision: The revision of the scan that found them.
         heard_revision: The revision of the last update.
         untried: Whether no claim was attempted since the scan.
-        crowded: Whether the last txn lost every candidate although it allowed for contention.
+        crowded: Whether the consumer should stop competing, because it loses every candidate to the others.
         return_seconds: If jobs are quick, consumers that were crowded out return one per this interval.
     """
 
@@ -68,7 +71,7 @@ class Candidates:
         self.free: list[ItemPosition] = []
         self.revision = self.heard_revision = 0
         self.untried = self.crowded = False
-        self._more = False
+        self._more = self._was_beaten = False
         self._found = 0
         self._until = self._heard_at = self._sent_at = self._round_trip = 0.0
         self._contention = 0.0  # items taken by other consumers between two txns
@@ -159,7 +162,7 @@ class Candidates:
         lost = len(near) - len(left) - won
         self._missed += (len(unclaimed) - len(left) - won - self._missed) * WEIGHT
         self._evidence = CONTENTION_TXNS if claimed else max(0, self._evidence - 1)
-        self.crowded = not won and self._more and self._evidence > 0 and self._contention >= LINKS_MAX - 1
+        self._record_outcome(not won and self._evidence > 0 and self._contention >= LINKS_MAX - 1)
         if lost and not self.is_contended:
             self.invalidate()  # the txn did not check what else was taken
             self._contention = max(lost, LINKS_MAX - 1)
@@ -169,6 +172,10 @@ class Candidates:
         self._round_trip = self._heard_at - self._sent_at
         if not left:
             self.invalidate()  # competing consumers may be far ahead
+
+    def _record_outcome(self, is_beaten: bool) -> None:
+        will_lose_again = self._was_beaten or self._contention > CROWD
+        self.crowded, self._was_beaten = self._more and is_beaten and will_lose_again, is_beaten
 
 
 class PrefetchCandidates(Candidates):
@@ -180,21 +187,19 @@ class PrefetchCandidates(Candidates):
 
     return_seconds = 0.1  # a lost batch costs more
     _is_fresh = False  # whether the last txn was the first since a scan
-    _has_lost = False  # whether such a txn won nothing
 
     def sent(self) -> None:
         self._is_fresh = self._heard_at > self._sent_at
         super().sent()
 
     def record_conflict(self) -> None:
-        self._evidence, self._has_lost = CONTENTION_TXNS, self._is_fresh
+        self._evidence, self._was_beaten = CONTENTION_TXNS, self._is_fresh
         self.invalidate()
 
     def record_txn(self, near: list[ItemPosition], claimed: set[str], gone: set[str], won: int, revision: int) -> None:
         self.free[: len(near)] = [place for place in near if place.id not in gone]
         self._evidence = CONTENTION_TXNS if len(gone) > won else max(0, self._evidence - 1)
-        has_lost = not won and self._is_fresh
-        self.crowded, self._has_lost = self._more and has_lost and self._has_lost, has_lost
+        self._record_outcome(not won and self._is_fresh)
         if self._evidence or not self.free:
             self._found = len(self.free)  # the next scan needs only one batch
             self.invalidate()
