@@ -72,14 +72,13 @@ def test_a_run_reaches_the_pages_without_the_other_rows(tmp_path: Path, monkeypa
     run, page = tmp_path / "run.json", tmp_path / "page.md"
     run.write_text(json.dumps({"environment": FACTS, "rounds": 3, "workloads": figures}))
     kept = {"machine": "last year's\n", "calls": f"| {pages.MEAN} | | | 3.19 | | | 2.03 |\n"}
-    places = kept | dict.fromkeys(("headlines", "recipe-headlines", "recipe-scaling", "past-reads"), "")
+    places = kept | dict.fromkeys(("headlines", "recipes", "recipe-scaling", "past-reads"), "")
     page.write_text("".join(f"<!-- bench {name} -->\n{text}<!-- end -->\n" for name, text in places.items()))
     monkeypatch.setattr(pages, "pages", lambda: [page])
     assert pages.main([str(run)]) == 0
     written = {place[2]: place[3] for place in pages.PLACE.finditer(page.read_text())}
     assert written.items() > kept.items()
     assert "| 3.19 | 2.03 |" in written["headlines"]
-    assert "| `with Lock(kv, name)` | 1,000 | 500 | | | 1,250 |" in written["recipe-headlines"]
-    assert written["recipe-headlines"].endswith("\nOne member is slower than Redis by 20 % with locks.\n")
+    assert "| `with Lock(kv, name)` | 1,000 | 500 | | | 1,250 |" in written["recipes"]
     assert "| queue, 10 workers against 1 | | | 2.50 | | |" in written["recipe-scaling"]
     assert "keys, a revision ago | | | | 9.9 |" in written["past-reads"]

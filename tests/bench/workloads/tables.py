@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import statistics
-import textwrap
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -33,12 +32,6 @@ OURS_1, ETCD_1, OURS_3, ETCD_3, REDIS = COLUMNS = (
     Column("redis", "Redis (redis-py, Dramatiq)", "redis", 1),
 )
 
-HEADLINES = {
-    rates.LOCK: "locks",
-    rates.QUEUE_10: "empty handlers and the defaults",
-    rates.QUEUE_PREFETCH: "empty handlers and prefetching",
-    rates.QUEUE_THREADS: "handlers of 100 ms",
-}
 RATIOS = (
     (rates.QUEUE_PREFETCH, "Dramatiq", rates.QUEUE_10, REDIS),
     (rates.QUEUE_10, "Dramatiq", rates.QUEUE_10, REDIS),
@@ -97,24 +90,6 @@ def _scaling(figures: Figures) -> str:
     return table(["ratio", *(column.head for column in COLUMNS)], lines)
 
 
-def _slower(figures: Figures) -> str:
-    """Return sentences that name the headline rows in which kvserver is slower, if there are any."""
-    sentences = []
-    for words, ours, theirs in (
-        ("One member is slower than Redis", OURS_1, REDIS),
-        ("One member is slower than etcd", OURS_1, ETCD_1),
-        ("Three members are slower than etcd", OURS_3, ETCD_3),
-    ):
-        behind = []
-        for rate, short in HEADLINES.items():
-            ratio = _ratio(_median(figures, rate.name, ours), _median(figures, rate.name, theirs))
-            if ratio is not None and (percent := round(100 * (1 - ratio))) > 0:
-                behind.append(f"by {percent} % with {short}")
-        if behind:
-            sentences.append(f"{words} {', '.join(behind)}.")
-    return textwrap.fill(" ".join(sentences), 120)
-
-
 def tables(runs: Sequence[dict[str, Any]], *, every: bool = False) -> dict[str, str]:
     """Return the tables by the name of their marker in the pages. A later run overrides the figures of an earlier one.
 
@@ -126,7 +101,6 @@ def tables(runs: Sequence[dict[str, Any]], *, every: bool = False) -> dict[str, 
             figures.setdefault(row, {}).update(columns)
     if not every and not any(ETCD_1.name in columns for columns in figures.values()):
         return {"recipe-ratios": _ratios(figures)}
-    headlines = _rows(figures, "ops/s or items/s", (rate.name for rate in HEADLINES))
     operations = _rows(figures, "ops/s", (rate.name for rate in rates.OPERATIONS))
     queues = _rows(figures, "items/s", (rate.name for rate in rates.QUEUES))
     return {
@@ -135,5 +109,4 @@ def tables(runs: Sequence[dict[str, Any]], *, every: bool = False) -> dict[str, 
         "recipes": f"{operations}\n\n{queues}",
         "recipe-scaling": _scaling(figures),
         "past-reads": _rows(figures, "latency (ms)", (*READS, WAKE_UP), COLUMNS[:-1], 1),
-        "recipe-headlines": f"{headlines}\n\n{_slower(figures)}".rstrip(),
     }
