@@ -26,7 +26,10 @@ SECOND = "0abf4b2"
 THIRD = "16f5236"
 """The commit of 0.3.0, which reports its version as 0.2.0."""
 
-RELEASES = (FIRST, SECOND, THIRD)
+FOURTH = "5775b6d"
+"""The commit of 0.4.0."""
+
+RELEASES = (FIRST, SECOND, THIRD, FOURTH)
 
 
 @cache

@@ -8,7 +8,7 @@ import pytest
 
 from recipes.sync import Client
 from tests.bbolt.stores import file_of, store_of
-from tests.released.checkout import FIRST, RELEASES, SECOND, THIRD, server
+from tests.released.checkout import FIRST, FOURTH, RELEASES, SECOND, THIRD, server
 from tests.support.clusters import OURS, ClusterProcesses
 
 pytestmark = pytest.mark.processes
@@ -16,8 +16,8 @@ pytestmark = pytest.mark.processes
 
 @pytest.mark.parametrize(
     ("releases", "restored"),
-    [((FIRST,), False), ((SECOND,), True), ((THIRD,), True), (RELEASES, False)],
-    ids=["from 0.1.0", "restored by 0.2.0", "restored by 0.3.0", "through every release"],
+    [((FIRST,), False), ((SECOND,), True), ((THIRD,), True), ((FOURTH,), True), (RELEASES, False)],
+    ids=["from 0.1.0", "restored by 0.2.0", "restored by 0.3.0", "restored by 0.4.0", "through every release"],
 )
 def test_a_member_with_a_wal_dir_changes_its_release(tmp_path: Path, releases: tuple[str, ...], restored: bool) -> None:
     args = [f"--wal-dir={tmp_path / 'log'}"]
@@ -39,7 +39,7 @@ def test_a_member_with_a_wal_dir_changes_its_release(tmp_path: Path, releases: t
                 kv.put(f"n/{number}b", "in the log")
                 expected += ["in a snapshot", "in the log"]
             member.kill()
-        member.program = programs[-2]
+        member.program = server(min(releases[-1], THIRD, key=RELEASES.index))  # 0.4.0 has the current format
         assert member.start(wait=False).wait_end() == 1
         assert "this version reads" in member.log_tail()
         member.program = OURS
