@@ -5,17 +5,20 @@ The record is human-readable JSON:
 - ``offset``: all messages up to this revision are processed;
 - ``left``, if messages beyond the offset are processed: a bitmap of the revisions from the offset to the last delivered
   one, set where messages are pending. Base64 of bitarray's compressed form (``sc_encode``);
+- ``far``, if the last delivered revision is more than :data:`SPAN_MAX` after the offset, as after a restore: the bitmap
+  then ends early, and this field continues it. Base64 of varints: the distance to each further pending revision, and
+  finally to the last delivered one;
 - ``tries``: the number of failed attempts, by message id;
 - ``owner``: the fencing token of the shard's owner, removed when the owner releases the shard;
 - ``ahead``: how many messages the owner may deliver before it commits again;
 - ``alone``: the message that is in flight in isolation, see below.
 
 Set bits mark *pending* revisions, not processed ones. Most revisions belong to other shards or programs, and at most
-:data:`LEFT_MAX` messages are pending, so the field stays below 4 KiB however far apart the messages are. If more are
-pending, or the oldest is :data:`SPAN_MAX` revisions old, the shard pauses: otherwise it could repeat or lose messages.
+:data:`LEFT_MAX` messages are pending, so the bitmap stays below 4 KiB. If more are pending, the shard pauses:
+otherwise it could repeat or lose messages.
 
-Older members that know only ``offset``, ``tries`` and ``owner`` omit ``left`` when they write. All messages after the
-offset are then redelivered, which is allowed; none is lost.
+Older members ignore ``far``, and the oldest also ``left``. They redeliver all messages after the part that they
+understand, which is allowed; none is lost.
 
 Ordering: messages with the same key share their first 8 hexadecimal digits and are delivered sequentially, in order. No
 other message waits for a slow message or a retry.
@@ -31,13 +34,16 @@ from __future__ import annotations
 
 import json
 from base64 import b64decode, b64encode
+from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate, pairwise
 from types import MappingProxyType
 
 from bitarray.util import sc_decode, sc_encode, zeros
 
+from kvserver.proto.conventions import varint
 from recipes.pubsub.keys import KEY_DIGITS
 from recipes.pubsub.subscriber import Message
 
@@ -45,7 +51,7 @@ LEFT_MAX = 1000
 """Maximum in-flight, failing or blocked messages before the shard pauses. Bounds the record to 4 KiB."""
 
 SPAN_MAX = 1 << 24
-"""Maximum revisions between the oldest and newest pending message. Each commit briefly needs a 2 MiB bitmap."""
+"""Maximum revisions in the bitmap. Each commit briefly needs it uncompressed, which takes up to 2 MiB."""
 
 FAILING_MAX = 100
 """Maximum messages awaiting a retry before the shard pauses. If all messages fail, the cause lies elsewhere."""
@@ -94,18 +100,30 @@ class ShardProgress:
 
         >>> ShardProgress(7, left=(8, 9, 12), through=14).encode()
         b'{"offset": 7, "tries": {}, "left": "AQcBEwA="}'
+        >>> ShardProgress(7, left=(8, 10**9), through=10**9 + 2).encode()
+        b'{"offset": 7, "tries": {}, "left": "AQEBAQA=", "far": "+JPr3AMC"}'
         """
         record: dict[str, object] = {"offset": self.offset, "tries": dict(self.tries)}
         if self.owner:
             record["owner"] = self.owner
             record["ahead"] = self.ahead
         if self.left:
-            bits = zeros(self.through - self.offset, "little")
-            bits[[revision - self.offset - 1 for revision in self.left]] = 1
-            record["left"] = b64encode(sc_encode(bits)).decode()
+            record |= self._pending_fields()
         if self.alone:
             record["alone"] = self.alone
         return json.dumps(record).encode()
+
+    def _pending_fields(self) -> dict[str, str]:
+        """Return the field ``left``, and ``far`` if the bitmap cannot reach ``through``."""
+        if self.through - self.offset <= SPAN_MAX:
+            return {"left": _encode_bitmap(self.offset, self.left, self.through)}
+        split = bisect_right(self.left, self.offset + SPAN_MAX)
+        near = self.left[:split]
+        bitmap_end = near[-1] if near else self.offset
+        return {
+            "left": _encode_bitmap(self.offset, near, bitmap_end),
+            "far": _encode_distances([bitmap_end, *self.left[split:], self.through]),
+        }
 
     @classmethod
     def decode(cls, record: bytes) -> ShardProgress:
@@ -124,11 +142,38 @@ class ShardProgress:
                 bits = sc_decode(b64decode(parsed["left"], validate=True))
                 left = [offset + 1 + place for place in bits.search(1)]
                 through += len(bits)
+            if "far" in parsed:
+                _, *far, through = accumulate(_decode_distances(parsed["far"]), initial=through)
+                left += far
             owner, alone = int(parsed.get("owner", 0)), str(parsed.get("alone", ""))
             # Members of the first release have one message in flight, and omit "ahead".
             return cls(offset, left, through, tries, owner, alone, int(parsed.get("ahead", 1 if owner else 0)))
         except (KeyError, TypeError, AttributeError, StopIteration) as error:
             raise ValueError(f"invalid consumer group offsets: {record[:80]!r} ({error!r})") from error
+
+
+def _encode_bitmap(offset: int, pending: Sequence[int], last: int) -> str:
+    bits = zeros(last - offset, "little")
+    bits[[revision - offset - 1 for revision in pending]] = 1
+    return b64encode(sc_encode(bits)).decode()
+
+
+def _encode_distances(revisions: Sequence[int]) -> str:
+    return b64encode(b"".join(varint(later - earlier) for earlier, later in pairwise(revisions))).decode()
+
+
+def _decode_distances(text: str) -> Iterator[int]:
+    distance = 0
+    shift = 0
+    for byte in b64decode(text, validate=True):
+        distance |= (byte & 0x7F) << shift
+        shift += 7
+        if byte < 0x80:
+            yield distance
+            distance = 0
+            shift = 0
+    if shift:
+        raise ValueError("invalid consumer group offsets: a varint is truncated")
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,7 +299,7 @@ class Backlog:
     def take(self) -> Message | None:
         """Return the next message to process, or None if there is none or the shard is paused."""
         while not self._free and self._read:
-            self._forget_before(self._read[0][0].offset)  # first, or a deleted message could count against SPAN_MAX
+            self._forget_before(self._read[0][0].offset)
             if not self._may_go_on():
                 break
             self._admit(self._read.popleft())
@@ -297,9 +342,7 @@ class Backlog:
 
     def _may_go_on(self) -> bool:
         ahead = self._admitted - self._admitted_stored
-        if self._open >= LEFT_MAX or self._failing >= FAILING_MAX or ahead >= self._ahead:
-            return False
-        return not self._left or self._read[0][0].offset - next(iter(self._left)) < SPAN_MAX
+        return self._open < LEFT_MAX and self._failing < FAILING_MAX and ahead < self._ahead
 
     def _admit(self, messages: list[Message]) -> None:
         """Start tracking the messages of a revision, and queue them for delivery."""

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 import random
+import subprocess
+import sys
 from collections import Counter
 
 import pytest
 
 from recipes.pubsub.consumer_group.offsets import FAILING_MAX, LEFT_MAX, SPAN_MAX, Backlog, ShardProgress
 from recipes.pubsub.subscriber import Message
+from tests.released.checkout import FOURTH, checkout
 
 TRIES_MAX = 3
 
@@ -110,6 +113,12 @@ def test_a_record_of_the_first_release_says_what_it_said() -> None:
             ShardProgress.decode(wrong)
 
 
+@pytest.mark.parametrize("far", ["", "gA==", "AYA=", "?", 5])
+def test_an_invalid_far_field_is_rejected(far: object) -> None:
+    with pytest.raises(ValueError):
+        ShardProgress.decode(json.dumps({"offset": 1, "tries": {}, "far": far}).encode())
+
+
 @pytest.mark.parametrize("spread", [1, 2, 30, 1000, SPAN_MAX // LEFT_MAX - 1])
 def test_what_is_left_fits_into_four_kibibytes(spread: int) -> None:
     rng = random.Random(spread)
@@ -120,15 +129,50 @@ def test_what_is_left_fits_into_four_kibibytes(spread: int) -> None:
         assert ShardProgress.decode(progress.encode()) == progress
 
 
-def test_a_shard_waits_when_the_record_could_not_hold_more() -> None:
-    far = Group([[message(1, key=1)], [message(SPAN_MAX, key=2)], [message(SPAN_MAX + 1, key=3)]])
-    oldest = far.take()
-    assert oldest is not None
-    assert far.take() is not None
-    assert far.take() is None
-    far.backlog.done(oldest)
-    assert far.take() is not None
+RESTORED = 10**13
+WIDE_RECORDS = [
+    ShardProgress(7, [8], 7 + SPAN_MAX),
+    ShardProgress(7, [8], 8 + SPAN_MAX),
+    ShardProgress(7, [8, 7 + SPAN_MAX, 8 + SPAN_MAX], 8 + SPAN_MAX),
+    ShardProgress(7, [RESTORED], RESTORED + 1),
+    ShardProgress(7, [8, 11, RESTORED + 1, RESTORED + 300, 200 * RESTORED], 200 * RESTORED + 5),
+    ShardProgress(7, [8, *range(RESTORED, RESTORED + 10_000 * (LEFT_MAX - 1), 10_000)], 2 * RESTORED),
+]
 
+
+@pytest.mark.parametrize("progress", WIDE_RECORDS)
+def test_a_record_spans_any_number_of_revisions(progress: ShardProgress) -> None:
+    assert len(progress.encode()) <= 4096
+    assert ShardProgress.decode(progress.encode()) == progress
+
+
+def test_the_previous_release_skips_no_pending_message_of_a_wide_record() -> None:
+    program = (
+        "import json, sys\n"
+        "from recipes.pubsub.consumer_group.offsets import ShardProgress\n"
+        "for record, left in json.load(sys.stdin):\n"
+        "    print(any(map(ShardProgress.decode(record.encode()).has_handled, left)))\n"
+    )
+    records = json.dumps([(progress.encode().decode(), progress.left) for progress in WIDE_RECORDS])
+    output = subprocess.check_output([sys.executable, "-c", program], input=records, text=True, cwd=checkout(FOURTH))
+    assert output.split() == ["False"] * len(WIDE_RECORDS)
+
+
+def test_a_retry_from_before_a_restore_blocks_no_later_message() -> None:
+    old = message(5, key=1)
+    handled = message(RESTORED, key=2)
+    slow = message(RESTORED + 1, key=3)
+    group = Group([[old], [handled], [slow]])
+    assert group.take() == old
+    assert group.backlog.failed(old, "an error")
+    assert list(iter(group.take, None)) == [handled, slow]
+    group.backlog.done(handled)
+    group.store(owner=0)
+    group.join()
+    assert list(iter(group.take, None)) == [old, slow]
+
+
+def test_a_shard_waits_when_the_record_could_not_hold_more() -> None:
     many = Group([[message(offset, key=offset)] for offset in range(1, LEFT_MAX + 10)])
     in_flight = list(iter(many.take, None))
     assert len(in_flight) == LEFT_MAX
@@ -233,7 +277,7 @@ def test_whoever_comes_dies_or_leaves_nothing_is_lost_and_keys_keep_their_order(
     offset = 0
     revisions = []
     for _ in range(rng.choice([5, 60, 300])):
-        offset += rng.choice([1, 1, 1, 2, 50, 10_000])
+        offset += rng.choice([1, 1, 1, 2, 50, 10_000, RESTORED])
         key = rng.randrange(10)
         revisions.append([message(offset, key, place) for place in range(rng.choice([1, 1, 1, 3]))])
     group = Group(revisions)
