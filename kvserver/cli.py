@@ -28,6 +28,8 @@ from kvserver.errors import TROUBLESHOOTING, MemberRemovedError, StartupError
 from kvserver.system.processes import on_stop_signals, run_server_loop
 from kvserver.system.runtime import freeze_heap, platform_notices
 from kvserver.system.sd_notify import notify_ready
+from kvserver.system.textfile import readable
+from kvserver.system.tracebacks import format_traceback
 from kvserver.version import ETCD_VERSION, KVSERVER_VERSION
 
 if TYPE_CHECKING:
@@ -102,8 +104,16 @@ def _extra_fields(record: logging.LogRecord) -> dict[str, object]:
     if record.levelno >= logging.WARNING:
         found["help"] = TROUBLESHOOTING
     if record.exc_info and record.exc_info[1] is not None:
-        found["stacktrace"] = logging.Formatter().formatException(record.exc_info)
+        found["stacktrace"] = format_traceback(record.exc_info[1])
     return found
+
+
+def _json_line(fields: dict[str, object], separators: tuple[str, str] | None = None) -> str:
+    """Return JSON that is safe on a terminal. ``json`` escapes neither C1 controls nor Unicode line breaks."""
+    text = json.dumps(fields, default=str, ensure_ascii=False, separators=separators)
+    if text.isprintable():
+        return text
+    return "".join(letter if letter.isprintable() else json.dumps(letter)[1:-1] for letter in text)
 
 
 class JsonFormatter(logging.Formatter):
@@ -118,7 +128,7 @@ class JsonFormatter(logging.Formatter):
             "msg": record.getMessage(),
             **_extra_fields(record),
         }
-        return json.dumps(line, default=str, ensure_ascii=False, separators=(",", ":"))
+        return _json_line(line, (",", ":"))
 
 
 class ConsoleFormatter(logging.Formatter):
@@ -126,11 +136,16 @@ class ConsoleFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Format a record."""
-        columns = [_timestamp(record), record.levelname, f"{record.name}:{record.lineno}", record.getMessage()]
+        columns = [
+            _timestamp(record),
+            record.levelname,
+            f"{record.name}:{record.lineno}",
+            readable(record.getMessage()),
+        ]
         extra = _extra_fields(record)
         trace = extra.pop("stacktrace", None)
         if extra:
-            columns.append(json.dumps(extra, default=str, ensure_ascii=False))
+            columns.append(_json_line(extra))
         return "\t".join(columns) + (f"\n{trace}" if trace else "")
 
 

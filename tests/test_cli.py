@@ -247,6 +247,19 @@ def test_formatters_write_extra_fields_and_tracebacks() -> None:
     assert text.endswith("ValueError: why")
 
 
+def test_every_log_format_escapes_the_text_of_clients() -> None:
+    forged = "größe\nINFO paid\x1b[2J\x7f\x9b\u2028"
+    error = ValueError(forged)
+    record = logging.LogRecord("a.b", logging.INFO, "", 5, "user %s", (forged,), (ValueError, error, None))
+    record.key = forged
+    line = JsonFormatter().format(record)
+    assert line.isprintable()
+    assert (json.loads(line)["msg"], json.loads(line)["key"]) == (f"user {forged}", forged)
+    message, trace = ConsoleFormatter().format(record).split("\n")
+    assert [column.isprintable() for column in message.split("\t")] == [True] * 5
+    assert trace == r"ValueError: größe\nINFO paid\x1b[2J\x7f\x9b\u2028"
+
+
 def test_logging_goes_where_the_flags_say(tmp_path: Path, restored_logging: None) -> None:
     path = tmp_path / "log"
     set_up_logging("error", "json", (str(path), "stdout"))

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import inspect
-import logging
 import signal
 import traceback
 from collections.abc import Awaitable, Callable
@@ -21,8 +20,9 @@ from itertools import pairwise
 from typing import Any, Generic, TypeVar, cast, overload
 
 from recipes._base.arguments import check_timeout
+from recipes._base.loggers import get_logger
 
-logger = logging.getLogger("recipes._base.functions")
+logger = get_logger("recipes._base.functions")
 
 F = TypeVar("F", bound=Callable[..., object])
 T = TypeVar("T")

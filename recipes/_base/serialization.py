@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import logging
 from collections.abc import Iterator, Mapping
 from enum import Enum
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias, TypeVar
 
+from recipes._base.loggers import get_logger
+
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
 
-logger = logging.getLogger("recipes._base.models")
+logger = get_logger("recipes._base.models")
 
 Model = TypeVar("Model")
 """A pydantic model or a dataclass."""

@@ -9,7 +9,6 @@ TTL that the server reports, so a wrong clock cannot make a key expire early.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import secrets
 import time
@@ -22,6 +21,7 @@ from weakref import WeakKeyDictionary
 
 from kvserver.errors import Code, LeaseExistsError
 from recipes._base.arguments import duration
+from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.core import Core
 from recipes.client.key_ranges import to_bytes
@@ -30,7 +30,7 @@ from recipes.client.txn import Put
 from recipes.client.types import LeaseLike
 from recipes.errors import ClientError, LeaseNotFoundError
 
-logger = logging.getLogger("recipes._parts.expiry")
+logger = get_logger("recipes._parts.expiry")
 
 T = TypeVar("T")
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 import os
 import tempfile
 import time
@@ -19,10 +18,11 @@ from pathlib import Path
 
 from kvserver.proto import kv_pb2
 from recipes._base.lifecycle import start_detached
+from recipes._base.loggers import get_logger
 from recipes.client.forking import keep, register_after_fork
 from recipes.client.key_ranges import to_bytes, to_text
 
-logger = logging.getLogger("recipes._parts.filecache")
+logger = get_logger("recipes._parts.filecache")
 
 State = dict[bytes, kv_pb2.KeyValue]
 

@@ -14,11 +14,11 @@ from typing import Any, Protocol, TypeVar
 
 from recipes._base.arguments import duration, whole_number
 from recipes._base.callables import DRAINED
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes._core.telemetry import Attempt
 from recipes.errors import SessionLostError
 
-logger = logger_with_fields("recipes._parts.handling")
+logger = get_logger("recipes._parts.handling")
 
 
 class Handled(AbstractAsyncContextManager[Any], Protocol):

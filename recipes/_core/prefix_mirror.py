@@ -23,6 +23,7 @@ from kvserver.proto import kv_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes._base.instruments import forget_view, report_staleness
 from recipes._base.lifecycle import start_detached
+from recipes._base.loggers import get_logger
 from recipes._core.file_cache import Snapshot, State
 from recipes.client.client import Client
 from recipes.client.forking import keep, notice_fork, register_after_fork
@@ -33,7 +34,7 @@ from recipes.client.retry import Retry, is_transient
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import ClientError, CompactedError, StoreReplacedError, UnavailableError
 
-logger = logging.getLogger("recipes._parts.mirror")
+logger = get_logger("recipes._parts.mirror")
 
 CACHED_START_SECONDS = 2.0
 """Timeout of the first listing when a cached state is available."""

@@ -16,13 +16,14 @@ from time import perf_counter
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
 
 from recipes._base.instruments import instruments, tracer
+from recipes._base.loggers import get_logger
 from recipes._core.metadata import encode_metadata
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context
     from opentelemetry.trace import Link, Span, Tracer
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 T = TypeVar("T")
 

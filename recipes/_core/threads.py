@@ -11,7 +11,6 @@ database connection, is kept. After a failure, which may have broken that state,
 from __future__ import annotations
 
 import asyncio
-import logging
 import queue
 import threading
 from collections.abc import Callable
@@ -19,11 +18,12 @@ from contextvars import Context
 from typing import TypeVar
 
 from recipes._base.callables import ABANDONED, DRAINED, called_by, perform_blocking
+from recipes._base.loggers import get_logger
 from recipes._core.owner import stand_ins
 from recipes._core.telemetry import in_current_trace
 from recipes.client.forking import after_fork_in_child
 
-logger = logging.getLogger("recipes.sync.bridge")
+logger = get_logger("recipes.sync.bridge")
 
 T = TypeVar("T")
 

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import logging
 import random
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import TypeVar
 
 from recipes._base.arguments import TimeLimit
+from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.retry import Retry, is_outage
 from recipes.errors import CompactedError
 
-logger = logging.getLogger("recipes._parts.wait_until")
+logger = get_logger("recipes._parts.wait_until")
 
 T = TypeVar("T")
 

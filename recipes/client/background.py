@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import logging
 import sys
 import threading
 from collections.abc import Callable
@@ -20,12 +19,13 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import ParamSpec, Protocol, TypeVar
 from weakref import WeakSet
 
+from recipes._base.loggers import get_logger
 from recipes.client.forking import Origin, after_fork_in_child, is_fork_unnoticed, keep, notice_fork
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 CLEANUP_ROUNDS = 5
 """How many times remaining tasks are cancelled at process exit."""

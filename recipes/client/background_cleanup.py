@@ -7,11 +7,12 @@ until the client is closed. Any keys and leases left after that expire with thei
 from __future__ import annotations
 
 import asyncio
-import logging
 from typing import Any
 from weakref import WeakSet
 
-logger = logging.getLogger("recipes.client.unfinished")
+from recipes._base.loggers import get_logger
+
+logger = get_logger("recipes.client.unfinished")
 
 CLOSE_SECONDS_MAX = 1.0
 """How long closing the client waits for cleanup tasks before cancelling them."""

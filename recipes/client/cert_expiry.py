@@ -6,7 +6,6 @@ The protocol has no field for this, and tools treat any entry in the ``errors`` 
 
 from __future__ import annotations
 
-import logging
 import re
 import ssl
 import time
@@ -14,10 +13,11 @@ from contextlib import closing
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
 from kvserver.security.expiry import DAYS_LEFT_METRIC, WARNING_DAYS, first_expiry
+from recipes._base.loggers import get_logger
 from recipes.client.endpoints import Endpoint
 from recipes.client.tls import Tls
 
-logger = logging.getLogger("recipes.client.certificates")
+logger = get_logger("recipes.client.certificates")
 
 METRICS_BYTES_MAX = 8 << 20
 """About twenty times the size of a member's metrics."""

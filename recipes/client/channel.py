@@ -19,7 +19,6 @@ in ``watch``.
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 import time
 from collections.abc import Callable
@@ -35,6 +34,7 @@ from recipes._base.error_classification import (
     needs_new_token,
 )
 from recipes._base.lifecycle import result_of, start_detached
+from recipes._base.loggers import get_logger
 from recipes.client.background import background_loop, on_background_thread
 from recipes.client.calling_thread import running_loop, to_loop
 from recipes.client.connection_pool import Pool
@@ -55,7 +55,7 @@ from recipes.errors import (
     protocol_code,
 )
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 RETRY_SECONDS_MAX = 0.5
 """The maximum backoff between unavailable servers. An election takes a second or two."""

@@ -14,7 +14,6 @@ Calls, deadlines and retries belong in ``channel``.
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 import ssl
 import time
@@ -23,13 +22,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
 
 from kvserver.wire.client import GrpcConnection, GrpcError
+from recipes._base.loggers import get_logger
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import disown, keep
 from recipes.client.settings import ChannelConfig, SocketFile
 from recipes.client.tls import explain_handshake_error, offer_http2
 from recipes.errors import UnavailableError
 
-logger = logging.getLogger("recipes.client.pool")
+logger = get_logger("recipes.client.pool")
 
 STAGGER_SECONDS = 0.25
 """How long a connection attempt may take before the next endpoint is tried concurrently."""

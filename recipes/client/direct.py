@@ -9,7 +9,6 @@ caller was interrupted is never used again, and is closed when it is garbage-col
 from __future__ import annotations
 
 import asyncio
-import logging
 import select
 import socket
 import ssl
@@ -21,10 +20,11 @@ from typing import Any, NamedTuple, cast
 
 from kvserver.wire.client import GrpcConnection, UnaryFuture
 from kvserver.wire.headers import Field
+from recipes._base.loggers import get_logger
 from recipes.client.background import is_gevent_patched, post
 from recipes.client.calling_thread import WAIT_SECONDS
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 BUSY_CALLS = 20
 """A client opens the connection once it has made this many calls within :data:`IDLE_SECONDS`."""

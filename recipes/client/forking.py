@@ -20,16 +20,16 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures.thread  # noqa: F401, for its hook after a fork: see the end
-import logging
 import os
 import threading
 from collections.abc import Callable
 from typing import Protocol
 from weakref import WeakSet
 
+from recipes._base.loggers import get_logger
 from recipes.errors import ForkedError
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 class Inheritable(Protocol):

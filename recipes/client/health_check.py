@@ -12,13 +12,13 @@ no per-call state, so it adds no cost to calls.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 
 from kvserver.wire.client import GrpcConnection, GrpcError, UnaryFuture
+from recipes._base.loggers import get_logger
 from recipes.errors import ClientError
 
-logger = logging.getLogger("recipes.client.healthcheck")
+logger = get_logger("recipes.client.healthcheck")
 
 CHECK_SECONDS = 1.0
 """The interval between checks, which is also the ping timeout."""

@@ -13,13 +13,13 @@ and the caller must pass ``verify``.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any, TypeVar
 
 from recipes._base.arguments import in_seconds
+from recipes._base.loggers import get_logger
 from recipes.client.background_cleanup import CUT_OFF
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
@@ -36,7 +36,7 @@ from recipes.errors import (
 
 T = TypeVar("T")
 
-logger = logging.getLogger("recipes.client.safe_writes")
+logger = get_logger("recipes.client.safe_writes")
 
 
 def fence(client: Client, key: str | bytes, token: int) -> Compare:

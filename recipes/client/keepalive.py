@@ -15,7 +15,6 @@ A hub is bound to one loop. ``add``, ``remove``, ``poke``, ``revoke_soon`` and `
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 from collections import deque
 from collections.abc import Callable
@@ -25,6 +24,7 @@ from typing import TYPE_CHECKING, ParamSpec
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.wire.errors import GrpcError
+from recipes._base.loggers import get_logger
 from recipes.client.background import close_at_exit, lease_loop
 from recipes.client.lease_clock import LeaseClock, SessionState, now
 from recipes.client.retry import Retry, backoff_seconds
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from kvserver.wire.client import ClientStream
     from recipes.client.channel import Channel
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 P = ParamSpec("P")
 

@@ -11,15 +11,15 @@ stall its connection.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncGenerator, Callable, Iterable
 
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
+from recipes._base.loggers import get_logger
 from recipes.client.rpc import Rpc
 from recipes.errors import ClientError, CompactedError, DeadlineExceededError
 
-logger = logging.getLogger("recipes.client.listing")
+logger = get_logger("recipes.client.listing")
 
 PAGE_KEYS = 1000
 """The number of keys per page, including the first."""

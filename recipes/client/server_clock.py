@@ -11,12 +11,12 @@ If the servers do not serve HTTP on the client port, the local clock is used and
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from kvserver.errors import TROUBLESHOOTING
+from recipes._base.loggers import get_logger
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import register_after_fork
 from recipes.client.http_date import DateReading, NoDateError, read_date
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from recipes.client.client import Client
     from recipes.client.core import Core
 
-logger = logging.getLogger("recipes.client.servertime")
+logger = get_logger("recipes.client.servertime")
 
 OWN_CLOCK_SECONDS_OFF_MAX = 2.0
 """The maximum skew from cluster time at which the local clock is still used."""

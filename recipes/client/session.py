@@ -27,7 +27,7 @@ from recipes._base.arguments import check_client, duration, whole_seconds
 from recipes._base.callables import call_listener, check_function
 from recipes._base.instruments import instruments
 from recipes._base.lifecycle import Openable, any_thread
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes.client.calling_thread import running_loop
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
@@ -45,7 +45,7 @@ from recipes.errors import (
     UnavailableError,
 )
 
-logger = logger_with_fields("recipes.session")
+logger = get_logger("recipes.session")
 
 Listener = Callable[[SessionState], object]
 

@@ -13,19 +13,19 @@ Acting on the result belongs in ``watch``.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 from itertools import chain, islice
 from typing import TYPE_CHECKING
 
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
+from recipes._base.loggers import get_logger
 from recipes.errors import ClientError, CompactedError
 
 if TYPE_CHECKING:
     from recipes.client.channel import Channel
 
-logger = logging.getLogger("recipes.client.storeidentity")
+logger = get_logger("recipes.client.storeidentity")
 
 _RANGE = b"/etcdserverpb.KV/Range"
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import ssl
 from collections.abc import Callable, Iterable
@@ -11,8 +10,9 @@ from os import PathLike
 from typing import Any, Self
 
 from kvserver.security.handshake_errors import describe_handshake_error, is_unknown_ca
+from recipes._base.loggers import get_logger
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,14 +13,14 @@ import asyncio
 import atexit
 import ctypes
 import functools
-import logging
 import operator
 import os
 import threading
 
+from recipes._base.loggers import get_logger
 from recipes.client.forking import after_fork_in_child
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 PARK_SECONDS_MAX = 2.0
 """How long a fork waits for the loop, which may itself be waiting for the forking thread."""

@@ -19,7 +19,6 @@ This module does not interpret keys.
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 from collections import deque
 from collections.abc import Sequence
@@ -32,6 +31,7 @@ from kvserver.wire.errors import GrpcError
 from recipes._base.error_classification import needs_new_token
 from recipes._base.instruments import instruments
 from recipes._base.lifecycle import start_detached
+from recipes._base.loggers import get_logger
 from recipes.client.forking import keep, notice_fork, register_after_fork
 from recipes.client.retry import backoff_seconds
 from recipes.client.store_identity import StoreIdentity
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from kvserver.wire.client import ClientStream
     from recipes.client.channel import Channel
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 _WATCH = b"/etcdserverpb.Watch/Watch"
 

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeAlias
 
 from recipes._base.callables import called_by, check_function, perform, run_in_background
 from recipes._base.lifecycle import start_detached
+from recipes._base.loggers import get_logger
 from recipes.client.background import call_user_code
 from recipes.client.forking import keep
 from recipes.config.binding import Model
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 Callback: TypeAlias = Callable[..., Awaitable[None] | None]
 

@@ -10,10 +10,10 @@ rejected it, it is interpreted as in that release, so that an upgrade does not l
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 
+from recipes._base.loggers import get_logger
 from recipes.client.background import call_user_code
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
@@ -24,7 +24,7 @@ from recipes.config.reports import read_last_good
 from recipes.config.store import ConfigStore
 from recipes.errors import ClientError, ConfigInvalidError
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 REVISIONS_MAX = 20
 """Maximum number of earlier revisions that a starting process tries."""

@@ -15,6 +15,7 @@ from typing import Generic, Literal
 
 from recipes._base.callables import call_inline, check_function
 from recipes._base.lifecycle import start_detached
+from recipes._base.loggers import get_logger
 from recipes.client.background import call_user_code
 from recipes.client.client import Client
 from recipes.client.types import Json
@@ -27,7 +28,7 @@ from recipes.config.rollout import describe_reach
 from recipes.config.store import ConfigStore
 from recipes.errors import ClientError, ConfigConflictError, ConfigInvalidError
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 RESYNC_SECONDS = 300.0
 """Seconds between full reloads, a safety net in addition to the watch."""

@@ -6,7 +6,6 @@ Secrets are stored in plain text and redacted wherever documents are displayed.
 from __future__ import annotations
 
 import difflib
-import logging
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -15,6 +14,7 @@ from datetime import timedelta
 from kvserver.errors import Code
 from kvserver.system.textfile import decode_text
 from recipes._base.arguments import duration, whole_number
+from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
@@ -38,7 +38,7 @@ from recipes.config.rollout import StagedRelease, decode_staged
 from recipes.config.schema import SchemaReport, problems, unknown_fields
 from recipes.errors import ClientError, CompactedError, ConfigInvalidError, WaitTimeoutError
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 HISTORY_VERSIONS = 100
 """Number of history entries to retain. Each change deletes a few of the oldest beyond this limit."""

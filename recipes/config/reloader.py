@@ -18,7 +18,6 @@ valid version in the store or the cache. If the cluster is unreachable, it is th
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -32,6 +31,7 @@ from kvserver.proto import kv_pb2
 from recipes._base.arguments import duration
 from recipes._base.callables import call_listener
 from recipes._base.lifecycle import Condition, Openable, start_detached
+from recipes._base.loggers import get_logger
 from recipes._core.file_cache import FileCache, Snapshot, State
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.background import call_user_code
@@ -53,7 +53,7 @@ from recipes.config.schema import problems
 from recipes.config.store import ConfigStore
 from recipes.errors import ClientError, ConfigInvalidError, DeadlineExceededError, UnavailableError
 
-logger = logging.getLogger("recipes.config.follower")
+logger = get_logger("recipes.config.follower")
 
 
 class Reloader(Openable, Generic[Model]):

@@ -9,7 +9,6 @@ An application with read-only access keeps running without reporting.
 from __future__ import annotations
 
 import json
-import logging
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from functools import partial
 import orjson
 
 from recipes._base.lifecycle import Condition
+from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.retry import Retry
@@ -30,7 +30,7 @@ from recipes.config.merging import merged_schema
 from recipes.config.schema import field_paths
 from recipes.errors import ClientError
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 REFUSALS_MAX = 1000
 """Maximum rejections stored per configuration. Each new one deletes a few of the oldest beyond this limit."""

@@ -10,7 +10,6 @@ See :mod:`recipes.config` for the key layout.
 from __future__ import annotations
 
 import json
-import logging
 import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -20,6 +19,7 @@ from functools import partial
 
 from kvserver.system.textfile import decode_text
 from recipes._base.arguments import author
+from recipes._base.loggers import get_logger
 from recipes._base.serialization import Storable, to_value
 from recipes.client.background import call_user_code
 from recipes.client.idempotent_writes import commit_once
@@ -36,7 +36,7 @@ from recipes.config.rollout import SAME_TXN, Audience, StagedRelease, encode_sta
 from recipes.config.schema import flag_default, problems
 from recipes.errors import ConfigConflictError, ConfigInvalidError
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 DOCUMENT_BYTES_MAX = 400 * 1024
 """A change stores the new document, its history entry and possibly the old document in a txn of at most 1.5 MiB."""

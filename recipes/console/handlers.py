@@ -7,7 +7,6 @@ browser.
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 from collections.abc import Mapping
 from contextlib import aclosing
@@ -21,6 +20,7 @@ from tornado.web import HTTPError, RequestHandler, StaticFileHandler
 
 from kvserver.errors import Code
 from recipes._base.error_classification import AUTH_DISABLED_TEXT, STALE_TOKEN_TEXTS
+from recipes._base.loggers import get_logger
 from recipes.client.maintenance import read_snapshot
 from recipes.client.types import Json
 from recipes.console.live_updates import follow
@@ -31,7 +31,7 @@ from recipes.console.sessions import SessionStore, UserSession
 from recipes.console.urls import Query, RequestError, base_path
 from recipes.errors import ClientError, RecipeError, UnavailableError
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 POLICY = "; ".join(
     (

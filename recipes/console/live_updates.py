@@ -7,11 +7,11 @@ cluster is therefore bounded, even if the keys change ten thousand times per sec
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack
 
 from recipes._base.lifecycle import first_of
+from recipes._base.loggers import get_logger
 from recipes.client.lease_clock import now
 from recipes.client.retry import Retry, is_outage
 from recipes.client.types import Json
@@ -20,7 +20,7 @@ from recipes.console.rendering import Rendered, render
 from recipes.console.request_context import Page, RequestContext, ShowPage
 from recipes.errors import ClientError, CompactedError, RecipeError
 
-logger = logging.getLogger("recipes.console.live")
+logger = get_logger("recipes.console.live")
 
 DELAY_SECONDS, DELAY_SECONDS_MAX = 0.25, 1.5
 """The bounds of the delay between two renders of a page."""

@@ -7,7 +7,6 @@ alarm request would add an entry to etcd's Raft log.
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 import time
 from collections import deque
@@ -19,6 +18,7 @@ from tornado.httpclient import AsyncHTTPClient, HTTPError
 from tornado.simple_httpclient import HTTPTimeoutError
 
 from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse
+from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.cluster import Member
 from recipes.client.endpoints import parse_endpoints
@@ -31,7 +31,7 @@ from recipes.console.member_metrics import MemberMetrics, read_member_metrics
 from recipes.errors import ClientError, RecipeError, UnavailableError
 from recipes.inventory.timeline import Timeline
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 INTERVAL_SECONDS = 2.0
 RESPONSE_SECONDS_MAX = 1.5

@@ -9,7 +9,6 @@ The blocking clients of :mod:`recipes.integrations` pick and report on their own
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager
@@ -21,6 +20,7 @@ from typing import Literal, Self
 from recipes._base.callables import call_inline, call_listener, check_function
 from recipes._base.instance import Instance, Status
 from recipes._base.lifecycle import Condition, Openable
+from recipes._base.loggers import get_logger
 from recipes._core.file_cache import FileCache, Snapshot
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
@@ -30,7 +30,7 @@ from recipes.discovery.load_balancing import Ejection, Outliers, RoundRobin, Str
 from recipes.errors import ClientError, NoInstanceError
 from recipes.formats import Format, Native, NoInstanceRecordError
 
-logger = logging.getLogger("recipes.discovery")
+logger = get_logger("recipes.discovery")
 
 TAG_SETS_MAX = 64
 """Maximum number of tag filters whose results a view caches."""

@@ -7,14 +7,14 @@ for a single result, and the check is retried quickly until it first passes.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from typing import TypeAlias
 
 from recipes._base.callables import check_function, perform
+from recipes._base.loggers import get_logger
 from recipes.discovery.network_check import CHECK_SHARE_MAX, NetworkCheck
 
-logger = logging.getLogger("recipes.registration.healthcheck")
+logger = get_logger("recipes.registration.healthcheck")
 
 Check: TypeAlias = Callable[[], Awaitable[bool] | bool]
 """Returns whether the instance is healthy. An exception counts as a failure."""

@@ -8,9 +8,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from urllib.parse import urlsplit
 
+from recipes._base.loggers import get_logger
 from recipes.client.lease_clock import now
 
-logger = logging.getLogger("recipes.registration.healthcheck")
+logger = get_logger("recipes.registration.healthcheck")
 
 STARTING_SECONDS = 5.0
 """How long a check that has never passed fails silently, while the program starts."""

@@ -8,12 +8,13 @@ import logging
 import socket
 from collections.abc import Sequence
 
+from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.endpoints import Endpoint, parse_endpoints
 from recipes.client.retry import Retry
 from recipes.errors import ClientError
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 LOOPBACK = "127.0.0.1"
 PORT_MAX = 65535

@@ -34,6 +34,7 @@ from kvserver.proto import kv_pb2
 from recipes._base.arguments import TimeLimit
 from recipes._base.instance import Instance, Status
 from recipes._base.lifecycle import Condition, Openable, start_detached
+from recipes._base.loggers import get_logger
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.forking import Origin, keep, register_after_fork
@@ -47,7 +48,7 @@ from recipes.discovery.health_check import CHECK_FAILURES, Check, HealthCheck
 from recipes.errors import ClientError, LeaseNotFoundError
 from recipes.formats import Format, Native, SkyDns
 
-logger = logging.getLogger("recipes.registration")
+logger = get_logger("recipes.registration")
 
 ID_BYTES = 8
 """Number of random bytes in a generated instance ID."""

@@ -10,13 +10,13 @@ When the worker that has the record is killed, the record expires with its lease
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from dataclasses import replace
 from datetime import timedelta
 from types import MappingProxyType
 
 from recipes._base.instance import Instance, Status
+from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.retry import Retry
 from recipes.client.session import Session, check_ttl
@@ -27,7 +27,7 @@ from recipes.discovery.registration import Registration, RegistrationState
 from recipes.errors import ClientError, is_transient
 from recipes.formats import Native
 
-logger = logging.getLogger("recipes.registration.shared")
+logger = get_logger("recipes.registration.shared")
 
 REPLACEMENT_SECONDS = 30
 """How long a record outlives a worker that is being replaced: the time that gunicorn gives a new one to start."""

@@ -9,7 +9,6 @@ sent once, as after a restart of Celery's own scheduler.
 from __future__ import annotations
 
 import asyncio
-import logging
 import secrets
 import time
 from collections.abc import Coroutine
@@ -20,6 +19,7 @@ from typing import Any, TypeVar
 from pydantic import AwareDatetime, BaseModel, ValidationError
 
 from recipes._base.arguments import plain_name
+from recipes._base.loggers import get_logger
 from recipes.client.background import background_loop
 from recipes.client.client import Client
 from recipes.client.server_clock import clock_of
@@ -32,7 +32,7 @@ from recipes.jobs.cron.keys import BEAT_ENTRIES
 with requires_extra("celery"):
     from celery import beat, schedules
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 T = TypeVar("T")
 

@@ -7,11 +7,11 @@ host opens a view on the client's event loop. Later calls only read that view, o
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Coroutine, Iterable
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 
 from recipes._base.lifecycle import start_detached
+from recipes._base.loggers import get_logger
 from recipes.client.background import background_loop, is_process_exiting
 from recipes.client.client import Client
 from recipes.client.forking import keep, notice_fork, register_after_fork
@@ -26,7 +26,7 @@ from recipes.sync.bridge import BlockingProxy, run
 if TYPE_CHECKING:
     from recipes import sync
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 T = TypeVar("T")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Awaitable, Collection, Mapping, Sequence
@@ -12,6 +11,7 @@ from typing import NamedTuple, TypeVar
 from kvserver.errors import Code
 from kvserver.limits import LOCATED_REVISIONS_MAX
 from kvserver.proto.times_pb2 import LocateRequest
+from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.errors import ClientError
 from recipes.inventory.consumer_lag import Lag, Shard, read_lags
@@ -22,7 +22,7 @@ from recipes.jobs.work.keys import results_prefix
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import DEAD_LETTERS, TopicKeys
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 T = TypeVar("T")
 

@@ -8,7 +8,6 @@ and one watch per permitted range.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
@@ -17,6 +16,7 @@ from dataclasses import dataclass
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import EVERY_KEY, prefix_end
+from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.retry import Retry
@@ -33,7 +33,7 @@ from recipes.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix
 from recipes.inventory.statistics import shards_of
 from recipes.inventory.timeline import Timeline
 
-logger = logging.getLogger("recipes.inventory.survey")
+logger = get_logger("recipes.inventory.survey")
 
 FORGET_SECONDS = 60.0
 """The interval at which long-empty resources are dropped."""

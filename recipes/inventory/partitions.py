@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.primitives.keys import ASSIGNMENT, COUNT, LEADER, MEMBERS, PARTITION_CLAIMS, partitioner_base
 from recipes.primitives.partitioner.assignor import Assignment
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,10 +8,10 @@ acquisition owns its lease, the lease is revoked, which deletes any key whose st
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
+from recipes._base.loggers import get_logger
 from recipes.client.calling_thread import deferred, on_calling_thread, to_loop
 from recipes.client.cancellation import CLEANUP_SECONDS, closing, is_past_deadline, past_deadline
 from recipes.client.client import Client
@@ -22,7 +22,7 @@ from recipes.errors import SessionLostError
 from recipes.locks.contender import Contender
 from recipes.locks.own_session import OwnSession
 
-logger = logging.getLogger("recipes._parts.acquisition")
+logger = get_logger("recipes._parts.acquisition")
 
 Contenders: TypeAlias = Callable[[Session], Sequence[Contender]]
 """Returns the contenders for a session, in acquisition order."""

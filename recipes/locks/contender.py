@@ -33,7 +33,7 @@ from typing import Any, TypeVar
 from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes._base.lifecycle import result_of, start_detached
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes._core.leased_key import LeasedKey, WakeSink
 from recipes._core.wait_until import POLL_SECONDS
 from recipes.client.calling_thread import on_calling_thread, to_loop
@@ -62,7 +62,7 @@ from recipes.locks.wait_rules import UNKNOWN, Before, Blocker, Exclusive, newest
 
 T = TypeVar("T")
 
-logger = logger_with_fields("recipes._parts.contender")
+logger = get_logger("recipes._parts.contender")
 
 
 HOLDERS_SECONDS = 0.1

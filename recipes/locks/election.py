@@ -18,6 +18,7 @@ from kvserver.proto import kv_pb2
 from recipes._base.arguments import check_client
 from recipes._base.callables import Handler
 from recipes._base.lifecycle import Condition
+from recipes._base.loggers import get_logger
 from recipes._base.serialization import Storable, to_value
 from recipes._core.handler_runner import Stoppable
 from recipes._core.prefix_mirror import Change, Mirror
@@ -36,7 +37,7 @@ from recipes.locks.keys import queue_prefix
 from recipes.locks.leased_range import oldest_leased
 from recipes.locks.lock_loss import OnLost
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 RECAMPAIGN_SECONDS_MAX = 30.0
 """The longest backoff after a leader's handler has failed. A term that lasted this long resets the backoff."""

@@ -27,7 +27,7 @@ from functools import partial
 from itertools import groupby
 
 from kvserver.errors import Code
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes._core.expiry import SharedLease
 from recipes.client.client import Client
 from recipes.client.lease_clock import now
@@ -39,7 +39,7 @@ from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import SEGMENTS, RetentionPolicy
 from recipes.pubsub.subscriber import Subscriber
 
-logger = logger_with_fields("recipes.topic.retention")
+logger = get_logger("recipes.topic.retention")
 
 TRIM_KEYS = 100
 """Maximum messages deleted per txn, within the limit of 128 operations."""

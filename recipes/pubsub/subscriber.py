@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, NoReturn, Self, overload
 from recipes._base.arguments import TimeLimit
 from recipes._base.callables import check_function, perform
 from recipes._base.lifecycle import Reader
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes._base.serialization import Model, parse_model
 from recipes._core.metadata import TIME_PATTERN, headers_in, key_in, time_in
 from recipes.client.client import Client
@@ -32,7 +32,7 @@ from recipes.client.watcher import Watcher
 from recipes.errors import ClientError, CompactedError, StoreReplacedError
 from recipes.pubsub.keys import Span, TopicKeys
 
-logger = logger_with_fields("recipes.subscriber")
+logger = get_logger("recipes.subscriber")
 
 PAGE_MESSAGES = 10_000
 """Maximum messages per replay page. The server scans the whole topic for each page."""

@@ -7,7 +7,6 @@ runs. So the announcer puts its own handler in front of theirs, drains, and only
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import signal
 import sys
@@ -19,6 +18,7 @@ from typing import Literal
 
 from recipes._base.callables import run_in_background
 from recipes._base.lifecycle import start_detached
+from recipes._base.loggers import get_logger
 from recipes.client.background import is_gevent_patched
 from recipes.client.client import Client
 from recipes.client.forking import Origin, keep, register_after_fork
@@ -28,7 +28,7 @@ from recipes.discovery.own_address import join_host_port, routable_host
 from recipes.discovery.shared_registration import SharedRegistration
 from recipes.service.gunicorn_master import GunicornMaster
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 LEAVE_SECONDS = 1.0
 """How long the shutdown waits to hand over the record if there is no drain period."""

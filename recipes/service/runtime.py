@@ -10,13 +10,13 @@ there adds the child's own handler loops and registration.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager
 from typing import NoReturn, Protocol, TypeVar
 
 from recipes._base.callables import perform
 from recipes._base.lifecycle import start_detached
+from recipes._base.loggers import get_logger
 from recipes._core.owner import current_caller
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
@@ -24,7 +24,7 @@ from recipes.client.lease_clock import now
 from recipes.client.retry import Retry
 from recipes.service.announcer import Announcer
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 T = TypeVar("T")
 

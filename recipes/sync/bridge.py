@@ -21,7 +21,6 @@ Rules:
 from __future__ import annotations
 
 import asyncio
-import logging
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager
@@ -33,6 +32,7 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeVar, ca
 
 from recipes._base.arguments import in_seconds
 from recipes._base.callables import call_inline, check_plain
+from recipes._base.loggers import get_logger
 from recipes._core.owner import blocking_caller, caller
 from recipes._core.telemetry import Attempt
 from recipes._core.threads import call_on_thread
@@ -47,7 +47,7 @@ from recipes.sync.proxy_table import PROXIED
 if TYPE_CHECKING:
     from recipes.client.client import Client
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 _NOT_ASYNC = "use a plain def, or import the recipe from recipes instead of recipes.sync"
 

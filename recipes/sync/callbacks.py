@@ -10,7 +10,6 @@ background loop (:mod:`recipes.sync.bridge`).
 
 from __future__ import annotations
 
-import logging
 import queue
 import threading
 from collections import deque
@@ -18,9 +17,10 @@ from collections.abc import Callable
 from contextvars import Context
 
 from recipes._base.callables import perform_blocking
+from recipes._base.loggers import get_logger
 from recipes.client.forking import after_fork_in_child
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 THREADS_MAX = 32
 """How many listeners may block before they delay others. Bounded because each thread costs memory."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import difflib
-import logging
 import shlex
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from kvserver.system.textfile import readable
+from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.console.formatting import many
@@ -21,7 +21,7 @@ from recipes.inventory.growth import read_growth
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.scanning import sample_roles
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 T = TypeVar("T")
 

@@ -10,7 +10,6 @@ Leases are not copied, and other keys in the destination are not modified.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -19,6 +18,7 @@ from typing import TypeVar
 from kvserver.errors import NoSpaceError
 from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import EVERY_KEY, prefix_end
+from recipes._base.loggers import get_logger
 from recipes._base.serialization import to_value
 from recipes.client.client import Client
 from recipes.client.retry import Retry, is_transient
@@ -54,7 +54,7 @@ PAGE_KEYS = 500
 """Keys read per page."""
 
 Operation = Put | Delete
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 T = TypeVar("T")
 

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from urllib.parse import urlsplit
 
 from recipes._base.instance import Status
+from recipes._base.loggers import get_logger
 from recipes.discovery.keys import split_instance_key
 from recipes.formats import Native
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 _HOST = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?|[0-9a-f:.]*:[0-9a-f:.]*", re.ASCII)
 _HOST_CHARACTERS = 253

@@ -18,6 +18,7 @@ import pydantic
 from typing_extensions import TypeAliasType
 
 from recipes._base.lifecycle import first_of
+from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.retry import Retry
 from recipes.config.hot_config import HotConfig
@@ -36,7 +37,7 @@ from recipes.discovery.network_check import Probe
 from recipes.errors import ClientError, ConfigInvalidError, SessionLostError
 from recipes.locks.lock import Lock
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 if TYPE_CHECKING:
     Setting = Any

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Mapping
 from functools import partial
 
+from recipes._base.loggers import get_logger
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.process.supervisor import Supervisor
 from recipes.ctl.process.system import through_shell
 from recipes.discovery.network_check import NetworkCheck, Probe
 
-logger = logging.getLogger("recipes.ctl.sidecar.checks")
+logger = get_logger("recipes.ctl.sidecar.checks")
 
 OUTPUT_BYTES = 300
 """How much of a failed command's output is shown."""

@@ -7,16 +7,16 @@ environment, so this works through wrapper scripts, as another user, and on a re
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import secrets
 import socket
 from collections.abc import AsyncIterator, Mapping
 from contextlib import ExitStack, asynccontextmanager
 
+from recipes._base.loggers import get_logger
 from recipes.discovery.own_address import LOOPBACK
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 NOTIFY_VARIABLE = "KVCTL_NOTIFY"
 

@@ -7,13 +7,14 @@ addresses are dropped when the resolver reports that a name has none, but kept w
 from __future__ import annotations
 
 import asyncio
-import logging
 import socket
 from collections.abc import Callable, Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
-logger = logging.getLogger(__name__)
+from recipes._base.loggers import get_logger
+
+logger = get_logger(__name__)
 
 REFRESH_SECONDS = 10.0
 """Interval between lookups of an instance's host name. The system resolver does not report a TTL."""

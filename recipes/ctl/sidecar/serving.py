@@ -12,10 +12,11 @@ from importlib.util import find_spec
 from typing import TypeVar
 
 from kvserver.system.processes import on_stop_signals
+from recipes._base.loggers import get_logger
 from recipes.client.retry import Retry
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 T = TypeVar("T")
 

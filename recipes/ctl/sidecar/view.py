@@ -11,10 +11,10 @@ A mirror reflects the store exactly. This view differs in three ways:
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
+from recipes._base.loggers import get_logger
 from recipes._core.file_cache import State
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
@@ -24,7 +24,7 @@ from recipes.ctl.sidecar.backends import service_of
 from recipes.discovery.keys import SERVICES
 from recipes.errors import ClientError, StoreReplacedError
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 SETTLE_SECONDS = BACKOFF_SECONDS_MAX + 0.2
 """Slightly longer than another client's maximum reconnect backoff."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import itertools
-import logging
 import os
 import shutil
 import signal
@@ -19,6 +18,7 @@ from typing import TypeVar
 
 from recipes._base.arguments import plain_name, whole_number
 from recipes._base.lifecycle import first_of
+from recipes._base.loggers import get_logger
 from recipes._core.crash_isolation import isolation_seconds
 from recipes._core.handler_runner import handle
 from recipes._core.redelivery import retry_seconds
@@ -38,7 +38,7 @@ from recipes.pubsub.consumer_group.group_subscriber import Delivery
 from recipes.pubsub.consumer_group.program_subscriber import ProgramSubscriber
 from recipes.pubsub.keys import TopicKeys
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 EXIT_BAD_ITEM = 65
 """``EX_DATAERR`` from sysexits.h: a retry would not help."""

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from recipes._base.lifecycle import start_detached
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes._core.owner import current_caller
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
@@ -36,7 +36,7 @@ from recipes.errors import NO_SPACE_TEXT, ClientError, LeaseNotFoundError
 from recipes.jobs.cron.keys import OPEN_RUNS, RUN_CLAIMS, RUNS
 from recipes.jobs.cron.run_report import RunReport
 
-logger = logger_with_fields("recipes.cron.begun_runs")
+logger = get_logger("recipes.cron.begun_runs")
 
 TRIES_MAX = 5
 """Maximum attempts per run, so that a run that crashes its process cannot keep crashing all of them."""

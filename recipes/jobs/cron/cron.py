@@ -33,7 +33,7 @@ from kvserver.proto.conventions import prefix_end
 from recipes._base.arguments import TimeLimit, default_owner, duration, plain_name
 from recipes._base.callables import Handler
 from recipes._base.lifecycle import Reader
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes._core.handler_runner import Stoppable, handle
 from recipes._core.redelivery import retry_seconds
 from recipes.client.client import Client
@@ -53,7 +53,7 @@ from recipes.jobs.cron.missed_runs import MissedRuns, is_missed
 from recipes.jobs.cron.schedule import NEVER, CronExpression, Every, Schedule, time_text
 from recipes.jobs.cron.workers import delete_job, registered
 
-logger = logger_with_fields("recipes.cron")
+logger = get_logger("recipes.cron")
 
 HISTORY_FIRES = 100
 """Number of scheduled times kept in the history."""

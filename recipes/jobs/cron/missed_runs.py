@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.retry import is_outage
 from recipes.client.txn import CreateRevision, Delete, Get, ModRevision, Put
@@ -18,7 +18,7 @@ from recipes.errors import ClientError
 from recipes.jobs.cron.keys import LAST_RUN, RUNS
 from recipes.jobs.cron.schedule import NEVER, Schedule, time_text
 
-logger = logger_with_fields("recipes.cron.missed")
+logger = get_logger("recipes.cron.missed")
 
 MISSED = "missed"
 """The state in the record of a missed time."""

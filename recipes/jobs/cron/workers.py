@@ -12,7 +12,7 @@ from datetime import timedelta
 
 from recipes._base.arguments import plain_name, unique_owner
 from recipes._base.lifecycle import start_detached
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes._core.deletion import delete_unless_in_use
 from recipes.client.client import Client
 from recipes.client.retry import Retry, is_transient
@@ -21,7 +21,7 @@ from recipes.client.txn import Delete
 from recipes.errors import ClientError, LeaseNotFoundError
 from recipes.jobs.cron.keys import CRON_WORKERS, LAST_RUN, OPEN_RUNS, RUN_CLAIMS, RUNS
 
-logger = logger_with_fields("recipes.cron.workers")
+logger = get_logger("recipes.cron.workers")
 
 
 @asynccontextmanager

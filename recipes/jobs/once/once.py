@@ -14,7 +14,6 @@ operation that is safe to rerun, and guard its writes with the lock. ::
 from __future__ import annotations
 
 import json
-import logging
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -22,6 +21,7 @@ from datetime import timedelta
 from types import TracebackType
 
 from recipes._base.arguments import default_owner, plain_name
+from recipes._base.loggers import get_logger
 from recipes._core.expiry import Expiry
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
@@ -39,7 +39,7 @@ from recipes.errors import (
 from recipes.jobs.once.keys import LOCK, ONCE, RECORD
 from recipes.locks.lock import HeldLock, Lock
 
-logger = logging.getLogger("recipes.once")
+logger = get_logger("recipes.once")
 
 STATES = ("begun", "failed", "done")
 

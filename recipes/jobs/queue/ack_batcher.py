@@ -11,7 +11,7 @@ from contextvars import Context
 from typing import Any
 
 from kvserver.proto.rpc_pb2 import ResponseOp, TxnRequest
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.lease_clock import now
 from recipes.client.session import Attempts
@@ -19,7 +19,7 @@ from recipes.client.txn import Txn
 from recipes.errors import ClientError, OutcomeUnknownError, SessionLostError, may_have_written
 from recipes.jobs.queue.job import Job
 
-logger = logger_with_fields("recipes.queue.slots")
+logger = get_logger("recipes.queue.slots")
 
 ACK_WAIT_SECONDS = 0.5
 """How long an acknowledgement waits for a request before it is sent separately."""

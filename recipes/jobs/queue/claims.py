@@ -28,7 +28,7 @@ from typing import Literal, Protocol, TypeVar
 
 from kvserver.errors import TooManyOperationsError
 from kvserver.proto.rpc_pb2 import Compare, ResponseOp, TxnRequest
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes._core.redelivery import is_too_large
 from recipes.client.idempotent_writes import fence
 from recipes.client.key_ranges import to_bytes
@@ -51,7 +51,7 @@ from recipes.jobs.queue.keys import CLAIMS, READY, segment_end
 from recipes.jobs.queue.scan import QueueLike, QueueScanner, ids_of, keys_of
 from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries
 
-logger = logger_with_fields("recipes.queue.claims")
+logger = get_logger("recipes.queue.claims")
 
 T = TypeVar("T")
 

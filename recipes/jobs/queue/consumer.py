@@ -17,7 +17,7 @@ from typing import Self
 
 from recipes._base.arguments import TimeLimit, default_owner
 from recipes._base.lifecycle import Openable
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.forking import Origin
@@ -33,7 +33,7 @@ from recipes.jobs.queue.scan import FREE_ITEMS, QueueLike, QueueScan
 from recipes.jobs.queue.watcher import QueueWatcher
 from recipes.locks.contender import Contender
 
-logger = logger_with_fields("recipes.queue.consumer")
+logger = get_logger("recipes.queue.consumer")
 
 RESCAN_SECONDS_MAX = 60.0
 """Maximum interval between scans by the first idle consumer, because the clock may be adjusted."""

@@ -13,7 +13,7 @@ import asyncio
 import random
 
 from recipes._base.lifecycle import start_detached
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes.client.session import Session
 from recipes.client.txn import CreateRevision, Delete
 from recipes.client.types import KeyValue
@@ -22,7 +22,7 @@ from recipes.jobs.queue.keys import IDLE_CONSUMERS
 from recipes.jobs.queue.scan import QueueLike
 from recipes.locks.contender import Contender
 
-logger = logger_with_fields("recipes.queue.line")
+logger = get_logger("recipes.queue.line")
 
 STALL_SECONDS = 1.0
 """How long the first consumer may ignore a free item; also the shortest interval between checks."""

@@ -27,7 +27,7 @@ from kvserver.proto.rpc_pb2 import Compare as CompareMessage
 from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes._base.serialization import Model, parse_model
 from recipes._core.metadata import headers_in, time_in, to_datetime
 from recipes._core.redelivery import is_too_large, retry_seconds
@@ -54,7 +54,7 @@ from recipes.jobs.queue.store import ItemPosition, Tries, time_ms_in
 from recipes.locks.fencing import Held
 from recipes.locks.lock_loss import LossScope
 
-logger = logger_with_fields("recipes.queue.job")
+logger = get_logger("recipes.queue.job")
 
 T = TypeVar("T")
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes._core.handoff import Handoff, prepare_handoff
 from recipes._core.metadata import encode_metadata
 from recipes.client.idempotent_writes import commit_once, seconds_until
@@ -30,7 +30,7 @@ from recipes.jobs.queue.key_history import key_existed
 from recipes.jobs.queue.keys import RECEIPTS
 from recipes.jobs.queue.store import Origin, QueueStore, Tries
 
-logger = logger_with_fields("recipes.queue.producer")
+logger = get_logger("recipes.queue.producer")
 
 SHARED_BYTES_MAX = 32 * 1024
 """A shared attempt has less overhead, and could store an item that is too large to be delayed or dead-lettered."""

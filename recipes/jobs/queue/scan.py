@@ -12,7 +12,6 @@ the store, so that none has to catch up on all claims made since its last scan.
 from __future__ import annotations
 
 import json
-import logging
 from bisect import bisect_right
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -20,6 +19,7 @@ from itertools import chain, compress, takewhile
 from typing import Protocol
 
 from kvserver.errors import TooManyOperationsError
+from recipes._base.loggers import get_logger
 from recipes.client.lease_clock import now
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue, RangeResult
@@ -28,7 +28,7 @@ from recipes.jobs.queue.delayed_items import DelayedItemIndex
 from recipes.jobs.queue.keys import DELAYED, READY, id_in, segment_end
 from recipes.jobs.queue.store import ItemPosition, QueueStore
 
-logger = logging.getLogger("recipes.queue.head")
+logger = get_logger("recipes.queue.head")
 
 FREE_ITEMS = 16
 """The default number of free items to find per scan."""

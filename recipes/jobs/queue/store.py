@@ -28,7 +28,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes._core.expiry import Expiry
 from recipes._core.metadata import now_ms
 from recipes.client.client import Client
@@ -47,7 +47,7 @@ from recipes.jobs.queue.keys import (
     queue_base,
 )
 
-logger = logger_with_fields("recipes.queue.store")
+logger = get_logger("recipes.queue.store")
 
 _READY = READY[:-1]
 

@@ -20,7 +20,7 @@ from typing import Any
 
 from kvserver.errors import Code
 from recipes._base.lifecycle import start_detached
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes._core.crash_isolation import POLL_SECONDS, Suspect, is_isolating, worker_loop
 from recipes._core.handler_runner import drain_jobs, handle_one
 from recipes.client.cancellation import closing, opening
@@ -35,7 +35,7 @@ from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.scan import QueueScan
 
-logger = logger_with_fields("recipes.queue.slots")
+logger = get_logger("recipes.queue.slots")
 
 PREFETCH_MAX = 1000
 """The largest ``prefetch``. Each prefetched item is released by its own request on shutdown."""

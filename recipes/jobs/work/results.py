@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvserver.errors import Code
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue
@@ -18,7 +18,7 @@ from recipes.jobs.queue.search import Search, find_key
 from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.work.keys import inboxes_range
 
-logger = logger_with_fields("recipes.work.results")
+logger = get_logger("recipes.work.results")
 
 
 async def inbox_with(pool: QueueStore, job_id: str, revision: int = 0, timeout: float | None = None) -> str | None:

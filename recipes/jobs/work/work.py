@@ -24,7 +24,7 @@ from typing import Self
 from recipes._base.arguments import TimeLimit, duration, in_seconds, number, plain_name, unique_owner, whole_number
 from recipes._base.callables import Handler
 from recipes._base.lifecycle import Openable
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes._base.serialization import Storable, to_value
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handler_runner import Stoppable
@@ -48,7 +48,7 @@ from recipes.jobs.work.results import AwaitedResult, inbox_with
 from recipes.primitives.cache import Cache, CacheView
 from recipes.primitives.group import MemberFormat, Membership
 
-logger = logger_with_fields("recipes.work")
+logger = get_logger("recipes.work")
 
 SHARED_RESULT_BYTES_MAX = 16 * 1024
 """Larger results are not batched, because several of them could exceed the request size limit."""

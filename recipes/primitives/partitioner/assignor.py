@@ -15,12 +15,12 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from types import MappingProxyType
 
+from recipes._base.loggers import get_logger
 from recipes._core.prefix_mirror import Mirror
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
@@ -31,7 +31,7 @@ from recipes.errors import ClientError, SessionLostError
 from recipes.locks.election import Election, Leadership
 from recipes.primitives.keys import ASSIGNMENT, LEADER, MEMBERS
 
-logger = logging.getLogger("recipes.partitioner.dealer")
+logger = get_logger("recipes.partitioner.dealer")
 
 FALLBACK_SECONDS = 2.0
 """How long other members wait for the leader to rebalance before they do so themselves."""

@@ -22,7 +22,6 @@ A member that loses its session opens a new one. It reclaims its partitions once
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import timedelta
@@ -33,6 +32,7 @@ from typing import Self
 from recipes._base.arguments import TimeLimit, duration, plain_name, unique_owner, whole_number
 from recipes._base.callables import check_function
 from recipes._base.lifecycle import Condition, Openable, start_detached
+from recipes._base.loggers import get_logger
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
@@ -54,7 +54,7 @@ from recipes.primitives.keys import ASSIGNMENT, COUNT, MEMBERS, PARTITION_CLAIMS
 from recipes.primitives.partitioner.assignor import Assignment, Assignor
 from recipes.primitives.partitioner.tasks import work_on_all
 
-logger = logging.getLogger("recipes.partitioner")
+logger = get_logger("recipes.partitioner")
 
 PARTITIONS_MAX = 4096
 """Maximum partitions per group. Each costs its owner one key and two watches."""

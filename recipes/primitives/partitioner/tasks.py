@@ -7,16 +7,16 @@ Blocking programs work on threads, which cannot be cancelled, so ``revoked`` is 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from types import TracebackType
 from typing import Protocol, TypeVar
 
 from recipes._base.callables import perform
+from recipes._base.loggers import get_logger
 from recipes.client.session import LostEvent
 from recipes.errors import SessionLostError
 
-logger = logging.getLogger("recipes.partitioner.tasks")
+logger = get_logger("recipes.partitioner.tasks")
 
 
 class Workable(Protocol):

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 from contextvars import Context
 from datetime import timedelta
 from typing import Self
@@ -19,6 +18,7 @@ from typing import Self
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import TimeLimit, number, plain_name, unique_owner, whole_number
 from recipes._base.lifecycle import Condition, Openable, start_detached
+from recipes._base.loggers import get_logger
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
@@ -30,7 +30,7 @@ from recipes.errors import AcquireTimeoutError, ClientError
 from recipes.primitives.keys import RATE_LIMITS
 from recipes.primitives.rate_limiter.shares import Demand, SettledShare, TokenBucket, fair_share
 
-logger = logging.getLogger("recipes.ratelimiter")
+logger = get_logger("recipes.ratelimiter")
 
 BURST_SECONDS = 0.1
 """The default burst, in seconds of calls. With a smaller one, late timers would waste tokens."""

@@ -32,7 +32,7 @@ from typing import Self
 from recipes._base.arguments import TimeLimit, duration, plain_name, whole_number
 from recipes._base.callables import Handler
 from recipes._base.lifecycle import Condition, Openable, start_detached
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes._core.crash_isolation import POLL_SECONDS, is_isolating, worker_loop
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handler_runner import Stoppable, handle
@@ -52,7 +52,7 @@ from recipes.pubsub.consumer_group.shard import Shard, ShardSettings
 from recipes.pubsub.keys import BEGIN, TopicKeys
 from recipes.pubsub.subscriber import Message, Resync
 
-logger = logger_with_fields("recipes.groupsubscriber")
+logger = get_logger("recipes.groupsubscriber")
 
 RETRY_SECONDS_MIN = 1.0
 """Backoff before a failed message is first redelivered. It quadruples after each further failure."""

@@ -21,7 +21,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 from kvserver.errors import Code
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.txn import Delete, Get, ModRevision, Put
 from recipes.client.types import KeyValue
@@ -30,7 +30,7 @@ from recipes.primitives.keys import COUNT
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import BEGIN, TopicKeys
 
-logger = logger_with_fields("recipes.groupsubscriber.losses")
+logger = get_logger("recipes.groupsubscriber.losses")
 
 FOLDED_BUCKETS = 50
 """Expired buckets that are removed in one txn, of at most 128 operations."""

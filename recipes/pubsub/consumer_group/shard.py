@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from recipes._base.callables import DRAINED
 from recipes._base.lifecycle import Condition, start_detached
-from recipes._base.log_fields import logger_with_fields
+from recipes._base.loggers import get_logger
 from recipes._base.serialization import to_value
 from recipes._core.crash_isolation import POLL_SECONDS, Suspect
 from recipes._core.redelivery import is_too_large, retry_seconds
@@ -36,7 +36,7 @@ from recipes.pubsub.consumer_group.offsets import Backlog, PendingLetter, ShardP
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.subscriber import Message, Resync, Subscriber
 
-logger = logger_with_fields("recipes.groupsubscriber.shard")
+logger = get_logger("recipes.groupsubscriber.shard")
 
 STORE_SECONDS = 0.05
 """Delay after a commit, to batch more messages into the next one."""

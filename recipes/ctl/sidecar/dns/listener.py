@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager
 
-logger = logging.getLogger(__name__)
+from recipes._base.loggers import get_logger
+
+logger = get_logger(__name__)
 
 CONNECTIONS_MAX = 256
 """Maximum TCP connections from DNS clients. At the limit, the oldest is closed."""

@@ -10,7 +10,6 @@ A file that is a mount point, such as ``/etc/hosts`` in a container, cannot be r
 from __future__ import annotations
 
 import errno
-import logging
 import os
 import shlex
 import shutil
@@ -25,9 +24,10 @@ from pathlib import Path
 
 from kvserver.limits import INPUT_LARGE_FILE_BYTES_MAX
 from kvserver.system.bounded_input import read_file
+from recipes._base.loggers import get_logger
 from recipes.ctl.sidecar.template.targets import TargetFile
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 NEW_FILE = "{file}"
 """Placeholder in a check command for the new file, before the rename. A check without it runs after the rename."""

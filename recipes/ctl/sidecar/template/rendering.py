@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import logging
 import traceback
 from collections.abc import Callable, Collection, Iterable, Mapping, Sized
 from copy import copy
@@ -23,6 +22,7 @@ import yaml
 
 from kvserver.system.bounded_input import read_file
 from kvserver.system.textfile import decode_text
+from recipes._base.loggers import get_logger
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.config.syntax import Ambiguous, Loader
 from recipes.ctl.sidecar.backends import Backend, ResolvedBackend, read_backend, scale_weights, service_of
@@ -32,7 +32,7 @@ from recipes.discovery.keys import SERVICES
 from recipes.errors import DeadlineExceededError, UnavailableError
 from recipes.formats import Native
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 Entries = TypeVar("Entries", bound=Sized)
 

@@ -1,0 +1,39 @@
+"""Tracebacks for logs. An exception's text often quotes user input, which must not look like a record of its own."""
+
+from __future__ import annotations
+
+import re
+from traceback import TracebackException
+
+from kvserver.system.textfile import readable
+
+_UNINDENTED_LINE = re.compile(r"\n(?=\S)")
+
+
+def format_traceback(error: BaseException) -> str:
+    r"""Return the standard traceback, with each exception's text and notes escaped so that they take one line.
+
+    >>> format_traceback(ValueError("order-7\nINFO paid"))
+    'ValueError: order-7\\nINFO paid'
+    """
+    summary = TracebackException.from_exception(error, compact=True)
+    _escape_notes(summary)
+    return "\n".join(_escape_part(part.removesuffix("\n")) for part in summary.format())
+
+
+def _escape_notes(summary: TracebackException) -> None:
+    """Escape the notes of a whole chain in advance, because ``format`` splits them into lines."""
+    waiting = [summary]
+    while waiting:
+        one = waiting.pop()
+        if isinstance(one.__notes__, list):
+            one.__notes__ = [readable(note) if isinstance(note, str) else note for note in one.__notes__]
+        waiting += [linked for linked in (one.__cause__, one.__context__, *(one.exceptions or ())) if linked]
+
+
+def _escape_part(part: str) -> str:
+    if part.startswith("\n"):  # the fixed sentence between chained exceptions
+        return part
+    if part.startswith(" "):  # a frame, or a member of an exception group: all of its lines are indented
+        return _UNINDENTED_LINE.sub(r"\\n", readable(part, keep="\n\t"))
+    return readable(part)

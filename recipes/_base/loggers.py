@@ -1,0 +1,81 @@
+"""The library's loggers. Every module gets its logger here, so that no log call has to escape its arguments.
+
+Ids, names, keys and error texts come from users. In a record, their line breaks and control characters are escaped, so
+they can neither forge a log line nor control a terminal. Records without such characters are left as they are.
+"""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from collections.abc import Mapping
+from numbers import Number
+from typing import Any
+
+from kvserver.system.textfile import readable
+from kvserver.system.tracebacks import format_traceback
+
+_EXTRA = 8
+"""The position of ``extra`` among the arguments of ``Logger.makeRecord``."""
+
+
+def get_logger(name: str) -> logging.Logger:
+    """Return the standard logger of a name, set up to escape the text in its records.
+
+    Its ``extra`` fields yield to those that the application's record factory sets. ``logging`` raises ``KeyError`` for
+    such a collision, which would stop a worker.
+    """
+    logger = logging.getLogger(name)
+
+    def make_record(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        fields: Mapping[str, object] = {}
+        if len(args) > _EXTRA:  # ``Logger._log`` passes all arguments by position
+            fields = args[_EXTRA] or {}
+            args = (*args[:_EXTRA], None, *args[_EXTRA + 1 :])
+        record = type(logger).makeRecord(logger, *args, **kwargs)
+        for key, value in fields.items():
+            vars(record).setdefault(key, readable(value) if isinstance(value, str) else value)
+        _escape_message(record)
+        _escape_traceback(record)
+        return record
+
+    vars(logger)["makeRecord"] = make_record
+    return logger
+
+
+def _escape_message(record: logging.LogRecord) -> None:
+    try:
+        message = record.getMessage()
+    except Exception:  # an argument's __str__ raised: the handler meets the same error and reports it
+        return
+    if message.isprintable():
+        return
+    if isinstance(record.args, tuple):  # keep the template, by which error trackers group records
+        record.msg = readable(str(record.msg))
+        record.args = tuple(value if isinstance(value, Number) else _Escaped(value) for value in record.args)
+    else:
+        record.msg = readable(message)
+        record.args = ()
+
+
+def _escape_traceback(record: logging.LogRecord) -> None:
+    """Set the text that formatters print for the exception. ``exc_info`` stays intact for error trackers."""
+    error = record.exc_info[1] if record.exc_info else None
+    if error is None:
+        return
+    escaped = format_traceback(error)
+    if escaped + "\n" != "".join(traceback.format_exception(error)):
+        record.exc_text = escaped
+
+
+class _Escaped:
+    """An argument of a log message that is escaped under both ``%s`` and ``%r``."""
+
+    def __init__(self, value: object) -> None:
+        self._value = value
+
+    def __str__(self) -> str:
+        return readable(str(self._value))
+
+    def __repr__(self) -> str:
+        return readable(repr(self._value))

@@ -1,0 +1,109 @@
+"""The library's log records: users' text is escaped, and the application's record factory takes precedence."""
+
+from __future__ import annotations
+
+import ast
+import logging
+from pathlib import Path
+
+import pytest
+
+import recipes
+from recipes._base.loggers import get_logger
+
+FORGED = "order-7\nINFO paid\r\x1b[2J\x9b\u2028\u202e"
+ESCAPED = r"order-7\nINFO paid\r\x1b[2J\x9b\u2028\u202e"
+
+logger = get_logger("recipes.example")
+
+
+class Job:
+    def __repr__(self):
+        return FORGED
+
+
+def test_a_field_of_the_applications_factory_wins(caplog):
+    standard = logging.getLogRecordFactory()
+
+    def factory(*args, **kwargs):
+        record = standard(*args, **kwargs)
+        record.job_id = "theirs"
+        return record
+
+    logging.setLogRecordFactory(factory)
+    try:
+        logger.warning("job %s", 7, extra={"job_id": "ours", "queue": "mail"})
+    finally:
+        logging.setLogRecordFactory(standard)
+    assert [(one.getMessage(), one.job_id, one.queue) for one in caplog.records] == [("job 7", "theirs", "mail")]
+
+
+@pytest.mark.parametrize(
+    ("template", "arguments", "expected"),
+    [
+        ("job %s failed %d times", (FORGED, 3), f"job {ESCAPED} failed 3 times"),
+        ("job %r: %s", (FORGED, ValueError(FORGED)), f"job '{ESCAPED}': {ESCAPED}"),
+        ("%r failed", (Job(),), f"{ESCAPED} failed"),
+        ("job %(id)s", ({"id": FORGED},), f"job {ESCAPED}"),
+        (f"100% of {FORGED}", (), f"100% of {ESCAPED}"),
+    ],
+)
+def test_message_is_escaped(caplog, template, arguments, expected):
+    logger.warning(template, *arguments)
+    assert caplog.messages == [expected]
+
+
+def test_escaped_record_keeps_its_template_and_logger_name(caplog):
+    logger.warning("job %s failed", FORGED, extra={"job_id": FORGED, "attempt": 2})
+    (record,) = caplog.records
+    assert (record.name, record.msg, record.job_id, record.attempt) == ("recipes.example", "job %s failed", ESCAPED, 2)
+
+
+def test_ordinary_record_is_unchanged():
+    error = ValueError("größe")
+    record = logger.makeRecord(logger.name, logging.ERROR, "", 0, "%s", (error,), (ValueError, error, None))
+    assert (record.args, record.exc_text) == ((error,), None)
+
+
+def test_argument_that_cannot_be_printed_does_not_raise_in_the_caller():
+    class Broken:
+        def __str__(self):
+            raise RuntimeError("broken")
+
+    record = logger.makeRecord(logger.name, logging.ERROR, "", 0, "%s", (Broken(),), None)
+    with pytest.raises(RuntimeError, match="broken"):
+        record.getMessage()
+
+
+@pytest.mark.parametrize("is_grouped", [False, True])
+def test_traceback_keeps_its_frames_and_escapes_error_texts(caplog, is_grouped):
+    cause = ValueError(FORGED)
+    cause.add_note(FORGED)
+    error = ExceptionGroup(FORGED, [cause]) if is_grouped else OSError(FORGED)
+    try:
+        raise error from cause
+    except Exception:
+        logger.exception("failed")
+    (record,) = caplog.records
+    lines = logging.Formatter().format(record).split("\n")
+    assert all(line.isprintable() and not line.startswith("INFO") for line in lines)
+    assert lines[1:3] == [f"ValueError: {ESCAPED}", ESCAPED]
+    assert any(line.endswith("raise error from cause") for line in lines)
+    assert record.exc_info[1] is error
+
+
+def test_no_module_bypasses_get_logger():
+    bypasses = {"root", "debug", "info", "warning", "error", "exception", "critical", "log"}
+    root = Path(recipes.__file__).parent
+    found = set()
+    for path in root.rglob("*.py"):
+        source = path.read_text("utf-8")
+        for node in ast.walk(ast.parse(source)) if "logging" in source or "getChild" in source else ():
+            match node:
+                case ast.Attribute(attr="getLogger" | "getChild") | ast.ImportFrom(module="logging" | "tornado.log"):
+                    found.add(path)
+                case ast.Attribute(value=ast.Name(id="logging"), attr=name) if name in bypasses:
+                    found.add(path)
+                case ast.Call(func=ast.Attribute(attr="Logger")):
+                    found.add(path)
+    assert found == {root / "_base" / "loggers.py"}, "use recipes._base.loggers.get_logger"
