@@ -21,6 +21,7 @@ from recipes._base.callables import ABANDONED, DRAINED, called_by, perform_block
 from recipes._base.loggers import get_logger
 from recipes._core.owner import stand_ins
 from recipes._core.telemetry import in_current_trace
+from recipes.client.concurrency import dispatch, new_queue
 from recipes.client.forking import after_fork_in_child
 
 logger = get_logger("recipes.sync.bridge")
@@ -125,12 +126,16 @@ def run_on_thread(function: Callable[[], bool], ended: Callable[[], None]) -> No
         function: Returns whether it succeeded. Must not raise.
         ended: Called afterwards, once the thread can accept the next function.
     """
+    dispatch(_hand_over, in_current_trace(function), ended)
+
+
+def _hand_over(function: Callable[[], bool], ended: Callable[[], None]) -> None:
     try:
         inbox, _ = _idle.popitem()
     except KeyError:
-        inbox = queue.SimpleQueue()  # looked up now: gevent may have patched it since the import
+        inbox = new_queue()
         threading.Thread(target=_serve, args=(inbox,), name="recipes-work", daemon=True).start()
-    inbox.put((in_current_trace(function), ended))
+    inbox.put((function, ended))
 
 
 def _serve(inbox: _Inbox) -> None:

@@ -2,7 +2,7 @@
 
 The *lease loop* only renews leases. It runs no user code, so a blocked application cannot lose a lock. The *background
 loop* runs the recipes of ``recipes.sync``. A forked child starts its own threads. Under gevent, see
-:mod:`recipes.client.gevent_loops`.
+:mod:`recipes.client.gevent_loops` and :mod:`recipes.client.concurrency`.
 
 At process exit, registered objects get a short time to clean up. ``atexit`` triggers this, except in children of
 ``multiprocessing`` and Celery, which leave through ``os._exit`` and have their own hooks.
@@ -10,17 +10,22 @@ At process exit, registered objects get a short time to clean up. ``atexit`` tri
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import atexit
 import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
+from functools import partial
 from typing import ParamSpec, Protocol, TypeVar
 from weakref import WeakSet
 
 from recipes._base.loggers import get_logger
+from recipes.client.concurrency import dispatch, is_gevent_patched, uses_gevent
 from recipes.client.forking import Origin, after_fork_in_child, is_fork_unnoticed, keep, notice_fork
+from recipes.client.resilient_loop import Resilient, ResilientLoop
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -59,17 +64,26 @@ class _NoIdleThreads(ThreadPoolExecutor):
                 except BaseException as error:
                     future.set_exception(error)
 
-        threading.Thread(target=work, name="recipes-blocking", daemon=False).start()
+        self._start(threading.Thread(target=work, name="recipes-blocking", daemon=False))
         return future
+
+    def _start(self, thread: threading.Thread) -> None:
+        thread.start()
+
+
+class _UserCodeThreads(_NoIdleThreads):
+    """The executor for application code, which under gevent runs beside the application's greenlets."""
+
+    def _start(self, thread: threading.Thread) -> None:
+        dispatch(thread.start)
 
 
 class _LoopThread:
     """An event loop on a daemon thread."""
 
-    def __init__(self, name: str, *, needs_os_thread: bool = False) -> None:
+    def __init__(self, name: str) -> None:
         self._name = name
-        self._needs_os_thread = needs_os_thread
-        self._lock = threading.RLock()
+        self._lock = _thread.RLock()  # gevent's is written in Python, so an interrupt can leave it held
         self._expects_threads = False
         self.started: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
 
@@ -94,11 +108,11 @@ class _LoopThread:
 
     def _start(self) -> tuple[asyncio.AbstractEventLoop, threading.Thread]:
         self._expects_threads = not is_gevent_patched()
-        if not self._expects_threads:
-            from recipes.client.gevent_loops import start_on_greenlet, start_on_os_thread
+        if uses_gevent():
+            from recipes.client.gevent_loops import start_on_os_thread
 
-            return (start_on_os_thread if self._needs_os_thread else start_on_greenlet)(self._name, _serve)
-        loop = asyncio.new_event_loop()
+            return start_on_os_thread(self._name, _serve)
+        loop = ResilientLoop()
         thread = threading.Thread(target=_serve, args=(loop,), name=self._name, daemon=True)
         thread.start()
         return loop, thread
@@ -114,7 +128,7 @@ class _LoopThread:
 
     def forget(self) -> None:
         """Forget the parent's thread after a fork, and a lock that another thread may have held."""
-        self._lock = threading.RLock()
+        self._lock = _thread.RLock()
         if self.started is not None:
             keep((self.started, asyncio.all_tasks(self.started[0])))
         self.started = None
@@ -127,8 +141,9 @@ class _LoopThread:
             thread.join(STOP_SECONDS_MAX)
 
 
-_leases = _LoopThread("recipes-leases", needs_os_thread=True)
+_leases = _LoopThread("recipes-leases")
 _background = _LoopThread("recipes-background")
+_user_code_threads = _UserCodeThreads()
 _exit_hooks: WeakSet[ExitHook] = WeakSet()
 _exiting = False
 _child_hooks_installed = False
@@ -150,10 +165,17 @@ def background_loop() -> asyncio.AbstractEventLoop:
     return _background.loop()
 
 
-def is_gevent_patched() -> bool:
-    """Return whether gevent has replaced threads with greenlets."""
-    monkey = sys.modules.get("gevent.monkey")
-    return monkey is not None and monkey.is_module_patched("threading")
+def post_after_fork(function: Callable[[], object]) -> None:
+    """Schedule ``function()`` on a forked child's new background loop. For fork hooks."""
+
+    def start() -> None:
+        background_loop().call_soon_threadsafe(function)
+
+    if uses_gevent():
+        # gevent's subprocess runs the fork hooks too. Its child never yields, so it starts no thread before exec.
+        sys.modules["gevent"].spawn(start)
+    else:
+        start()
 
 
 def _is_uwsgi_master() -> bool:
@@ -176,8 +198,7 @@ def post(function: Callable[[T], object], argument: T) -> None:
 def on_background_thread() -> bool:
     """Return whether the caller runs on the background loop's thread."""
     started = _background.started
-    # A child's thread may reuse the ID, and thus the identity, of the parent's background thread.
-    return started is not None and started[1] is threading.current_thread() and not is_fork_unnoticed()
+    return started is not None and started[0] is asyncio._get_running_loop() and not is_fork_unnoticed()
 
 
 async def call_user_code(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -187,7 +208,8 @@ async def call_user_code(function: Callable[P, T], /, *args: P.args, **kwargs: P
     block, or refuse to run beside an event loop as Django's ORM does.
     """
     if on_background_thread():
-        return await asyncio.to_thread(function, *args, **kwargs)
+        in_context = partial(copy_context().run, function, *args, **kwargs)
+        return await asyncio.get_running_loop().run_in_executor(_user_code_threads, in_context)
     return function(*args, **kwargs)
 
 
@@ -214,10 +236,10 @@ def _after_fork() -> None:
 after_fork_in_child(_after_fork)
 
 
-def _serve(loop: asyncio.AbstractEventLoop) -> None:
+def _serve(loop: Resilient) -> None:
     loop.set_default_executor(_NoIdleThreads())
     try:
-        loop.run_forever()
+        loop.run_until_stopped()
         for _ in range(CLEANUP_ROUNDS):
             # A cancelled task may start another one to release its resources.
             tasks = asyncio.all_tasks(loop)

@@ -35,7 +35,7 @@ from recipes._base.error_classification import (
 )
 from recipes._base.lifecycle import result_of, start_detached
 from recipes._base.loggers import get_logger
-from recipes.client.background import background_loop, on_background_thread
+from recipes.client.background import on_background_thread, post_after_fork
 from recipes.client.calling_thread import running_loop, to_loop
 from recipes.client.connection_pool import Pool
 from recipes.client.direct import DirectCalls
@@ -161,7 +161,7 @@ class Channel:
 
     def _resume_in_background(self) -> None:
         if self._resuming:
-            background_loop().call_soon_threadsafe(self.wake)
+            post_after_fork(self.wake)
 
     @property
     def connected_to(self) -> Endpoint | None:

@@ -21,8 +21,9 @@ from typing import Any, NamedTuple, cast
 from kvserver.wire.client import GrpcConnection, UnaryFuture
 from kvserver.wire.headers import Field
 from recipes._base.loggers import get_logger
-from recipes.client.background import is_gevent_patched, post
+from recipes.client.background import post
 from recipes.client.calling_thread import WAIT_SECONDS
+from recipes.client.concurrency import uses_gevent
 
 logger = get_logger(__name__)
 
@@ -179,7 +180,7 @@ class DirectCalls:
         """Connect to this connection's peer from now on."""
         self._forget()
         # Windows has no poll. A TLS context that was created before gevent's patches cannot wrap a socket afterwards.
-        if connection._transport is None or not hasattr(select, "poll") or is_gevent_patched():
+        if connection._transport is None or not hasattr(select, "poll") or uses_gevent():
             return
         info = connection._transport.get_extra_info
         sock, peer, tls = info("socket"), info("peername"), info("ssl_object")

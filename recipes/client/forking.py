@@ -18,10 +18,10 @@ replaced with ``/dev/null``, and the objects are kept alive because their finali
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import concurrent.futures.thread  # noqa: F401, for its hook after a fork: see the end
 import os
-import threading
 from collections.abc import Callable
 from typing import Protocol
 from weakref import WeakSet
@@ -42,7 +42,7 @@ class Inheritable(Protocol):
 
 _forks = 0
 _pid = os.getpid()
-_hook_locks: dict[int, threading.RLock] = {}  # one lock per process: the parent's may be held
+_hook_locks: dict[int, _thread.RLock] = {}  # one lock per process: the parent's may be held
 _hooks_done_pid = _pid
 _module_hooks: list[Callable[[], None]] = []
 _registered: WeakSet[Inheritable] = WeakSet()
@@ -130,7 +130,7 @@ def notice_fork() -> None:
     pid = os.getpid()
     if pid == _hooks_done_pid:
         return
-    with _hook_locks.setdefault(pid, threading.RLock()):
+    with _hook_locks.setdefault(pid, _thread.RLock()):
         if pid != _pid:  # otherwise another thread has run the hooks, or this one is running them
             _pid = pid
             _in_child()

@@ -142,8 +142,10 @@ class KeepaliveHub:
     def _call(self, function: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         try:
             self._loop.call_soon_threadsafe(lambda: function(*args, **kwargs), context=Context())
-        except RuntimeError:  # the loop is closed: its leases expire
-            logger.debug("keepalive: the loop is closed")
+        except RuntimeError:
+            if not self._loop.is_closed():
+                raise  # from a signal handler
+            logger.debug("keepalive: the loop is closed, so its leases expire")
 
     # on the hub's loop
 

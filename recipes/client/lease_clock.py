@@ -11,7 +11,7 @@ This is the only object shared between the renewing thread and its readers; a lo
 
 from __future__ import annotations
 
-import threading
+import _thread
 import time
 from collections.abc import Callable
 from enum import Enum
@@ -49,7 +49,8 @@ class LeaseClock:
         self.acknowledged_at = sent_at
         self.grace = 0.0
         self._reason: str | None = None
-        self._lock = threading.RLock()  # reentrant: a signal handler may interrupt a reader
+        # Reentrant: a signal handler may interrupt a reader. Native: an interrupt can leave gevent's held.
+        self._lock = _thread.RLock()
 
     @property
     def reason(self) -> str | None:

@@ -9,7 +9,7 @@ The blocking clients of :mod:`recipes.integrations` pick and report on their own
 
 from __future__ import annotations
 
-import threading
+import _thread
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -104,7 +104,7 @@ class Discovery(Openable):
         self._ready: tuple[Instance, ...] | None = None
         self._tagged: dict[frozenset[str], tuple[Instance, ...]] = {}
         self._outstanding: dict[str, int] = {}
-        self._lock = threading.RLock()
+        self._lock = _thread.RLock()  # native: an interrupt can leave gevent's held
         self._listeners: list[Listener] = []
         self._condition = Condition()
         self._mirror = Mirror(
@@ -115,7 +115,7 @@ class Discovery(Openable):
     def after_fork(self) -> None:
         """Reset the in-flight counts, which belong to the parent. The view resumes updating automatically."""
         self._outstanding = {}
-        self._lock = threading.RLock()
+        self._lock = _thread.RLock()
         self._ready, self._tagged = None, {}  # the fork may have interrupted an update
 
     # reading

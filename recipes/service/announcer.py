@@ -19,8 +19,8 @@ from typing import Literal
 from recipes._base.callables import run_in_background
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
-from recipes.client.background import is_gevent_patched
 from recipes.client.client import Client
+from recipes.client.concurrency import dispatch, is_gevent_patched
 from recipes.client.forking import Origin, keep, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.discovery.network_check import NetworkCheck
@@ -199,7 +199,7 @@ class SigtermInterceptor:
             return
         self._is_drained = True
         if is_gevent_patched():  # a thread's ident is that of a greenlet, and the handler must not run in this callback
-            sys.modules["gevent"].spawn(signal.raise_signal, signal.SIGTERM)
+            dispatch(sys.modules["gevent"].spawn, signal.raise_signal, signal.SIGTERM)
         elif hasattr(signal, "pthread_kill"):  # interrupts the system call in which the main thread may be blocked
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
         else:

@@ -39,6 +39,7 @@ from recipes._core.threads import call_on_thread
 from recipes.client.background import background_loop, is_process_exiting, on_background_thread, post
 from recipes.client.calling_thread import Repair, on_calling_thread
 from recipes.client.cancellation import past_deadline
+from recipes.client.concurrency import new_latch
 from recipes.client.forking import Origin, notice_fork
 from recipes.client.lease_clock import now
 from recipes.sync.callbacks import SerialExecutor
@@ -147,8 +148,7 @@ class _Call(Generic[T]):
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._done = threading.Lock()
-        self._done.acquire()
+        self._done = new_latch()
         self.task: asyncio.Task[T] | None = None
         self.functions = 0  # user handlers currently running for this call
         self.worked_at = 0.0  # when the last one ended
@@ -178,7 +178,7 @@ class _Call(Generic[T]):
     def wait(self) -> None:
         """Wait for completion. As in any blocking call, a signal handler may raise here."""
         while not self._done.acquire(timeout=LOOP_POLL_SECONDS):
-            if self._loop.is_closed() and not self._done.acquire(blocking=False):
+            if self._loop.is_closed() and not self._done.acquire(timeout=0):
                 raise RuntimeError("the process is exiting and the recipes' event loop has stopped")
 
     def cancel(
@@ -188,8 +188,7 @@ class _Call(Generic[T]):
 
         Waits for running user handlers to return, and then briefly for the cleanup.
         """
-        cleaned = threading.Lock()
-        cleaned.acquire()
+        cleaned = new_latch()
 
         async def clean() -> None:
             try:

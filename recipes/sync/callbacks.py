@@ -15,9 +15,11 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context
+from functools import cache
 
 from recipes._base.callables import perform_blocking
 from recipes._base.loggers import get_logger
+from recipes.client.concurrency import dispatch, new_queue
 from recipes.client.forking import after_fork_in_child
 
 logger = get_logger(__name__)
@@ -38,7 +40,7 @@ class SerialExecutor:
 
     def submit(self, args: tuple[object, ...]) -> None:
         """Queue a call with these arguments after the pending ones."""
-        _pool.submit(self, args)
+        dispatch(_submit, self, args)
 
     def call_next(self) -> None:
         """Run the oldest pending call."""
@@ -53,7 +55,7 @@ class ListenerPool:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._executors: queue.SimpleQueue[SerialExecutor] = queue.SimpleQueue()
+        self._executors: queue.SimpleQueue[SerialExecutor] = new_queue()
         self._threads = 0
         self._free = 0  # idle threads minus waiting executors
 
@@ -84,13 +86,14 @@ class ListenerPool:
                     self._free += 1
 
 
-_pool = ListenerPool()
+@cache
+def _shared_pool() -> ListenerPool:
+    """Return the process's pool. It is created on first use, because gevent may patch threads after the import."""
+    return ListenerPool()
 
 
-def _after_fork() -> None:
-    """Replace the pool, whose threads exist only in the parent."""
-    global _pool
-    _pool = ListenerPool()
+def _submit(executor: SerialExecutor, args: tuple[object, ...]) -> None:
+    _shared_pool().submit(executor, args)
 
 
-after_fork_in_child(_after_fork)
+after_fork_in_child(_shared_pool.cache_clear)  # the pool's threads exist only in the parent

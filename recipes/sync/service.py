@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import queue
+import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Self, TypeVar, Unpack, cast
 from recipes._base.serialization import Storable
 from recipes._core.handoff import Handoff
 from recipes.client.background import background_loop
+from recipes.client.concurrency import in_gevent_hub, new_queue
 from recipes.config.binding import Model
 from recipes.discovery.load_balancing import Ejection, Strategy
 from recipes.locks.lock import Lock
@@ -131,6 +133,9 @@ class Service(BaseService[str]):
         self._runtime.check_not_in_handler()
         if self._runtime.loop is None:
             return
+        if in_gevent_hub():  # a signal handler, during which the running handlers cannot finish
+            sys.modules["gevent"].spawn(self.stop)
+            return
         try:
             run(self._runtime.stop())
         finally:
@@ -143,7 +148,7 @@ class Service(BaseService[str]):
 
         This is all that a Django management command needs in its ``handle``.
         """
-        signals: queue.SimpleQueue[bool] = queue.SimpleQueue()  # safe in a signal handler, unlike threading.Event
+        signals: queue.SimpleQueue[bool] = new_queue()  # safe in a signal handler, unlike threading.Event
         try:
             with on_stop_signals(lambda: signals.put(True)):
                 self._start(consume=True, register=False)
