@@ -12,7 +12,7 @@ from kvserver import __version__
 
 KVSERVER_VERSION = __version__
 ETCD_VERSION = "3.7.4"
-DATA_FORMAT = 4
+DATA_FORMAT = 5
 PEER_VERSION = f"{ETCD_VERSION}+{DATA_FORMAT}"
 """The release that this member reports to the other members."""
 

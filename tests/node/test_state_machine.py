@@ -301,7 +301,7 @@ def changed(chunks: list[bytes], **fields: object) -> list[bytes]:
 @pytest.mark.parametrize(
     ("fields", "message"),
     [
-        ({"format": 5}, "here: snapshot format 5, this version reads up to 4"),
+        ({"format": 6}, "here: snapshot format 6, this version reads up to 5"),
         ({"format": 2}, "here: invalid snapshot header"),
         ({"format": 2, "auth": {"users": []}}, "here: invalid auth data in the snapshot"),
         ({"cluster_id": "64"}, "here: the snapshot belongs to cluster 64, but the log to cluster 63: .* files of two"),

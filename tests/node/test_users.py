@@ -136,7 +136,7 @@ def test_a_snapshot_with_users_has_a_format_that_the_release_before_refuses() ->
     header = next(shell.machine.snapshot())
     assert orjson.loads(header)["format"] == 2
     assert StateHeader.decode(header, "here").auth
-    for broken in ({"auth": None}, {"format": 5}):
+    for broken in ({"auth": None}, {"format": 6}):
         with pytest.raises(DataDirError, match="here"):
             fields = {**orjson.loads(header), **broken}
             shell.machine.restore(iter([orjson.dumps(fields), *list(shell.machine.snapshot())[1:]]), "here")

@@ -16,6 +16,9 @@ USERS_VERSION = "3.7.0"
 FORMAT_4_VERSION = "3.7.0+4"
 """The first cluster version that supports space budgets, the reserve and lease checkpoints."""
 
+FORMAT_5_VERSION = "3.7.0+5"
+"""The first cluster version that supports disk limits."""
+
 ReleaseOf = Callable[[int], str]
 """Returns a member's last known release, or an empty string if it has never connected."""
 
@@ -55,6 +58,15 @@ def knows_format_4(agreed: str) -> bool:
     (False, False, True)
     """
     return not is_too_old(agreed or OLDEST_CLUSTER_VERSION, FORMAT_4_VERSION)
+
+
+def knows_format_5(agreed: str) -> bool:
+    """Return whether the entry kinds and snapshot fields of data format 5 may be used.
+
+    >>> knows_format_5(""), knows_format_5("3.7.0+4"), knows_format_5("3.7.0+5")
+    (False, False, True)
+    """
+    return not is_too_old(agreed or OLDEST_CLUSTER_VERSION, FORMAT_5_VERSION)
 
 
 def can_know_users(releases: Iterable[str]) -> bool:

@@ -40,7 +40,7 @@ from kvserver.mvcc.requests import (
 )
 from kvserver.mvcc.txn import Operation, Txn, is_long
 from kvserver.node.core import log_records
-from kvserver.node.core.cluster_version import is_too_old, knows_format_4, knows_users
+from kvserver.node.core.cluster_version import is_too_old, knows_format_4, knows_format_5, knows_users
 from kvserver.node.core.membership import Member, Membership
 from kvserver.node.core.quota import reserve
 from kvserver.node.core.quota.accounting import Budget, SpaceState, smallest
@@ -76,6 +76,8 @@ SNAPSHOT_FORMAT_WITH_SETTINGS = 3
 """Releases without join tokens reject this format, instead of dropping the tokens. It may also contain users."""
 SNAPSHOT_FORMAT_4 = 4
 """Written once the cluster version allows it. Adds space budgets and lease checkpoints to the formats above."""
+SNAPSHOT_FORMAT_5 = 5
+"""Written once the cluster version allows it. Adds disk limits."""
 
 _REJECTED_WHEN_CORRUPT = (
     log_records.PUT,
@@ -163,8 +165,9 @@ class StateHeader:
         space = {} if self.space == SpaceState() else {"budgets": budgets, "space_alarm": self.space.alarm_member}
         without_settings = SNAPSHOT_FORMAT_WITH_USERS if users else SNAPSHOT_FORMAT
         before_4 = SNAPSHOT_FORMAT_WITH_SETTINGS if settings else without_settings
+        before_5 = SNAPSHOT_FORMAT_4 if knows_format_4(self.membership.cluster_version) else before_4
         return {
-            "format": SNAPSHOT_FORMAT_4 if knows_format_4(self.membership.cluster_version) else before_4,
+            "format": SNAPSHOT_FORMAT_5 if knows_format_5(self.membership.cluster_version) else before_5,
             "index": self.index,
             "term": self.term,
             "cluster_id": f"{self.cluster_id:x}",
@@ -193,9 +196,9 @@ class StateHeader:
         """
         try:
             fields = orjson.loads(chunk)
-            if fields["format"] not in range(SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_4 + 1):
+            if fields["format"] not in range(SNAPSHOT_FORMAT, SNAPSHOT_FORMAT_5 + 1):
                 raise DataDirError(
-                    f"{name}: snapshot format {fields['format']!r}, this version reads up to {SNAPSHOT_FORMAT_4}"
+                    f"{name}: snapshot format {fields['format']!r}, this version reads up to {SNAPSHOT_FORMAT_5}"
                 )
             members = [MemberMessage.FromString(bytes.fromhex(text)) for text in fields["members"]]
             state = fields["conf_state"]

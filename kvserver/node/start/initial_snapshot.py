@@ -29,6 +29,7 @@ from kvserver.bbolt.pages import DatabaseError
 from kvserver.bbolt.reader import Database
 from kvserver.config import Config
 from kvserver.errors import DataDirError
+from kvserver.node.core.cluster_version import FORMAT_4_VERSION
 from kvserver.node.core.membership import Member, Membership
 from kvserver.node.core.state_machine import StateHeader
 from kvserver.node.start import bootstrap
@@ -38,7 +39,7 @@ from kvserver.node.start.wal_pairing import FOUNDING_TERM
 from kvserver.raft import ConfState
 from kvserver.storage import FileSystem, Snapshotter, SnapshotWriter
 from kvserver.system.runtime import Clock, SystemClock
-from kvserver.version import ETCD_VERSION, PEER_VERSION, cluster_version_of
+from kvserver.version import ETCD_VERSION, cluster_version_of
 
 log = logging.getLogger(__name__)
 
@@ -236,7 +237,7 @@ def _header(contents: Contents, identity: Identity, index: int, *, is_bump_pendi
     users.load(kept.users)
     members = [Member(member.member_id, member.peer_urls, member.name) for member in identity.founders]
     # Older releases can neither apply the bump nor clear a checkpoint, so exclude them.
-    release = PEER_VERSION if is_bump_pending or any(len(lease) > 2 for lease in kept.leases) else ETCD_VERSION
+    release = FORMAT_4_VERSION if is_bump_pending or any(len(lease) > 2 for lease in kept.leases) else ETCD_VERSION
     return StateHeader(
         index=index,
         term=FOUNDING_TERM,
