@@ -195,7 +195,7 @@ class Handler(Generic[T]):
         except (Exception, asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:
-            if _comes_from_signal(error):
+            if comes_from_signal(error):
                 raise
             raise RuntimeError(f"{_name(self._function)} raised {error!r}: to stop the worker, call stop()") from error
 
@@ -225,7 +225,7 @@ class Handler(Generic[T]):
             return error
 
 
-def _comes_from_signal(error: BaseException) -> bool:
+def comes_from_signal(error: BaseException) -> bool:
     """Return whether the error was raised by a signal handler.
 
     A frame belongs to a signal handler if its code is installed as one, or if one of its arguments is the interrupted

@@ -7,9 +7,11 @@ import sys
 import threading
 from contextvars import ContextVar
 from typing import Any
+from weakref import WeakKeyDictionary, ref
 
 from recipes.client.background import on_background_thread
 from recipes.client.calling_thread import on_calling_thread
+from recipes.client.concurrency import current_greenlet
 
 caller: ContextVar[object | None] = ContextVar("recipes_caller", default=None)
 """The blocking caller on whose behalf code runs on the background loop.
@@ -22,8 +24,26 @@ stand_ins: dict[threading.Thread, threading.Thread] = {}
 Not a ``threading.local``: one that is created before gevent's monkey-patching is shared by all greenlets."""
 
 
+class _GreenletOwner(threading.Thread):
+    """A placeholder thread that owns a greenlet's locks where gevent has not patched ``threading``. Never started."""
+
+    def __init__(self, greenlet: Any) -> None:
+        super().__init__(name=greenlet.name)
+        self._greenlet = ref(greenlet)
+
+    def is_alive(self) -> bool:
+        return bool(self._greenlet())  # a greenlet is true while it runs
+
+
+_greenlet_owners: WeakKeyDictionary[Any, _GreenletOwner] = WeakKeyDictionary()
+
+
 def blocking_caller() -> threading.Thread:
-    """Return the owner of locks that blocking code acquires on this thread."""
+    """Return the owner of locks that blocking code acquires on this thread or greenlet."""
+    if (greenlet := current_greenlet()) is not None:
+        if greenlet not in _greenlet_owners:
+            _greenlet_owners[greenlet] = _GreenletOwner(greenlet)
+        return _greenlet_owners[greenlet]
     thread = threading.current_thread()
     return stand_ins.get(thread, thread)
 

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
 
+from recipes._base.callables import comes_from_signal
 from recipes._base.instruments import instruments, tracer
 from recipes._base.loggers import get_logger
 from recipes._core.metadata import encode_metadata
@@ -241,6 +242,8 @@ def _contained() -> Iterator[None]:
     try:
         yield
     except Exception as error:
+        if comes_from_signal(error):
+            raise
         level = logging.DEBUG if type(error) in _reported else logging.WARNING
         _reported.add(type(error))
         logger.log(level, "tracing failed; the operation continues without it", exc_info=True)

@@ -13,15 +13,17 @@ from __future__ import annotations
 import asyncio
 import queue
 import threading
+from collections import deque
 from collections.abc import Callable
 from contextvars import Context
+from dataclasses import dataclass
 from typing import TypeVar
 
 from recipes._base.callables import ABANDONED, DRAINED, called_by, perform_blocking
 from recipes._base.loggers import get_logger
 from recipes._core.owner import stand_ins
 from recipes._core.telemetry import in_current_trace
-from recipes.client.concurrency import dispatch, new_queue
+from recipes.client.concurrency import forward_exit, new_wakeups, start_thread
 from recipes.client.forking import after_fork_in_child
 
 logger = get_logger("recipes.sync.bridge")
@@ -36,10 +38,8 @@ _STILL_RUNNING = "waiting for %r to return: it should check 'revoked' or 'lost';
 IDLE_SECONDS = 2.0
 """A thread exits after this much idle time, which also frees its ``threading.local`` state."""
 
-_Inbox = queue.SimpleQueue[tuple[Callable[[], bool], Callable[[], None]]]
-
-_idle: dict[_Inbox, bool] = {}
-"""The inboxes of idle threads, oldest first. Removing one is atomic and gives the remover control of its thread."""
+_idle: dict[_Worker, bool] = {}
+"""The idle threads, oldest first. Removing one is atomic and gives the remover control of it."""
 
 after_fork_in_child(_idle.clear)
 
@@ -56,8 +56,8 @@ class _CallOwner(threading.Thread):
 
     def perform(self, function: Callable[[], bool]) -> bool:
         thread = threading.current_thread()
-        stand_ins[thread] = self
         try:
+            stand_ins[thread] = self
             return function()
         finally:
             self.thread = None
@@ -78,17 +78,22 @@ async def call_on_thread(function: Callable[..., T], *args: object) -> T:
     origin = called_by.get()
 
     def body() -> bool:
+        if results or errors:  # resumed after an interrupt
+            return not errors
         called_by.set(origin)
         try:
             results.append(perform_blocking(function, *args))
         except BaseException as error:
             errors.append(error)
+            forward_exit(error)
         return not errors
 
     def ended() -> None:
         try:
             loop.call_soon_threadsafe(done.set)
         except RuntimeError:
+            if not loop.is_closed():
+                raise  # from a signal handler
             logger.debug("%r returned after the event loop was closed", function)
 
     run_on_thread(body, ended)
@@ -122,33 +127,57 @@ async def call_on_thread(function: Callable[..., T], *args: object) -> T:
 def run_on_thread(function: Callable[[], bool], ended: Callable[[], None]) -> None:
     """Call a function on a dedicated thread, in a context that has only the caller's trace.
 
+    Under gevent, either function may be interrupted and called again.
+
     Args:
         function: Returns whether it succeeded. Must not raise.
         ended: Called afterwards, once the thread can accept the next function.
     """
-    dispatch(_hand_over, in_current_trace(function), ended)
-
-
-def _hand_over(function: Callable[[], bool], ended: Callable[[], None]) -> None:
     try:
-        inbox, _ = _idle.popitem()
+        worker, _ = _idle.popitem()
     except KeyError:
-        inbox = new_queue()
-        threading.Thread(target=_serve, args=(inbox,), name="recipes-work", daemon=True).start()
-    inbox.put((function, ended))
+        worker = _Worker()
+        start_thread(worker.serve, "recipes-work")
+    worker.submit(_Job(in_current_trace(function), ended))
 
 
-def _serve(inbox: _Inbox) -> None:
-    while True:
-        try:
-            function, ended = inbox.get(timeout=IDLE_SECONDS)
-        except queue.Empty:
-            if _idle.pop(inbox, False):
+@dataclass
+class _Job:
+    """A function for a worker, and how far it has come."""
+
+    function: Callable[[], bool]
+    ended: Callable[[], None]
+    succeeded: bool | None = None
+
+
+class _Worker:
+    """A pooled thread. A job stays queued until it has ended, so that :meth:`serve` can resume after an interrupt."""
+
+    def __init__(self) -> None:
+        self._jobs: deque[_Job] = deque()
+        self._wakeups = new_wakeups()
+
+    def submit(self, job: _Job) -> None:
+        self._jobs.append(job)
+        self._wakeups.put(None)
+
+    def serve(self) -> None:
+        self._wakeups.put(None)  # an interrupt may have cost one
+        while True:
+            try:
+                self._wakeups.get(timeout=IDLE_SECONDS)
+            except queue.Empty:
+                if _idle.pop(self, False):
+                    return
+            if self._jobs and not self._run_next():
                 return
-            continue
-        if not Context().run(_CallOwner().perform, function):
-            ended()
-            return
-        _idle[inbox] = True
-        ended()
-        del function, ended  # an idle thread keeps no item and no result alive
+
+    def _run_next(self) -> bool:
+        job = self._jobs[0]
+        if job.succeeded is None:
+            job.succeeded = Context().run(_CallOwner().perform, job.function)
+            if job.succeeded:
+                _idle[self] = True
+        job.ended()
+        del self._jobs[0]
+        return job.succeeded

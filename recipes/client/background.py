@@ -18,12 +18,11 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import copy_context
-from functools import partial
 from typing import ParamSpec, Protocol, TypeVar
 from weakref import WeakSet
 
 from recipes._base.loggers import get_logger
-from recipes.client.concurrency import dispatch, is_gevent_patched, uses_gevent
+from recipes.client.concurrency import forward_exit, is_gevent_patched, start_thread, uses_gevent
 from recipes.client.forking import Origin, after_fork_in_child, is_fork_unnoticed, keep, notice_fork
 from recipes.client.resilient_loop import Resilient, ResilientLoop
 
@@ -64,18 +63,8 @@ class _NoIdleThreads(ThreadPoolExecutor):
                 except BaseException as error:
                     future.set_exception(error)
 
-        self._start(threading.Thread(target=work, name="recipes-blocking", daemon=False))
+        threading.Thread(target=work, name="recipes-blocking", daemon=False).start()
         return future
-
-    def _start(self, thread: threading.Thread) -> None:
-        thread.start()
-
-
-class _UserCodeThreads(_NoIdleThreads):
-    """The executor for application code, which under gevent runs beside the application's greenlets."""
-
-    def _start(self, thread: threading.Thread) -> None:
-        dispatch(thread.start)
 
 
 class _LoopThread:
@@ -143,7 +132,6 @@ class _LoopThread:
 
 _leases = _LoopThread("recipes-leases")
 _background = _LoopThread("recipes-background")
-_user_code_threads = _UserCodeThreads()
 _exit_hooks: WeakSet[ExitHook] = WeakSet()
 _exiting = False
 _child_hooks_installed = False
@@ -207,10 +195,27 @@ async def call_user_code(function: Callable[P, T], /, *args: P.args, **kwargs: P
     Asyncio programs run it directly on their own loop. Blocking programs run it on a separate thread: their code may
     block, or refuse to run beside an event loop as Django's ORM does.
     """
-    if on_background_thread():
-        in_context = partial(copy_context().run, function, *args, **kwargs)
-        return await asyncio.get_running_loop().run_in_executor(_user_code_threads, in_context)
-    return function(*args, **kwargs)
+    if not on_background_thread():
+        return function(*args, **kwargs)
+    context = copy_context()
+    done = asyncio.Event()
+    results: list[T] = []
+    errors: list[BaseException] = []
+
+    def work() -> None:
+        if not results and not errors:
+            try:
+                results.append(context.run(function, *args, **kwargs))
+            except BaseException as error:
+                errors.append(error)
+                forward_exit(error)
+        post(asyncio.Event.set, done)
+
+    start_thread(work, "recipes-blocking")
+    await done.wait()
+    if errors:
+        raise errors[0]
+    return results[0]
 
 
 def is_process_exiting() -> bool:

@@ -8,10 +8,12 @@ from __future__ import annotations
 import _thread
 import queue
 import sys
+import threading
 from collections.abc import Callable
-from typing import Any, Protocol, TypeVarTuple, cast
+from contextvars import Context
+from typing import Any, Protocol
 
-Args = TypeVarTuple("Args")
+from recipes._base.callables import comes_from_signal
 
 
 class Latch(Protocol):
@@ -23,6 +25,18 @@ class Latch(Protocol):
 
     def release(self) -> None:
         """Send the signal."""
+        ...
+
+
+class Wakeups(Protocol):
+    """A counting signal between any threads, like a queue without payload. Safe in a signal handler."""
+
+    def put(self, item: None, /) -> None:
+        """Add a wakeup."""
+        ...
+
+    def get(self, *, timeout: float | None = None) -> None:
+        """Wait for a wakeup, or raise ``queue.Empty``."""
         ...
 
 
@@ -38,14 +52,29 @@ def is_gevent_patched() -> bool:
     return monkey is not None and monkey.is_module_patched("threading")
 
 
+def _runs_greenlets() -> bool:
+    """Return whether a blocking wait could stall greenlets. A program may use them without any patch."""
+    get_hub = getattr(sys.modules.get("gevent._hub_local"), "get_hub_if_exists", None)
+    return get_hub is not None and (uses_gevent() or get_hub() is not None)
+
+
+def current_greenlet() -> Any:
+    """Return the calling ``gevent.Greenlet`` if ``threading`` cannot tell it from the others, or else None."""
+    if "gevent" not in sys.modules or is_gevent_patched() or not _runs_greenlets():
+        return None
+    gevent = sys.modules["gevent"]
+    current = gevent.getcurrent()
+    return current if isinstance(current, gevent.Greenlet) else None
+
+
 def in_gevent_hub() -> bool:
     """Return whether the caller runs in gevent's hub, as a signal handler may. No greenlet runs until it returns."""
-    return uses_gevent() and isinstance(sys.modules["gevent"].getcurrent(), sys.modules["gevent.hub"].Hub)
+    return _runs_greenlets() and isinstance(sys.modules["gevent"].getcurrent(), sys.modules["gevent.hub"].Hub)
 
 
 def new_latch() -> Latch:
     """Return a latch for which the calling thread or greenlet can wait."""
-    if uses_gevent():
+    if _runs_greenlets():
         from recipes.client.gevent_loops import GreenletLatch
 
         return GreenletLatch()
@@ -54,23 +83,35 @@ def new_latch() -> Latch:
     return lock
 
 
-def new_queue() -> queue.SimpleQueue[Any]:
-    """Return a queue between the application's threads, which is cooperative if they are greenlets."""
-    if is_gevent_patched():
-        from gevent.queue import SimpleQueue  # the standard one is not patched with queue=False
+def new_wakeups() -> Wakeups:
+    """Return wakeups for threads of :func:`start_thread`, or for the calling thread or greenlet."""
+    if _runs_greenlets():
+        from recipes.client.gevent_loops import GreenletWakeups
 
-        return cast("queue.SimpleQueue[Any]", SimpleQueue())
-    return queue.SimpleQueue()
+        return GreenletWakeups()
+    return queue.SimpleQueue[None]()
 
 
-def dispatch(function: Callable[[*Args], object], *args: *Args) -> None:
-    """Call a function that starts or wakes a thread for application code. Calls run in order.
+def start_thread(target: Callable[[], object], name: str) -> None:
+    """Start a daemon thread for application code, in an empty context.
 
-    Under gevent such a thread is a greenlet, so the call is made later, on the application's OS thread.
+    Under gevent it is a greenlet on the main thread, where a signal handler may raise at any instruction. The exception
+    then goes to the main greenlet and ``target`` is called again, so it must be able to resume.
     """
     if is_gevent_patched():
-        from recipes.client.gevent_loops import dispatcher
+        from recipes.client.gevent_loops import spawn_resumable
 
-        dispatcher.submit(lambda: function(*args))
+        spawn_resumable(target, name)
     else:
-        function(*args)
+        thread = threading.Thread(target=target, name=name, daemon=True)
+        Context().run(thread.start)  # since Python 3.14, threads may inherit the context
+
+
+def forward_exit(error: BaseException) -> None:
+    """Pass Ctrl-C or a signal handler's exit to the main greenlet, if it landed in a handler or listener."""
+    if not is_gevent_patched() or not isinstance(error, KeyboardInterrupt | SystemExit):
+        return
+    if isinstance(error, KeyboardInterrupt) or comes_from_signal(error):
+        from recipes.client.gevent_loops import raise_in_main_greenlet
+
+        raise_in_main_greenlet(error)

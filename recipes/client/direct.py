@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, cast
 
 from kvserver.wire.client import GrpcConnection, UnaryFuture
 from kvserver.wire.headers import Field
+from recipes._base.callables import comes_from_signal
 from recipes._base.loggers import get_logger
 from recipes.client.background import post
 from recipes.client.calling_thread import WAIT_SECONDS
@@ -286,6 +287,6 @@ class DirectCalls:
 
 def _from_socket(error: OSError) -> OSError:
     """Return the error, or raise it if it came from a signal handler, such as the ``TimeoutError`` of an alarm."""
-    if error.errno is None:
+    if error.errno is None or comes_from_signal(error):
         raise error
     return error

@@ -230,8 +230,8 @@ class KeepaliveHub:
             while self._keepers:
                 try:
                     stream = await self._channel.stream(_KEEPALIVE)
-                except ClientError as error:
-                    logger.warning("keepalive: %s", error.message)
+                except Exception as error:  # of any type, such as a mocked clock's: renewals must go on
+                    logger.warning("keepalive: %s", error.message if isinstance(error, ClientError) else repr(error))
                     await asyncio.sleep(backoff_seconds(failures, self._rng))
                     failures += 1
                     continue

@@ -23,7 +23,7 @@ else:
 class Resilient(asyncio.BaseEventLoop):
     """A mixin for a loop that runs until it is stopped, and whose wakeup lets a caller's interrupt through."""
 
-    _csock: socket.socket | None
+    _csock: socket.SocketType | None
     _ssock: socket.socket | None
 
     # Bound at import: a test that mocks these for its own code would stall or break every timer, lease renewals too.

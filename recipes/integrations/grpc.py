@@ -6,8 +6,8 @@ return any. So an attempt first waits until its channel is connected, and only a
 
 from __future__ import annotations
 
+import _thread
 import asyncio
-import threading
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Sequence
@@ -68,13 +68,13 @@ class _Pool:
         }
         self._options = list({**defaults, **dict(options)}.items())
         self._channels: dict[tuple[str, str], Any] = {}
-        self._lock = threading.Lock()
+        self._lock = _thread.RLock()  # native: an interrupt can leave gevent's held
         register_after_fork(self)
 
     def after_fork(self) -> None:
         """Leave the open connections to the parent."""
         keep(self._channels)
-        self._channels, self._lock = {}, threading.Lock()
+        self._channels, self._lock = {}, _thread.RLock()
 
     def _channel(self, upstream: Upstream, instance: Instance) -> tuple[Any, list[Any]]:
         """Return an instance's channel, and the unused channels of departed instances for the caller to close."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import threading
+import _thread
 from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import cache
 from types import ModuleType
@@ -46,13 +46,13 @@ class _BaseTransport:
         limits = self._library.Limits(max_connections=CONNECTIONS_MAX, keepalive_expiry=KEEPALIVE_SECONDS)
         self._options = {"limits": limits, **options}
         self._pools: Any = None
-        self._lock = threading.Lock()
+        self._lock = _thread.RLock()  # native: an interrupt can leave gevent's held
         register_after_fork(self)
 
     def after_fork(self) -> None:
         """Leave the open connections to the parent."""
         keep(self._pools)
-        self._pools, self._lock = None, threading.Lock()
+        self._pools, self._lock = None, _thread.RLock()
 
     def _connections(self) -> Any:
         """Return an inner client, used only for its pools: a client with ``transport=`` ignores the proxy variables."""

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from urllib.parse import urlsplit
 
+from recipes._base.callables import comes_from_signal
 from recipes._base.instance import Instance
 from recipes.client.lease_clock import now
 from recipes.discovery.call_failures import instance_failed
@@ -111,6 +112,14 @@ class Upstream:
         return f"{self.no_instance_message()}; DNS does not know the name either"
 
 
+def _is_interrupt(error: BaseException) -> bool:
+    """Return whether a signal handler raised the error. HTTP libraries wrap its ``TimeoutError`` in their own."""
+    chain = [error]
+    while (cause := chain[-1].__cause__ or chain[-1].__context__) is not None and cause not in chain:
+        chain.append(cause)
+    return any(map(comes_from_signal, chain))
+
+
 class Call:
     """The attempts of one call. Each ``with`` block is an attempt; it swallows the error if another one follows. ::
 
@@ -163,7 +172,7 @@ class Call:
         if error is None and self._is_streaming:
             return False
         self.end(error)
-        if not isinstance(error, Exception):
+        if not isinstance(error, Exception) or _is_interrupt(error):
             return False
         if self._retry(error):
             return True

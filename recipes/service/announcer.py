@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import math
 import signal
-import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -20,7 +19,7 @@ from recipes._base.callables import run_in_background
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
-from recipes.client.concurrency import dispatch, is_gevent_patched
+from recipes.client.concurrency import is_gevent_patched
 from recipes.client.forking import Origin, keep, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.discovery.network_check import NetworkCheck
@@ -199,7 +198,9 @@ class SigtermInterceptor:
             return
         self._is_drained = True
         if is_gevent_patched():  # a thread's ident is that of a greenlet, and the handler must not run in this callback
-            dispatch(sys.modules["gevent"].spawn, signal.raise_signal, signal.SIGTERM)
+            from recipes.client.gevent_loops import spawn
+
+            spawn(signal.raise_signal, signal.SIGTERM)
         elif hasattr(signal, "pthread_kill"):  # interrupts the system call in which the main thread may be blocked
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
         else:

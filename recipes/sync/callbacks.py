@@ -10,16 +10,14 @@ background loop (:mod:`recipes.sync.bridge`).
 
 from __future__ import annotations
 
-import queue
-import threading
+import _thread
 from collections import deque
 from collections.abc import Callable
-from contextvars import Context
-from functools import cache
+from functools import cache, partial
 
 from recipes._base.callables import perform_blocking
 from recipes._base.loggers import get_logger
-from recipes.client.concurrency import dispatch, new_queue
+from recipes.client.concurrency import forward_exit, new_wakeups, start_thread
 from recipes.client.forking import after_fork_in_child
 
 logger = get_logger(__name__)
@@ -40,22 +38,24 @@ class SerialExecutor:
 
     def submit(self, args: tuple[object, ...]) -> None:
         """Queue a call with these arguments after the pending ones."""
-        dispatch(_submit, self, args)
+        _shared_pool().submit(self, args)
 
     def call_next(self) -> None:
         """Run the oldest pending call."""
         try:
             perform_blocking(self.function, *self._calls.popleft())
-        except BaseException:  # sys.exit() would end only this thread, and the listener would never be called again
+        except BaseException as error:  # sys.exit() would end only this thread, and with it the listener's calls
             logger.exception("%r failed", self.function)
+            forward_exit(error)
 
 
 class ListenerPool:
     """A thread pool and the executors waiting for a thread."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._executors: queue.SimpleQueue[SerialExecutor] = new_queue()
+        self._lock = _thread.RLock()  # native: gevent's belongs to one OS thread, and an interrupt can leave it held
+        self._waiting: deque[SerialExecutor] = deque()
+        self._wakeups = new_wakeups()
         self._threads = 0
         self._free = 0  # idle threads minus waiting executors
 
@@ -69,31 +69,45 @@ class ListenerPool:
                 if self._free < 0 and self._threads < THREADS_MAX:
                     self._threads += 1
                     self._free += 1
-                    thread = threading.Thread(target=self._serve, name="recipes-callbacks", daemon=True)
-                    Context().run(thread.start)  # since Python 3.14, threads may inherit the context
-                self._executors.put(executor)
+                    start_thread(partial(self._serve, []), "recipes-callbacks")
+                self._waiting.append(executor)
+                self._wakeups.put(None)
             executor._calls.append(args)
 
-    def _serve(self) -> None:
+    def _serve(self, serving: list[SerialExecutor]) -> None:
+        """Run calls forever. ``serving`` keeps this thread's executor across an interrupt: see ``start_thread``.
+
+        Python handles no signal between two statements that call nothing, so an executor is always in one place.
+        """
+        self._wakeups.put(None)  # an interrupt may have cost one
         while True:
-            executor = self._executors.get()
-            executor.call_next()
+            if not serving:
+                self._wakeups.get()
             with self._lock:
-                if executor._calls:
-                    self._executors.put(executor)
-                else:
-                    executor._pool = None
-                    self._free += 1
+                if not serving and self._waiting:
+                    serving += [self._waiting[0]]
+                    del self._waiting[0]
+            if serving:
+                self._take_turn(serving)
+
+    def _take_turn(self, serving: list[SerialExecutor]) -> None:
+        executor = serving[0]
+        if executor._calls:
+            executor.call_next()
+        with self._lock:
+            del serving[0]
+            if executor._calls:
+                self._waiting.append(executor)
+                self._wakeups.put(None)
+            else:
+                executor._pool = None
+                self._free += 1
 
 
 @cache
 def _shared_pool() -> ListenerPool:
     """Return the process's pool. It is created on first use, because gevent may patch threads after the import."""
     return ListenerPool()
-
-
-def _submit(executor: SerialExecutor, args: tuple[object, ...]) -> None:
-    _shared_pool().submit(executor, args)
 
 
 after_fork_in_child(_shared_pool.cache_clear)  # the pool's threads exist only in the parent

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Self, TypeVar, Unpack, cast
 from recipes._base.serialization import Storable
 from recipes._core.handoff import Handoff
 from recipes.client.background import background_loop
-from recipes.client.concurrency import in_gevent_hub, new_queue
+from recipes.client.concurrency import in_gevent_hub, new_wakeups
 from recipes.config.binding import Model
 from recipes.discovery.load_balancing import Ejection, Strategy
 from recipes.locks.lock import Lock
@@ -148,9 +148,9 @@ class Service(BaseService[str]):
 
         This is all that a Django management command needs in its ``handle``.
         """
-        signals: queue.SimpleQueue[bool] = new_queue()  # safe in a signal handler, unlike threading.Event
+        signals = new_wakeups()  # safe in a signal handler, unlike threading.Event
         try:
-            with on_stop_signals(lambda: signals.put(True)):
+            with on_stop_signals(lambda: signals.put(None)):
                 self._start(consume=True, register=False)
                 while True:
                     with suppress(queue.Empty):

@@ -6,6 +6,7 @@ import pytest
 
 from recipes import Client, Session, SessionState
 from recipes.client import lease_clock
+from recipes.client.channel import Channel
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import not_through_proxy
 
@@ -66,3 +67,21 @@ async def test_many_sessions_share_one_stream_and_each_is_told_of_its_own_loss(k
     assert [session.state is SessionState.LOST for session in sessions] == [True, False] * 10
     for session in sessions:
         await session.close()
+
+
+async def test_renewals_start_after_an_unexpected_error(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    open_stream = Channel.stream
+
+    async def fail_once(*_: object) -> None:
+        monkeypatch.setattr(Channel, "stream", open_stream)
+        raise RuntimeError("coroutine raised StopIteration")  # as with an exhausted mock of the clock
+
+    monkeypatch.setattr(Channel, "stream", fail_once)
+    async with Session(kv, ttl=30) as session, asyncio.timeout(SECONDS):
+        assert session._keeper is not None
+        clock = session._keeper.clock
+        granted_at = clock.acknowledged_at
+        session._hub().poke(session._keeper)
+        while clock.acknowledged_at == granted_at:
+            await kv.get("a round trip")
+    assert Channel.stream is open_stream

@@ -43,3 +43,41 @@ def test_patching_after_the_first_call_is_reported(node: EmbeddedNode, namespace
     program = [sys.executable, "-c", PATCHED_TOO_LATE, node.endpoint, namespace]
     done = subprocess.run(program, capture_output=True, text=True, timeout=100)
     assert done.stderr.count("gevent patched this process after a client had started") == 1, done.stderr
+
+
+def run_scenario(node: EmbeddedNode, namespace: str, scenario: str, *unpatched: str) -> None:
+    pytest.importorskip("gevent")
+    program = [sys.executable, Path(__file__).with_name("gevent_scenarios.py"), node.endpoint, namespace, scenario]
+    done = subprocess.run([*program, *unpatched], capture_output=True, text=True, timeout=100)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("unpatched", ["thread", "thread select", "socket", "select", "time", "queue", "all"])
+def test_locks_handlers_and_forks_work_with_partial_patches(node: EmbeddedNode, namespace: str, unpatched: str) -> None:
+    run_scenario(node, namespace, "everyday_use", *unpatched.split())
+
+
+def test_native_threads_may_call_before_and_after_greenlets(node: EmbeddedNode, namespace: str) -> None:
+    run_scenario(node, namespace, "native_threads")
+
+
+def test_a_signal_handler_in_the_hub_stops_a_queue_and_a_service(node: EmbeddedNode, namespace: str) -> None:
+    run_scenario(node, namespace, "stop_in_hub")
+
+
+@pytest.mark.slow
+def test_a_call_that_would_block_the_hub_forever_names_the_fix(node: EmbeddedNode, namespace: str) -> None:
+    run_scenario(node, namespace, "deadlock_in_hub")
+
+
+def test_alarms_reach_the_caller_and_later_calls_work(node: EmbeddedNode, namespace: str) -> None:
+    run_scenario(node, namespace, "alarms")
+
+
+def test_an_interrupted_pool_loses_no_handler_or_listener_call(node: EmbeddedNode, namespace: str) -> None:
+    run_scenario(node, namespace, "interrupted_pools")
+
+
+def test_an_exit_that_lands_in_a_handler_ends_the_program(node: EmbeddedNode, namespace: str) -> None:
+    run_scenario(node, namespace, "exit_in_handler")

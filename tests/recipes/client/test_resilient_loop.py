@@ -1,0 +1,47 @@
+"""The loop of the library's threads under interrupts and mocks."""
+
+from __future__ import annotations
+
+import errno
+import sys
+from collections.abc import Iterator
+from unittest.mock import Mock, patch
+
+import pytest
+
+from recipes.client.resilient_loop import ResilientLoop
+
+
+@pytest.fixture
+def loop() -> Iterator[ResilientLoop]:
+    loop = ResilientLoop()
+    yield loop
+    loop.close()
+
+
+@pytest.mark.parametrize("error", [TimeoutError("time limit"), TimeoutError(errno.ETIMEDOUT, "time limit")])
+def test_wakeup_raises_a_signal_handlers_os_error(loop: ResilientLoop, error: OSError) -> None:
+    with patch.object(loop, "_csock", Mock(send=Mock(side_effect=error))), pytest.raises(TimeoutError):
+        loop.call_soon_threadsafe(loop.stop)
+
+
+def test_wakeup_ignores_a_full_buffer(loop: ResilientLoop) -> None:
+    with patch.object(loop, "_csock", Mock(send=Mock(side_effect=BlockingIOError))):
+        loop.call_soon_threadsafe(loop.stop)
+    loop.run_until_stopped()
+
+
+def test_timers_ignore_an_exhausted_mock_of_the_clock(loop: ResilientLoop) -> None:
+    with patch("time.monotonic", side_effect=[]) as clock:
+        loop.call_later(0.001, loop.stop)
+        loop.run_forever()
+    clock.assert_not_called()
+
+
+def test_loop_resumes_after_an_exception(loop: ResilientLoop, caplog: pytest.LogCaptureFixture) -> None:
+    later = Mock(side_effect=loop.stop)
+    loop.call_soon(sys.exit)
+    loop.call_soon(later)
+    loop.run_until_stopped()
+    later.assert_called_once()
+    assert "resuming it" in caplog.text

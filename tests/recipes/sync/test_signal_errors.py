@@ -1,0 +1,71 @@
+"""An exception of a signal handler is not mistaken for a failure that the library handles itself."""
+
+from __future__ import annotations
+
+import errno
+import signal
+from collections.abc import Iterator
+from unittest.mock import Mock, patch
+
+import pytest
+
+from recipes._core import telemetry
+from recipes.client import direct
+from recipes.client.keepalive import KeepaliveHub
+from recipes.integrations.upstream import Call
+from tests.support.platforms import needs_signals
+
+pytestmark = needs_signals
+
+
+@pytest.fixture(autouse=True)
+def _time_limit() -> Iterator[None]:
+    def time_is_up(*_: object) -> None:
+        raise TimeoutError(errno.ETIMEDOUT, "time limit")
+
+    previous = signal.signal(signal.SIGUSR1, time_is_up)
+    yield
+    signal.signal(signal.SIGUSR1, previous)
+
+
+def interrupt(*_: object) -> None:
+    signal.raise_signal(signal.SIGUSR1)
+
+
+def test_the_direct_connection_does_not_take_it_for_a_socket_error() -> None:
+    class Connection:
+        def lost(self, error: Exception | None) -> None:
+            raise AssertionError(error)
+
+    connection = Connection()
+    transport = direct._Transport(Mock(send=interrupt), connection.lost)
+    with pytest.raises(TimeoutError, match="time limit"):
+        transport.write(b"request")
+
+
+def test_tracing_does_not_contain_it() -> None:
+    with (
+        patch.object(telemetry, "tracer"),
+        patch("opentelemetry.propagate.inject", interrupt),
+        pytest.raises(TimeoutError, match="time limit"),
+    ):
+        telemetry.inject_context({})
+
+
+def test_a_call_to_a_service_is_not_retried_even_if_its_library_wraps_it() -> None:
+    def send() -> None:
+        try:
+            interrupt()
+        except TimeoutError as error:
+            raise ConnectionError("connect timed out") from error
+
+    upstream = Mock(error=None)
+    upstream.view._acquire.return_value = (Mock(address="127.0.0.1:1"), {})
+    with pytest.raises(ConnectionError), Call(upstream, True, lambda _: True, ConnectionError):
+        send()
+
+
+def test_a_keepalive_hub_does_not_take_it_for_a_closed_loop() -> None:
+    loop = Mock(call_soon_threadsafe=Mock(side_effect=RuntimeError("time limit")), is_closed=lambda: False)
+    with pytest.raises(RuntimeError, match="time limit"):
+        KeepaliveHub(Mock(), loop).add(Mock())
