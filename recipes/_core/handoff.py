@@ -8,19 +8,36 @@ the lease, and the server rejects the whole txn. So one operation is never appli
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
 from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes._core.expiry import SharedLease
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import fence
+from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import Compare, CreateRevision, Operation, Put, Txn
-from recipes.errors import OutcomeUnknownError, UnavailableError
+from recipes.errors import LeaseNotFoundError, OutcomeUnknownError, UnavailableError
 
 RECEIPT_SECONDS = 600.0
 """How long a prepared operation stays valid, and its id is recognised: far longer than a failover, at one small key."""
+
+
+@dataclass(frozen=True, slots=True)
+class SharedWrite:
+    """A put that the other handoffs in a txn may contain too: that of a topic's time bucket.
+
+    Attributes:
+        key: Its absolute key.
+        put: The put, as an operation that applies only if the handoff does.
+        rest: The handoff's operations without it.
+    """
+
+    key: bytes
+    put: Handoff
+    rest: Sequence[Operation]
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +60,7 @@ class Handoff(Txn):
 
     id: str = ""
     _namespace: bytes = field(default=b"", repr=False)
+    _shared: SharedWrite | None = field(default=None, repr=False)
 
     def guard(self) -> Compare:
         """Return the condition that this operation has not been applied, to make the whole txn safe to retry."""
@@ -52,22 +70,73 @@ class Handoff(Txn):
         """Return the protobuf request."""
         return Txn.message(self, self._namespace)
 
+    def _merge(self, branch: Sequence[Operation]) -> Sequence[Operation]:
+        """Return the branch with each shared write moved to its end, where it applies if any of its handoffs does."""
+        counts = Counter(one._shared.key for one in branch if isinstance(one, Handoff) and one._shared is not None)
+        operations: list[Operation] = []
+        puts: dict[bytes, list[Operation]] = {}
+        for operation in branch:
+            if isinstance(operation, Handoff) and (shared := operation._shared) and counts[shared.key] > 1:
+                operations.append(replace(operation, then=shared.rest, _shared=None))
+                # The two branches of one txn may write the same key.
+                puts[shared.key] = [replace(shared.put, otherwise=puts.get(shared.key, []))]
+            else:
+                operations.append(operation)
+        return operations + [put for (put,) in puts.values()]
 
-async def prepare_handoff(
+
+async def receipt_lease(client: Client, receipts: str, timeout: float | timedelta | None) -> int:
+    """Return the lease for the receipts under a prefix."""
+    try:
+        return await _shared_lease(client, receipts).verified(timeout=timeout)
+    except OutcomeUnknownError as error:  # an unused lease expires
+        raise UnavailableError(f"no lease for the receipts in {receipts}: {error}") from error
+
+
+async def reserve_revision(client: Client, receipts: str, timeout: float | timedelta | None) -> tuple[int, int]:
+    """Return the lease for the receipts, and a revision that no later caller can read.
+
+    Items sort by the revision that their producer saw. Preparing one enqueues nothing, so without this write all items
+    that are prepared for one txn would have the same revision.
+    """
+    lease = _shared_lease(client, receipts)
+    try:
+        while True:
+            lease_id = await lease.get(timeout=timeout)
+            try:
+                written = await client.txn(then=[Put(receipts, "", lease=lease_id)], timeout=timeout)
+            except LeaseNotFoundError:
+                lease.drop(lease_id)
+            else:
+                return lease_id, written.revision - 1
+    except OutcomeUnknownError as error:  # the lease and its key expire
+        raise UnavailableError(f"no lease for the receipts in {receipts}: {error}") from error
+
+
+def _shared_lease(client: Client, receipts: str) -> SharedLease:
+    return SharedLease(client, RECEIPT_SECONDS, receipts.removesuffix("/"))
+
+
+def compose_handoff(
     client: Client,
     id: str,
-    receipt: str,
+    receipt: Put,
     writes: Sequence[Operation],
     *,
     unless: Sequence[CreateRevision],
-    timeout: float | timedelta | None,
+    shared: Put | None = None,
 ) -> Handoff:
-    """Return the operation that applies ``writes`` once, unless one of the keys in ``unless`` exists."""
-    try:
-        lease_id = await SharedLease(client, RECEIPT_SECONDS, receipt.rpartition("/")[0]).verified(timeout=timeout)
-    except OutcomeUnknownError as error:  # an unused lease expires
-        raise UnavailableError(f"no lease for the receipt {receipt}: {error}") from error
-    if unless:  # a duplicate gets a receipt too: these keys may be gone when the txn is retried
-        writes = [Txn([key == 0 for key in unless], writes)]
-    then = [Put(receipt, "", lease=lease_id), *writes]
-    return Handoff([fence(client, receipt, 0)], then, id=id, _namespace=client.namespace)
+    """Return the operation that applies ``writes`` and ``shared`` once, unless one of the keys in ``unless`` exists."""
+    is_new = fence(client, receipt.key, 0)
+    absent = [key == 0 for key in unless]
+
+    def with_receipt(operations: Sequence[Operation]) -> list[Operation]:
+        # A duplicate gets a receipt too: the keys in ``unless`` may be gone when the txn is retried.
+        return [receipt, Txn(absent, operations)] if absent else [receipt, *operations]
+
+    handoff = Handoff([is_new], with_receipt(writes), id=id, _namespace=client.namespace)
+    if shared is None:
+        return handoff
+    put = Handoff([is_new, *absent], [shared], _namespace=client.namespace)
+    write = SharedWrite(client.namespace + to_bytes(shared.key), put, handoff.then)
+    return replace(handoff, then=with_receipt([shared, *writes]), _shared=write)

@@ -2,7 +2,9 @@
 
 The stored value is the payload and nothing else, so metadata travels elsewhere, as one line of URL-safe text::
 
-    @<Unix milliseconds, hex>[@<ordering key>]?<headers as a query string>
+    @<Unix milliseconds, hex>[@<ordering key>@][+<sequence number, hex>]?<headers as a query string>
+
+Only prepared messages have a sequence number, and the ``@`` that separates it from a key.
 
 A queue stores it in the item's attempt record, and a topic appends it to the message's key. Every release deletes both
 with the item or message, so nothing is left behind. Generated ids contain the time, so the text is
@@ -26,6 +28,9 @@ ORDERING_KEY_BYTES_MAX = 256
 
 TIME_PATTERN = r"@([0-9a-f]{11})"
 _STAMP = re.compile(rf"{TIME_PATTERN}(?:@([^@?]*))?")
+_SEQUENCE = re.compile(r"[^?+]*\+([0-9a-f]+)\?")
+
+_last_sequence = 0
 
 
 def now_ms() -> int:
@@ -71,6 +76,29 @@ def encode_metadata(headers: Mapping[str, str] | None, *, key: str | None = None
             "into the payload"
         )
     return "" if in_id and not query else f"{stamp(key)}?{query}"
+
+
+def with_sequence(metadata: str) -> str:
+    """Add a number that is higher than those of earlier calls. Earlier releases skip it.
+
+    It follows the clock, so that it also orders messages that different processes prepared.
+
+    >>> first, second = (with_sequence(encode_metadata({"a": "+1?"}, key="+2?", in_id=False)) for _ in range(2))
+    >>> sequence_in(first) < sequence_in(second), key_in(first), headers_in(first)
+    (True, '+2?', {'a': '+1?'})
+    """
+    global _last_sequence
+    sequence = max(time.time_ns() // 1000, _last_sequence + 1)
+    _last_sequence = sequence
+    head, _, query = metadata.partition("?")
+    end_of_key = "" if key_in(head) is None else "@"
+    return f"{head}{end_of_key}+{sequence:x}?{query}"
+
+
+def sequence_in(metadata: str) -> int:
+    """Return the sequence number, or 0 if there is none."""
+    found = _SEQUENCE.match(metadata)
+    return 0 if found is None else int(found[1], 16)
 
 
 def headers_in(metadata: str) -> dict[str, str]:

@@ -322,12 +322,19 @@ class Txn:
         try:
             return rpc_pb2.TxnRequest(
                 compare=[compare.encode(namespace) for compare in self.when],
-                success=[operation.encode(namespace) for operation in self.then],
-                failure=[operation.encode(namespace) for operation in self.otherwise],
+                success=[operation.encode(namespace) for operation in _merged(self.then)],
+                failure=[operation.encode(namespace) for operation in _merged(self.otherwise)],
             )
         except (AttributeError, TypeError):
             self._check_element_types()
             raise
+
+    def _merge(self, branch: Sequence[Operation]) -> Sequence[Operation] | None:
+        """Return a replacement for the branch that contains this txn, or None to keep it.
+
+        For subclasses whose instances may write the same key, which servers reject within one txn.
+        """
+        return None
 
     def _check_element_types(self) -> None:
         """Raise a descriptive TypeError if a branch contains an element of the wrong type."""
@@ -351,6 +358,14 @@ class Txn:
             isinstance(operation, Get) or (isinstance(operation, Txn) and operation.read_only)
             for operation in (*self.then, *self.otherwise)
         )
+
+
+def _merged(branch: Sequence[Operation]) -> Sequence[Operation]:
+    if isinstance(branch, (list, tuple)):  # the search would exhaust an iterator
+        for operation in branch:
+            if isinstance(operation, Txn) and (merged := operation._merge(branch)) is not None:
+                return merged
+    return branch
 
 
 Operation: TypeAlias = Put | Get | Delete | Txn

@@ -22,7 +22,7 @@ from recipes._base.callables import check_function, perform
 from recipes._base.lifecycle import Reader
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import Model, parse_model
-from recipes._core.metadata import TIME_PATTERN, headers_in, key_in, time_in
+from recipes._core.metadata import TIME_PATTERN, headers_in, key_in, sequence_in, time_in
 from recipes.client.client import Client
 from recipes.client.forking import Origin
 from recipes.client.retry import Retry
@@ -147,6 +147,19 @@ def to_message(keys: TopicKeys, item: KeyValue) -> Message:
     return Message._of(keys.name, item.key[len(keys.messages) :], item.mod_revision, item.value)
 
 
+def to_messages(keys: TopicKeys, items: list[KeyValue]) -> list[Message]:
+    """Return the messages in the topic's order. A watch and a range return those of one txn in different orders."""
+    cut = len(keys.messages)
+
+    def order(item: KeyValue) -> tuple[int, int, bytes]:
+        metadata = item.key[cut:].partition("/")[2]
+        return item.mod_revision, sequence_in(metadata) if metadata else 0, item.raw_key
+
+    if len(items) > 1:
+        items = sorted(items, key=order)
+    return [to_message(keys, item) for item in items]
+
+
 class Subscriber(Reader):
     """Reads a topic's messages in order, retrying during outages. Created by ``Topic.subscribe``.
 
@@ -255,9 +268,8 @@ class Subscriber(Reader):
                 self._known = self._read_offset > 0
                 continue
             self._read_offset = event.revision
-            self._pending.extend(
-                to_message(self._keys, one.item) for one in (event, *self._watcher.rest(event.revision))
-            )
+            items = [one.item for one in (event, *self._watcher.rest(event.revision))]
+            self._pending.extend(to_messages(self._keys, items))
         found = self._pending.popleft()
         if isinstance(found, Resync):
             self.last_gap = found
@@ -330,8 +342,7 @@ class Subscriber(Reader):
                 )
                 whole = list(together)
             items = whole
-        items.sort(key=_order)
-        self._pending.extend(to_message(self._keys, item) for item in items)
+        self._pending.extend(to_messages(self._keys, items))
         if page.more:
             self._read_offset = items[-1].mod_revision if items else after
             return False
@@ -372,10 +383,6 @@ class Subscriber(Reader):
 
     def __repr__(self) -> str:
         return f"Subscriber({self._keys.name!r}, offset={self.offset})"
-
-
-def _order(item: KeyValue) -> tuple[int, bytes]:
-    return item.mod_revision, item.raw_key
 
 
 def _offset(message: Message | Resync) -> int:

@@ -33,8 +33,8 @@ from hashlib import blake2b
 from recipes._base.arguments import duration, in_seconds, plain_name, whole_number
 from recipes._base.serialization import Storable, to_value
 from recipes._core.deletion import delete_unless_in_use
-from recipes._core.handoff import Handoff, prepare_handoff
-from recipes._core.metadata import encode_metadata, stamp
+from recipes._core.handoff import Handoff, compose_handoff, receipt_lease
+from recipes._core.metadata import encode_metadata, stamp, with_sequence
 from recipes._core.telemetry import Sending
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import commit_once
@@ -48,7 +48,7 @@ from recipes.pubsub.deduplication import note_revision, published_at, recent_rev
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention import Retention
 from recipes.pubsub.retention_policy import RetentionPolicy
-from recipes.pubsub.subscriber import Message, Subscriber, to_message
+from recipes.pubsub.subscriber import Message, Subscriber, to_messages
 
 MESSAGES_KEPT = 100_000
 """The default number of messages that a topic keeps."""
@@ -211,8 +211,9 @@ class Topic:
     ) -> Handoff:
         """Return an operation that publishes a message as part of a txn or of ``job.ack(then=...)``.
 
-        Nothing is published until that txn commits; its revision is the message's offset. Use one operation per topic
-        in a txn, and :meth:`prepare_publish_many` for several messages. Retention applies as for :meth:`publish`.
+        Nothing is published until that txn commits; its revision is the message's offset. The messages of one txn are
+        delivered in the order in which they were prepared. Retention applies as for :meth:`publish`; with
+        ``keep_seconds``, a txn takes up to 30 operations per topic, so use :meth:`prepare_publish_many` for more.
 
         Args:
             value: The payload. See :meth:`publish`, also for the other arguments.
@@ -232,17 +233,27 @@ class Topic:
     ) -> Handoff:
         """Return an operation that publishes up to 60 messages in order; see :meth:`prepare_publish`."""
         with Sending(self.name, headers, len(values)) as send:
-            batch = self._batch(values, key, id, send.headers)
+            batch = self._batch(values, key, id, {} if send.headers is None else send.headers, is_prepared=True)
             send.id = message_id = batch.marker.removeprefix(self._keys.messages)
-            puts = self._puts(batch, await self._retention.bucket(timeout, verify=True))
+            lease_id = await self._retention.bucket(timeout, verify=True)
+            puts = [Put(name, value, lease=lease_id or None) for name, value in batch.messages.items()]
+            bucket = Put(self._keys.bucket(lease_id), "") if lease_id else None
             stored = [CreateRevision(batch.marker), CreateRevision(f"{batch.marker}/", prefix=True)]
-            receipt, unless = self._keys.receipts + message_id, [] if id is None else stored
-            handoff = await prepare_handoff(self._client, batch.id, receipt, puts, unless=unless, timeout=timeout)
+            unless = [] if id is None else stored
+            receipts = self._keys.receipts
+            receipt = Put(receipts + message_id, "", lease=await receipt_lease(self._client, receipts, timeout))
+            handoff = compose_handoff(self._client, batch.id, receipt, puts, unless=unless, shared=bucket)
         await self._retention.published(len(values), batch.size)  # the commit is not observed, so count them now
         return handoff
 
     def _batch(
-        self, values: Sequence[Storable], key: str | None, id: str | None, headers: Mapping[str, str] | None
+        self,
+        values: Sequence[Storable],
+        key: str | None,
+        id: str | None,
+        headers: Mapping[str, str] | None,
+        *,
+        is_prepared: bool = False,
     ) -> _Batch:
         if isinstance(values, dict):
             raise TypeError("publish_many would publish the keys of a dict: pass a list, or call publish")
@@ -258,7 +269,9 @@ class Topic:
         # A custom id alone keeps the key that earlier releases use, so that they recognise it as a duplicate.
         if id is None and key is not None and headers is None:
             headers = {}  # stores the ordering key beside the id, which stays short and free of user data
-        metadata = encode_metadata(headers, key=key, in_id=id is None and key is None)
+        metadata = encode_metadata(headers, key=key, in_id=id is None and key is None and not is_prepared)
+        if is_prepared:  # it may share its offset with other prepared messages
+            metadata = with_sequence(metadata)
         id = secrets.token_hex(ID_BYTES) + stamp() if id is None else plain_name("message", id)
         unique, suffix = (
             f"{self._keys.messages}{_hash(id if key is None else key):08x}{id}",
@@ -392,7 +405,14 @@ class Topic:
         page = await self._client.range(
             self._keys.messages, prefix=True, min_mod_revision=after + 1, sort_by="mod", limit=limit
         )
-        return [to_message(self._keys, item) for item in page]
+        items = list(page)
+        if page.more:  # the limit may have split the messages of one txn, which the server does not sort as we do
+            last = items[-1].mod_revision
+            together = await self._client.range(
+                self._keys.messages, prefix=True, min_mod_revision=last, max_mod_revision=last
+            )
+            items = [item for item in items if item.mod_revision < last] + list(together)
+        return to_messages(self._keys, items)[: limit or None]
 
     def __repr__(self) -> str:
         return f"Topic({self.name!r})"

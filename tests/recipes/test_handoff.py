@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
-from recipes import Client, LeaseNotFoundError, Put, Queue, QueueFullError, Topic, Version, sync
+from recipes import Client, Job, LeaseNotFoundError, Put, Queue, QueueFullError, Topic, Version, sync
 from tests.recipes.leases import revoke_all
 
 pytestmark = pytest.mark.asyncio
@@ -117,3 +118,85 @@ async def test_a_blocking_txn_keeps_the_namespace_of_an_operation(kv: Client, en
     with sync.Client(endpoint, namespace=namespace, timeout=SECONDS) as own, sync.Client(endpoint) as other:
         other.txn(then=[sync.Queue(own, "ship").prepare_put("a")], timeout=SECONDS)
     assert (await Queue(kv, "ship").stats()).ready == 1
+
+
+NUMBERS = [str(number) for number in range(12)]
+
+
+def options(number: str, variant: str) -> dict[str, Any]:
+    """Return the options of one operation. Custom ids sort against the order of preparation."""
+    named = {"id": f"id-{99 - int(number)}"}
+    variants: dict[str, dict[str, Any]] = {
+        "plain": {},
+        "id": named,
+        "headers": {"headers": {"n": number}},
+        "mixed": named if int(number) % 2 else {},
+        "delay": {"delay": 0.01, **named},
+        "key": {"key": "order-7", **named},
+    }
+    return variants[variant]
+
+
+@pytest.mark.parametrize("variant", ["plain", "id", "headers", "mixed", "delay"])
+@pytest.mark.parametrize("prefetch", [0, 5])
+async def test_items_arrive_in_the_order_of_preparation(kv: Client, variant: str, prefetch: int) -> None:
+    queue = Queue(kv, "steps")
+    operations = [await queue.prepare_put(number, **options(number, variant)) for number in NUMBERS]
+    await kv.txn(then=operations[::-1])
+    received = []
+
+    async def handle(job: Job) -> None:
+        received.append(job.text)
+        if len(received) == len(NUMBERS):
+            queue.stop()
+
+    await queue.run(handle, prefetch=prefetch)
+    assert received == NUMBERS
+
+
+async def test_a_prepared_item_keeps_its_place_among_plain_puts(kv: Client) -> None:
+    queue = Queue(kv, "steps")
+    await queue.put("before", id="c")
+    prepared = await queue.prepare_put("prepared", id="b")
+    await queue.put("after", id="a")
+    await kv.txn(then=[prepared])
+    assert [item.text for _ in range(3) if (item := await queue.pop())] == ["before", "prepared", "after"]
+
+
+@pytest.mark.parametrize("variant", ["plain", "id", "headers", "mixed", "key"])
+@pytest.mark.parametrize("keep_seconds", [None, 3600])
+async def test_messages_of_one_txn_arrive_in_the_order_of_preparation(
+    kv: Client, variant: str, keep_seconds: int | None
+) -> None:
+    topic = Topic(kv, "steps", keep_seconds=keep_seconds)
+    operations = [await topic.prepare_publish(number, **options(number, variant)) for number in NUMBERS]
+    async with topic.subscribe() as subscriber:
+        await kv.txn(then=operations[::-1])
+        live = [await anext(subscriber.messages()) for _ in NUMBERS]
+    assert [message.text for message in live] == NUMBERS
+    assert await topic.messages() == live
+    assert await topic.messages(limit=5) == live[:5]
+    assert {message.key for message in live} == {options("0", variant).get("key")}
+
+
+async def test_a_consumer_group_gets_the_messages_of_one_key_in_the_order_of_preparation(kv: Client) -> None:
+    topic = Topic(kv, "steps")
+    await kv.txn(then=[await topic.prepare_publish(number, **options(number, "key")) for number in NUMBERS])
+    received = []
+    async with topic.consume("group", shards=2) as member:
+        for _ in NUMBERS:
+            delivery = await anext(member)
+            received.append(delivery.message.text)
+            await delivery.ack()
+    assert received == NUMBERS
+
+
+async def test_the_time_bucket_records_a_txn_only_if_it_published(kv: Client) -> None:
+    topic = Topic(kv, "steps", keep_seconds=3600)
+    await topic.publish("first", id="duplicate")
+    operations = [await topic.prepare_publish("a", id=f"new-{number}") for number in range(29)]
+    operations.append(await topic.prepare_publish("b", id="duplicate"))
+    published = await kv.txn(then=operations)
+    await kv.txn(then=[Put("other", ""), *operations])
+    buckets = await kv.range("topics.buckets/", prefix=True)
+    assert max(item.mod_revision for item in buckets) == published.revision

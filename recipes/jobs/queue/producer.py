@@ -14,11 +14,13 @@ those with an id, a delay or a size limit.
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from recipes._base.loggers import get_logger
-from recipes._core.handoff import Handoff, prepare_handoff
+from recipes._core.handoff import Handoff, compose_handoff, reserve_revision
 from recipes._core.metadata import encode_metadata
 from recipes.client.idempotent_writes import commit_once, seconds_until
 from recipes.client.lease_clock import now
@@ -34,6 +36,9 @@ logger = get_logger("recipes.queue.producer")
 
 SHARED_BYTES_MAX = 32 * 1024
 """A shared attempt has less overhead, and could store an item that is too large to be delayed or dead-lettered."""
+
+DUE_TICK_SECONDS = 0.001 + 2 * time.get_clock_info("monotonic").resolution
+"""After this long the due time, in milliseconds, has certainly advanced, also with the coarse clock of Windows."""
 
 
 class Enqueue:
@@ -133,15 +138,18 @@ class Enqueue:
     async def prepare(self, value: bytes, priority: int, delay: float) -> Handoff:
         """Return the put as an operation. It cannot fail the caller's txn, so ``max_items`` is checked now."""
         store = self._store
-        since, usage = await self._read(None)  # operations write no counter, so a cached count would miss them
+        lease_id, since = await reserve_revision(self._client, store.base + RECEIPTS, self._timeout)
         origin = self._earlier or Origin(priority, since, await store.due_ms(delay) if delay else 0)
         puts, name = self._compose(origin, [value]), self._name
         unless = [] if self._id is None else [CreateRevision(key) for key in (self._marker, *self._traces)]
         receipt = f"{store.base}{RECEIPTS}{name}"
-        capacity = self._capacity
-        if capacity and usage and not capacity.admission(usage, 1) and not await self._find_trace(receipt):
-            raise capacity.full(usage)
-        return await prepare_handoff(self._client, name, receipt, puts, unless=unless, timeout=self._timeout)
+        if (capacity := self._capacity) is not None:
+            usage = await capacity.read(self._timeout)  # operations write no counter, so a cached count would miss them
+            if not capacity.admission(usage, 1) and not await self._find_trace(receipt):
+                raise capacity.full(usage)
+        if delay:
+            await asyncio.sleep(DUE_TICK_SECONDS)  # delayed items sort by due time, so the next one needs a later one
+        return compose_handoff(self._client, name, Put(receipt, "", lease=lease_id), puts, unless=unless)
 
     def _compose(self, origin: Origin, values: Sequence[bytes]) -> list[Operation]:
         """Return the writes. Set the id of the call, the ids of its items, and the keys that prove the put."""

@@ -12,6 +12,7 @@ Keys, under ``queues/<name>/``:
 - ``skip``: where the claimed items end; leased, and written only if they are many (:mod:`recipes.jobs.queue.scan`);
 - ``admitted/..``: two counters for producers with ``max_items`` (:mod:`recipes.jobs.queue.capacity`);
 - ``receipts/<id>``: leased proof of a put in the caller's own txn (:mod:`recipes._core.handoff`);
+- ``receipts/``: leased; written to give each such put a revision of its own;
 - ``voided/<lease>``: the leased fence of a consumer that lost a claim's response (:mod:`recipes.jobs.queue.claims`);
 - ``voided/puts``: the fence of producers that lost a put's response (:mod:`recipes.jobs.queue.producer`).
 

@@ -133,8 +133,9 @@ class Topic(BlockingProxy):
     ) -> Handoff:
         """Return an operation that publishes a message as part of a txn or of ``job.ack(then=...)``.
 
-        Nothing is published until that txn commits; its revision is the message's offset. Use one operation per topic
-        in a txn, and :meth:`prepare_publish_many` for several messages. Retention applies as for :meth:`publish`.
+        Nothing is published until that txn commits; its revision is the message's offset. The messages of one txn are
+        delivered in the order in which they were prepared. Retention applies as for :meth:`publish`; with
+        ``keep_seconds``, a txn takes up to 30 operations per topic, so use :meth:`prepare_publish_many` for more.
 
         Args:
             value: The payload. See :meth:`publish`, also for the other arguments.
