@@ -11,10 +11,18 @@ from functools import partial
 from recipes._core.telemetry import inject_context
 from recipes.integrations.extras import requires_extra
 from recipes.integrations.resolver import AnyClient, Listed, Resolver
-from recipes.integrations.upstream import FAILURE_STATUSES, IDEMPOTENT_METHODS, Call, is_short, split_address
+from recipes.integrations.upstream import (
+    FAILURE_STATUSES,
+    IDEMPOTENT_METHODS,
+    PROXY_CREDENTIALS_HEADER,
+    Call,
+    is_short,
+    split_address,
+)
 
 with requires_extra("aiohttp"):
     import aiohttp
+    from multidict import CIMultiDict
 
 
 class Middleware:
@@ -45,20 +53,31 @@ class Middleware:
         call = Call(upstream, is_repeatable, _is_unsent, partial(_unavailable, request))
         inject_context(request.headers)
         request.update_proxy(None, None, None)
-        if request.is_ssl():
-            request.server_hostname = request.server_hostname or url.host
+        request.headers.popall(PROXY_CREDENTIALS_HEADER, None)
+        server_hostname = request.server_hostname
         while True:
             with call as instance:
                 host, port = split_address(instance.address)
                 request.url = url.with_host(host).with_port(port or url.port)
+                if request.is_ssl():
+                    _verify_against(request, server_hostname or url.host or "")
                 try:
                     return await _receive(call, await handler(request))
-                finally:
-                    request.url = url  # outer middleware may send the request again
+                finally:  # outer middleware may send the request again, also to another host
+                    request.url = url
+                    request.server_hostname = server_hostname
+                    request.proxy_headers = None
 
     async def close(self) -> None:
         """Close the views. Closing the client also ends them."""
         await self._resolver.close()
+
+
+def _verify_against(request: aiohttp.ClientRequest, name: str) -> None:
+    """Make the request use only connections whose certificate carries this name."""
+    request.server_hostname = name
+    # The pool key of aiohttp 3.13 lacks the TLS name, but includes these headers. Without a proxy they are never sent.
+    request.proxy_headers = CIMultiDict(name=name)
 
 
 async def _receive(call: Call, response: aiohttp.ClientResponse) -> aiohttp.ClientResponse:

@@ -6,7 +6,7 @@ import _thread
 from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import cache
 from types import ModuleType
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 from recipes._base.instance import Instance
 from recipes._core.telemetry import inject_context
@@ -15,6 +15,7 @@ from recipes.integrations.resolver import AnyClient, Listed, Resolver
 from recipes.integrations.upstream import (
     FAILURE_STATUSES,
     IDEMPOTENT_METHODS,
+    PROXY_CREDENTIALS_HEADER,
     Call,
     Upstream,
     is_short,
@@ -30,6 +31,42 @@ CONNECTIONS_MAX = 100
 
 KEEPALIVE_SECONDS = 1.5
 """Shorter than the idle timeouts of gunicorn (2 s) and uvicorn (5 s): a POST that races with one cannot be retried."""
+
+
+class _TlsHost(str):
+    """An instance's host, together with the name that its certificate must carry.
+
+    httpcore reuses any connection with an equal scheme, encoded host and port, whichever name it was verified for. So
+    the encoded host compares by that name too. Unlike a pool per service, this also covers the caller's own inner
+    ``transport``, and keeps one connection limit.
+    """
+
+    tls_name: str
+
+    def __new__(cls, host: str, tls_name: str) -> Self:
+        self = super().__new__(cls, host)
+        self.tls_name = tls_name
+        return self
+
+    def encode(self, encoding: str = "utf-8", errors: str = "strict") -> bytes:
+        encoded = _EncodedTlsHost(super().encode(encoding, errors))
+        encoded.tls_name = self.tls_name
+        return encoded
+
+
+class _EncodedTlsHost(bytes):
+    """Differs from the same host with another TLS name, and from the host of a plain call."""
+
+    tls_name: str
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _EncodedTlsHost) and self.tls_name == other.tls_name and super().__eq__(other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash((bytes(self), self.tls_name))
 
 
 class _BaseTransport:
@@ -78,10 +115,14 @@ class _BaseTransport:
         parts = request.url._uri_reference
         routed = object.__new__(type(request))  # copy() would drop the stream
         vars(routed).update(vars(request))
-        routed.url = object.__new__(type(request.url))
-        routed.url._uri_reference = parts._replace(host=host, port=port or parts.port)
         if parts.scheme != "http":
             routed.extensions = {"sni_hostname": parts.host, **request.extensions}
+            host = _TlsHost(host, routed.extensions["sni_hostname"])
+        routed.url = object.__new__(type(request.url))
+        routed.url._uri_reference = parts._replace(host=host, port=port or parts.port)
+        if PROXY_CREDENTIALS_HEADER in request.headers:
+            routed.headers = request.headers.copy()  # a redirect to another host may need the original
+            del routed.headers[PROXY_CREDENTIALS_HEADER]
         return routed
 
     def _should_read(self, call: Call, response: Any) -> bool:

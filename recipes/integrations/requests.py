@@ -12,7 +12,14 @@ from recipes.client.forking import keep, register_after_fork
 from recipes.discovery.own_address import join_host_port
 from recipes.integrations.extras import requires_extra
 from recipes.integrations.resolver import AnyClient, Listed, Resolver
-from recipes.integrations.upstream import FAILURE_STATUSES, IDEMPOTENT_METHODS, Call, is_unknown_host, split_address
+from recipes.integrations.upstream import (
+    FAILURE_STATUSES,
+    IDEMPOTENT_METHODS,
+    PROXY_CREDENTIALS_HEADER,
+    Call,
+    is_unknown_host,
+    split_address,
+)
 
 with requires_extra("requests"):
     import requests
@@ -74,6 +81,7 @@ class Adapter(HTTPAdapter):
                 routed: Any = request.copy()
                 routed.url, routed.service = url._replace(netloc=netloc).geturl(), url.hostname
                 routed.headers.setdefault("Host", url.netloc.rpartition("@")[2])
+                routed.headers.pop(PROXY_CREDENTIALS_HEADER, None)  # requests adds it when it follows a redirect
                 inject_context(routed.headers)
                 response = super().send(routed, stream, timeout, verify, cert, {})
                 response.url, response.request = str(request.url), request

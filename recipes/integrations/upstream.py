@@ -41,6 +41,9 @@ IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELET
 FAILURE_STATUSES = frozenset({502, 503, 504})
 """The HTTP statuses that count toward ejection."""
 
+PROXY_CREDENTIALS_HEADER = "Proxy-Authorization"
+"""Removed from calls to instances, which bypass the proxy that would consume it."""
+
 
 class RetryBudget:
     """Limits retries to a share of the calls plus a fixed rate, like Finagle's.

@@ -36,6 +36,8 @@ class Backend(ThreadingHTTPServer):
         self.received: list[tuple[str, str, str, bytes]] = []
         self.peers: list[int] = []
         self.traceparents: list[str | None] = []
+        self.proxy_credentials: list[str | None] = []
+        self.location = "/target"
         threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
 
     def handle_error(self, request: object, client_address: object) -> None:
@@ -55,13 +57,14 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.received.append((self.command, self.headers["Host"], self.path, body))
         self.server.traceparents.append(self.headers["traceparent"])
+        self.server.proxy_credentials.append(self.headers["Proxy-Authorization"])
         self.server.peers.append(self.client_address[1])
         behavior, text = self.server.behavior, self.server.address.encode()
         if behavior == "drop-once":
             self.server.behavior = "ok"
         if not behavior.startswith("drop"):
-            self.send_response(307 if self.path == "/moved" else int(behavior) if behavior.isdigit() else 200)
-            self.send_header("Location", "/target")
+            self.send_response(307 if self.path.endswith("/moved") else int(behavior) if behavior.isdigit() else 200)
+            self.send_header("Location", self.server.location)
             if self.path == "/endless":
                 self.send_header("Transfer-Encoding", "chunked")
                 text = b"1\r\nx\r\n"
@@ -124,8 +127,9 @@ def calling(library: str, client: Any, services: Any = (), ca: str | None = None
 
 
 def _requests(adapter: Adapter, ca: str | None) -> Iterator[Caller]:
-    def send(method: str, url: str, body: Any = None) -> tuple[int, str, str]:
-        response = session.request(method, url, data=_Sized(body) if _headers(body) else body, verify=ca or True)
+    def send(method: str, url: str, body: Any = None, headers: Any = None) -> tuple[int, str, str]:
+        data = _Sized(body) if _headers(body) else body
+        response = session.request(method, url, data=data, headers=headers, verify=ca or True)
         return response.status_code, response.text, response.url
 
     with requests.Session() as session:
@@ -139,9 +143,9 @@ def _aiohttp(runner: asyncio.Runner, middleware: Middleware, tls: ssl.SSLContext
         connector = aiohttp.TCPConnector(ssl=tls, resolver=aiohttp.ThreadedResolver())
         return aiohttp.ClientSession(middlewares=[middleware], connector=connector, trust_env=True)
 
-    async def send(method: str, url: str, body: Any = None) -> tuple[int, str, str]:
+    async def send(method: str, url: str, body: Any = None, headers: Any = None) -> tuple[int, str, str]:
         data = _async_parts(body) if _headers(body) else body
-        async with session.request(method, url, data=data, headers=_headers(body)) as response:
+        async with session.request(method, url, data=data, headers=headers or _headers(body)) as response:
             return response.status, (await response.content.read()).decode(), str(response.url)
 
     async def stream(url: str) -> Callable[[], object]:
@@ -167,9 +171,9 @@ def _httpx(runner: asyncio.Runner, library: str, client: Any, **options: Any) ->
     http = (httpx.AsyncClient if is_async else httpx.Client)(transport=transport, follow_redirects=True, timeout=60)
     wait: Callable[[Any], Any] = runner.run if is_async else lambda result: result
 
-    def send(method: str, url: str, body: Any = None) -> tuple[int, str, str]:
+    def send(method: str, url: str, body: Any = None, headers: Any = None) -> tuple[int, str, str]:
         content = _async_parts(body) if is_async and _headers(body) else body
-        response = wait(http.request(method, url, content=content, headers=_headers(body)))
+        response = wait(http.request(method, url, content=content, headers=headers or _headers(body)))
         return response.status_code, response.text, str(response.url)
 
     def stream(url: str) -> Callable[[], object]:

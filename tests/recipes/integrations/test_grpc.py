@@ -156,5 +156,9 @@ def test_certificates_are_verified_against_the_service_name(cluster: sync.Client
     credentials = grpc.ssl_channel_credentials(ca.cert_pem.bytes())
     with Channel(cluster, "payments", credentials=credentials) as channel:
         assert channel.unary_unary("/t.Stock/Get")(b"1") == b"1"
-    with Channel(cluster, "billing", credentials=credentials) as channel, pytest.raises(grpc.RpcError):
-        channel.unary_unary("/t.Stock/Get")(b"1")
+        # grpcio shares connections between channels, so the verified one stays open.
+        with Channel(cluster, "billing", credentials=credentials) as other, pytest.raises(grpc.RpcError):
+            other.unary_unary("/t.Stock/Get")(b"2")
+        with grpc.secure_channel(secure.address, credentials) as plain, pytest.raises(grpc.RpcError):
+            plain.unary_unary("/t.Stock/Get")(b"3")
+    assert secure.received == [b"1"]

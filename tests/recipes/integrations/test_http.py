@@ -125,6 +125,43 @@ def test_certificates_are_verified_against_the_service_name(
             caller.send("GET", "https://billing/")
 
 
+@pytest.mark.parametrize(("named", "other"), [("search", "payments"), ("search", "plain"), ("plain", "payments")])
+def test_a_connection_is_reused_only_for_the_name_that_it_was_verified_for(
+    library: str, cluster: sync.Client, backend: Start, tmp_path: Path, named: str, other: str
+) -> None:
+    ca = trustme.CA()
+    ca.cert_pem.write_to_path(tmp_path / "ca.pem")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ca.issue_cert("127.0.0.1" if named == "plain" else named).configure_cert(tls)
+    server = backend("ok", tls)
+    hosts = {"search": "search", "payments": "payments", "plain": server.address}
+    for service in ("search", "payments"):
+        register(cluster, server.address, service=service)
+    with calling(library, cluster, ["search", "payments"], ca=str(tmp_path / "ca.pem")) as caller:
+        assert caller.send("GET", f"https://{hosts[named]}/")[0] == 200
+        with pytest.raises(caller.connect_error, match="not valid for"):
+            caller.send("POST", f"https://{hosts[other]}/")
+    assert len(server.received) == 1
+
+
+def test_proxy_credentials_reach_only_the_proxy(
+    library: str, cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    proxy = backend()
+    instance = backend()
+    monkeypatch.setenv("http_proxy", f"http://ada:secret@{proxy.address}")
+    register(cluster, instance.address)
+    with calling(library, cluster) as fresh:
+        assert fresh.send("GET", "http://payments/moved")[1] == instance.address
+        proxy.location = "http://payments/"
+        assert fresh.send("GET", "http://elsewhere.invalid/moved")[1] == instance.address
+        instance.location = "http://elsewhere.invalid/"
+        assert fresh.send("GET", "http://payments/moved")[1] == proxy.address
+        fresh.send("GET", URL, None, {"Proxy-Authorization": "Basic b3du"})
+    assert instance.proxy_credentials == [None] * 5
+    assert proxy.proxy_credentials == ["Basic YWRhOnNlY3JldA=="] * 2
+
+
 def test_only_calls_to_services_carry_the_trace_context(
     library: str, cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
