@@ -153,7 +153,7 @@ class Acquisition:
                 status, lost = await self._run_unwatched(held, environ)
             else:
                 kill_after = self._invocation.flags.seconds("kill-after")
-                status, lost, _, _ = await programs.run(
+                status, lost, *_ = await programs.run(
                     self._program, environ=environ, held=held, kill_after=kill_after, leaves_children=True
                 )
         except ProgramStartError as error:

@@ -57,12 +57,14 @@ class ProgramExit(NamedTuple):
         lost: Whether its lock or claim was lost or in doubt while it ran. If so, its work does not count as done.
         stopped: Whether kvctl asked it to stop.
         tail: The end of its output, if requested.
+        cut_off: Whether it left background processes running, which kvctl stopped.
     """
 
     status: int
     lost: bool
     stopped: bool
     tail: bytes
+    cut_off: bool = False
 
     @property
     def code(self) -> int:
@@ -103,6 +105,7 @@ class Child:
         self._held = held
         self._output = output
         self._lost = False
+        self._cut_off = False
         self._result: int | CommandError = 0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -127,7 +130,7 @@ class Child:
         await self._output.drained()
         if isinstance(self._result, CommandError):
             raise self._result
-        return ProgramExit(self._result, self._lost, self.stopped, self._output.tail)
+        return ProgramExit(self._result, self._lost, self.stopped, self._output.tail, self._cut_off)
 
     async def close(self) -> None:
         """Stop the program and wait for it to exit, deferring cancellation: only then may its lock be released."""
@@ -176,10 +179,11 @@ class Child:
         self._lost |= not self.gone.is_set()
         self.stop()
 
-    def finish(self, result: int | CommandError, expired: bool = False) -> None:
+    def finish(self, result: int | CommandError, expired: bool = False, cut_off: bool = False) -> None:
         """Record the exit status, or the error that explains why there is none."""
         self._result = result
         self._lost |= expired
+        self._cut_off = cut_off
         if self._timer is not None:
             self._timer.cancel()
         if self._held is not None:  # a shard's claim outlives any number of programs

@@ -15,7 +15,7 @@ Reports, from the watchdog::
     "started", number, pid
     "failed", number, errno
     "suspended", number, signal
-    "ended", number, status, expired
+    "ended", number, status, expired, cut_off
 """
 
 from __future__ import annotations

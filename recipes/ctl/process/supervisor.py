@@ -266,11 +266,16 @@ class Supervisor:
                 child.finish(ProgramStartError(child.name, reason))
             case "suspended", int(number), int(cause) if not self._children[number].quiet:
                 self._job.suspended(self._children[number].pid, cause)
-            case "ended", int(number), int() | None as reported, bool(expired):
+            case "ended", int(number), int() | None as reported, bool(expired), bool(cut_off):
                 child = self._children.pop(number)
                 status = -signal.SIGTERM if reported is None else reported
                 self._job.ended(child.pid, 0 if child.stopped else status)
-                child.finish(status, expired)
+                if cut_off and status == 0 and not child.quiet:  # otherwise nothing suggests that work is missing
+                    self._invocation.eprint(
+                        f"{child.name!r} exited before its background processes, so they were stopped: "
+                        'end the script with "wait", or stop them in it'
+                    )
+                child.finish(status, expired, cut_off)
 
     def _watchdog_ended(self) -> None:
         self._failure = CommandError(EXIT_KVCTL_FAILED, "the watchdog process died, so its programs were killed")

@@ -44,6 +44,7 @@ class SupervisedProcess:
         deadline: The earliest time at which its lease may expire.
         status: Its exit status once it has exited, negative for a signal.
         expired: Whether the deadline came too close while it ran.
+        cut_off: Whether it exited on its own, and left children running that had to be stopped.
         stop_signal: The signal that asks it to stop.
     """
 
@@ -52,6 +53,7 @@ class SupervisedProcess:
         self.deadline = deadline
         self.status: int | None = None
         self.expired = False
+        self.cut_off = False
         self._ttl = ttl
         self.stop_signal, self._kill_after, self._leaves_children, self._awaits_children = ending
         self._stop_at = NEVER
@@ -89,6 +91,7 @@ class SupervisedProcess:
         term_at = min(self._stop_at, doubt_at)
         if now >= term_at and self._terminated_at == NEVER:  # only once: many programs abort on a second TERM
             self._terminated_at = now
+            self.cut_off = not self.is_running
             self.tree.terminate(self.stop_signal)
         kill_at = min(self._terminated_at + self._kill_after, self.deadline - self._ttl * KILL_SHARE)
         if now >= kill_at:
@@ -122,7 +125,7 @@ class Watchdog:
                     process.stop(now)
                 if process.is_over(now):
                     self._processes.pop(number).tree.release()
-                    self._link.report("ended", number, process.status, process.expired)
+                    self._link.report("ended", number, process.status, process.expired, process.cut_off)
                 else:
                     wake_at = min(wake_at, process.tick(now))
 
@@ -148,7 +151,7 @@ class Watchdog:
         descriptors = self._link.take_descriptors()
         try:
             if shared_time() >= before:
-                self._link.report("ended", number, None, True)
+                self._link.report("ended", number, None, True, False)
                 return None
             tree = ProcessTree.start(words, environ, descriptors, stop_signal)
         except OSError as error:

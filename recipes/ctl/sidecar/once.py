@@ -22,7 +22,12 @@ class NotDoneError(Exception):
     """The program failed or was interrupted. The message is stored in the record."""
 
     def __init__(self, ended: ProgramExit) -> None:
-        super().__init__(f"{'interrupted, ' if ended.lost or ended.stopped else ''}exit code {ended.code}")
+        how = ""
+        if ended.lost or ended.stopped:
+            how = "interrupted, "
+        elif ended.cut_off:
+            how = "background processes stopped, "
+        super().__init__(f"{how}exit code {ended.code}")
         self.ended = ended
 
 
@@ -54,7 +59,7 @@ class ProgramOnce:
                 except ProgramStartError as error:
                     failure = error
                     raise NotBegunError from error  # so that a typo does not require --retry
-                if ended.status or ended.lost or ended.stopped:
+                if ended.status or ended.lost or ended.stopped or ended.cut_off:
                     raise NotDoneError(ended)
                 return
         raise failure
@@ -96,5 +101,9 @@ def run(invocation: Invocation) -> None:
     except NotDoneError as error:
         if not error.ended.lost:
             error.ended.propagate()
-        why = "its lock was lost" if error.ended.lost else "its program was stopped"
+        why = "its background processes were stopped"
+        if error.ended.lost:
+            why = "its lock was lost"
+        elif error.ended.stopped:
+            why = "its program was stopped"
         raise CommandError(EXIT_KVCTL_FAILED, f"{name!r} was not marked as done: {why}") from None

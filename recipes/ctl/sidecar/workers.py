@@ -201,6 +201,10 @@ class _ProgramWorker:
         elif ended.stopped or (ended.status == -signal.SIGTERM and self._programs.stopping.is_set()):
             await item.release()  # systemd sends its SIGTERM to all processes of a service
         elif ended.code == 0:
+            if ended.cut_off:  # a retry would end the same way, and they may be helpers such as a tunnel
+                logger.warning(
+                    "%s/%s is acknowledged although its background processes were stopped", self._name, item.id
+                )
             await item.done()
         elif ended.code == EXIT_BAD_ITEM:
             await item.reject(reason)

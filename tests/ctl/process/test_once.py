@@ -57,3 +57,12 @@ async def test_names_like_the_subcommand_are_still_listed(endpoint: str, kv: Cli
 async def test_a_timeout_of_zero_does_not_mean_for_ever(endpoint: str) -> None:
     code, out, err = await kvctl_here(endpoint, *ONCE, "--timeout=0", *ECHO)
     assert (code, out, "more than 0" in err) == (128, "", True)
+
+
+async def test_a_program_whose_background_steps_were_stopped_is_not_done(endpoint: str) -> None:
+    code, _, err = await kvctl_here(endpoint, *ONCE, "--", "sh", "-c", "sleep 200 >&- 2>&- &")
+    assert code == 125
+    assert "'sh' exited before its background processes" in err
+    assert "was not marked as done: its background processes were stopped" in err
+    assert "background processes stopped" in (await kvctl_here(endpoint, "once"))[1]
+    assert await kvctl_here(endpoint, *ONCE, "--retry", "--", "sh", "-c", "echo ran & wait") == (0, "ran\n", "")

@@ -212,3 +212,12 @@ async def test_the_name_of_a_subcommand_is_still_a_name(endpoint: str, kv: Clien
 async def test_mistakes_are_named(endpoint: str, line: str, text: str) -> None:
     code, out, err = await kvctl_here(endpoint, *line.split())
     assert (code != 0, out, text in err) == (True, "", True), err
+
+
+async def test_an_item_whose_background_steps_were_stopped_is_reported(endpoint: str, side: Side) -> None:
+    await side.put("a", id="seven")
+    async with kvctl(endpoint, *side.works, "--count=1", "--", "sh", "-c", "sleep 200 >&- 2>&- &") as process:
+        code, _, err = await end_of(process)
+    assert code == 0
+    assert "'sh' exited before its background processes" in err
+    assert "seven" in next(line for line in err.splitlines() if "is acknowledged although" in line)
