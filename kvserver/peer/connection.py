@@ -61,8 +61,6 @@ class Connection:
         self.bytes_sent = 0
         self.bytes_received = 0
         self.is_open = True
-        if sock.family in (socket.AF_INET, socket.AF_INET6):
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._loop.add_reader(sock.fileno(), self._readable)
 
     @property

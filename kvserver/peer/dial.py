@@ -17,6 +17,7 @@ from kvserver.config.flag_parsing import Address, address_of
 from kvserver.peer.identity import CLUSTER_HEADER, PROCESS_HEADER, RETRY, RefusedError
 from kvserver.security.credentials import CertificateRejectedError, Credentials
 from kvserver.security.handshake_errors import describe_handshake_error
+from kvserver.system.tcp import configure_tcp
 
 
 class UnreachableError(Exception):
@@ -108,6 +109,7 @@ async def _connect(address: Address, credentials: Credentials) -> IOStream:
         await stream.connect(address.path)
     else:
         stream = await TCPClient().connect(address.host, address.port)
+        configure_tcp(stream.socket)
     if not address.secure:
         return stream
     secure = credentials.connect(take_socket(stream), address.host or "localhost")

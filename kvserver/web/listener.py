@@ -29,6 +29,7 @@ from kvserver.config.flag_parsing import Address, address_of
 from kvserver.errors import StartupError
 from kvserver.security.credentials import Credentials
 from kvserver.system.background_tasks import start_background_task
+from kvserver.system.tcp import configure_tcp
 from kvserver.web.handshakes import TlsAcceptor, linger_close, spawn_for_socket
 from kvserver.web.protocols import PEEK_BYTES, PLAIN_PORT, Protocol, detect_protocol, wrong_protocol_response
 from kvserver.wire.server import peer_address
@@ -285,9 +286,7 @@ class Listener:
                 self._pause(listening, str(error))
                 return
             sock.setblocking(False)
-            if sock.family in (socket.AF_INET, socket.AF_INET6):
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            configure_tcp(sock)
             peer = peer_address(address)
             is_plain = listening in self._plain
             if handshakes is not None and not is_plain and self._join is None:

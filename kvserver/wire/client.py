@@ -18,6 +18,7 @@ from contextvars import Context
 from typing import Self, cast
 
 from kvserver.errors import Code
+from kvserver.system.tcp import configure_tcp
 from kvserver.version import KVSERVER_VERSION
 from kvserver.wire.client_connection import CallStream, ClientConnection
 from kvserver.wire.errors import GrpcError, UsageError
@@ -294,7 +295,9 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
                         raise OSError("Unix sockets are not available on Windows")
                     _, connection = await loop.create_unix_connection(make, socket_file, ssl=ssl, server_hostname=shown)
                 else:
-                    _, connection = await loop.create_connection(make, host, port, ssl=ssl, server_hostname=shown)
+                    link, connection = await loop.create_connection(make, host, port, ssl=ssl, server_hostname=shown)
+                    if not link.is_closing():  # otherwise the wait for the preface reports why
+                        configure_tcp(link.get_extra_info("socket"))
                 await greeted
         except (OSError, TimeoutError) as error:
             if connection is not None and connection._transport is not None:

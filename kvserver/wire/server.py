@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple, cast
@@ -23,6 +22,7 @@ from kvserver.limits import (
     WIRE_LINGER_SECONDS,
     WIRE_SOCKET_HIGH_WATER_BYTES,
 )
+from kvserver.system.tcp import configure_tcp
 from kvserver.wire.busy_poll import BusyPoller
 from kvserver.wire.handlers import (
     HttpRouter,
@@ -308,9 +308,8 @@ class _Protocol(ServerConnection, asyncio.Protocol):
         self.peer = peer_address(transport.get_extra_info("peername"))
         self.peer_name = transport.get_extra_info("common_name", "")
         sock = transport.get_extra_info("socket")
-        if sock is not None and sock.family in (socket.AF_INET, socket.AF_INET6):
-            # asyncio does not set this on sockets that were accepted elsewhere
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if sock is not None:
+            configure_tcp(sock)
         self._server._opened(self)
         if self._server._aborted:
             self.drop("the server has stopped")

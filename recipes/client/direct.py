@@ -18,6 +18,7 @@ from collections.abc import Callable
 from contextvars import Context
 from typing import Any, NamedTuple, cast
 
+from kvserver.system.tcp import configure_tcp
 from kvserver.wire.client import GrpcConnection, UnaryFuture
 from kvserver.wire.headers import Field
 from recipes._base.callables import comes_from_signal
@@ -94,7 +95,7 @@ class _DirectConnection(GrpcConnection):
         sock = socket.socket(address.family)
         weakref.finalize(self, sock.close).atexit = False
         sock.setblocking(False)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        configure_tcp(sock)
         sock.connect_ex(address.peer)
         until = time.monotonic() + WAIT_SECONDS
         self._poller = select.poll()

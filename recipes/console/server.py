@@ -9,6 +9,7 @@ from typing import Self
 from tornado.httpserver import HTTPServer
 from tornado.netutil import bind_sockets
 
+from kvserver.system.tcp import configure_tcp
 from recipes.console.application import make_application
 from recipes.console.connection import Connection
 from recipes.console.options import Options
@@ -49,6 +50,8 @@ class Console:
         if self._server is not None:
             return self
         sockets = bind_sockets(self._options.port, self._options.host)
+        for sock in sockets:
+            configure_tcp(sock)
         self.port = sockets[0].getsockname()[1]
         self._visitors = SessionStore(self._connection, self._options)
         application = make_application(self._options, self._visitors, self.port)

@@ -12,6 +12,7 @@ from tornado.web import Application, RedirectHandler, RequestHandler
 
 from kvserver.metrics import CONTENT_TYPE
 from kvserver.system.processes import on_stop_signals, run_server_loop
+from kvserver.system.tcp import configure_tcp
 from recipes.client.key_ranges import to_bytes
 from recipes.console.connection import Connection
 from recipes.ctl.admin.console import cannot_listen, connection_of, listen_address
@@ -45,6 +46,7 @@ def run(invocation: Invocation) -> None:
                 family = socket.AF_INET6 if ":" in host else socket.AF_INET
                 sockets = [stack.enter_context(socket.create_server((host, port), family=family))]
                 sockets[0].setblocking(False)
+                configure_tcp(sockets[0])
             except OSError as error:
                 raise cannot_listen(host, port, error) from None
         if text := run_server_loop(_export(invocation, connection_of(invocation), sockets)):

@@ -25,6 +25,7 @@ from google.protobuf.message import Message
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
+from kvserver.system.tcp import configure_tcp
 from kvserver.version import KVSERVER_VERSION
 from kvserver.wire.client_connection import CallStream, ClientConnection
 from kvserver.wire.errors import GrpcError
@@ -241,7 +242,7 @@ class Connection:
             self.socket.connect(address)
         else:
             self.socket = socket.create_connection(address, timeout)
-            self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            configure_tcp(self.socket)
         if target.secure:
             if tls is None:
                 from recipes.client.tls import Tls, offer_http2
