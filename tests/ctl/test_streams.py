@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import signal
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 
@@ -299,11 +302,31 @@ def test_elect_prints_in_other_formats_as_etcdctl(server: Server, output: str) -
 # leases
 
 
+@contextmanager
+def renewed(server: Server, lease: str) -> Iterator[None]:
+    """Keep a lease alive from this process."""
+    done = threading.Event()
+
+    def renew() -> None:
+        while not done.wait(0.1):
+            assert server.kvctl(["lease", "keep-alive", "--once", lease]).code == 0
+
+    with ThreadPoolExecutor(1) as pool:
+        renewing = pool.submit(renew)
+        try:
+            yield
+        finally:
+            done.set()
+        renewing.result()
+
+
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_keep_alive_renews_until_the_lease_is_gone(server: Server, program: str) -> None:
     lease = server.kvctl(["lease", "grant", "2"]).stdout.decode().split()[1]
-    running = server.run(program, "lease", "keep-alive", lease)
-    assert running.lines(2) == [f"lease {lease} keepalived with TTL(2)"] * 2
+    with renewed(server, lease):  # the program may need longer than the TTL to start
+        running = server.run(program, "lease", "keep-alive", lease)
+        first = running.lines(1)
+    assert first + running.lines(1) == [f"lease {lease} keepalived with TTL(2)"] * 2
     server.kvctl(["lease", "revoke", lease])
     outcome = running.end()
     assert outcome.code == 0

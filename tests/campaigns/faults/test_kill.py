@@ -60,7 +60,7 @@ def test_a_lease_survives_kill_9_gets_its_time_again_and_then_ends_with_its_key(
     try:
         node.start()
         api = Api(node.endpoint)
-        ttl = api.lease_grant(LeaseGrantRequest(ID=7, TTL=2)).TTL
+        ttl = api.lease_grant(LeaseGrantRequest(ID=7, TTL=8)).TTL  # outlasts the start of the watcher and the node
         api.put(PutRequest(key=b"leased", value=b"x", lease=7))
         watcher = Watcher(node.endpoint)
         watcher.start()

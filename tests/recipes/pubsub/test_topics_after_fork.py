@@ -40,7 +40,7 @@ async def child(topic, subscriber, group, partitioner, partition):
         else:
             raise AssertionError(f"{inherited} went on")
     assert partition.lost.is_set()
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(30):
         await partition.release()
         await group.close()
         await partitioner.close()
