@@ -247,9 +247,12 @@ class Channel:
                     raise self._error_of(failed, read_only)
                 await asyncio.sleep(delay)
             attempt += 1
-            connection = await self.connection(deadline - time.monotonic())
+            rejection = failed.message if failed is not None and needs_failover(failed.message) else ""
+            connection = await self.connection(deadline - time.monotonic(), rejection)
             remaining = deadline - time.monotonic()
             if remaining <= 0:
+                if rejection:
+                    raise UnavailableError(rejection)
                 raise DeadlineExceededError(f"not connected in {timeout:g} s")
             metadata = self._local_metadata if local else self._metadata
             try:
@@ -380,8 +383,12 @@ class Channel:
 
     # connections
 
-    async def connection(self, timeout: float) -> GrpcConnection:
+    async def connection(self, timeout: float, rejection: str = "") -> GrpcConnection:
         """Return an open connection, connecting to the next working endpoint if needed.
+
+        Args:
+            timeout: Seconds to wait.
+            rejection: Why the caller left the previous member. It is the error's text unless connecting has failed.
 
         Raises:
             UnavailableError: no endpoint was reachable in time.
@@ -401,7 +408,9 @@ class Channel:
             if not done:
                 names = ", ".join(map(str, self.config.endpoints))
                 raise UnavailableError(
-                    self._last_failure or f"no server reached at {names} in {timeout:g} s: is one running there?"
+                    self._last_failure
+                    or rejection
+                    or f"no server reached at {names} in {max(timeout, 0):g} s: is one running there?"
                 )
             if task.cancelled():
                 self._check_usable()

@@ -11,6 +11,7 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, OutcomeUnknownError, UnavailableError
+from recipes.client import channel
 from recipes.client.connection_pool import AVOID_SECONDS_MAX, FAILURE_RESET_SECONDS, Pool, Server
 from recipes.client.endpoints import parse_endpoints
 from recipes.client.settings import ChannelConfig
@@ -58,7 +59,7 @@ async def test_a_member_without_a_leader_is_left_for_reads_and_writes(pair: Pair
     assert other.calls == 2
 
 
-async def test_nobody_with_a_leader_is_waited_for(pair: Pair) -> None:
+async def test_nobody_with_a_leader_is_waited_for(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     for member in pair.members:
         member.mood = "no leader"
     write = asyncio.ensure_future(pair.kv.put("k", "v"))
@@ -68,8 +69,18 @@ async def test_nobody_with_a_leader_is_waited_for(pair: Pair) -> None:
     await write
     for member in pair.members:
         member.mood = "no leader"
+    monkeypatch.setattr(channel, "backoff_seconds", lambda *_: 60)  # the next attempt would be after the deadline
     with pytest.raises(UnavailableError, match="no leader"):
-        await pair.kv.put("k", "v", timeout=0.2)
+        await pair.kv.put("k", "v", timeout=30)
+
+
+@pytest.mark.slow
+async def test_deadline_during_a_failover_reports_the_rejection(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    used, _ = await pair.both()
+    used.mood = "no leader"
+    monkeypatch.setattr(channel.Channel, "_connect", lambda _: asyncio.Event().wait())
+    with pytest.raises(UnavailableError, match="no leader"):
+        await pair.kv.put("k", "v", timeout=2)
 
 
 async def test_a_read_that_hangs_is_answered_by_another_member(pair: Pair) -> None:
