@@ -32,15 +32,19 @@ OLD_ETCD_TESTS := tests/recipes/client/test_listing.py \
 	$(patsubst %,tests/recipes/%.py,config/test_config locks/test_election locks/test_lock discovery/test_registry \
 	locks/test_semaphore client/test_session pubsub/test_topic jobs/test_work)
 
-test: test-old-etcd ## run the test suite
-	$(PYTEST)
+# TESTS_ETCD saves the build of the newest etcd, here and in test-quick.
+test: $(VENV)/.dev ## the main test suite, on real kvserver nodes; under five minutes on two cores
+	TESTS_ETCD=3.5.1 $(PYTEST) --suite=main
 
-# TESTS_ETCD saves the build of the newest etcd. A test that is skipped halfway may leave files open.
+test-slow: test-old-etcd ## all other tests: on genuine etcd, with earlier releases, in a browser, and short campaigns
+	$(PYTEST) --suite=slow
+
+# A test that is skipped halfway may leave files open.
 test-quick: $(VENV)/.dev ## the inner loop: no processes, simulations or property tests; under two minutes
 	TESTS_ETCD=3.5.1 $(PYTEST) -n 3 -p tests.support.quick -m 'not (processes or slow or hypothesis)' \
 		-W ignore::ResourceWarning -rfE --durations=5 --durations-min=5
 
-test-old-etcd: $(VENV)/.dev ## the main recipes on etcd 3.5.1; part of make test
+test-old-etcd: $(VENV)/.dev ## the main recipes on etcd 3.5.1; part of make test-slow
 	TESTS_ETCD=3.5.1 $(PYTEST) -k etcd $(OLD_ETCD_TESTS)
 
 TESTS ?= tests
@@ -168,4 +172,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-recipes bench-tasks bench-flags bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-recipes bench-tasks bench-flags bench-dns bench-transport bench sim proto proxies faces

@@ -21,7 +21,7 @@ settings.register_profile("explore", derandomize=False, deadline=None, suppress_
 settings.register_profile("seeded", settings.get_profile("explore"), derandomize=True, database=None)
 settings.load_profile("seeded")
 
-pytest_plugins = ["tests.support.crashes", "tests.support.reruns"]
+pytest_plugins = ["tests.support.crashes", "tests.support.reruns", "tests.support.suites"]
 
 SERVER_FIXTURES = {"endpoint", "etcd", "pair", "twins"}
 """Fixtures that start servers as processes of their own, or give the address of one."""
@@ -73,5 +73,7 @@ def pytest_collection_finish() -> None:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """Name the etcd that ran; unlike the header, the summary is also printed with ``-q``."""
+    if terminalreporter.config.getoption("suite") == "main":
+        return  # it runs none
     note = "" if newest() == OLD else f" ({OLD.version} where a test asks for it)"
     terminalreporter.write_line(f"genuine etcd: {newest().version}{note}")

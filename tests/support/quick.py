@@ -23,7 +23,7 @@ class ProcessGuard:
     def audit(self, event: str, arguments: tuple[object, ...]) -> None:
         """Abort the operation and the test if it starts a process."""
         if event in _STARTS and self._in_test:
-            pytest.skip("starts a process; make test runs it")
+            pytest.skip("starts a process; make test or make test-slow runs it")
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self) -> Generator[None, object, object]:

@@ -1,6 +1,6 @@
 """Every command of every guide is typed as printed, in a reader's order, and does what the page says.
 
-``make test`` takes the journeys that are not marked ``long``, ``make test-guides`` all of them.
+``make test-slow`` takes the journeys that are not marked ``long``, ``make test-guides`` all of them.
 """
 
 from __future__ import annotations

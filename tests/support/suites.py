@@ -1,0 +1,87 @@
+"""A pytest plugin that divides the tests between ``make test`` and ``make test-slow``.
+
+``--suite=main`` and ``--suite=slow`` select by one predicate, :func:`is_slow`, so each test is in exactly one of them.
+The main suite has five minutes on two cores, and needs only Python. A test there fails if it starts Go, a browser or
+a program of genuine etcd.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Generator
+from pathlib import Path
+
+import pytest
+
+SLOW_LIST = Path(__file__).with_name("slow_tests.txt")
+
+SLOW_PREFIXES = tuple(line for line in SLOW_LIST.read_text().splitlines() if line and not line.startswith("#"))
+
+_FOREIGN_PROGRAMS = frozenset({"go", "chromedriver", "etcd", "etcdctl", "etcdutl"})
+
+
+def is_slow(item: pytest.Item) -> bool:
+    """Return whether a test is marked ``slow``, is listed in ``slow_tests.txt``, or is a variant that runs on etcd."""
+    parameters = item.callspec.params.values() if hasattr(item, "callspec") else ()
+    is_etcd_variant = any(isinstance(value, str) and value == "etcd" for value in parameters)
+    return (
+        is_etcd_variant
+        or "etcd" in getattr(item, "fixturenames", ())
+        or item.get_closest_marker("slow") is not None
+        or item.nodeid.startswith(SLOW_PREFIXES)
+    )
+
+
+class ForeignProgramGuard:
+    """Fails a test of the main suite when it starts a program that only the slow suite may need."""
+
+    def __init__(self) -> None:
+        self._in_test = False
+
+    def audit(self, event: str, arguments: tuple[object, ...]) -> None:
+        """Abort the start of such a program."""
+        if event != "subprocess.Popen" or not self._in_test or arguments[0] is None:
+            return
+        program = Path(os.fsdecode(arguments[0])).stem
+        if program in _FOREIGN_PROGRAMS:
+            pytest.fail(f"make test must not need {program}: mark the test slow, or add it to {SLOW_LIST.name}")
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_protocol(self) -> Generator[None, object, object]:
+        """Guard setup, call and teardown."""
+        self._in_test = True
+        try:
+            return (yield)
+        finally:
+            self._in_test = False
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--suite", choices=("main", "slow"), help="only the tests of make test, or of make test-slow")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("suite") == "main":
+        guard = ForeignProgramGuard()
+        sys.addaudithook(guard.audit)
+        config.pluginmanager.register(guard)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Spare the main suite the import of files that have only slow tests."""
+    if config.getoption("suite") != "main" or not collection_path.is_relative_to(config.rootpath):
+        return None
+    return collection_path.relative_to(config.rootpath).as_posix().startswith(SLOW_PREFIXES) or None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    suite = config.getoption("suite")
+    if suite is None:
+        return
+    selected, deselected = [], []
+    for item in items:
+        is_in_suite = is_slow(item) == (suite == "slow")
+        (selected if is_in_suite else deselected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
