@@ -17,7 +17,7 @@ import recipes
 import recipes.sync
 from kvserver import _moved_modules
 from recipes._base import moved_modules
-from tests.released.checkout import RELEASES, THIRD, checkout
+from tests.released.checkout import FOURTH, RELEASES, THIRD, checkout
 
 MOVED = {**_moved_modules.MOVED, **moved_modules.MOVED}
 
@@ -35,8 +35,9 @@ def modules(commit: str) -> dict[str, Path]:
     }
 
 
-def test_every_module_of_the_last_release_imports() -> None:
-    assert len([import_module(name) for name in modules(THIRD)]) > 550
+@pytest.mark.parametrize("commit", [THIRD, FOURTH])
+def test_every_module_of_a_recent_release_imports(commit: str) -> None:
+    assert len([import_module(name) for name in modules(commit)]) > 550
 
 
 @pytest.mark.parametrize("commit", RELEASES)

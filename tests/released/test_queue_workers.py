@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from recipes import Client, Queue, WatchEvent
-from tests.released.checkout import ROOT, SECOND, THIRD, checkout
+from tests.released.checkout import FOURTH, ROOT, SECOND, THIRD, checkout
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 
@@ -108,7 +108,7 @@ class Judge:
 @pytest.mark.parametrize("program", ["etcd", "kvserver"])
 async def test_each_item_is_finished_once(program: str) -> None:
     judge = Judge()
-    releases = (ROOT, checkout(THIRD), ROOT, checkout(SECOND), ROOT, checkout(THIRD))
+    releases = (ROOT, checkout(THIRD), ROOT, checkout(SECOND), ROOT, checkout(FOURTH))
     flags = ["--unsafe-no-fsync"]
     # Not on etcd 3.5.1, which panics when a worker is killed during a txn of reads.
     server = GenuineEtcd(release=newest(), args=flags) if program == "etcd" else NodeProcess(args=flags)

@@ -11,7 +11,7 @@ import pytest
 
 from recipes import Client, Session
 from tests.recipes.referee import judged
-from tests.released.checkout import ROOT, SECOND, THIRD, checkout
+from tests.released.checkout import FOURTH, ROOT, SECOND, THIRD, checkout
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
@@ -52,7 +52,7 @@ async def test_each_wakes_the_other_and_only_holders_write(
         await asyncio.create_subprocess_exec(
             *command, env={**os.environ, "PYTHONPATH": str(code)}, stdin=subprocess.PIPE
         )
-        for code in (checkout(SECOND), checkout(THIRD), ROOT)
+        for code in (checkout(SECOND), checkout(THIRD), checkout(FOURTH), ROOT)
     ]
     processes = list(programs)
     leases: set[int] = set()
