@@ -7,6 +7,7 @@
 - ``history``, ``rollout``, ``document``, ``binding``: stored records, document formats, and conversion to the
   application's model; ``merging`` preserves fields used by other versions of the model;
 - ``editing``: changes and comparisons by field; ``flags``: :class:`~recipes.config.flags.Flag`, per-user feature flags;
+- ``redaction``, ``secret_fields``: which fields are secret, and the one way to show a document to people;
 - ``reports``, ``schema``, ``fields``: the schema and rejections that applications report, and schema validation.
 
 Keys, under the client's namespace:

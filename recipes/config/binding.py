@@ -36,7 +36,9 @@ from recipes.config.document import (
 from recipes.config.editing import assign, assignments, field_at, misspelled
 from recipes.config.flags import with_flag_paths
 from recipes.config.merging import carry_over, with_field
+from recipes.config.redaction import Redactor
 from recipes.config.schema import FLAG_MARK, ScalarNotes, coerce_scalars, field_paths, unknown_fields, without_values
+from recipes.config.secret_fields import ALIASES_MARK, secret_paths
 from recipes.config.syntax import json_mistake
 from recipes.errors import ConfigInvalidError
 
@@ -119,7 +121,20 @@ class Binding(Generic[Model]):
             reason = str(error)
         except Exception as error:  # an application validator raised some other exception
             reason = f"{type(error).__name__}: {error}"
+        (reason,) = self._scrubbed([reason], raw)
         raise ConfigInvalidError(f"{self._key} is not a valid {self._name}: {reason}", reason=reason)
+
+    def _scrubbed(self, messages: list[str], raw: Mapping[bytes, bytes]) -> list[str]:
+        """Return messages about a stored configuration without its secrets."""
+        try:
+            document = json.dumps(nest(raw)) if self._format is None else decode_text(raw.get(b"", b""))
+        except ValueError:  # then no validator has seen a value
+            return messages
+        return self._redactor.scrub(messages, document, self._format or "json")
+
+    @cached_property
+    def _redactor(self) -> Redactor:
+        return Redactor().with_schema(self._schema)
 
     def load(self, raw: Raw, version: int) -> LoadedConfig[Model]:
         """Return the validated configuration with its unknown fields and ambiguous scalars.
@@ -131,8 +146,10 @@ class Binding(Generic[Model]):
         notes = ScalarNotes()
         if self._format == "yaml":
             coerce_scalars(plain, self._schema, notes)
-        unknown = {".".join(path): meant for path, meant in self._unknown_fields(plain).items()}
-        return LoadedConfig(model, raw, version, unknown, notes)
+        notes = ScalarNotes(self._scrubbed(notes.warnings, raw), self._scrubbed(notes.errors, raw))
+        unknown = self._unknown_fields(plain)
+        names = self._scrubbed([".".join(path) for path in unknown], raw)
+        return LoadedConfig(model, raw, version, dict(zip(names, unknown.values(), strict=True)), notes)
 
     def plain(self, raw: Mapping[bytes, bytes]) -> Json:
         """Return a stored configuration as plain data.
@@ -341,16 +358,6 @@ class Binding(Generic[Model]):
         return secret_paths(self.schema())
 
 
-def secret_paths(schema: Mapping[str, Json]) -> tuple[Path, ...]:
-    """Return the paths of a schema's secret fields."""
-    definitions = schema.get("$defs")
-    found = _SecretFinder(definitions if isinstance(definitions, dict) else {})
-    found.visit(dict(schema), (), ())
-    if found.recursive:
-        return tuple(sorted({("**", path[-1]) for path in found.paths}))
-    return tuple(sorted(found.paths))
-
-
 def to_plain(value: object, adapter: pydantic.TypeAdapter[Any] = _ANY) -> Json:
     """Return a value as plain data, with its secrets revealed."""
     return _revealed(
@@ -407,37 +414,36 @@ class _LenientSchemaGenerator(GenerateJsonSchema):
         self.met_settings |= is_settings(schema["cls"])
         return super().model_schema(schema)
 
+    def model_fields_schema(self, schema: core_schema.ModelFieldsSchema) -> JsonSchemaValue:
+        return _with_aliases(super().model_fields_schema(schema), schema["fields"])
+
+    def typed_dict_schema(self, schema: core_schema.TypedDictSchema) -> JsonSchemaValue:
+        return _with_aliases(super().typed_dict_schema(schema), schema["fields"])
+
+    def dataclass_args_schema(self, schema: core_schema.DataclassArgsSchema) -> JsonSchemaValue:
+        return _with_aliases(super().dataclass_args_schema(schema), {one["name"]: one for one in schema["fields"]})
+
+    def json_or_python_schema(self, schema: core_schema.JsonOrPythonSchema) -> JsonSchemaValue:
+        rules = super().json_or_python_schema(schema)
+        # Unlike SecretStr, the generic pydantic.Secret leaves no mark in a schema; only its validator identifies it.
+        validator = cast("dict[str, Any]", schema["python_schema"]).get("function", {}).get("function")
+        is_secret = getattr(validator, "__qualname__", "").startswith("Secret.")
+        return {**rules, "writeOnly": True} if is_secret else rules
+
     def handle_invalid_for_json_schema(self, schema: CoreSchema, error_info: str) -> JsonSchemaValue:
         return {}
 
 
-class _SecretFinder:
-    """Walks a JSON schema and collects the paths of secret fields."""
-
-    def __init__(self, definitions: Mapping[str, Json]) -> None:
-        self._definitions = definitions
-        self.paths: set[Path] = set()
-        self.recursive = False
-
-    def visit(self, schema: Json, path: Path, inside: tuple[str, ...]) -> None:
-        if not isinstance(schema, dict):
-            return
-        if schema.get("writeOnly") is True and path:
-            self.paths.add(path)
-            return
-        reference = schema.get("$ref")
-        if isinstance(reference, str):
-            name = reference.rpartition("/")[2]
-            if name in inside:
-                self.recursive = True
-            else:
-                self.visit(self._definitions.get(name), path, (*inside, name))
-        for name in ("anyOf", "allOf", "oneOf", "prefixItems"):
-            choices = schema.get(name)
-            for choice in choices if isinstance(choices, list) else ():
-                self.visit(choice, (*path, "*") if name == "prefixItems" else path, inside)
-        for name in ("items", "additionalProperties"):
-            self.visit(schema.get(name), (*path, "*"), inside)
-        properties = schema.get("properties")
-        for name, inner in properties.items() if isinstance(properties, dict) else ():
-            self.visit(inner, (*path, name), inside)
+def _with_aliases(group: JsonSchemaValue, fields: Mapping[str, Mapping[str, Any]]) -> JsonSchemaValue:
+    """Add to each aliased field of a schema the other paths that a document may use for it."""
+    properties = group.get("properties", {})
+    for name, rules in fields.items():
+        alias = rules.get("validation_alias")
+        if not alias:
+            continue
+        choices = [[alias]] if isinstance(alias, str) else alias if isinstance(alias[0], list) else [alias]
+        paths = [["*" if isinstance(step, int) else step for step in path] for path in (*choices, [name])]
+        listed = next((path for path in paths if len(path) == 1 and path[0] in properties), None)
+        if listed is not None and (others := [path for path in paths if path != listed]):
+            properties[listed[0]] = {**properties[listed[0]], ALIASES_MARK: others}
+    return group

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import tomllib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -29,6 +30,9 @@ Path: TypeAlias = tuple[str, ...]
 
 HIDDEN = "<secret>"
 HIDDEN_CHANGED = "<secret, changed>"
+
+_QUOTED_TEXT = re.compile(r"(?:(?<=alias)|(?<=anchor)|(?<=tag)|(?<=handle)) ['\"].*")
+"""Where YAML errors quote the document. An unquoted password that starts with ``*`` or ``!`` is such a text."""
 
 
 def format_of(key: str) -> DocumentFormat:
@@ -83,7 +87,8 @@ def _parse_yaml(text: str) -> Json:
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
         place = f" at line {mark.line + 1}, column {mark.column + 1}" if mark is not None else ""
-        raise ValueError(f"not YAML{place}: {getattr(error, 'problem', None) or type(error).__name__}") from None
+        problem = _QUOTED_TEXT.sub("", getattr(error, "problem", None) or type(error).__name__)
+        raise ValueError(f"not YAML{place}: {problem}") from None
 
 
 _PARSERS: dict[DocumentFormat, Callable[[str], Json]] = {
@@ -292,21 +297,37 @@ def redact(plain: Json, secrets: Iterable[Path], before: Json = None) -> Json:
     if isinstance(plain, list):
         items = before if isinstance(before, list) else []
         return [
-            _shown("*", value, wanted, items[place] if place < len(items) else None)
+            _shown(place, value, wanted, items[place] if place < len(items) else None)
             for place, value in enumerate(plain)
         ]
     return plain
 
 
-def _shown(name: str, value: Json, secrets: tuple[Path, ...], before: Json) -> Json:
+def secrets_below(secrets: Iterable[Path], name: str | int) -> tuple[Path, ...]:
+    """Return the secret paths relative to a field or list index. The empty path means that all of it is secret.
+
+    Names match in any case, as in pydantic-settings.
+    """
     inner: list[Path] = []
+    wanted = str(name).casefold()
     for path in secrets:
+        if not path:
+            return ((),)
         if path[0] == "**":
-            if path[1] == name:
+            if path[-1].casefold() == ("*" if isinstance(name, int) else wanted):
                 inner.append(())
             inner.append(path)
-        elif path[0] in (name, "*"):
+        elif path[0].casefold() in (wanted, "*"):
             inner.append(path[1:])
-    if () in inner:
+        elif isinstance(name, int) and not path[0].isdecimal():  # a list where the model has a group
+            inner.append(path)
+    return tuple(inner)
+
+
+def _shown(name: str | int, value: Json, secrets: tuple[Path, ...], before: Json) -> Json:
+    inner = secrets_below(secrets, name)
+    # Text in place of a group with secrets may be that group, as embedded JSON or after a syntax mistake.
+    replaces_group = isinstance(value, str) and any(path[:1] != ("**",) for path in inner)
+    if () in inner or replaces_group:
         return HIDDEN if before is None or before == value else HIDDEN_CHANGED
     return redact(value, inner, before)

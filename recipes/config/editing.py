@@ -111,7 +111,7 @@ def parse_value(text: str, rules: list[Schema], stored: Json) -> Json:
         return text
 
 
-def describe_changes(old: Json, new: Json, secrets: Iterable[Path]) -> list[str]:
+def describe_changes(old: Json, new: Json, secrets: Iterable[Path] = ()) -> list[str]:
     """Return one line per field that differs, with secrets redacted.
 
     >>> describe_changes({"size": 4, "db": {"host": "h"}}, {"size": 8, "debug": True}, [])

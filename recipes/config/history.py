@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import StrEnum
 
@@ -45,7 +45,7 @@ class ConfigVersion:
 
     version: int
     action: Action
-    document: str
+    document: str = field(repr=False)  # it may hold secrets
     who: str = ""
     when: datetime | None = None
     why: str = ""
@@ -107,6 +107,15 @@ def decode_entry(item: KeyValue) -> tuple[ConfigVersion, ConfigVersion | None]:
     return entry, ConfigVersion(
         decode_int(replaced.get("version")), Action.PUT, str(replaced.get("document")), secrets=secrets
     )
+
+
+def recorded_secrets(value: bytes) -> tuple[Path, ...]:
+    """Return the secret paths in a stored history entry or canary rollout, or none if the value is neither."""
+    try:
+        record = orjson.loads(value)
+    except ValueError:
+        return ()
+    return decode_paths(record.get("secrets")) if isinstance(record, dict) else ()
 
 
 def _object(item: KeyValue) -> dict[str, object]:

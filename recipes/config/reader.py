@@ -1,6 +1,7 @@
 """Read access to a configuration: active version, history, canary rollout, schema and rejections.
 
-Secrets are stored in plain text and redacted wherever documents are displayed.
+Secrets are stored in plain text and redacted wherever documents are displayed. Each read that returns a version also
+learns which fields the schema and the other versions mark as secret, so that ``show`` needs no I/O.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from functools import partial
 
 from kvserver.errors import Code
 from kvserver.system.textfile import decode_text
@@ -27,12 +29,12 @@ from recipes.config.document import (
     format_of,
     nest,
     read_document,
-    redact,
     repeated_fields,
     write_document,
 )
-from recipes.config.history import Action, ConfigVersion, decode_entry
+from recipes.config.history import Action, ConfigVersion, decode_entry, recorded_secrets
 from recipes.config.keys import HISTORY, STAGED, last_good_key, reached_prefix, refusals_prefix, schema_key
+from recipes.config.redaction import Redactor
 from recipes.config.reports import ConfigRefusal, read_last_good, read_refusal
 from recipes.config.rollout import StagedRelease, decode_staged
 from recipes.config.schema import SchemaReport, problems, unknown_fields
@@ -101,6 +103,8 @@ class ConfigReader:
         self._history = key + HISTORY
         self._staged = key + STAGED
         self._secrets = None if secrets is None else tuple(secrets)
+        self._redactor = Redactor().with_paths(self._secrets or ())
+        self._scanned_version = 0
 
     # reading
 
@@ -111,6 +115,7 @@ class ConfigReader:
             return None
         if head.recorded:
             return await self.version(head.version, timeout=timeout)
+        await self._learn_secrets(timeout)
         return self._unrecorded(head)
 
     async def history(self, *, limit: int = 20, timeout: float | timedelta | None = None) -> list[ConfigVersion]:
@@ -130,6 +135,7 @@ class ConfigReader:
         )
         for item in result:
             found |= {entry.version: entry for entry in _entries(item)}
+        await self._learn_secrets(timeout)
         return [found[version] for version in sorted(found, reverse=True)[:limit]]
 
     async def version(self, version: int, *, timeout: float | timedelta | None = None) -> ConfigVersion:
@@ -139,6 +145,7 @@ class ConfigReader:
             LookupError: The version is not, or no longer, in the history.
         """
         whole_number("version", version)
+        await self._learn_secrets(timeout)
         result = await self._client.range(
             self._history, prefix=True, min_create_revision=version, sort_by="create", limit=1, timeout=timeout
         )
@@ -166,32 +173,46 @@ class ConfigReader:
         after = await self.current(timeout=timeout) if new is None else await self.version(new, timeout=timeout)
         if after is None:
             raise LookupError(f"there is no configuration at {self.key}")
-        hidden = self._hidden(before, after)
         lines = difflib.unified_diff(
-            self._shown(before, hidden).splitlines(),
-            self._shown(after, hidden, before).splitlines(),
+            self.show(before).splitlines(),
+            self.show(after, before).splitlines(),
             f"{self.key} {before.version}",
             f"{self.key} {after.version}",
             lineterm="",
         )
         return "\n".join(lines)
 
-    def show(self, entry: ConfigVersion) -> str:
-        """Return the document of a version with its secrets redacted."""
-        return self._shown(entry, self._hidden(entry))
+    def show(self, entry: ConfigVersion, before: ConfigVersion | None = None) -> str:
+        """Return the document of a version with its secrets redacted.
 
-    def _hidden(self, *entries: ConfigVersion) -> tuple[Path, ...]:
-        return tuple({path: None for entry in entries for path in (*entry.secrets, *(self._secrets or ()))})
+        A field is secret if the stored schema or any stored version says so.
 
-    def _shown(self, entry: ConfigVersion, hidden: tuple[Path, ...], before: ConfigVersion | None = None) -> str:
-        if not hidden:
-            return entry.document
-        format = self._format or "json"
-        try:
-            old = None if before is None else read_document(before.document, format)
-            return write_document(redact(read_document(entry.document, format), hidden, old), format)
-        except ValueError:
-            return "(not shown: the document has secrets and cannot be parsed to redact them)\n"
+        Args:
+            entry: A version that was read from this store.
+            before: The version that it is compared with. Secrets that differ from it are marked as changed.
+        """
+        old = None if before is None else before.document
+        return self._redactor.with_paths(entry.secrets).render(entry.document, self._format or "json", old)
+
+    async def _learn_secrets(self, timeout: float | timedelta | None) -> None:
+        """Note the secrets of the schema, and of the history entries that this object has not read yet."""
+        schema = await self._usable_schema(timeout)
+        if schema is not None:
+            self._redactor = self._redactor.with_schema(schema)
+        while True:
+            result = await self._client.range(
+                self._history,
+                prefix=True,
+                min_create_revision=self._scanned_version + 1,
+                sort_by="create",
+                limit=PAGE_ENTRIES,
+                timeout=timeout,
+            )
+            for item in result:
+                self._redactor = self._redactor.with_paths(recorded_secrets(item.value))
+                self._scanned_version = max(self._scanned_version, item.create_revision)
+            if len(result) < PAGE_ENTRIES:
+                return
 
     async def schema(self, *, timeout: float | timedelta | None = None) -> dict[str, Json] | None:
         """Return the JSON schema stored by the application, or None if there is none."""
@@ -219,8 +240,12 @@ class ConfigReader:
         repeated = tuple(repeated_fields(document, self._format or "json"))
         if schema is None:
             return SchemaReport(False, (), {}, repeated)
-        unknown = {".".join(path): meant for path, meant in unknown_fields(plain, schema).items()}
-        return SchemaReport(True, tuple(problems(plain, schema, is_yaml=self._format == "yaml")), unknown, repeated)
+        self._redactor = self._redactor.with_schema(schema)
+        scrub = partial(self._redactor.scrub, document=document, format=self._format or "json")
+        unknown = unknown_fields(plain, schema)
+        names = scrub([".".join(path) for path in unknown])
+        errors = scrub(problems(plain, schema, is_yaml=self._format == "yaml"))
+        return SchemaReport(True, tuple(errors), dict(zip(names, unknown.values(), strict=True)), repeated)
 
     async def refusals(self, *, timeout: float | timedelta | None = None) -> list[ConfigRefusal]:
         """Return the instances that rejected the active version or the canary rollout, with their reasons."""
@@ -228,7 +253,18 @@ class ConfigReader:
         current = {head.version, 0 if head.staged is None else head.staged.version}
         items = await self._client.range(refusals_prefix(self.key), prefix=True, timeout=timeout)
         found = [refusal for item in items if (refusal := read_refusal(self.key, item)) is not None]
-        return [refusal for refusal in found if refusal.version in current]
+        found = [refusal for refusal in found if refusal.version in current]
+        if not found:
+            return []
+        # An instance knows only its own model's secrets, and those of earlier releases report validators' texts as is.
+        await self._learn_secrets(timeout)
+        documents = [] if head.staged is None else [head.staged.document]
+        with suppress(ValueError):  # an invalid tree of keys reaches no validator
+            documents += [self._unrecorded(head).document] if head.items else []
+        reasons = [refusal.reason for refusal in found]
+        for document in documents:
+            reasons = self._redactor.scrub(reasons, document, self._format or "json")
+        return [replace(refusal, reason=reason) for refusal, reason in zip(found, reasons, strict=True)]
 
     async def wait_refusals(self, version: int, *, seconds: float | timedelta = 1.0) -> list[ConfigRefusal]:
         """Wait for instances to validate a new version, and return their rejections.

@@ -28,6 +28,7 @@ from recipes.config.document import Raw
 from recipes.config.keys import STAGED, last_good_key, reached_prefix, refusals_prefix, schema_key
 from recipes.config.merging import merged_schema
 from recipes.config.schema import field_paths
+from recipes.config.secret_fields import with_secrets_of
 from recipes.errors import ClientError
 
 logger = get_logger(__name__)
@@ -219,5 +220,9 @@ def _schema_to_store(
         return own
     ours, theirs = field_paths(own).keys(), field_paths(stored).keys()
     if theirs <= ours:
-        return own
-    return None if ours < theirs and fits(stored) else merged_schema(own, stored)
+        return with_secrets_of(own, stored)
+    if ours < theirs and fits(stored):
+        # The stored schema stays, but it must mark what only this model treats as secret.
+        marked = with_secrets_of(stored, own)
+        return None if marked == stored else marked
+    return with_secrets_of(merged_schema(own, stored), stored)

@@ -66,7 +66,7 @@ class StagedRelease:
 
     version: int
     base: int
-    document: str
+    document: str = field(repr=False)  # it may hold secrets
     audience: Audience
     who: str
     when: datetime

@@ -26,14 +26,15 @@ from recipes.client.idempotent_writes import commit_once
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
 from recipes.client.types import Json
-from recipes.config.binding import Binding, is_settings, raw_of, secret_paths, to_plain
-from recipes.config.document import Path, nest, read_document, write_document
+from recipes.config.binding import Binding, is_settings, raw_of, to_plain
+from recipes.config.document import nest, read_document, write_document
 from recipes.config.editing import assign, assignments, misspelled
 from recipes.config.history import Action, ConfigVersion, encode_entry
 from recipes.config.keys import reached_prefix, refusals_prefix, schema_key
 from recipes.config.reader import BOM, ConfigReader, Head
 from recipes.config.rollout import SAME_TXN, Audience, StagedRelease, encode_staged
 from recipes.config.schema import flag_default, problems
+from recipes.config.secret_fields import secret_paths
 from recipes.errors import ConfigConflictError, ConfigInvalidError
 
 logger = get_logger(__name__)
@@ -60,6 +61,7 @@ class ConfigStore(ConfigReader):
         format: The document format. Defaults to the key's extension (``.yaml``, ``.toml``), otherwise JSON.
         tree: Store one key per field instead of a single document. Documents are then passed and returned as JSON.
         secrets: The paths of secret fields, as in ``ConfigVersion.secrets``. Defaults to those of the last change.
+            The stored schema's secrets are added.
 
     ::
 
@@ -131,10 +133,12 @@ class ConfigStore(ConfigReader):
             plain = assign(stored, named, partial(flag_default, schema))
             errors = misspelled(plain, named, schema) or problems(plain, schema, is_yaml=self._format == "yaml")
             if check and errors:
+                format = self._format or "json"
+                errors = self._redactor.with_schema(schema).scrub(errors, write_document(plain, format), format)
                 raise ValueError(f"{'; '.join(errors)} (according to {schema_key(self.key)})")
             return plain
 
-        return await self._update(edit, why or f"set {', '.join(changes)}", who, timeout, secret_paths(schema))
+        return await self._update(edit, why or f"set {', '.join(changes)}", who, timeout)
 
     async def _update(
         self,
@@ -142,7 +146,6 @@ class ConfigStore(ConfigReader):
         why: str,
         who: str | None,
         timeout: float | timedelta | None,
-        secrets: tuple[Path, ...] = (),
     ) -> int:
         """Apply ``edit`` to the active document and the canary rollout with compare-and-swap."""
         conflicts = Retry(logger, f"update of {self.key}", max_backoff=UPDATE_BACKOFF_SECONDS_MAX)
@@ -151,7 +154,7 @@ class ConfigStore(ConfigReader):
             document, is_changed = await call_user_code(self._edited, self.key, partial(self._stored, head), edit)
             entry = self._entry(Action.PUBLISH, document, 0, why, who, head)
             known = () if head.latest is None else head.latest.secrets  # other versions of the model may have more
-            entry = replace(entry, secrets=tuple(sorted({*entry.secrets, *known, *secrets})))
+            entry = replace(entry, secrets=tuple(sorted({*entry.secrets, *known})))
             operations = self._writes(document, head)
             if (staged := head.staged) is not None:
                 parse = partial(read_document, staged.document, self._format or "json")
@@ -258,6 +261,9 @@ class ConfigStore(ConfigReader):
         then: Sequence[Operation],
         timeout: float | timedelta | None,
     ) -> int | None:
+        # The entry outlives the schema, which can be deleted or replaced.
+        declared = secret_paths(await self._usable_schema(timeout) or {})
+        entry = replace(entry, secrets=tuple(dict.fromkeys((*entry.secrets, *declared))))
         marker = f"{self._history}{time.time_ns() // 1_000_000:013d}-{secrets.token_hex(6)}"
         replaced = self._unrecorded(head) if head.items and not head.recorded else None
         operations = [

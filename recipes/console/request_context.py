@@ -110,6 +110,11 @@ class RequestContext:
         """The user's client in the selected namespace."""
         return self.kv.namespaced(self.namespace) if self.namespace else self.kv
 
+    @property
+    def reveals_secrets(self) -> bool:
+        """Whether an editor asked to see a configuration's secrets in the form."""
+        return self.session.may_write and bool(self.query.number("reveal"))
+
     def below(self, prefix: str) -> WatchTarget:
         """Return the watch target for a prefix in the selected namespace."""
         return WatchTarget(to_bytes(self.namespace + prefix))

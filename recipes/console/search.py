@@ -16,6 +16,7 @@ from kvserver.proto.conventions import EVERY_KEY, prefix_end
 from recipes.client.client import Client
 from recipes.client.lease_clock import now
 from recipes.errors import ClientError
+from recipes.inventory.secret_mask import SecretMask
 
 BATCH_SECONDS = 0.12
 HITS_MAX = 50
@@ -71,16 +72,25 @@ async def search(
     began = now()
     hits: list[Hit] = []
     searched = 0
+    mask = SecretMask()
     async with aclosing(_parts(client, max(start, below) or EVERY_KEY, prefix_end(below), counted)) as parts:
         async for part in parts:
-            for kv in part:
-                searched += 1
-                place = kv.value.lower().find(wanted)
+            matching = [
+                (number, kv)
+                for number, kv in enumerate(part, searched + 1)
+                if wanted in kv.value.lower() or wanted in kv.key.lower()
+            ]
+            searched += len(part)
+            for index, (number, kv) in enumerate(matching):
+                if index % HITS_MAX == 0:
+                    await mask.read(client, [one.key for _, one in matching[index : index + HITS_MAX]])
+                value = mask.render(kv.key, kv.value)  # match again: a hit alone would confirm a guessed secret
+                place = value.lower().find(wanted)
                 if place >= 0 or wanted in kv.key.lower():
-                    around = kv.value[max(0, place - AROUND_BYTES) : place + len(wanted) + AROUND_BYTES]
+                    around = value[max(0, place - AROUND_BYTES) : place + len(wanted) + AROUND_BYTES]
                     hits.append(Hit(kv.key, around if place >= 0 else b""))
                 if len(hits) == HITS_MAX:
-                    return SearchBatch(tuple(hits), searched, kv.key + b"\0")
+                    return SearchBatch(tuple(hits), number, kv.key + b"\0")
             if part and now() - began > BATCH_SECONDS:
                 return SearchBatch(tuple(hits), searched, part[-1].key + b"\0")
     return SearchBatch(tuple(hits), searched, b"")

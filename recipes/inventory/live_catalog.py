@@ -23,8 +23,9 @@ from recipes.client.retry import Retry
 from recipes.client.types import KeyValue
 from recipes.client.watch import WatchSink, WatchSpec
 from recipes.config.keys import STAGED, refusals_prefix
+from recipes.config.reader import ConfigReader
 from recipes.config.reports import ConfigRefusal, read_refusal
-from recipes.errors import ClientError, CompactedError
+from recipes.errors import ClientError, CompactedError, ConfigInvalidError
 from recipes.inventory.backlog import Backlog, if_permitted, pool_backlog, queue_backlog, topic_backlog, written_by
 from recipes.inventory.catalog import READ_PARTS, Catalog, Resource
 from recipes.inventory.key_classifier import BULK_PARTS, KeyRole, RecipeKind, role_of
@@ -326,6 +327,11 @@ async def _refused(client: Client, key: str) -> RefusedConfiguration | None:
     fields = 0 if document else await _newest_revision(client, f"{key}/", prefix=True)
     told = [read_refusal(key, item) for item in await _read(client, refusals_prefix(key), prefix=True)]
     current = tuple(one for one in told if one is not None and one.version in (document or fields, staged))
+    if not current:
+        return None
+    with suppress(ConfigInvalidError, ValueError):  # another program wrote these keys
+        # The reader removes the secrets that a reason may quote.
+        current = tuple(await if_permitted(ConfigReader(client, key, tree=bool(fields)).refusals(), current))
     return RefusedConfiguration(bool(fields), current) if current else None
 
 

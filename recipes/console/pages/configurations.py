@@ -58,16 +58,15 @@ async def show(ctx: RequestContext) -> Page:
         "reach": "" if staged is None else describe_reach(await store.reached()),
     }
     if staged is not None and current is not None:
-        hidden, canary = (*current.secrets, *staged.secrets), replace(current, document=staged.document)
-        shown = store._shown(current, hidden), store._shown(canary, hidden, current)
-        details["lines"] = compare(*map(pretty_print, shown))
+        canary = replace(current, document=staged.document, secrets=staged.secrets)
+        details["lines"] = compare(pretty_print(store.show(current)), pretty_print(store.show(canary, current)))
     old = ctx.query.number("old")
     if old:
         try:
             before, after = await asyncio.gather(store.version(old), store.version(ctx.query.number("new")))
         except LookupError as error:
             raise RequestError(str(error.args[0]), 404) from None
-        details["compared"] = compare(pretty_print(store.show(before)), pretty_print(store.show(after)))
+        details["compared"] = compare(pretty_print(store.show(before)), pretty_print(store.show(after, before)))
         details["before"], details["after"] = before, after
     return Page("configuration.html", key, details, follows(ctx, key))
 

@@ -11,12 +11,16 @@ from recipes.console.request_context import Done, Page, RequestContext
 from recipes.console.revision_ages import written_when
 from recipes.console.urls import RequestError
 from recipes.errors import ClientError, CompactedError
+from recipes.inventory.secret_mask import SecretMask
 from recipes.inventory.undelete.lost_keys import Loss, losses_backwards, newest_revision, read_losses
 from recipes.inventory.undelete.plan import RestoreAction, RestoreStep, plan_for_loss
 from recipes.inventory.undelete.writer import UndoWriter
 
 DELETIONS = 20
 """Deletions per page."""
+
+PREVIEWED_KEYS = 100
+"""Keys listed per restore action."""
 
 SEARCHED_REVISIONS_MAX = 30_000
 """How many revisions one page searches. A link continues the search."""
@@ -83,7 +87,12 @@ async def show_undelete(ctx: RequestContext) -> Page:
     plan = await _plan(ctx, seen)
     by_action = {action: [step.old for step in plan if step.action is action] for action in RestoreAction}
     count = len(by_action[RestoreAction.DELETED])
+    previewed = [item for action in RestoreAction if action.is_written for item in by_action[action][:PREVIEWED_KEYS]]
+    mask = SecretMask()
+    await mask.read(ctx.kv, [item.key for item in previewed], [ctx.query.number("revision") - 1])
     details = {
+        "previews": {item.key: mask.render(item.key, item.value) for item in previewed},
+        "limit": PREVIEWED_KEYS,
         "below": below,
         "revision": ctx.query.number("revision"),
         "seen": seen,

@@ -20,6 +20,7 @@ from recipes.console.jsontext import STYLES, pretty_print, style_of, to_single_l
 from recipes.console.request_context import Done, Page, RequestContext, WatchTarget
 from recipes.console.urls import RequestError
 from recipes.errors import CompactedError, ConfigInvalidError
+from recipes.inventory.secret_mask import SecretMask
 
 VALUE_BYTES_MAX = 1_500_000
 """The cluster's default request size limit."""
@@ -70,6 +71,8 @@ async def show(ctx: RequestContext) -> Page:
     if query.number("back"):
         old = await ctx.kv.get(key, revision=query.number("back"))
         value = old.value if old else b""
+        if await _withholds_secrets(ctx, key, value, query.number("back")):
+            return _ask_to_reveal(ctx, key)
         return await _review(ctx, Draft.of(key, value, now_at), current)
     seen = query.number("at") or now_at
     if seen != now_at:  # a live update of an open form: keep showing the version being edited
@@ -77,7 +80,28 @@ async def show(ctx: RequestContext) -> Page:
             current = await ctx.kv.get(key, revision=seen)
         except CompactedError:
             seen = now_at
-    return _form(ctx, Draft.of(key, current.value if current else b"", seen), now_at=now_at)
+    value = current.value if current else b""
+    if await _withholds_secrets(ctx, key, value, seen if seen != now_at else 0):
+        return _ask_to_reveal(ctx, key)
+    return _form(ctx, Draft.of(key, value, seen), now_at=now_at)
+
+
+async def _withholds_secrets(ctx: RequestContext, key: bytes, value: bytes, revision: int) -> bool:
+    """Return whether a value has secrets that the user has not asked to see. A form holds the value as stored."""
+    if ctx.reveals_secrets:
+        return False
+    return (await _mask_of(ctx, key, revision)).render(key, value) != value
+
+
+def _ask_to_reveal(ctx: RequestContext, key: bytes) -> Page:
+    reveal = ctx.link("/keys/edit", key=key, back=ctx.query.number("back"), reveal=1)
+    return Page("edit_secrets.html", f"Edit {readable(key)}", {"key": key, "reveal": reveal})
+
+
+async def _mask_of(ctx: RequestContext, key: bytes, revision: int = 0) -> SecretMask:
+    mask = SecretMask()
+    await mask.read(ctx.kv, [key], [revision])
+    return mask
 
 
 def _form(ctx: RequestContext, draft: Draft, problem: str = "", now_at: int | None = None) -> Page:
@@ -132,10 +156,11 @@ async def _review(ctx: RequestContext, draft: Draft, current: KeyValue | None) -
     """Show the diff and any validation warnings."""
     old = current.value if current else None
     mod_revision = current.mod_revision if current else 0
+    mask = await _mask_of(ctx, draft.key, ctx.query.number("back"))
     details = {
         "draft": draft,
         "current": current,
-        "lines": compare_values(old, draft.value, draft.key),
+        "lines": compare_values(*mask.render_change(draft.key, old, draft.value), draft.key),
         "is_same": old == draft.value,
         "has_changed": draft.seen != mod_revision,
         "now_at": mod_revision,
@@ -175,7 +200,8 @@ async def show_delete(ctx: RequestContext) -> Page:
     current = await ctx.kv.get(key)
     if current is None:
         raise RequestError(f"{readable(key)} does not exist.", 404)
-    details = {"key": key, "current": current, "shown": values.show(current.value, key)}
+    mask = await _mask_of(ctx, key)
+    details = {"key": key, "current": current, "shown": values.show(mask.render(key, current.value), key)}
     return Page("delete.html", f"Delete {readable(key)}?", details)
 
 

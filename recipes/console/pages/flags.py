@@ -19,7 +19,7 @@ async def read_flags(store: ConfigStore, current: ConfigVersion | None) -> dict[
     """Return the valid flags of the active version by dotted name. The stored schema says which fields are flags."""
     schema = await store._usable_schema(None) or {}
     try:
-        plain = {} if current is None else coerce_scalars(store._plain(current.document), schema)
+        plain = {} if current is None else coerce_scalars(store._plain(store.show(current)), schema)
     except ConfigInvalidError:
         return {}
     flags: dict[str, Flag] = {}

@@ -17,6 +17,7 @@ from recipes.console.request_context import Page, RequestContext, WatchTarget
 from recipes.console.revision_ages import written_when
 from recipes.console.versions import Version, read_versions
 from recipes.errors import ClientError
+from recipes.inventory.secret_mask import SecretMask
 from recipes.inventory.tree import Entry, Level, read_level, read_level_with
 
 TREE_SECONDS = 3.0
@@ -100,34 +101,40 @@ async def _read_key(ctx: RequestContext, key: bytes) -> dict[str, object]:
         lease_left(ctx.kv, current.lease_id if current else 0),
     )
     chosen = current if revision >= found.revision else await ctx.kv.get(key, revision=revision)
+    old, new = query.number("old"), query.number("new")
+    before_deletions = [version.revision - 1 for version in versions.found if version.item is None]
+    past = revision if revision < found.revision else 0
+    mask = SecretMask()
+    await mask.read(ctx.kv, [key], [past, query.number("until"), old, new, *before_deletions])
     details: dict[str, object] = {
         "current": current,
         "item": chosen,
-        "revision": revision if revision < found.revision else 0,
-        "shown": None if chosen is None else values.show(chosen.value, key),
+        "revision": past,
+        "shown": None if chosen is None else values.show(mask.render(key, chosen.value), key),
         "lease": left,
         "versions": versions,
         "since": await written_when(ctx, [version.revision for version in versions.found]),
-        "previews": _previews(key, versions.found),
+        "previews": _previews(key, versions.found, mask),
         "now": time.time(),
         "compared": None,
     }
-    old, new = query.number("old"), query.number("new")
     if old and new:
         before, after = await asyncio.gather(ctx.kv.get(key, revision=old), ctx.kv.get(key, revision=new))
-        details["compared"] = diff.compare_values(before.value if before else None, after.value if after else None, key)
+        sides = mask.render_change(key, before.value if before else None, after.value if after else None)
+        details["compared"] = diff.compare_values(*sides, key)
         details["old"], details["new"] = old, new
     else:
         details["old"], details["new"] = _newest_two(versions.found)
     return details
 
 
-def _previews(key: bytes, versions: Sequence[Version]) -> dict[int, str]:
+def _previews(key: bytes, versions: Sequence[Version], mask: SecretMask) -> dict[int, str]:
     """Return a preview of each version: its first added line, or its first line if there is no diff."""
     found = {}
     for place, version in enumerate(versions):
-        value = version.value or b""
-        before = versions[place + 1].value if place + 1 < len(versions) else None
+        stored_before = versions[place + 1].value if place + 1 < len(versions) else None
+        before, shown = mask.render_change(key, stored_before, version.value)
+        value = shown or b""
         small = len(value) + len(before or b"") < PREVIEW_BYTES_MAX
         lines = diff.compare_values(before, value, key) if before and small else []
         new = next((line.text for line in lines if line.sign == "+"), "")

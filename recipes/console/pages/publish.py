@@ -1,13 +1,16 @@
 """Pages that publish a configuration: the form, the diff against the active version, and the write.
 
 The server keeps no state between the steps. A version published concurrently is shown before it can be overwritten.
+The form has placeholders for secrets, which are filled in from the version that it started with.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from recipes.config.history import ConfigVersion
+from recipes.client.key_ranges import to_bytes
+from recipes.config.document import format_of
+from recipes.config.history import Action, ConfigVersion
 from recipes.config.schema import SchemaReport
 from recipes.config.store import ConfigStore
 from recipes.console.diff import compare
@@ -17,6 +20,7 @@ from recipes.console.pages.configurations import address_of, follows, publish_re
 from recipes.console.request_context import Done, Page, RequestContext
 from recipes.console.urls import Query, RequestError
 from recipes.errors import ConfigConflictError, ConfigInvalidError
+from recipes.inventory.secret_mask import SecretMask
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +34,7 @@ class Draft:
         why: The reason for the change.
         percent: The percentage of instances in the canary rollout, or "" for all.
         labels: ``name=value`` labels that select the instances, or "" for any.
+        source: The version whose secrets the placeholders in the text stand for, or 0 if the text has the real ones.
     """
 
     text: str
@@ -38,13 +43,14 @@ class Draft:
     why: str = ""
     percent: str = ""
     labels: str = ""
+    source: int = 0
 
     @classmethod
     def read(cls, form: Query) -> Draft:
         """Parse the submitted form."""
         text = form.text("document").replace("\r\n", "\n")
-        texts = [form.text(name).strip() for name in ("why", "percent", "labels")]
-        return cls(text, form.text("style"), form.number("seen"), *texts)
+        why, percent, labels = (form.text(name).strip() for name in ("why", "percent", "labels"))
+        return cls(text, form.text("style"), form.number("seen"), why, percent, labels, form.number("source"))
 
     @property
     def document(self) -> str:
@@ -70,7 +76,28 @@ async def show(ctx: RequestContext) -> Page:
     document = "" if chosen is None else chosen.document
     seen = 0 if current is None else current.version
     draft = Draft(pretty_print(document), style_of(document), seen, why=f"back to version {back}" if back else "")
+    if chosen is not None and not ctx.reveals_secrets and (shown := store.show(chosen)) != document:
+        draft = replace(draft, text=shown, source=chosen.version)
     return await _review(ctx, store, draft, current) if back else _form(ctx, draft)
+
+
+async def _document(ctx: RequestContext, store: ConfigStore, draft: Draft) -> str:
+    """Return the document to store, with the secrets in place of their placeholders.
+
+    Raises:
+        ConfigInvalidError: They cannot be filled in.
+    """
+    if not draft.source:
+        return draft.document
+    mask = SecretMask()
+    await mask.read(ctx.recipes, [to_bytes(store.key)])
+    format = "json" if ctx.query.text("tree") else format_of(store.key)
+    try:
+        source = await store.version(draft.source)
+        document = mask.redactor(store.key).restore(draft.text, source.document, format)
+    except (LookupError, ValueError) as error:
+        raise ConfigInvalidError(f"The secrets cannot be filled in: {error}", reason=str(error)) from None
+    return to_single_line(document, draft.style) if draft.style else document
 
 
 def _form(ctx: RequestContext, draft: Draft, problem: str = "") -> Page:
@@ -88,11 +115,12 @@ async def change(ctx: RequestContext) -> Page | Done:
     if ctx.form.text("step") != "publish" or draft.seen != (0 if current is None else current.version):
         return await _review(ctx, store, draft, current)
     try:
+        document = await _document(ctx, store, draft)
         if draft.is_staged:
             percent, labels = _audience(draft)
-            version = await store.stage(draft.document, percent=percent, labels=labels, why=draft.why, who=who(ctx))
+            version = await store.stage(document, percent=percent, labels=labels, why=draft.why, who=who(ctx))
             return await publish_result(ctx, version, "The canary rollout has started.")
-        version = await store.publish(draft.document, why=draft.why, who=who(ctx), expect_version=draft.seen)
+        version = await store.publish(document, why=draft.why, who=who(ctx), expect_version=draft.seen)
         return await publish_result(ctx, version, "Published.")
     except ConfigConflictError:
         return await _review(ctx, store, draft, await store.current())
@@ -124,19 +152,22 @@ def _audience(draft: Draft) -> tuple[float, dict[str, str]]:
 async def _review(ctx: RequestContext, store: ConfigStore, draft: Draft, current: ConfigVersion | None) -> Page:
     """Show the diff and any schema warnings."""
     try:
-        report = await store.check(draft.document)
+        document = await _document(ctx, store, draft)
+        report = await store.check(document)
     except ConfigInvalidError as error:
         return _form(ctx, draft, str(error))
     if draft.is_staged:
         _audience(draft)
     now_at = 0 if current is None else current.version
+    before = "" if current is None else store.show(current)
+    after = store.show(ConfigVersion(0, Action.PUBLISH, document), current)
     details = {
         "draft": draft,
         "key": store.key,
         "current": current,
         "now_at": now_at,
         "has_changed": draft.seen != now_at,
-        "lines": compare("" if current is None else pretty_print(current.document), pretty_print(draft.document)),
+        "lines": compare(pretty_print(before), pretty_print(after)),
         "warnings": _schema_warnings(report),
         "has_schema": report.has_schema,
         "cancel": address_of(ctx),

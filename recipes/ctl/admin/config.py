@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from dataclasses import replace
 from typing import TypeVar, cast
 
 from kvserver.errors import Code
@@ -13,8 +14,7 @@ from kvserver.system.bounded_input import InputTooLargeError, read_file, read_st
 from kvserver.system.textfile import decode_text, readable
 from recipes.client.client import Client
 from recipes.client.types import Json
-from recipes.config.binding import secret_paths
-from recipes.config.document import DocumentFormat, Path, flatten, format_of, nest, read_document, redact
+from recipes.config.document import HIDDEN, DocumentFormat, Path, flatten, format_of, nest, read_document
 from recipes.config.editing import describe_changes, field_at, parse_value
 from recipes.config.history import ConfigVersion
 from recipes.config.keys import schema_key
@@ -43,25 +43,24 @@ def get(invocation: Invocation) -> None:
         current, schema = await store.current(), await store._usable_schema(None) or {}
         if current is None:
             raise LookupError(f"there is no configuration at {_full_key(invocation)}{_namespace_hint(invocation)}")
-        hidden = () if invocation.flags.on("show-secrets") else (*current.secrets, *secret_paths(schema))
+        text = current.document if invocation.flags.on("show-secrets") else store.show(current)
+        is_redacted = text != current.document
         try:
             stored = _plain(store, current.document)
         except ValueError as error:
-            if field or hidden or invocation.printer().name == "json":
+            if field or is_redacted or invocation.printer().name == "json":
                 message = f"{key} cannot be parsed ({error}): 'config get {key} --show-secrets' prints it as stored"
                 raise CommandError(EXIT_ERROR, message) from None
-            return current.version, current.document, None
-        plain = coerce_scalars(stored, schema)
-        shown = redact(plain, hidden)
-        text = current.document if shown == plain else store._shown(current, hidden)
+            return current.version, text, None
+        shown = coerce_scalars(_plain(store, text) if is_redacted else stored, schema)
         if field:
-            path = tuple(field[0].split("."))
             try:
-                plain, shown = field_at(plain, path), field_at(shown, path)
+                shown = field_at(shown, tuple(field[0].split(".")))
             except KeyError:
                 raise LookupError(f"{key} does not set {field[0]}: programs use its default, if it has one") from None
             text = shown if isinstance(shown, str) else json.dumps(shown, ensure_ascii=False)
-        if shown != plain:
+        lost_comments = not field and store._format in ("yaml", "toml") and _COMMENT.search(current.document)
+        if is_redacted and (HIDDEN in text or lost_comments):
             invocation.eprint("warning: secrets are redacted, so do not publish this output; see --show-secrets")
         return current.version, text, shown
 
@@ -127,16 +126,17 @@ def _plain(store: ConfigStore, document: str) -> Json:
     return read_document(document.removeprefix(BOM), store._format or "json")
 
 
-async def _print_changes(invocation: Invocation, store: ConfigStore, old: ConfigVersion | None, document: str) -> None:
+def _print_changes(invocation: Invocation, store: ConfigStore, old: ConfigVersion | None, document: str) -> None:
     """Print the fields that a document changes or resets. They go to stderr, because scripts parse stdout."""
     if old is None:
         return
-    secrets: tuple[Path, ...] = (*old.secrets, *secret_paths(await store._usable_schema(None) or {}))
     try:
-        before, after = _plain(store, old.document), _plain(store, document)
+        _plain(store, old.document)  # its rendering would be a notice, which is valid YAML
+        before = _plain(store, store.show(old))
+        after = _plain(store, store.show(replace(old, document=document), old))
         if store._format is None:  # a tree stores 8 and "8" alike
             before, after = nest(flatten(before)), nest(flatten(after))
-        lines = describe_changes(before, after, secrets)
+        lines = describe_changes(before, after)
     except ValueError:
         lines = [f"replaced version {old.version}, which cannot be parsed"]
     for line in lines:
@@ -201,7 +201,7 @@ def publish(invocation: Invocation) -> None:
         old = await store.current()
         replaced = expected if expected >= 0 else 0 if old is None else old.version
         version = await store.publish(document, why=why, who=who, expect_version=replaced)
-        await _print_changes(invocation, store, old, document)
+        _print_changes(invocation, store, old, document)
         return version
 
     _change(invocation, "published", change, document)
@@ -228,7 +228,7 @@ def stage(invocation: Invocation) -> None:
     async def change(store: ConfigStore) -> int:
         old = await store.current()
         version = await store.stage(document, percent=percent, labels=labels, why=why, who=who)
-        await _print_changes(invocation, store, old, document)
+        _print_changes(invocation, store, old, document)
         return version
 
     _change(invocation, "staged", change, document)

@@ -25,7 +25,8 @@ $ kvctl config diff config/app 128
 $ kvctl config rollback config/app 128 --why "it was the network"
 
 Applications store their schema next to the configuration and report the versions they
-reject. A document that fails schema validation is not stored.
+reject. A document that fails schema validation is not stored. Fields that the schema or any
+version marks as secret are redacted; 'kvctl get' prints the stored value, secrets included.
 
 A canary rollout delivers a document to some instances first:
 
@@ -60,7 +61,7 @@ $ kvctl metrics --listen 127.0.0.1:9379"""
 
 
 _GRANT_LONG = """Grants access to all key ranges that a recipe uses. A name that ends in / matches all names
-under that prefix. 'kvctl role get' shows the granted permissions.
+under that prefix; for config, that gives only read access. 'kvctl role get' shows the result.
 
 $ kvctl role grant-recipe app lock jobs/
 $ kvctl role grant-recipe app queue mail

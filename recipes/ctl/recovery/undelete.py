@@ -25,6 +25,7 @@ from recipes.ctl.core.progress import ProgressLine
 from recipes.ctl.core.settings import credentials_of
 from recipes.ctl.recovery.keydiff import key_lines, key_name
 from recipes.errors import ClientError, CompactedError
+from recipes.inventory.secret_mask import SecretMask
 from recipes.inventory.undelete.lost_keys import Loss, losses_backwards, newest_revision, read_losses
 from recipes.inventory.undelete.plan import RestoreAction, RestoreStep, make_plan, plan_for_loss
 from recipes.inventory.undelete.revision_times import local, locate, parse_moment, sighting_of_any, times_of
@@ -38,11 +39,12 @@ EXACT_SECONDS = 2
 
 
 class UndoProposal(NamedTuple):
-    """A restore plan, a description of its source, and the flags that reproduce it later."""
+    """A restore plan, a description of its source, the flags that reproduce it later, and its secret fields."""
 
     plan: list[RestoreStep]
     origin: str
     flags: str
+    mask: SecretMask
 
 
 def run(invocation: Invocation) -> None:
@@ -119,15 +121,22 @@ async def _from_history(invocation: Invocation, client: Client) -> UndoProposal:
 
 
 def _from_file(invocation: Invocation) -> UndoProposal:
-    from recipes.ctl.etcdctl.snapshot_files import keys_in
+    from recipes.ctl.recovery.snapshot_keys import read_snapshot
 
     flags = invocation.flags
     path = flags.text("from")
-    old, revision = keys_in(invocation, path, invocation.args[0], flags.number("rev"))
+    mask = SecretMask()
+    old, revision = read_snapshot(invocation, path, invocation.args[0], mask, flags.number("rev"))
     if not old:
         raise CommandError(EXIT_ERROR, f"{path} has no key with the prefix {invocation.words[0]!r}")
-    plan = connected(invocation, lambda client: make_plan(client, old, overwrite=flags.on("overwrite")))
-    return UndoProposal(plan, f"As in {path}, at revision {revision}", f"--from {shlex.quote(path)} --rev {revision}")
+
+    async def propose(client: Client) -> UndoProposal:
+        plan = await make_plan(client, old, overwrite=flags.on("overwrite"))
+        await mask.read(client, _previewed_keys(invocation, plan))
+        origin = f"As in {path}, at revision {revision}"
+        return UndoProposal(plan, origin, f"--from {shlex.quote(path)} --rev {revision}", mask)
+
+    return connected(invocation, propose)
 
 
 async def _from_revision(invocation: Invocation, client: Client, revision: int, remark: str) -> UndoProposal:
@@ -135,7 +144,9 @@ async def _from_revision(invocation: Invocation, client: Client, revision: int, 
     if not old:
         raise LookupError(f"revision {revision} has no key with the prefix {invocation.words[0]!r}: see --list")
     plan = await make_plan(client, old, overwrite=invocation.flags.on("overwrite"))
-    return UndoProposal(plan, f"As at revision {revision}{remark}", f"--rev {revision}")
+    mask = SecretMask()
+    await mask.read(client, _previewed_keys(invocation, plan), [revision])
+    return UndoProposal(plan, f"As at revision {revision}{remark}", f"--rev {revision}", mask)
 
 
 async def _revision_before(invocation: Invocation, client: Client) -> tuple[int, str]:
@@ -175,7 +186,9 @@ async def _from_loss(invocation: Invocation, client: Client, newest: int) -> Und
     plan = await plan_for_loss(client, loss, overwrite=flags.on("overwrite"))
     times = {} if flags.on("yes") else await times_of(client, [loss.revision])  # only needed for the prompt
     origin = f"As before revision {loss.revision}" + (f" ({_when(times[loss.revision])})" if times else "")
-    return UndoProposal(plan, origin, f"--change {loss.revision}")
+    mask = SecretMask()
+    await mask.read(client, _previewed_keys(invocation, plan), [loss.revision - 1])
+    return UndoProposal(plan, origin, f"--change {loss.revision}", mask)
 
 
 async def _losses(
@@ -235,15 +248,29 @@ def _print(invocation: Invocation, offer: UndoProposal) -> None:
         if steps:
             hint = " (--overwrite reverts them)" if action is RestoreAction.NEWER else ""
             invocation.line(f"{_keys(len(steps))} {action.value}{hint}")
-            _print_steps(invocation, steps)
+            _print_steps(invocation, steps, offer.mask)
     invocation.stdout.flush()
 
 
-def _print_steps(invocation: Invocation, steps: Sequence[RestoreStep]) -> None:
-    shown = steps if invocation.flags.on("dry-run") else steps[:SHOWN]
+def _previewed(invocation: Invocation, steps: Sequence[RestoreStep]) -> Sequence[RestoreStep]:
+    """Return the steps of one restore action that the preview lists."""
+    return steps if invocation.flags.on("dry-run") else steps[:SHOWN]
+
+
+def _previewed_keys(invocation: Invocation, plan: Sequence[RestoreStep]) -> list[bytes]:
+    """Return the keys whose values the preview shows."""
+    groups = ([step for step in plan if step.action is action] for action in RestoreAction if action.is_written)
+    return [step.old.key for steps in groups for step in _previewed(invocation, steps)]
+
+
+def _print_steps(invocation: Invocation, steps: Sequence[RestoreStep], mask: SecretMask) -> None:
+    shown = _previewed(invocation, steps)
     for old, current, action in shown:
-        lines = key_lines(old.key, None if current is None else current.value, old.value)
-        invocation.line("\n".join(lines) if action.is_written else f"  {key_name(old.key)}")
+        if action.is_written:
+            before, after = mask.render_change(old.key, None if current is None else current.value, old.value)
+            invocation.line("\n".join(key_lines(old.key, before, after)))
+        else:
+            invocation.line(f"  {key_name(old.key)}")
     if len(shown) < len(steps):
         invocation.line(f"  ... and {len(steps) - len(shown):,} more (--dry-run shows all)")
 

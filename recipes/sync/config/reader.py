@@ -59,9 +59,16 @@ class ConfigReader(BlockingProxy):
         """
         return run(self._inner.diff(old, new, timeout=timeout))
 
-    def show(self, entry: ConfigVersion) -> str:
-        """Return the document of a version with its secrets redacted."""
-        return call(self._inner.show, entry)
+    def show(self, entry: ConfigVersion, before: ConfigVersion | None = None) -> str:
+        """Return the document of a version with its secrets redacted.
+
+        A field is secret if the stored schema or any stored version says so.
+
+        Args:
+            entry: A version that was read from this store.
+            before: The version that it is compared with. Secrets that differ from it are marked as changed.
+        """
+        return call(self._inner.show, entry, before)
 
     def schema(self, *, timeout: float | timedelta | None = None) -> dict[str, Json] | None:
         """Return the JSON schema stored by the application, or None if there is none."""

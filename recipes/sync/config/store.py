@@ -27,6 +27,7 @@ class ConfigStore(ConfigReader):
         format: The document format. Defaults to the key's extension (``.yaml``, ``.toml``), otherwise JSON.
         tree: Store one key per field instead of a single document. Documents are then passed and returned as JSON.
         secrets: The paths of secret fields, as in ``ConfigVersion.secrets``. Defaults to those of the last change.
+            The stored schema's secrets are added.
 
     ::
 

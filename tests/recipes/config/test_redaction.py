@@ -1,0 +1,170 @@
+"""Rendering documents and messages without their secrets."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from typing import Annotated
+
+import pydantic
+import pytest
+from pydantic import AliasChoices, AliasPath, BaseModel, Field, SecretStr
+
+from recipes.config.binding import Binding
+from recipes.config.document import read_document
+from recipes.config.redaction import NOT_SHOWN, Redactor
+from recipes.errors import ConfigInvalidError
+
+SECRET = "hunt3r2"
+
+
+class Database(BaseModel):
+    host: str = "db"
+    password: SecretStr = SecretStr("")
+
+
+@dataclass
+class Mail:
+    login: Annotated[SecretStr | None, Field(validation_alias=AliasChoices("login", "smtp_auth"))] = None
+
+
+class Settings(BaseModel):
+    model_config = pydantic.ConfigDict(populate_by_name=True)
+
+    url: str = ""
+    password_length: int = 8
+    db: Database = Database()
+    replicas: list[Database] = []
+    keys: list[SecretStr] = []
+    tenants: dict[Annotated[str, Field(pattern="^t")], SecretStr] = {}
+    signing: SecretStr | None = Field(None, alias="hmac")
+    license: SecretStr | None = Field(None, validation_alias=AliasPath("vendor", "codes", 0))
+    backup: Database | None = Field(None, validation_alias=AliasChoices("backup", "standby"))
+    mail: Mail | None = None
+    generic: pydantic.Secret[str] | None = None
+    embedded: pydantic.Json[Database] | None = None
+    pin: int = Field(0, json_schema_extra={"writeOnly": True})
+
+    @pydantic.field_validator("keys")
+    @classmethod
+    def rejects_all(cls, keys: list[SecretStr]) -> list[SecretStr]:
+        raise ValueError(f"{keys[0].get_secret_value()!r} is revoked")
+
+
+class Node(BaseModel):
+    tokens: dict[str, SecretStr] = {}
+    children: list[Node] = []
+
+
+def redactor_of(model: type = Settings) -> Redactor:
+    return Redactor().with_schema(Binding("c", model, "json").shared_schema())
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        "db: {password: %s}",
+        "DB: {Password: %s}",
+        "replicas: [{host: a}, {password: %s}]",
+        "keys: [a, %s]",
+        "keys: %s",
+        "tenants: {t1: %s}",
+        "hmac: %s",
+        "signing: %s",
+        "vendor: {codes: [%s]}",
+        "standby: {password: %s}",
+        "mail: {smtp_auth: %s}",
+        "generic: %s",
+        """embedded: '{"password": "%s"}'""",
+        "base: &b {password: %s}\ndb: {<<: *b}",
+        "base: &b {password: %s}\ndb: {<<: *b, password: other}",
+        "a: &a {password: %s}\nb: &b {<<: *a}\ndb: {<<: [*b]}",
+        "unused: &u {password: %s}",
+        "db: {host: a}  # password: %s",
+        "db: {password: %s}\ndb: {host: a}",
+        "db: {password: %s}\nurl: postgres://app:%s@db",
+        "db: {pasword: %s}",
+        "password: %s",
+        "db: [{password: %s}]",
+        "db:\n  password:%s",
+        "db: {password:%s}",
+        "db: {password: [%s}",
+        "DB_PASSWORD=%s\nDEBUG=1",
+    ],
+)
+def test_yaml_secret_is_hidden(document):
+    assert SECRET not in redactor_of().render(document.replace("%s", SECRET), "yaml")
+
+
+def test_short_secret_is_hidden_at_its_anchor_but_not_where_a_value_equals_it_by_chance():
+    shown = redactor_of().render("url: &p '8'\ndb: {password: *p}\npassword_length: 8", "yaml")
+    assert read_document(shown, "yaml") == {"url": "<secret>", "db": {"password": "<secret>"}, "password_length": 8}
+
+
+def test_other_fields_stay_visible():
+    shown = redactor_of().render("base: &b {host: shared, port: 1, password: x}\ndb: {<<: *b}", "yaml")
+    group = {"host": "shared", "port": 1, "password": "<secret>"}
+    assert read_document(shown, "yaml") == {"base": group, "db": group}
+
+
+@pytest.mark.parametrize(
+    ("format", "document"),
+    [("toml", '# %s\n[db]\npassword = "%s"'), ("toml", 'DB_PASSWORD="%s"'), ("json", '\ufeff{"keys": ["%s"]}')],
+)
+def test_secret_is_hidden_in_other_formats(format, document):
+    shown = redactor_of().render(document.replace("%s", SECRET), format)
+    assert (SECRET in shown, "<secret>" in shown) == (False, True)
+
+
+def test_unparsable_document_is_shown_only_without_secret_fields():
+    assert redactor_of().render("{", "json") == NOT_SHOWN
+    assert Redactor().render("{", "json") == "{"
+
+
+def test_recursive_model_hides_a_dict_of_secrets():
+    document = json.dumps({"children": [{"children": [{"tokens": {"a": SECRET}}]}]})
+    assert SECRET not in redactor_of(Node).render(document, "json")
+
+
+def test_changed_secret_is_marked():
+    shown = redactor_of().render('{"keys": ["a", "c"]}', "json", before='{"keys": ["a", "b"]}')
+    assert json.loads(shown) == {"keys": ["<secret>", "<secret, changed>"]}
+
+
+@pytest.mark.parametrize("value", ["*%s", "!%s", "!%s!x y", "!!%s", "'%s", "%s: x: y"])
+def test_yaml_error_does_not_quote_the_value(value):
+    with pytest.raises(ValueError, match="not YAML at line") as raised:
+        read_document(f"password: {value % SECRET}", "yaml")
+    assert SECRET not in str(raised.value)
+
+
+@pytest.mark.parametrize(("format", "raw"), [("json", rb'{"keys": ["a\\%s"]}'), ("yaml", b"keys: [%s]")])
+def test_validation_error_does_not_quote_the_secret(format, raw):
+    with pytest.raises(ConfigInvalidError) as raised:
+        Binding("c", Settings, format).read({b"": raw % SECRET.encode()})
+    assert str(raised.value) == "c is not a valid Settings: keys: Value error, '<secret>' is revoked"
+
+
+def test_warnings_about_a_valid_document_do_not_quote_secrets():
+    document = b"base: &b {password: 0777}\ndb: {<<: *b, password:%s}\npin: 01234" % SECRET.encode()
+    loaded = Binding("c", Settings, "yaml").load({b"": document}, 1)
+    advice = "the secret is ambiguous in YAML: quote it, or write a plain number"
+    assert (loaded.notes.warnings, loaded.notes.errors) == ([f"base.password: {advice}"], [f"pin: {advice}"])
+    assert set(loaded.unknown_fields) == {"base", "db.password:<secret>"}
+
+
+STORED = json.dumps({"db": {"password": "p"}, "replicas": [{"host": host, "password": host * 2} for host in "ab"]})
+
+
+def test_restore_keeps_secrets_with_their_list_items():
+    edited = json.loads(redactor_of().render(STORED, "json"))
+    edited["db"]["host"] = "new"
+    del edited["replicas"][0]
+    restored = json.loads(redactor_of().restore(json.dumps(edited), STORED, "json"))
+    assert restored == {"db": {"password": "p", "host": "new"}, "replicas": [{"host": "b", "password": "bb"}]}
+
+
+@pytest.mark.parametrize("edited", [{"hmac": "<secret>"}, {"replicas": [{"host": "c", "password": "<secret>"}]}])
+def test_restore_rejects_a_placeholder_that_it_cannot_match(edited):
+    with pytest.raises(ValueError, match="unclear which secret"):
+        redactor_of().restore(json.dumps(edited), STORED, "json")
