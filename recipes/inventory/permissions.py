@@ -1,11 +1,12 @@
 """The key permissions that each recipe needs, so that roles can be set up without knowing key layouts.
 
 ``kvctl role grant-recipe app lock jobs/`` grants what :func:`permissions` returns. A name that ends in ``/`` covers all
-names with that prefix.
+names with that prefix, with the weakest access that the recipe has on any of the keys in that range.
 """
 
 from __future__ import annotations
 
+from kvserver.proto.conventions import prefix_end
 from recipes.client.auth import Access, Permission
 from recipes.client.key_ranges import to_bytes
 from recipes.config.keys import REFUSED, SCHEMA, STAGED
@@ -72,17 +73,26 @@ def permissions(recipe: str, name: str, *, namespace: str | bytes = "") -> tuple
     Args:
         recipe: One of :data:`RECIPES`.
         name: The name that the application uses. A name that ends in ``/`` covers all names with that prefix.
+            For ``config``, a prefix gives only read access.
         namespace: The namespace of the application's client.
 
     Raises:
-        ValueError: The recipe is unknown.
+        ValueError: The recipe is unknown, or the name is empty.
     """
     if recipe not in RECIPES:
         raise ValueError(f"unknown recipe {recipe!r}: expected one of {', '.join(RECIPES)}")
-    granted = []
+    if not name:
+        raise ValueError("the name is empty: give the name that the application uses, or a prefix that ends in /")
+    is_prefix = name.endswith("/")
+    granted: dict[tuple[bytes, bytes], Access] = {}
     for access, pattern in RECIPES[recipe]:
         before, after = pattern.split("{}")
-        key = to_bytes(namespace) + f"{before}{name}{'' if name.endswith('/') else after}".encode()
-        end = key[:-1] + bytes((key[-1] + 1,)) if key.endswith((b"/", b"@")) else b""
-        granted.append(Permission(access, key, end))
-    return tuple(dict.fromkeys(granted))
+        if is_prefix and after == "@":  # without its @, the range would be another recipe's, such as a partitioner's
+            continue
+        key = to_bytes(namespace) + to_bytes(before + name + ("" if is_prefix else after))
+        # The pattern decides, because a name may end in @ too.
+        end = prefix_end(key) if is_prefix or after.endswith(("/", "@")) else b""
+        # Under a prefix, several patterns become one range. Writing to it would include the keys that are read-only.
+        if granted.get((key, end)) != READ:
+            granted[key, end] = access
+    return tuple(Permission(access, key, end) for (key, end), access in granted.items())

@@ -25,3 +25,8 @@ def grant_recipe(invocation: Invocation) -> None:
         request = rpc_pb2.AuthRoleGrantPermissionRequest(name=role, perm=permission)
         response = call(invocation, "RoleGrantPermission", request, rpc_pb2.AuthRoleGrantPermissionResponse)
     invocation.printer().role_grant_permission(role, response)
+    if recipe == "config" and name.endswith("/"):
+        invocation.eprint(
+            f"warning: access to {name} is read-only, so programs cannot store their schema or report rejections; "
+            "grant config for each document's key to allow that"
+        )

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import io
 import re
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import asynccontextmanager
 from itertools import count
 from pathlib import Path
@@ -14,16 +15,31 @@ import pytest
 from pydantic import BaseModel
 
 from examples import consumergroup
+from kvserver.errors import Code
 from recipes import Cache, Client, ConfigStore, Cron, Fire, HotConfig, Queue, RateLimiter, Registry, Topic, Work
 from recipes.client.auth import Permission
+from recipes.ctl.cli import main as kvctl
 from recipes.errors import ClientError
 from recipes.inventory import permissions
 from tests.support.processes import NodeProcess
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.processes
 
 SECONDS_MAX = 60
 _numbers = count(1)
+
+
+def read_reference() -> dict[str, list[tuple[str, str]]]:
+    """Return the access and the key patterns of each recipe, from the table of the reference page."""
+    page = (Path(__file__).parents[3] / "docs/reference/permissions.md").read_text(encoding="utf-8")
+    rows: dict[str, list[tuple[str, str]]] = {}
+    for recipe, access, keys in re.findall(r"^\| `(.+?)` \| (\w+) \| (.+) \|$", page, re.MULTILINE):
+        rows.setdefault(recipe, []).extend((access, pattern) for pattern in re.findall("`(.+?)`", keys))
+    return rows
+
+
+REFERENCE = read_reference()
 
 
 @pytest.fixture(scope="module")
@@ -84,6 +100,24 @@ async def test_the_example_runs_with_these_permissions_alone(
     async with as_user(guarded, granted[1:]) as kv:
         with pytest.raises(ClientError, match="permission denied"):
             await main(kv)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(("recipe", "name", "own"), EXAMPLES)
+async def test_the_example_runs_with_a_prefix_grant(
+    guarded: NodeProcess, recipe: str, name: str, own: list[str]
+) -> None:
+    namespace = f"prefix-{recipe}/"
+    granted = permissions.permissions(recipe, prefix_of(name), namespace=namespace)
+    async with as_user(
+        guarded, [*granted, *(Permission("readwrite", (namespace + key).encode()) for key in own)]
+    ) as kv:
+        await importlib.import_module(f"examples.{recipe}").main(kv.namespaced(namespace))
+
+
+def prefix_of(name: str) -> str:
+    """Return the prefix that covers a name: its first segment, which is all of a name without slashes."""
+    return name.partition("/")[0] + "/"
 
 
 async def use_topic(kv: Client, root: Client) -> None:
@@ -230,6 +264,102 @@ async def test_it_runs_with_these_permissions_alone(
 
 
 @pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("recipe", "name", "use"),
+    [
+        ("service", "payments", use_service),
+        ("discovery", "payments", use_discovery),
+        ("cache", "colours", use_cache),
+        ("config-editor", "config/edited", use_config_editor),
+        ("ratelimiter", "mails", use_ratelimiter),
+        ("config", "config/app", use_config),
+    ],
+)
+async def test_it_runs_with_a_prefix_grant(
+    guarded: NodeProcess, recipe: str, name: str, use: Callable[[Client, Client], Coroutine[None, None, None]]
+) -> None:
+    namespace = f"prefix-{recipe}/"
+    async with (
+        Client(guarded.endpoint, user="root", password="root", namespace=namespace) as root,
+        as_user(guarded, permissions.permissions(recipe, prefix_of(name), namespace=namespace)) as kv,
+    ):
+        await use(kv.namespaced(namespace), root)
+
+
+@pytest.mark.asyncio
+async def test_config_prefix_and_name_together_allow_reports_but_no_edits(guarded: NodeProcess) -> None:
+    granted = [*permissions.permissions("config", "both/"), *permissions.permissions("config", "both/app")]
+    async with as_user(guarded, granted) as kv, HotConfig(kv, "both/app", model=Settings, default=Settings()) as config:
+        await eventually(lambda: kv.get("both/app@schema"))
+        with pytest.raises(ClientError, match="permission denied"):
+            await config.publish(Settings(size=9))
+
+
+async def is_allowed(request: Awaitable[object]) -> bool:
+    try:
+        await request
+    except ClientError as error:
+        if error.code != Code.PERMISSION_DENIED:
+            raise
+        return False
+    return True
+
+
+def documented_access(recipe: str, name: str, key: str) -> str:
+    """Return the access to a key that the reference promises: "readwrite", "read" or ""."""
+    found = set()
+    for access, pattern in REFERENCE[recipe]:
+        before, after = pattern.split("<name>")
+        if name.endswith("/"):
+            matches = key.startswith(before + name) and after != "@.."
+        elif after.endswith(".."):
+            matches = key.startswith(before + name + after.removesuffix(".."))
+        else:
+            matches = key == before + name + after
+        if matches:
+            found.add(access)
+    return min(found, default="")
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("name", ["app", "app@", "app/"])
+@pytest.mark.parametrize("recipe", permissions.RECIPES)
+async def test_a_grant_allows_exactly_what_the_reference_says(guarded: NodeProcess, recipe: str, name: str) -> None:
+    namespace = f"exact-{next(_numbers)}/"
+    role = f"user{next(_numbers)}"
+    async with Client(guarded.endpoint, user="root", password="root") as root:
+        await root.auth.add_user(role, "pw")
+        await root.auth.add_role(role)
+        await root.auth.grant_role(role, role)
+    command = ["role", "grant-recipe", role, recipe, name, "--namespace", namespace, "--user=root:root"]
+    command += ["--endpoints", guarded.endpoint, f"--command-timeout={SECONDS_MAX}s", f"--dial-timeout={SECONDS_MAX}s"]
+    errors = io.BytesIO()
+    assert await asyncio.to_thread(kvctl, command, io.BytesIO(), io.BytesIO(), errors, {}) == 0
+    assert (b"is read-only" in errors.getvalue()) == ((recipe, name) == ("config", "app/"))
+
+    roots = {pattern.partition("<name>")[0] for _, pattern in REFERENCE[recipe]} | {""}
+    ends = ["", "x", "/x", "@x"]
+    if recipe.startswith("config"):
+        ends += ["@schema", "@schemas", "@staged", "@history/1", "@refused/x"]
+    keys = [start + stem + end for start in roots for stem in {name.rstrip("/"), f"{name}x"} for end in ends]
+    async with Client(guarded.endpoint, user=role, password="pw", timeout=SECONDS_MAX) as outside:
+        kv = outside.namespaced(namespace)
+
+        async def tried(key: str) -> tuple[bool, ...]:
+            return await is_allowed(kv.get(key)), await is_allowed(kv.put(key, "1")), await is_allowed(kv.delete(key))
+
+        found = dict(zip(keys, await asyncio.gather(*map(tried, keys)), strict=True))
+        assert not await is_allowed(outside.get(name))
+    outcomes = {"": (False, False, False), "read": (True, False, False), "readwrite": (True, True, True)}
+    assert found == {key: outcomes[documented_access(recipe, name, key)] for key in keys}
+
+
+def test_an_empty_name_is_rejected() -> None:
+    with pytest.raises(ValueError, match="the name is empty"):
+        permissions.permissions("config-editor", "", namespace="shop/")
+
+
+@pytest.mark.asyncio
 async def test_celery_beat_runs_with_its_permissions_alone(guarded: NodeProcess) -> None:
     app = pytest.importorskip("celery").Celery("shop", broker="memory://", set_as_current=False)
     app.conf.beat_schedule = {"poll": {"task": "poll", "schedule": 60}}
@@ -261,7 +391,8 @@ def test_a_name_that_ends_in_a_slash_stands_for_all_below_it() -> None:
 
 
 def test_the_reference_names_them() -> None:
-    page = (Path(__file__).parents[3] / "docs/reference/permissions.md").read_text(encoding="utf-8")
-    for recipe, keys in permissions.RECIPES.items():
-        (row,) = [line for line in page.splitlines() if line.startswith(f"| `{recipe}` |")]
-        assert re.findall(r"`([^`]+?)(?:\.\.)?`", row)[1:] == [key.replace("{}", "<name>") for _, key in keys]
+    documented = {
+        recipe: [(access, pattern.removesuffix("..").replace("<name>", "{}")) for access, pattern in rows]
+        for recipe, rows in REFERENCE.items()
+    }
+    assert documented == {recipe: list(keys) for recipe, keys in permissions.RECIPES.items()}
