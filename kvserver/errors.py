@@ -202,6 +202,20 @@ class TooManyRequestsError(ProtocolError):
     message = "etcdserver: too many requests"
 
 
+class ResponseTooLargeError(KvError):
+    """A txn would return more than fits in memory. It was not executed."""
+
+    code = Code.INVALID_ARGUMENT
+
+    @classmethod
+    def of(cls, size_bytes: int, bytes_max: int) -> ResponseTooLargeError:
+        """Return the error for a response of the given size."""
+        return cls(
+            f"kvserver: the response would take {size_bytes >> 20} MiB, but the memory budget allows "
+            f"{bytes_max >> 20} MiB; read fewer keys in one txn, or raise --memory-budget-bytes"
+        )
+
+
 class LeaseNotFoundError(ProtocolError):
     code = Code.NOT_FOUND
     message = "etcdserver: requested lease not found"

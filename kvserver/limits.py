@@ -140,8 +140,9 @@ WIRE_STREAM_HIGH_WATER_BYTES = 1024 * 1024
 WIRE_STREAM_LOW_WATER_BYTES = 256 * 1024
 """A producer should pause when ``buffered_bytes`` exceeds the high mark. ``on_drained`` fires at the low mark."""
 
-WIRE_SOCKET_HIGH_WATER_BYTES = 256 * 1024
-"""Transport buffer size above which the connection stops producing frames and reading requests."""
+WIRE_SOCKET_HIGH_WATER_BYTES = 64 * 1024
+"""Transport buffer size above which the connection stops producing frames and reading requests. A smaller buffer is
+not charged to the response budget."""
 
 WIRE_PUMP_BYTES = 512 * 1024
 """Maximum bytes framed per connection per pass, so a large response stalls neither the loop nor other streams."""
@@ -219,6 +220,30 @@ MEMORY_BUDGET_BYTES_MIN = 80 * 1024 * 1024
 
 MEMORY_STORE_SHARE = 0.4
 """The store's share of the remaining budget. Receiving a snapshot briefly needs two stores, plus the log."""
+
+MEMORY_RESPONSE_SHARE = 0.2
+"""The response budget's share of the remaining budget. Encoding a response as JSON can take a third more."""
+
+RESPONSE_SMALL_BYTES = 32 * 1024
+"""A response up to this size never waits for the response budget."""
+
+RESPONSE_KEY_BYTES = 100
+"""Charged for each key of a large response, in addition to its record: the size of the field names in JSON."""
+
+RESPONSE_STREAM_BYTES = 512 * 1024
+"""Charged for the lifetime of a backup or RangeStream, for the chunk that it is building."""
+
+RESPONSE_WAIT_SECONDS = 10.0
+RESPONSES_WAITING_MAX = 10_000
+"""How long and how many responses may wait for the response budget, before they get "too many requests"."""
+
+RESPONSE_STALL_SECONDS = 3.0
+RESPONSE_PROGRESS_BYTES = 256 * 1024
+"""A client that reads less than this in that time is stalled, and loses its call if other responses wait for the
+memory. Shorter than the 5 s client timeout, so that those are still served."""
+
+RESPONSE_TICK_SECONDS = 0.25
+"""The resolution of the response budget's timeouts."""
 
 MEMORY_KEY_BYTES = 200
 """Estimated overhead of a live key, and again of a key that has a history."""

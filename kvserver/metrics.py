@@ -182,6 +182,11 @@ kvserver_pressure_compaction_enabled gauge 1 if history is compacted when space 
 kvserver_pressure_compactions_total counter Compactions that this member caused because space was short.
 kvserver_memory_budget_bytes gauge Memory that the store may take on the smallest member; 0 if there is no limit.
 kvserver_store_memory_bytes gauge Estimated memory of keys, history and leases.
+kvserver_response_budget_bytes gauge Memory that this member's responses in flight may take; 0 if there is no limit.
+kvserver_response_memory_bytes gauge Estimated memory of range responses, watch events and backups in flight.
+kvserver_responses_waiting gauge Large responses that wait for the response budget.
+kvserver_response_rejections_total counter Waits for the response budget that timed out or found the queue full.
+kvserver_response_evictions_total counter Stalled calls and connections that were ended to free the response budget.
 kvserver_certificate_days_left{flag} gauge Days until the first certificate in the file of a flag expires; negative afterwards.
 kvserver_cluster_size gauge Target number of voters in a self-healing cluster.
 kvserver_cluster_voters gauge Current number of voters.

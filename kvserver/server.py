@@ -32,6 +32,7 @@ from kvserver.config.join_flags import CLUSTER_FOLDER
 from kvserver.errors import MemberFencedError, MemberRemovedError, StartupError
 from kvserver.metrics import Metrics
 from kvserver.node.core import leader_calls
+from kvserver.node.core.settings import EngineSettings
 from kvserver.node.corruption import CorruptionChecks
 from kvserver.node.revision_times import RevisionTimes
 from kvserver.node.service import NodeService
@@ -44,6 +45,7 @@ from kvserver.node.start.assembly import Assembly, assemble, peers_to_query
 from kvserver.node.start.bootstrap import ClusterView, encode_members, is_expected
 from kvserver.node.start.revision_bump import bump_revision
 from kvserver.peer import Identity, Network, Pages, fetch_view
+from kvserver.response_budget import ResponseBudget, response_share
 from kvserver.security.credentials import Credentials
 from kvserver.security.expiry_watch import ExpiryWatch
 from kvserver.storage import FileSystem, OsFileSystem
@@ -153,6 +155,7 @@ class Server:
             assert assembly is not None
             engine = assembly.engine
             engine.transport = network
+            responses = _response_budget(engine.settings)
             service = NodeService(
                 engine,
                 clock=self._clock,
@@ -161,6 +164,7 @@ class Server:
                 txn_operations_max=config.max_txn_ops,
                 bcrypt_cost=config.bcrypt_cost,
                 signed_tokens=signed_tokens,
+                responses=responses,
             )
             self._service = service
             self._revision_times = revision_times = RevisionTimes(
@@ -174,7 +178,7 @@ class Server:
                 times = CallTimes()
                 methods = times.timed(methods)
                 metrics.add_source(times.samples)
-            grpc_server = GrpcServer(methods, limits=_wire_limits(config), caller_header=VERSION)
+            grpc_server = GrpcServer(methods, limits=_wire_limits(config), budget=responses, caller_header=VERSION)
             self._web = web = WebServer(config, service, methods=methods, grpc_server=grpc_server, metrics=metrics)
             web.bind()
             engine.background_tasks.release_of = network.release_of
@@ -461,6 +465,12 @@ def _tls_credentials(config: Config, peers: Credentials) -> list[Credentials]:
     if any(address_of(url).secure for url in (*config.listen_peer_urls, *config.initial_advertise_peer_urls)):
         sides.append(peers)
     return sides
+
+
+def _response_budget(settings: EngineSettings) -> ResponseBudget:
+    if settings.space_policy == "etcd":
+        return ResponseBudget()  # etcd never holds back a response
+    return ResponseBudget(response_share(settings.memory_bytes), asyncio.get_running_loop().call_later)
 
 
 def _wire_limits(config: Config) -> WireLimits:

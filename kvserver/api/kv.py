@@ -51,7 +51,7 @@ async def _range_stream(node: NodeService, message: bytes, call: TaskCall) -> No
         raise KvError("RangeStream does not support revision filters", Code.UNIMPLEMENTED)
     async with aclosing(node.range_stream(request)) as chunks:
         async for chunk in chunks:
-            await call.send(chunk)
+            await call.send(chunk, node.responses)
 
 
 def _range_call(node: NodeService) -> UnaryHandler:

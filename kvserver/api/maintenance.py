@@ -59,4 +59,4 @@ async def _snapshot(node: NodeService, message: bytes, call: TaskCall) -> None:
     async with aclosing(node.snapshot()) as pieces:
         async for piece, left_bytes in pieces:
             response = SnapshotResponse(remaining_bytes=left_bytes, blob=piece, version=STORAGE_VERSION)
-            await call.send(response.SerializeToString())
+            await call.send(response.SerializeToString(), node.responses)

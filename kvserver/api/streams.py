@@ -21,6 +21,7 @@ from kvserver.api.calls import (
 from kvserver.auth.policies import POLICIES, Policy
 from kvserver.errors import Code, DeadlineExceededError, KvError, NoLeaderError, PermissionDeniedError
 from kvserver.node.authorization import AuthEnabledDuringCallError, Authorizer, Caller
+from kvserver.response_budget import ResponseBudget
 from kvserver.wire.server import ServerStream, StreamFactory
 
 _tasks: set[asyncio.Task[None]] = set()
@@ -270,12 +271,16 @@ class TaskCall(StreamCall):
         super().end(error)
         self.on_closed()
 
-    async def send(self, message: bytes) -> None:
-        """Send a message, and wait while the send buffer is above the high-water mark."""
+    async def send(self, message: bytes, budget: ResponseBudget | None = None) -> None:
+        """Send a message, and wait while the send buffer is above the high-water mark.
+
+        While ``budget`` is tight, wait until the buffer is empty.
+        """
         stream = self.stream
         stream.send(message)
-        if stream.buffered_bytes > stream.conn.limits.high_water_bytes:
+        while stream.buffered_bytes > (0 if budget and budget.is_tight else stream.conn.limits.high_water_bytes):
             self.drained.clear()
+            stream.notify_when_drained()
             await self.drained.wait()
 
     async def _run(self, message: bytes) -> None:

@@ -9,6 +9,7 @@ The watchable store delivers serialized events, always as whole revisions. This 
 
 Backpressure: a stream whose send buffer is above the high-water mark accepts no events (``deliver`` returns False)
 until the buffer drains. Control responses are still sent: the client causes them, and the connection bounds them.
+While the response budget is tight, any unsent data counts as a full buffer, and a large response waits for room.
 
 Fragments: if a watcher enables them, a response above the maximum request size is split, and all parts but the last
 have ``fragment`` set. Other watchers get the response whole.
@@ -26,10 +27,12 @@ from kvserver import limits
 from kvserver.api.calls import decode_error, internal_error
 from kvserver.api.streams import StreamCall, checked
 from kvserver.errors import Code, KvError
+from kvserver.limits import RESPONSE_SMALL_BYTES
 from kvserver.mvcc import WatchError
 from kvserver.node.service import NodeService
 from kvserver.proto.conventions import EVERY_KEY, INVALID_WATCH_ID, varint
 from kvserver.proto.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
+from kvserver.response_budget import Charge
 from kvserver.wire.server import ServerStream, StreamMethod
 
 PREFIX = b"/etcdserverpb.Watch/"
@@ -74,7 +77,7 @@ class SharedEvents:
 class WatchCall(StreamCall):
     """One watch stream: the handler of its requests and the sink of its watchers' events."""
 
-    __slots__ = ("_fragmenting", "_high_water_bytes", "_id_fields", "_node", "_shared", "_stopped", "_watches")
+    __slots__ = ("_fragmenting", "_high_water_bytes", "_id_fields", "_node", "_room", "_shared", "_stopped", "_watches")
 
     def __init__(self, node: NodeService, shared: SharedEvents, stream: ServerStream) -> None:
         super().__init__(stream)
@@ -84,6 +87,8 @@ class WatchCall(StreamCall):
         self._fragmenting: set[int] = set()
         self._high_water_bytes = stream.conn.limits.high_water_bytes
         self._stopped = False
+        self._room: Charge | None = None
+        """The room for the next delivery: awaited while its size is 0, and then reserved."""
         self._watches = node.watch_stream(self)
 
     # -- requests -----------------------------------------------------------------------------------------------------
@@ -110,6 +115,7 @@ class WatchCall(StreamCall):
     def on_closed(self) -> None:
         if not self._stopped:
             self._stopped = True
+            self._release_room()
             self._watches.close()
 
     def on_drained(self) -> None:
@@ -172,6 +178,8 @@ class WatchCall(StreamCall):
     def _forget(self, watch_id: int) -> None:
         self._id_fields.pop(watch_id, None)
         self._fragmenting.discard(watch_id)
+        if self._room is not None and self._room.size:
+            self._release_room()  # it may have been reserved for this watcher
 
     def _control(self, response: WatchResponse, revision: int | None = None) -> None:
         response.header.CopyFrom(self._node.response_header(revision))
@@ -198,6 +206,9 @@ class WatchCall(StreamCall):
         shared = self._shared
         if shared.events is not events or shared.revision != revision:
             shared.fill(self._node.header_bytes(revision), revision, events)
+        size = shared.size * len(watch_ids)
+        if (size > RESPONSE_SMALL_BYTES or stream.buffered_bytes or self._room) and not self._take_room(size):
+            return False
         fields = self._id_fields
         if shared.size <= COPIED_BYTES_MAX and not self._fragmenting:
             if len(watch_ids) == 1:
@@ -214,6 +225,34 @@ class WatchCall(StreamCall):
             else:
                 stream.send(head + shared.joined)
         return True
+
+    def _take_room(self, size: int) -> bool:
+        """Return whether the response budget admits a delivery. If not, arrange for the watchers to resume."""
+        budget = self._node.responses
+        if self._room is not None:
+            is_reserved = self._room.size > 0
+            if is_reserved:
+                self._release_room()
+            return is_reserved
+        if self.stream.buffered_bytes and budget.is_tight:
+            self.stream.notify_when_drained()
+            return False
+        if size <= RESPONSE_SMALL_BYTES or budget.has_room(size):
+            return True
+        # Evictable, because no delivery follows if the watchers were cancelled during the wait.
+        self._room = Charge(budget, self._release_room)
+        self._room.wait(max(size, limits.WATCH_RESPONSE_BYTES_MAX), self._admitted)  # more events may arrive meanwhile
+        return False
+
+    def _admitted(self, error: KvError | None) -> None:
+        if error is not None:
+            self._release_room()  # a watch never fails for lack of memory: its next delivery queues again
+        self.on_drained()
+
+    def _release_room(self) -> None:
+        if self._room is not None:
+            self._room.release()
+            self._room = None
 
     def _send_fragments(self, head: bytes, events: list[bytes]) -> None:
         """Send events as fragments. An event is never split, and each fragment has at least one."""

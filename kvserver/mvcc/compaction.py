@@ -206,6 +206,8 @@ class CompactionJob:
         store.size_bytes -= size
         store.history_bytes -= size
         store.history_records -= 1
+        store.removed_bytes += size
+        store.removed_records += 1
 
     def _trim(self, key: bytes, place: int, target: int) -> None:
         """Trim a history before ``place``, the position of the version current at the target or of its successor."""

@@ -15,7 +15,7 @@ from operator import attrgetter
 
 from kvserver import errors
 from kvserver.limits import MVCC_SLICE_RECORDS as SLICE_RECORDS
-from kvserver.limits import RESPONSE_PART_BYTES
+from kvserver.limits import RESPONSE_KEY_BYTES, RESPONSE_PART_BYTES
 from kvserver.mvcc.ranges import RangeOptions, RangeResult
 from kvserver.mvcc.records import decode
 from kvserver.mvcc.store import Store
@@ -24,6 +24,9 @@ from kvserver.proto.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 
 Header = Callable[[int], bytes]
 """Encodes the framed response header for a revision."""
+
+ChargePart = Callable[[int], None]
+"""Called with the memory estimate of each part of a response. It may raise :class:`KvError` to abandon the response."""
 
 _ORDER_MAX, _TARGET_MAX = RangeRequest.DESCEND, RangeRequest.VALUE
 
@@ -109,11 +112,13 @@ def batches(records: list[bytes]) -> Iterator[list[bytes]]:
             done = until
 
 
-def joined(records: list[bytes]) -> Generator[None, None, list[bytes]]:
+def joined(records: list[bytes], charge: ChargePart | None = None) -> Generator[None, None, list[bytes]]:
     """Incrementally join many records into a few parts. A single large record is not copied."""
     parts: list[bytes] = []
     for some in batches(records):
         parts.append(b"".join(some))
+        if charge is not None:
+            charge(len(parts[-1]) + len(some) * RESPONSE_KEY_BYTES)
         yield
     return parts
 
@@ -135,7 +140,7 @@ def apply_range(store: Store, request: RangeRequest, header: Header) -> Serializ
 
 
 def apply_range_slices(
-    store: Store, request: RangeRequest, header: Header
+    store: Store, request: RangeRequest, header: Header, charge: ChargePart | None = None
 ) -> Generator[None, None, SerializedResponse]:
     """Execute a large range request incrementally and return the serialized response.
 
@@ -147,7 +152,7 @@ def apply_range_slices(
     revision = store.revision
     result = yield from store.range_slices(request.key, request.range_end, options_of(request))
     yield
-    parts = yield from joined(result.kvs)
+    parts = yield from joined(result.kvs, charge)
     return [header(revision), *parts, range_tail(result)]
 
 

@@ -45,6 +45,9 @@ class Versions:
         self.history_bytes = 0
         """The total size of non-current records: replaced versions, deleted versions and tombstones."""
         self.history_records = 0
+        self.removed_bytes = 0
+        """The total size of the records that compaction has removed since this state was loaded."""
+        self.removed_records = 0
         self.live_key_bytes = 0
         """The total size of the keys in ``_live``, which are separate objects from the records."""
         self.history_key_bytes = 0

@@ -8,7 +8,8 @@ request as well as the parsed message, because the raw bytes go into the log unc
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterable, Mapping
+from contextlib import asynccontextmanager
 from contextvars import copy_context
 from functools import partial
 from math import ceil
@@ -21,9 +22,11 @@ from kvserver.auth.changes import CHANGES
 from kvserver.auth.store import AuthStore, Identity
 from kvserver.config.flag_parsing import parse_url
 from kvserver.errors import KvError
+from kvserver.limits import RESPONSE_SMALL_BYTES
 from kvserver.mvcc import WatchSink, WatchStream
 from kvserver.mvcc.execution import touches_more
-from kvserver.mvcc.requests import options_of
+from kvserver.mvcc.requests import SerializedResponse, options_of
+from kvserver.mvcc.response_size import may_return_many
 from kvserver.mvcc.txn import Txn
 from kvserver.node.authorization import AuthEnabledDuringCallError, Authorizer, Caller, SignedTokens, current_caller
 from kvserver.node.core import leader_calls, log_records
@@ -34,6 +37,7 @@ from kvserver.node.core.membership import Member, addition, member_id_of, promot
 from kvserver.node.core.quota.admission import Write
 from kvserver.node.core.response_headers import renewal_fields
 from kvserver.node.core.transport import Done, Result, whole
+from kvserver.node.large_responses import LargeResponses, Start
 from kvserver.node.leases import Leases
 from kvserver.node.request_times import RECENT_MAX, RequestTimes
 from kvserver.proto.healing_pb2 import ReportRequest, ResizeRequest
@@ -80,6 +84,7 @@ from kvserver.proto.rpc_pb2 import (
 )
 from kvserver.proto.rpc_pb2 import Member as MemberMessage
 from kvserver.raft import ConfChange
+from kvserver.response_budget import Charge, ResponseBudget
 from kvserver.system.runtime import Clock, Rng
 from kvserver.version import ETCD_VERSION, OLDEST_CLUSTER_VERSION, for_clients, numbers
 
@@ -138,6 +143,7 @@ class NodeService:
         is_restricted: whether calls need extra checks: this member is a learner, or authentication is enabled.
         users: the authorizer.
         times: request latency metrics.
+        responses: the memory budget of responses in flight; unlimited by default.
     """
 
     def __init__(
@@ -150,7 +156,10 @@ class NodeService:
         txn_operations_max: int,
         bcrypt_cost: int = 10,
         signed_tokens: SignedTokens | None = None,
+        responses: ResponseBudget | None = None,
     ) -> None:
+        self.responses = responses or ResponseBudget()
+        self._large = LargeResponses(engine, self.responses)
         self._engine = engine
         self._machine = engine.machine
         self._store = engine.machine.watchable.store
@@ -185,7 +194,7 @@ class NodeService:
     def get(self, key: bytes) -> bytes | None:
         """Return the RangeResponse for a single key at the current revision.
 
-        Returns None if the read needs a read index; use :meth:`range` then.
+        Returns None if the read needs a read index or must wait for memory; use :meth:`range` then.
         Hot: the complete path of most reads (benchmark ``range``).
         """
         if not self._local_reads.reads_are_local:
@@ -193,12 +202,16 @@ class NodeService:
         store = self._store
         record = store.get(key)
         header = self._headers.framed(store.revision)
-        return header if record is None else header + record + b"\x20\x01"
+        if record is None:
+            return header
+        if len(record) > RESPONSE_SMALL_BYTES and not self.responses.has_room(len(record)):
+            return None
+        return header + record + b"\x20\x01"
 
     def get_as_user(self, metadata: Mapping[bytes, bytes], key: bytes) -> bytes | None:
         """Like :meth:`get`, with authentication enabled.
 
-        Returns None if the read needs full authorization or a read index; the general path handles both.
+        Returns None if the read needs full authorization, a read index or memory; the general path handles those.
         Hot: the complete path of most authenticated reads (benchmark ``range`` with a user).
         """
         auth = self._machine.auth
@@ -210,7 +223,11 @@ class NodeService:
         store = self._store
         record = store.get(key)
         header = self._headers.framed(store.revision)
-        return header if record is None else header + record + b"\x20\x01"
+        if record is None:
+            return header
+        if len(record) > RESPONSE_SMALL_BYTES and not self.responses.has_room(len(record)):
+            return None
+        return header + record + b"\x20\x01"
 
     def range(self, request: RangeRequest, done: Done) -> None:
         """Read a range. The read is linearizable unless the request sets ``serializable``.
@@ -231,17 +248,25 @@ class NodeService:
                 request.range_end
                 and store.estimate(request.key, request.range_end, options_of(request)) > store.SLICE_KEYS
             ):
-                self._engine.add_job(self._machine.range_slices(request), partial(self._range_ended, started, done))
+                self._large.range(request, partial(self._range_ended, started, done))
                 return
             answer = self._machine.range(request)
         except KvError as error:
             self._range_ended(started, done, error)
+            return
+        if (type(answer) is not bytes or len(answer) > RESPONSE_SMALL_BYTES) and not self._has_room(answer):
+            self._large.range_when_admitted(request, partial(self._range_ended, started, done))
             return
         recent = times.ranges.recent
         recent.append(now() - started)
         if len(recent) >= RECENT_MAX:
             times.ranges.succeeded.take(recent)
         done(answer)
+
+    def _has_room(self, response: SerializedResponse) -> bool:
+        """Return whether a large response may be sent now. If not, the caller drops it and reads again later."""
+        size = len(response) if isinstance(response, bytes) else sum(map(len, response))
+        return size <= self.responses.capacity_bytes and self.responses.has_room(size)
 
     def _range_ended(self, started: float, done: Done, result: Result) -> None:
         ranges = self.times.ranges
@@ -256,9 +281,29 @@ class NodeService:
         """
         if not request.serializable:
             await outcome(self.confirm_read)
-        cursor = self._machine.range_cursor(request, min(self.request_bytes_max, limits.RESPONSE_PART_BYTES))
-        while not cursor.done:
-            yield await outcome(self._engine.add_job, cursor.chunk())
+        async with self._stream_charge():
+            cursor = self._machine.range_cursor(request, min(self.request_bytes_max, limits.RESPONSE_PART_BYTES))
+            while not cursor.done:
+                yield await outcome(self._engine.add_job, cursor.chunk())
+
+    @asynccontextmanager
+    async def _stream_charge(self) -> AsyncIterator[Charge]:
+        """Wait until the response budget has room for one more stream of chunks, and hold that room.
+
+        Raises:
+            TooManyRequestsError: the wait timed out.
+        """
+        charge = Charge(self.responses)
+
+        def wait(done: Done) -> None:
+            charge.wait(limits.RESPONSE_STREAM_BYTES, lambda error: done(b"" if error is None else error))
+
+        try:
+            if not charge.try_grow(limits.RESPONSE_STREAM_BYTES):
+                await outcome(wait)
+            yield charge
+        finally:
+            charge.release()
 
     def confirm_read(self, done: Done) -> None:
         """Complete once this member has applied every write acknowledged before the call."""
@@ -280,15 +325,28 @@ class NodeService:
 
     def delete_range(self, raw: bytes, request: DeleteRangeRequest, done: Done) -> None:
         """Delete a range."""
-        self._write(log_records.DELETE_RANGE, raw, request, done)
+        if request.prev_kv and request.range_end:
+            start = _as_caller(partial(self._write, log_records.DELETE_RANGE, raw, request))
+            is_long = self._store.estimate(request.key, request.range_end) > self._store.SLICE_KEYS
+            self._large.admit(request, start, done, in_slices=is_long)
+        else:
+            self._write(log_records.DELETE_RANGE, raw, request, done)
 
     def txn(self, raw: bytes, txn: Txn, done: Done) -> None:
         """Run a txn. A read-only txn bypasses the log."""
-        size = len(raw)
         if txn.is_read_only:
             caller = current_caller.get()
             self._engine.read(lambda error: done(error) if error is not None else self._read_txn(caller, txn, done))
-        elif size > self.request_bytes_max:
+        elif txn.has_ranges and may_return_many(txn):
+            # Once the txn is in the log, its response can no longer wait or be rejected.
+            start = _as_caller(partial(self._write_txn, raw, txn))
+            self._large.admit(txn, start, done, in_slices=touches_more(self._store, txn, self._store.SLICE_KEYS))
+        else:
+            self._write_txn(raw, txn, done)
+
+    def _write_txn(self, raw: bytes, txn: Txn, done: Done) -> None:
+        size = len(raw)
+        if size > self.request_bytes_max:
             done(errors.RequestTooLargeError())
         elif size <= self._admission.credit_bytes and len(txn.summary.put_keys) <= limits.TXN_OPERATIONS_FEW:
             self._admission.credit_bytes -= size
@@ -302,16 +360,23 @@ class NodeService:
 
     def _read_txn(self, caller: Caller | None, txn: Txn, done: Done) -> None:
         store = self._store
-        try:
-            if txn.is_long or (txn.has_ranges and touches_more(store, txn, store.SLICE_KEYS)):
-                steps = self._machine.read_txn_slices(txn)
-                if self.users.enabled and txn.is_long:
-                    steps = self.users.authorized_slices(caller, txn, steps)
-                self._engine.add_job(steps, done)
+        is_long = txn.is_long or (txn.has_ranges and touches_more(store, txn, store.SLICE_KEYS))
+        if not is_long:
+            try:
+                response = self._machine.read_txn(txn)
+            except KvError as error:
+                done(error)
                 return
-            done(self._machine.read_txn(txn))
-        except KvError as error:
-            done(error)
+            if (type(response) is bytes and len(response) <= RESPONSE_SMALL_BYTES) or self._has_room(response):
+                done(response)
+                return
+        self._large.admit(txn, partial(self._read_txn_in_slices, caller, txn), done, in_slices=is_long)
+
+    def _read_txn_in_slices(self, caller: Caller | None, txn: Txn, done: Done) -> None:
+        steps = self._machine.read_txn_slices(txn)
+        if self.users.enabled and txn.is_long:
+            steps = self.users.authorized_slices(caller, txn, steps)
+        self._engine.add_job(steps, done)
 
     def compact(self, raw: bytes, request: CompactionRequest, done: Done) -> None:
         """Compact the history. A physical compaction responds after the old revisions are removed."""
@@ -507,9 +572,11 @@ class NodeService:
 
         The last chunk is the SHA-256 of all preceding chunks, and is not counted.
         """
-        stream = DatabaseStream(self._machine, limits.SNAPSHOT_PIECE_BYTES)
-        while not stream.done:
-            yield await outcome(self._engine.add_job, stream.piece()), stream.left_bytes
+        async with self._stream_charge() as charge:
+            stream = DatabaseStream(self._machine, limits.SNAPSHOT_PIECE_BYTES)
+            charge.follow(lambda: limits.RESPONSE_STREAM_BYTES + stream.retained_bytes)
+            while not stream.done:
+                yield await outcome(self._engine.add_job, stream.piece()), stream.left_bytes
 
     def defragment(self, request: DefragmentRequest, done: Done) -> None:
         """Save a snapshot and truncate the log before it; respond once the snapshot is durable."""
@@ -770,6 +837,12 @@ class NodeService:
 
     call = staticmethod(outcome)
     """Await one of the calls above."""
+
+
+def _as_caller(start: Start) -> Start:
+    """Bind a write that may start later to the current caller."""
+    context = copy_context()
+    return lambda done: context.run(start, done)
 
 
 def valid_urls(urls: Iterable[str]) -> tuple[str, ...]:

@@ -27,6 +27,7 @@ from tornado.httputil import (
 )
 
 from kvserver import limits
+from kvserver.response_budget import Charge, ResponseBudget
 
 __all__ = ["CLOSE", "REASONS", "Exchange", "ParsedHeaders", "Phase", "StreamingExchange", "Target"]
 
@@ -146,8 +147,10 @@ class Router(Protocol):
     Attributes:
         body_bytes_max: the largest body that is buffered; a larger one is only counted.
         is_stopping: the server is shutting down, so HTTP/1.1 responses carry ``Connection: close``.
+        budget: is charged for unsent responses.
     """
 
+    budget: ResponseBudget
     body_bytes_max: int
     is_stopping: bool
 
@@ -220,6 +223,14 @@ class Exchange:
     def _respond(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
         """Write a complete response with the given body parts and a Content-Length of ``size``."""
         raise NotImplementedError
+
+    def abort(self) -> None:
+        """Discard the response and end the request, because the client does not read."""
+        raise NotImplementedError
+
+    def new_charge(self, *, evictable: bool = True) -> Charge:
+        """Return a charge for response bytes. Its eviction aborts this exchange."""
+        return Charge(self._site.budget, self.abort if evictable else None)
 
     def send_message(self, body: bytes) -> None:
         """Respond with an RPC message."""

@@ -24,6 +24,7 @@ from tornado.httputil import HTTPHeaders
 from kvserver import limits
 from kvserver.errors import HTTP_STATUS, Code, DeadlineExceededError, KvError, StoppedError
 from kvserver.proto import election_pb2, lock_pb2, rpc_pb2
+from kvserver.response_budget import Charge
 from kvserver.web.exchange import JSON_TYPE, MESSAGE_TYPE, REASONS, Exchange, StreamingExchange, take_write
 from kvserver.web.gojson import JsonError, Splitter
 from kvserver.web.json_streaming import Conversion, Slices, has_few_values, json_slices
@@ -198,6 +199,11 @@ def _encoding_error(rpc: Rpc, error: Exception) -> KvError:
     return KvError(f"the call was executed, but its response cannot be encoded as JSON: {error}", Code.INTERNAL)
 
 
+def _json_size_estimate(parts: Sequence[bytes]) -> int:
+    """Estimate a message's size as JSON, for the worst case of many small keys."""
+    return 3 * sum(map(len, parts))
+
+
 _LIMITS = WireLimits()
 """The limits from which RPC handlers read the high-water mark."""
 
@@ -208,12 +214,13 @@ class UnaryCall:
     Hot path: one object per request (benchmark ``gateway``).
     """
 
-    __slots__ = ("_conversion", "_exchange", "_open", "_rpc", "_timer")
+    __slots__ = ("_charge", "_conversion", "_exchange", "_open", "_rpc", "_timer")
 
     def __init__(self, exchange: Exchange, rpc: Rpc) -> None:
         self._exchange = exchange
         self._rpc = rpc
         self._open = True
+        self._charge: Charge | None = None
         self._conversion: Conversion | None = None
         self._timer: asyncio.TimerHandle | None = None
 
@@ -263,11 +270,18 @@ class UnaryCall:
     def respond_in_parts(self, stream_id: int, parts: list[bytes]) -> None:
         """Respond with a large serialized message, unless the client has disconnected."""
         if self._take():
+            self._charge = self._exchange.new_charge(evictable=False)  # the client is not what it waits for
+            self._charge.resize(_json_size_estimate(parts))
             self._conversion = Conversion(json_slices(self._rpc.response, parts), self._converted)
             self._conversion.run()
 
-    def _converted(self, result: list[bytes] | Exception) -> None:
+    def _end_conversion(self) -> None:
         self._conversion = None
+        if self._charge is not None:
+            self._charge.release()
+
+    def _converted(self, result: list[bytes] | Exception) -> None:
+        self._end_conversion()
         if isinstance(result, Exception):
             error = _encoding_error(self._rpc, result)
             self._exchange.send_json(500, error_body(error.code, error.message))
@@ -291,7 +305,7 @@ class UnaryCall:
         self._take()
         if self._conversion is not None:
             self._conversion.cancel()
-            self._conversion = None
+            self._end_conversion()
 
     def stop(self) -> None:
         """End the call because the server is shutting down."""
@@ -319,6 +333,7 @@ class StreamCall:
         self._exchange = exchange
         self._rpc = rpc
         self._bytes_max = message_bytes_max
+        self._charge: Charge | None = exchange.new_charge()
         self._splitter = Splitter()
         self._unary_response: bytes | None = None
         self._handler: StreamHandler | None = None
@@ -415,6 +430,7 @@ class StreamCall:
             self._conversion = None
         self._unconverted.clear()
         self._queue.clear()
+        self._release()
         if not self.closed:
             self.closed = True
             if self._handler is not None:
@@ -452,6 +468,10 @@ class StreamCall:
             self._count(sum(map(len, parts)))
             if self._conversion is None:
                 self._convert_next()
+
+    def notify_when_drained(self) -> None:
+        """Ask for ``on_drained`` after the next progress, although the high-water mark was not exceeded."""
+        self._was_high = True
 
     def finish(self, code: int = 0, message: str = "") -> None:
         """End the stream."""
@@ -496,8 +516,16 @@ class StreamCall:
 
     def _count(self, size: int) -> None:
         self.buffered_bytes += size
+        if self._charge is not None:
+            self._charge.resize(self.buffered_bytes)
         if self.buffered_bytes > _LIMITS.high_water_bytes:
             self._was_high = True
+
+    def _release(self) -> None:
+        """End the charge permanently: a write that was in flight may still report progress."""
+        if self._charge is not None:
+            self._charge.release()
+            self._charge = None
 
     def _convert_next(self) -> None:
         self._conversion = Conversion(self._lines(), self._converted)
@@ -537,13 +565,14 @@ class StreamCall:
         data = take_write(self._queue)
         if self._end is not None and not self._queue and not self._unconverted:
             end, self._end = self._end, None
+            self._release()
             self._exchange.end_stream(data + end)
         elif data:
             self._writing_bytes = len(data)
             self._exchange.write_chunk(data, self._written)
 
     def _written(self) -> None:
-        self.buffered_bytes -= self._writing_bytes
+        self._count(-self._writing_bytes)
         self._writing_bytes = 0
         if self._queue or self._end is not None:
             self._pump()

@@ -16,6 +16,7 @@ from tornado.httputil import HTTPHeaders, HTTPMessageDelegate, RequestStartLine,
 from tornado.iostream import StreamClosedError
 
 from kvserver import limits
+from kvserver.response_budget import Charge
 from kvserver.web.exchange import REASONS, ParsedHeaders, Router, StreamingExchange, date_line, take_write
 
 log = logging.getLogger(__name__)
@@ -27,6 +28,7 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
     def __init__(self, site: Router, connection: HTTP1Connection, peer: str, certificate_name: str = "") -> None:
         super().__init__(site, peer, certificate_name)
         self._connection = connection
+        self._charge: Charge | None = None
 
     # -- Tornado's calls ----------------------------------------------------------------------------------------------
 
@@ -58,15 +60,32 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
     # -- responses ----------------------------------------------------------------------------------------------------
 
     def _respond(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
-        self._write_rest(deque((self._http1_head(status, headers, size), *body)))
-
-    def _write_rest(self, pieces: deque[bytes]) -> None:
-        data = take_write(pieces)
-        if pieces:
-            self._write(data, partial(self._write_rest, pieces))
-        else:
-            self._forget_write(self._connection.write(data))
+        head = self._http1_head(status, headers, size)
+        if size <= limits.RESPONSE_SMALL_BYTES:
+            self._forget_write(self._connection.write(b"".join((head, *body))))
             self._connection.finish()
+        else:
+            self._charge = self.new_charge()
+            self._write_rest(self._charge, deque((head, *body)), len(head) + size)
+
+    def _write_rest(self, charge: Charge, pieces: deque[bytes], unsent_bytes: int) -> None:
+        if not pieces or self._connection.stream.closed():
+            charge.release()
+            self._connection.finish()
+            return
+        charge.resize(unsent_bytes)
+        data = take_write(pieces)
+        self._write(data, partial(self._write_rest, charge, pieces, unsent_bytes - len(data)))
+
+    def on_closed(self) -> None:
+        """Handle a client disconnect."""
+        if self._charge is not None:
+            self._charge.release()
+        super().on_closed()
+
+    def abort(self) -> None:
+        """Close the connection."""
+        self._connection.stream.close()
 
     def start_stream(self, status: int, headers: bytes) -> None:
         """Write the head of a streaming response."""

@@ -121,6 +121,7 @@ class FastPathConnection(Exchange):
         self._pipelined = b""
         self._unsent: deque[bytes] | None = None  # set while a response needs several writes
         self._partial_write = b""  # the rest of a partial write; TLS requires retrying with the same bytes
+        self._charge = self.new_charge()
         self._open = True
         self._reading = False
         self._ended = False
@@ -148,6 +149,10 @@ class FastPathConnection(Exchange):
             self.call.closed()
             self.call = None
         self._on_close(self)
+
+    def abort(self) -> None:
+        """Close the connection."""
+        self.close()
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
@@ -226,11 +231,13 @@ class FastPathConnection(Exchange):
     def _write_later(self, pieces: Sequence[bytes]) -> None:
         """Write the rest of a response as the socket allows, one write per loop iteration."""
         unsent = self._unsent = deque(pieces)
+        self._charge.resize(len(self._partial_write) + sum(map(len, pieces)))
         self._loop.add_writer(self.sock.fileno(), lambda: self._write(self._partial_write or take_write(unsent)))
 
     def _stop_writing(self) -> None:
         if self._unsent is not None:
             self._unsent = None
+            self._charge.release()
             self._loop.remove_writer(self.sock.fileno())
 
     def _write(self, data: bytes) -> None:
@@ -246,6 +253,8 @@ class FastPathConnection(Exchange):
             self._partial_write = data[sent:]
             if self._unsent is None:
                 self._write_later(())
+            else:
+                self._charge.resize(self._charge.size - sent)
             if self._partial_write or self._unsent:
                 return
             self._stop_writing()

@@ -91,6 +91,10 @@ class Http2Exchange(StreamingExchange):
         if written is not None:
             written()
 
+    def abort(self) -> None:
+        """Reset the stream."""
+        self.wire.abort()
+
     def _respond(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
         block = _block(status, self.headers.cors, headers, date_line()) + content_length_field(size)
         if len(body) == 1:

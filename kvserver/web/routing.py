@@ -14,6 +14,7 @@ from tornado.httputil import RequestStartLine
 
 from kvserver import limits
 from kvserver.errors import HTTP_STATUS, Code
+from kvserver.response_budget import ResponseBudget
 from kvserver.web.exchange import CLOSE, Exchange, ParsedHeaders, StreamingExchange, Target
 from kvserver.web.gateway import (
     PREFIXES,
@@ -123,6 +124,7 @@ class Site:
         cors: the allowed origins; ``*`` allows any.
         host_whitelist: the allowed host names; ``*`` allows any.
         metrics_only: serve only health and metrics.
+        budget: is charged for unsent responses; unlimited by default.
     """
 
     def __init__(
@@ -134,7 +136,9 @@ class Site:
         cors: Sequence[str] = ("*",),
         host_whitelist: Sequence[str] = ("*",),
         metrics_only: bool = False,
+        budget: ResponseBudget | None = None,
     ) -> None:
+        self.budget = budget or ResponseBudget()
         self._routes = {} if metrics_only else build_routes(methods)
         self._message_bytes_max = max_request_bytes + limits.GRPC_OVERHEAD_BYTES
         self.body_bytes_max = 2 * self._message_bytes_max

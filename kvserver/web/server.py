@@ -89,6 +89,7 @@ class WebServer:
                 max_request_bytes=config.max_request_bytes,
                 cors=config.cors,
                 host_whitelist=host_whitelist,
+                budget=grpc_server.budget,
             )
 
         # TLS requests may name any host: a DNS rebinding attacker's name does not match this server's certificate.
@@ -274,6 +275,11 @@ class WebServer:
                 ("grpc",): grpc.connection_count - grpc.http_connection_count,
                 ("http",): self._http_connection_count + grpc.http_connection_count,
             },
+            "kvserver_response_budget_bytes": grpc.budget.limit_bytes,
+            "kvserver_response_memory_bytes": grpc.budget.used_bytes,
+            "kvserver_responses_waiting": grpc.budget.waiting,
+            "kvserver_response_rejections_total": grpc.budget.rejections,
+            "kvserver_response_evictions_total": grpc.budget.evictions,
             "kvserver_refused_connections_total": sum(listener.refused_total for listener in self._listeners),
             "kvserver_http_requests_total": sum(each.requests_total for each in self._all_http)
             + self._plain_http2.requests_total

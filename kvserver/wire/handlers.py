@@ -85,6 +85,9 @@ class ServerStream(Protocol):
     def send_in_parts(self, *parts: bytes) -> None:
         """Send one large message in parts, without joining them."""
 
+    def notify_when_drained(self) -> None:
+        """Ask for ``on_drained`` after the next progress, although the high-water mark was not exceeded."""
+
     def finish(self, code: int = 0, message: str = "") -> None:
         """End the call after the queued messages. Does nothing if the stream is closed."""
 
@@ -154,6 +157,9 @@ class HttpStream(Protocol):
 
     def end(self) -> None:
         """End the response after the queued data."""
+
+    def abort(self) -> None:
+        """Reset the stream, discarding the queued data."""
 
 
 class HttpHandler(Protocol):

@@ -74,7 +74,7 @@ class OutStream:
         self.send_window = send_window
         self.buffered_bytes = 0
         """Bytes queued and not yet framed, because of flow control or a slow socket."""
-        self._queue: deque[memoryview] | None = None
+        self._queue: deque[bytes | memoryview] | None = None
         self._tail: bytes | None = None  # whole frames that end the stream, sent after the queue
 
     def after_pump(self) -> None:
@@ -275,7 +275,7 @@ class Http2Connection:
         size = len(data)
         if stream._queue is None:
             stream._queue = deque()
-        stream._queue.append(memoryview(data))
+        stream._queue.append(data)  # a memoryview would triple the memory of a small message
         stream.buffered_bytes += size
         self._queued_bytes += size
         if stream.send_window > 0:
@@ -326,8 +326,9 @@ class Http2Connection:
                     left -= len(piece)
                     queue.popleft()
                 else:
-                    out.append(piece[:left])
-                    queue[0] = piece[left:]
+                    view = memoryview(piece)
+                    out.append(view[:left])
+                    queue[0] = view[left:]
                     left = 0
             budget -= room
             self._data_frames += 1

@@ -195,6 +195,11 @@ class HttpCall(OutStream):
                 conn._queue_data(self, piece)
         conn._wake()
 
+    def abort(self) -> None:
+        """Reset the stream, discarding the queued data."""
+        if not self.closed or self.buffered_bytes:
+            self._conn._evict(self)
+
     def end(self) -> None:
         """End the response after the queued data."""
         if self.closed:

@@ -10,9 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from enum import Enum
+from functools import partial
 from itertools import groupby
 
 from kvserver.errors import Code, KvError
+from kvserver.response_budget import Charge, ResponseBudget
 from kvserver.wire import frames
 from kvserver.wire.errors import UsageError
 from kvserver.wire.frames import ErrorCode
@@ -186,6 +188,10 @@ class StreamingCall(OutStream):
         if self.buffered_bytes > conn.limits.high_water_bytes:
             self._above_high_water = True
 
+    def notify_when_drained(self) -> None:
+        """Ask for ``on_drained`` after the next progress, although the high-water mark was not exceeded."""
+        self._above_high_water = True
+
     def finish(self, code: int = 0, message: str = "") -> None:
         """End the call after the queued messages. Does nothing if the stream is closed."""
         if self.closed:
@@ -237,10 +243,22 @@ class RespondingConnection(Http2Connection):
     It implements :class:`~kvserver.wire.handlers.Responder` for unary handlers.
     """
 
-    __slots__ = ("_closed_locally", "_partial_bytes", "_responses", "_table_size_update", "peer", "peer_name")
+    __slots__ = (
+        "_budget",
+        "_charges",
+        "_closed_locally",
+        "_partial_bytes",
+        "_responses",
+        "_table_size_update",
+        "peer",
+        "peer_name",
+    )
 
-    def __init__(self, limits: WireLimits, clock: Callable[[], float]) -> None:
+    def __init__(self, limits: WireLimits, clock: Callable[[], float], budget: ResponseBudget) -> None:
         super().__init__(limits, clock)
+        self._budget = budget
+        self._charges: dict[OutStream, Charge] = {}
+        """The charge of each stream that has queued data."""
         self.peer = ""
         """The client's address, such as "127.0.0.1:1234"."""
         self.peer_name = ""
@@ -327,6 +345,36 @@ class RespondingConnection(Http2Connection):
                 self._wake()
         else:
             self._send_data(stream, frame_message(b"".join(parts)))
+
+    # Every send queue is charged to the response budget. These three methods are the only ones that change a queue.
+
+    def _queue_data(self, stream: OutStream, data: bytes) -> None:
+        super()._queue_data(stream, data)
+        charge = self._charges.get(stream)
+        if charge is None:
+            charge = Charge(self._budget, partial(self._evict, stream))
+            self._charges[stream] = charge
+        charge.resize(stream.buffered_bytes)
+
+    def _pump(self) -> None:
+        super()._pump()
+        for stream in set(self._pumped):
+            self._update_charge(stream)
+
+    def _forget_queue(self, stream: OutStream) -> None:
+        super()._forget_queue(stream)
+        self._update_charge(stream)
+
+    def _update_charge(self, stream: OutStream) -> None:
+        charge = self._charges.get(stream)
+        if charge is not None:
+            charge.resize(stream.buffered_bytes)
+            if not stream.buffered_bytes:
+                del self._charges[stream]
+
+    def _evict(self, stream: OutStream) -> None:
+        """Reset a stalled stream. etcd's clients resume a watch after INTERNAL, but not after other reset codes."""
+        self._reset_stream(stream.stream_id, ErrorCode.INTERNAL_ERROR)
 
     # Responses never use the dynamic table. But if a client shrinks the table below HTTP/2's default, the next header
     # block on any stream must start with a size update (RFC 7541 4.2).

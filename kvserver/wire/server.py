@@ -22,6 +22,7 @@ from kvserver.limits import (
     WIRE_LINGER_SECONDS,
     WIRE_SOCKET_HIGH_WATER_BYTES,
 )
+from kvserver.response_budget import Charge, ResponseBudget
 from kvserver.system.tcp import configure_tcp
 from kvserver.wire.busy_poll import BusyPoller
 from kvserver.wire.handlers import (
@@ -35,6 +36,7 @@ from kvserver.wire.handlers import (
     UnaryHandler,
     UnaryMethod,
 )
+from kvserver.wire.http2_connection import OutStream
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.request_headers import Metadata, RoutedHead
 from kvserver.wire.responses import StreamingCall, UnaryCall
@@ -89,6 +91,7 @@ class GrpcServer:
     Args:
         methods: handlers by path, such as ``b"/etcdserverpb.KV/Put"``.
         limits: the limits of each connection.
+        budget: is charged for unsent responses; unlimited by default.
         clock: returns monotonic seconds.
         caller_header: a header whose values get separate counters.
         on_open: called with each new connection.
@@ -100,12 +103,14 @@ class GrpcServer:
         methods: Mapping[bytes, UnaryMethod | StreamMethod],
         *,
         limits: WireLimits | None = None,
+        budget: ResponseBudget | None = None,
         clock: Callable[[], float] = time.monotonic,
         caller_header: bytes = b"",
         on_open: Callable[[ServerConnection], None] | None = None,
         on_close: Callable[[ServerConnection], None] | None = None,
     ) -> None:
         self.limits = limits or WireLimits()
+        self.budget = budget or ResponseBudget()
         self._routes = Routes(methods, caller_header)
         self._clock = clock
         self._on_open = on_open
@@ -288,10 +293,12 @@ def _counters(route: Route, open_calls: int) -> MethodCounters:
 class _Protocol(ServerConnection, asyncio.Protocol):
     """A server connection on a transport."""
 
-    __slots__ = ("_close_timer", "_is_batched", "_linger_until", "_server", "_transport")
+    __slots__ = ("_close_timer", "_is_batched", "_linger_until", "_server", "_socket_charge", "_transport")
 
     def __init__(self, server: GrpcServer, http: HttpRouter | None) -> None:
-        super().__init__(server._routes, server.limits, server._clock, http)
+        super().__init__(server._routes, server.limits, server._clock, http, server.budget)
+        self._socket_charge = Charge(server.budget, self._evict_connection)
+        """The transport's buffer, while it is above the high-water mark."""
         self._server = server
         self._transport: asyncio.Transport | None = None
         self._linger_until: float | None = None
@@ -345,6 +352,7 @@ class _Protocol(ServerConnection, asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
+        self._socket_charge.release()
         if self._close_timer is not None:
             self._close_timer.cancel()
         self.connection_failed(str(error) if error else "connection closed")
@@ -354,8 +362,10 @@ class _Protocol(ServerConnection, asyncio.Protocol):
         self.pause()
         if self._transport is not None and not self._transport.is_closing():
             self._transport.pause_reading()
+            self._socket_charge.resize(self._transport.get_write_buffer_size())
 
     def resume_writing(self) -> None:
+        self._socket_charge.release()
         self.resume()
         if self._transport is not None and not self._transport.is_closing():
             self._transport.resume_reading()
@@ -384,6 +394,8 @@ class _Protocol(ServerConnection, asyncio.Protocol):
             data = b"".join(out)
             self._server.bytes_sent += len(data)
             transport.write(data)
+            if self._paused:  # the transport may keep all of the data until its last byte is written
+                self._socket_charge.resize(max(self._socket_charge.size, len(data)))
             if not is_one_of_many:
                 self._server._poller.responded(self)
         if self._pumped:
@@ -461,6 +473,13 @@ class _Protocol(ServerConnection, asyncio.Protocol):
         transport, self._transport = self._transport, None
         if transport is not None:
             transport.abort()
+
+    def _evict(self, stream: OutStream) -> None:
+        _log.info("resetting a stalled call of %s: other clients need the memory", self.peer)
+        super()._evict(stream)
+
+    def _evict_connection(self) -> None:
+        self.drop("it has stalled, and other clients need the memory")
 
     def _report(self, error: Exception) -> None:
         _log.error("a handler failed", exc_info=error)

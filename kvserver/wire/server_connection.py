@@ -31,6 +31,7 @@ from struct import Struct
 
 from kvserver.errors import Code, StoppedError
 from kvserver.limits import WIRE_STREAMS_MAX
+from kvserver.response_budget import ResponseBudget
 from kvserver.wire import frames
 from kvserver.wire.errors import GrpcError, PeerFaultError, StreamFaultError
 from kvserver.wire.frames import PREFACE, STREAM_ID_MAX, WINDOW_DEFAULT, ErrorCode
@@ -62,6 +63,7 @@ class ServerConnection(RespondingConnection):
         limits: the connection's limits.
         clock: returns monotonic seconds; read only for rare frames.
         http: routes non-gRPC requests; without it they are rejected.
+        budget: is charged for queued responses; unlimited by default.
     """
 
     __slots__ = (
@@ -83,9 +85,14 @@ class ServerConnection(RespondingConnection):
     )
 
     def __init__(
-        self, routes: Routes, limits: WireLimits, clock: Callable[[], float], http: HttpRouter | None = None
+        self,
+        routes: Routes,
+        limits: WireLimits,
+        clock: Callable[[], float],
+        http: HttpRouter | None = None,
+        budget: ResponseBudget | None = None,
     ) -> None:
-        super().__init__(limits, clock)
+        super().__init__(limits, clock, budget or ResponseBudget())
         self._head_reader = HeadReader(routes, limits, http)
         self.serves_http = False
         """Whether the connection has carried a non-gRPC request."""

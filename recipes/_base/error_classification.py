@@ -15,6 +15,11 @@ LEARNER_TEXT = "etcdserver: rpc not supported for learner"
 
 _FAILOVER_TEXTS = ("etcdserver: no leader", LEARNER_TEXT, "not a primary lessor")
 
+_OVERLOAD_TEXTS = (
+    "etcdserver: too many requests",
+    "RST_STREAM with error code: INTERNAL_ERROR",  # this process was too slow to read a large response
+)
+
 _STALE_TEXTS = (
     "etcdserver: invalid auth token",  # it expired, or the password was changed
     "etcdserver: user name is empty",  # auth was enabled while the program ran
@@ -64,6 +69,11 @@ def needs_new_token(message: str, *, had_token: bool = True) -> bool:
 def needs_failover(message: str) -> bool:
     """Return whether the request was not applied and another member may accept it."""
     return message.endswith(_FAILOVER_TEXTS)
+
+
+def is_overload(message: str) -> bool:
+    """Return whether the server rejected a call, or dropped its response, because it is short of capacity."""
+    return message.endswith(_OVERLOAD_TEXTS)
 
 
 def is_definite_failure(code: int, message: str) -> bool:

@@ -30,6 +30,7 @@ from recipes._base.error_classification import (
     AUTH_DISABLED_TEXT,
     LEARNER_TEXT,
     is_definite_failure,
+    is_overload,
     needs_failover,
     needs_new_token,
 )
@@ -361,6 +362,8 @@ class Channel:
                 else:
                     connection.probe()
             raise self._error_of(error, read_only)
+        if read_only and is_overload(message):
+            return
         refused = needs_failover(message) and not self._is_lone_learner(message)
         if not (refused or not error.sent or (code == Code.UNAVAILABLE and read_only)):
             if code == Code.UNAVAILABLE:

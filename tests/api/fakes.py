@@ -14,6 +14,7 @@ from kvserver.node.core.transport import Done
 from kvserver.node.request_times import RequestTimes
 from kvserver.node.service import NodeService
 from kvserver.proto.rpc_pb2 import LeaseKeepAliveRequest, RangeRequest, ResponseHeader
+from kvserver.response_budget import ResponseBudget
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.server import RequestHead, Responder, ServerStream
 
@@ -76,6 +77,9 @@ class FakeStream:
         """Take a message."""
         self.send(b"".join(parts))
 
+    def notify_when_drained(self) -> None:
+        """Do nothing: the test calls ``on_drained``."""
+
     def finish(self, code: int = 0, message: str = "") -> None:
         """Take the end of the call."""
         if not self.closed:
@@ -111,6 +115,7 @@ class FakeNode:
         self.is_restricted = False
         self.users = FakeUsers()
         self.times = RequestTimes(time.monotonic)
+        self.responses = ResponseBudget()
         self.bcrypt_cost = 4
         self.member_id = 8
         self.request_bytes_max = 1_572_864

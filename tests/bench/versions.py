@@ -1,6 +1,6 @@
 """``python -m tests.bench.versions OLD``: this version of the node beside another one, on this machine.
 
-OLD is a checkout of the other version with a ``.venv`` (``git worktree add ../old COMMIT; make -C ../old .dev``). Both
+OLD is a commit, or a checkout with its own ``.venv`` (``git worktree add ../old COMMIT; make -C ../old .dev``). Both
 stand ready and are loaded in turn, pair after pair; who begins alternates. What counts is the median of the pairs'
 ratios, since this machine may do other things meanwhile, and processor time a request: of the member that gets the
 load, of the other members together, and of all processes with the load generator.
@@ -23,6 +23,7 @@ from tests.bench.cases import SIX, all_cases
 from tests.bench.load import WARM_UP_SECONDS
 from tests.bench.servers import PROGRAMS, BenchCluster
 from tests.bench.unary import H2Load
+from tests.released.checkout import server as released_server
 
 REST_SECONDS = 0.3
 """Between two runs: write-back and collections of the one should not cost the other."""
@@ -87,7 +88,7 @@ def compare(case: Case, settings: Settings, members: int, pairs: int) -> dict[st
 def main() -> None:
     """Compare and print a line for each figure."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.versions", description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("old", type=Path, help="checkout of the other version")
+    parser.add_argument("old", type=Path, help="commit or checkout of the other version")
     parser.add_argument("--pairs", type=int, default=10)
     parser.add_argument("--seconds", type=int, default=2, help="for how long each run counts")
     parser.add_argument("--members", type=int, default=1, help="size of the clusters; the leader gets the load")
@@ -95,7 +96,7 @@ def main() -> None:
     parser.add_argument("--dir", default="/var/tmp", help="where the data lies: a tmpfs if the disk is busy")
     options = parser.parse_args()
     PROGRAMS[NEW] = program(Path(__file__).parents[2])
-    PROGRAMS[OLD] = program(options.old.resolve())
+    PROGRAMS[OLD] = program(options.old.resolve()) if options.old.is_dir() else released_server(str(options.old))
     words = [word.strip() for word in options.only.split(",") if word.strip()]
     with tempfile.TemporaryDirectory(prefix="bench-", dir=options.dir) as directory:
         settings = Settings(options.seconds, Path(directory))

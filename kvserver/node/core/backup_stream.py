@@ -10,6 +10,7 @@ import hashlib
 from collections.abc import Generator, Iterator
 from heapq import merge
 
+from kvserver import limits
 from kvserver.bbolt.buckets import DatabaseMetadata, buckets_of
 from kvserver.bbolt.history import KeyBucket
 from kvserver.bbolt.writer import DatabaseWriter
@@ -31,6 +32,10 @@ class DatabaseStream:
 
     def __init__(self, machine: StateMachine, piece_bytes: int) -> None:
         store = machine.store
+        self._store = store
+        self._log = store.log
+        self._view_bytes = store.size_bytes + (len(store) + store.history_records) * limits.MEMORY_VERSION_BYTES
+        self._removed_before = self._removed_bytes()
         self._leases = _Leases(machine.lessor.snapshot_slices())
         state = DatabaseMetadata(
             index=machine.applied_index,
@@ -49,6 +54,16 @@ class DatabaseStream:
         self._digest = hashlib.sha256()
         self.left_bytes = -1
         self.done = False
+
+    @property
+    def retained_bytes(self) -> int:
+        """An upper bound on the memory of the records that the store has dropped, but this stream still references."""
+        if self._store.log is not self._log:
+            return self._view_bytes  # a snapshot has replaced the state
+        return min(self._view_bytes, self._removed_bytes() - self._removed_before)
+
+    def _removed_bytes(self) -> int:
+        return self._store.removed_bytes + self._store.removed_records * limits.MEMORY_VERSION_BYTES
 
     def piece(self) -> Generator[None, None, bytes]:
         """Generate the next chunk, one bounded slice per step."""

@@ -31,6 +31,7 @@ from kvserver.mvcc.ordered import sorted_slices
 from kvserver.mvcc.range_stream import RangeCursor
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.requests import (
+    ChargePart,
     SerializedResponse,
     apply_delete_range,
     apply_delete_range_slices,
@@ -708,11 +709,13 @@ class StateMachine:
             raise errors.CorruptError
         return apply_range(self.store, request, self.headers.framed)
 
-    def range_slices(self, request: RangeRequest) -> Generator[None, None, SerializedResponse]:
+    def range_slices(
+        self, request: RangeRequest, charge: ChargePart | None = None
+    ) -> Generator[None, None, SerializedResponse]:
         """Read a large range in slices. Raises the same errors as :meth:`range`."""
         if self.corrupt:
             raise errors.CorruptError
-        return apply_range_slices(self.store, request, self.headers.framed)
+        return apply_range_slices(self.store, request, self.headers.framed, charge)
 
     def range_cursor(self, request: RangeRequest, chunk_bytes: int) -> RangeCursor:
         """Return a cursor that reads a range in chunks. Raises the same errors as :meth:`range`."""

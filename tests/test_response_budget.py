@@ -1,0 +1,137 @@
+"""The response budget alone, with a manual timer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvserver import limits
+from kvserver.errors import KvError, TooManyRequestsError
+from kvserver.response_budget import Charge, ResponseBudget
+from tests.support.manual_timer import ManualTimer
+
+MIB = 1 << 20
+
+
+class Scene:
+    """A budget of 100 MiB that records admissions, rejections and evictions."""
+
+    def __init__(self) -> None:
+        self.timer = ManualTimer()
+        self.budget = ResponseBudget(100 * MIB, self.timer.call_later)
+        self.events: list[str] = []
+
+    def hold(self, mebibytes: int, name: str | None = None) -> Charge:
+        """Add a holder; only one with a name is evictable."""
+        evict: Callable[[], None] | None = None if name is None else lambda: self.events.append(f"{name} evicted")
+        charge = Charge(self.budget, evict)
+        charge.resize(mebibytes * MIB)
+        return charge
+
+    def wait(self, mebibytes: int, name: str) -> Charge:
+        def admitted(error: KvError | None) -> None:
+            assert error is None or isinstance(error, TooManyRequestsError)
+            self.events.append(f"{name} {'admitted' if error is None else 'rejected'}")
+
+        charge = Charge(self.budget)
+        charge.wait(mebibytes * MIB, admitted)
+        return charge
+
+
+def test_only_small_responses_exceed_the_limit() -> None:
+    scene = Scene()
+    scene.hold(100)
+    charge = Charge(scene.budget)
+    assert charge.try_grow(limits.RESPONSE_SMALL_BYTES)
+    assert not charge.try_grow(1)
+
+
+def test_waiters_are_admitted_in_order_and_not_overtaken() -> None:
+    scene = Scene()
+    holder = scene.hold(60)
+    first = scene.wait(70, "first")
+    scene.wait(35, "second")
+    scene.timer.advance(1)
+    assert not Charge(scene.budget).try_grow(MIB)
+    holder.release()
+    assert scene.events == []  # not from inside the release
+    scene.timer.advance(0)
+    assert scene.events == ["first admitted"]
+    first.release()
+    scene.timer.advance(0)
+    assert scene.events == ["first admitted", "second admitted"]
+    assert scene.budget.used_bytes == 35 * MIB
+
+
+def test_response_above_the_limit_is_admitted_once_little_else_is_charged() -> None:
+    scene = Scene()
+    holder = scene.hold(30)
+    scene.wait(300, "huge")
+    scene.timer.advance(1)
+    assert scene.events == []
+    holder.resize(MIB)
+    scene.timer.advance(0)
+    assert scene.events == ["huge admitted"]
+
+
+def test_wait_times_out() -> None:
+    scene = Scene()
+    scene.hold(100)
+    scene.wait(1, "reader")
+    scene.timer.advance(limits.RESPONSE_WAIT_SECONDS)
+    assert scene.events == ["reader rejected"]
+    assert (scene.budget.waiting, scene.budget.rejections) == (0, 1)
+
+
+def test_full_queue_rejects() -> None:
+    scene = Scene()
+    scene.hold(100)
+    for number in range(limits.RESPONSES_WAITING_MAX + 1):
+        scene.wait(1, str(number))
+    scene.timer.advance(0)
+    assert scene.events == [f"{limits.RESPONSES_WAITING_MAX} rejected"]
+
+
+def test_released_waiter_unblocks_the_next() -> None:
+    scene = Scene()
+    scene.hold(50)
+    cancelled = scene.wait(70, "cancelled")
+    scene.wait(10, "next")
+    scene.timer.advance(0)
+    cancelled.release()
+    scene.timer.advance(0)
+    assert scene.events == ["next admitted"]
+
+
+def test_stalled_holders_are_evicted_only_as_needed() -> None:
+    scene = Scene()
+    scene.hold(40, "smaller")
+    scene.hold(60, "larger")
+    scene.timer.advance(60)
+    assert scene.events == []
+    scene.wait(50, "reader")
+    scene.timer.advance(limits.RESPONSE_TICK_SECONDS)
+    assert scene.events == ["larger evicted", "reader admitted"]
+
+
+def test_trickling_holder_is_evicted_and_reading_one_is_not() -> None:
+    scene = Scene()
+    reading = scene.hold(60, "reading")
+    trickling = scene.hold(40, "trickling")
+    scene.wait(70, "reader")
+    for _ in range(5):
+        scene.timer.advance(1)
+        reading.resize(reading.size - limits.RESPONSE_PROGRESS_BYTES)
+        trickling.resize(max(0, trickling.size - 100))
+    assert scene.events == ["trickling evicted"]
+
+
+def test_followed_charge_is_polled_until_its_release() -> None:
+    scene = Scene()
+    charge = scene.hold(1)
+    charge.follow(lambda: 7 * MIB)
+    scene.timer.advance(1)
+    assert scene.budget.used_bytes == 7 * MIB
+    charge.release()
+    scene.timer.advance(1)
+    assert scene.budget.used_bytes == 0
+    assert scene.timer.is_idle
