@@ -132,6 +132,10 @@ class GreenletLatch:
                 self._waiting = (hub, waiter)
                 if self._signals.empty():
                     waiter.get()
+            except BaseException:
+                # The hub threw this from its error handler. Let it leave there, or it may discard the next interrupt.
+                gevent.sleep(0)
+                raise
             finally:
                 self._waiting = None
         return not self._signals.empty()
