@@ -24,6 +24,10 @@ WAL_SEGMENT_BYTES = 64 * 1024 * 1024
 """Size of a preallocated WAL segment, capped at an eighth of the quota. A snapshot is due once the WAL has grown by one
 segment and by the size of the last snapshot."""
 
+WAL_SEGMENT_FREE_SHARE = 16
+WAL_SEGMENT_BYTES_MIN = 64 * 1024
+"""On a small disk a new segment takes 1/N of the free space, but at least this size, so that the log can be trimmed."""
+
 LOG_BOUND_BYTES_MIN = 1024 * 1024
 """Lower bound on the WAL segment size and the in-memory log limit, regardless of the quota."""
 
@@ -270,6 +274,37 @@ SPACE_ALARM_QUIET_SECONDS = 2.0
 
 SPACE_WAITING_MAX = 10_000
 """Maximum writes waiting for compaction to free space. Further writes get "too many requests"."""
+
+DISK_STORE_COPIES = 3
+"""The store may take 1/N of a volume's capacity. The rest holds the next snapshot and the log."""
+
+DISK_SHORT_SHARE = 0.125
+"""The log is trimmed early once less than this share of the capacity is free beyond the room for a snapshot."""
+
+DISK_MARGIN_BYTES = 1024 * 1024
+"""Free space for a snapshot's header and marker. With less, a volume counts as full."""
+
+DISK_RESERVE_BYTES_MIN = 256 * 1024
+"""A falling disk limit stops this far above the data and its reserve, so that even a tiny store keeps its locks."""
+
+DISK_EXHAUSTED_SHARE = 0.8
+"""A member whose disk limit is below this share of the data no longer limits a quorum of other members."""
+
+DISK_REPUBLISH_SHARE = 0.02
+"""A member publishes its disk limit again after it has changed by this share."""
+
+DISK_MEASUREMENTS_KEPT = 5
+"""The disk limit is the highest of this many measurements."""
+
+DISK_AMPLE_BYTES = 1024 * 1024 * 1024
+DISK_AMPLE_IDLE_TICKS = 9
+"""Free space is measured at every tick. With this much to spare, that many ticks are skipped."""
+
+DISK_SNAPSHOT_BACKOFF_TICKS = 50
+"""Backoff after an early snapshot has failed."""
+
+DISK_RETRY_TICKS = 3
+"""Interval between attempts of a log write that found no space."""
 
 RESERVE_SMALL_BYTES = 4096
 """Maximum key and value size of a small write, which may use the reserve if it is leased or an update."""

@@ -175,7 +175,8 @@ kvserver_gc_pause_seconds histogram Pauses of the cyclic garbage collector.
 kvserver_wal_batch_entries histogram Entries written with one fsync.
 kvserver_alarm_active{alarm} gauge 1 while an alarm is raised: NOSPACE or CORRUPT.
 kvserver_space_policy{policy} gauge 1 for the value of --space-policy.
-kvserver_space_usage_ratio gauge Share of the quota or of the memory budget that is used, whichever is higher.
+kvserver_space_limit_bytes{limit,member} gauge The limit that is closest to stopping writes (quota, memory or disk), and the member that sets it.
+kvserver_space_usage_ratio gauge Share of the quota, memory budget or disk limit that is used, whichever is highest.
 kvserver_space_live_ratio gauge Usage ratio excluding the history that can be compacted to free space.
 kvserver_space_rejections_total counter Writes that this member rejected for lack of space.
 kvserver_pressure_compaction_enabled gauge 1 if history is compacted when space is short.
@@ -187,6 +188,9 @@ kvserver_response_memory_bytes gauge Estimated memory of range responses, watch 
 kvserver_responses_waiting gauge Large responses that wait for the response budget.
 kvserver_response_rejections_total counter Waits for the response budget that timed out or found the queue full.
 kvserver_response_evictions_total counter Stalled calls and connections that were ended to free the response budget.
+kvserver_disk_free_bytes{volume} gauge Free space on this member's data and wal volumes.
+kvserver_disk_limit_bytes gauge Store size that this member's disk can hold.
+kvserver_disk_live_ratio gauge Share of this member's disk limit that live data takes; 1 if the disk is full.
 kvserver_certificate_days_left{flag} gauge Days until the first certificate in the file of a flag expires; negative afterwards.
 kvserver_cluster_size gauge Target number of voters in a self-healing cluster.
 kvserver_cluster_voters gauge Current number of voters.

@@ -21,6 +21,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Generator, Iterator, Sequence
 from itertools import chain
+from math import ceil
 from operator import itemgetter
 
 from kvserver.mvcc.records import key_of
@@ -191,6 +192,21 @@ class RevisionLog:
         chunks.reverse()
         while chunks:  # pop, so that a chunk replaced in the meantime is freed once read
             yield from chunks.pop().items(start, end)
+
+    def revision_after(self, start: int, fraction: float) -> int:
+        """Return the revision that is ``fraction`` of the way through the entries after ``start``.
+
+        Revisions are not dense, so this counts entries. Returns ``start`` if there are none.
+        """
+        chunks = self.view(start + 1, self.next_revision)
+        counts = [max(len(chunk.entries) - chunk.place(start + 1), 0) for chunk in chunks]
+        remaining = ceil(sum(counts) * fraction)
+        for chunk, count in zip(chunks, counts, strict=True):
+            if 0 < remaining <= count:
+                place = chunk.place(start + 1) + remaining - 1
+                return chunk.first + place if chunk.mains is None else chunk.mains[place]
+            remaining -= count
+        return start
 
     def remove_slices(self, dead: list[tuple[int, bytes]]) -> Generator[None, None, None]:
         """Incrementally remove the records in ``dead``, a list of (main revision, record) matched by identity.

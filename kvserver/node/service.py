@@ -498,7 +498,7 @@ class NodeService:
                 storageVersion=self.cluster_version,
                 dbSize=size,
                 dbSizeInUse=size,
-                dbSizeQuota=self._engine.settings.quota_bytes,
+                dbSizeQuota=self._engine.space.budget.quota_bytes,
                 downgradeInfo=DowngradeInfo(),
                 leader=raft.leader_id,
                 raftIndex=raft.commit_index,
@@ -515,6 +515,9 @@ class NodeService:
             f"memberID:{alarm.memberID} alarm:{'NOSPACE' if alarm.alarm == NOSPACE else 'CORRUPT'} "
             for alarm in self._machine.alarms()
         )
+        found.extend(self._engine.space.problems())
+        if self._engine.is_disk_full:
+            found.append("the disk is full: this member writes nothing until there is room")
         if self.is_successor:
             found.append(errors.NO_VOTE_YET)
         return found
@@ -833,6 +836,8 @@ class NodeService:
                 return False, f"ALARM {name}"
         if not serializable and not self._engine.raft.leader_id:
             return False, "RAFT NO LEADER"
+        if not serializable and self._engine.is_disk_full:
+            return False, "DISK FULL"
         return True, ""
 
     call = staticmethod(outcome)

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import sys
 
-from kvserver.storage.errors import CorruptionError, SnapshotError, StorageFailedError, WalError
-from kvserver.storage.fs import File, FileSystem, Lock
+from kvserver.storage.errors import CorruptionError, DiskFullError, SnapshotError, StorageFailedError, WalError
+from kvserver.storage.fs import File, FileSystem, Lock, Volume
 from kvserver.storage.snapshot import SnapshotInfo, Snapshotter, SnapshotWriter
 from kvserver.storage.wal import Position, Record, Wal, WalOptions
 
@@ -19,6 +19,7 @@ else:
 
 __all__ = [
     "CorruptionError",
+    "DiskFullError",
     "File",
     "FileSystem",
     "Lock",
@@ -30,6 +31,7 @@ __all__ = [
     "SnapshotWriter",
     "Snapshotter",
     "StorageFailedError",
+    "Volume",
     "Wal",
     "WalError",
     "WalOptions",

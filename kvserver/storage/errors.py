@@ -2,8 +2,8 @@
 
 ``WalError`` and ``SnapshotError``: files are missing, foreign or in an unsupported format. ``CorruptionError``: durable
 data has changed, and the node must not start from it. ``StorageFailedError``: a write or sync failed, so nothing more
-may be acknowledged and the process must exit. All are subclasses of ``StartupError``, and their messages name the file
-and the fix.
+may be acknowledged and the process must exit. ``DiskFullError``: the write can be retried once there is room. All are
+subclasses of ``StartupError``, and their messages name the file and the fix.
 """
 
 from __future__ import annotations
@@ -43,6 +43,10 @@ class StorageFailedError(DataDirError):
 
     After a failed sync the state of the kernel's dirty pages is unknown, so a successful retry would prove nothing.
     """
+
+
+class DiskFullError(DataDirError):
+    """There is no room for the next log segment. The log is intact, and the write can be retried."""
 
 
 class SnapshotError(DataDirError):

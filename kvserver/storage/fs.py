@@ -16,9 +16,10 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import shutil
 import sys
 from collections.abc import Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from kvserver.errors import DataDirError
 
@@ -70,6 +71,25 @@ class Lock(Protocol):
         """Release the lock. Idempotent."""
 
 
+class Volume(NamedTuple):
+    """The volume that holds a directory.
+
+    Attributes:
+        device: Equal for directories that share their free space.
+        free_bytes: The space available to this process.
+        files: The disk space of the requested files, by name.
+    """
+
+    device: int
+    free_bytes: int
+    files: dict[str, int]
+
+    @property
+    def file_bytes(self) -> int:
+        """The total disk space of the files."""
+        return sum(self.files.values())
+
+
 class FileSystem(Protocol):
     """The file system operations that storage needs. Paths are absolute or relative, and built with :func:`join`."""
 
@@ -90,6 +110,9 @@ class FileSystem(Protocol):
 
     def is_dir(self, path: str) -> bool:
         """Return whether the path is a directory."""
+
+    def volume(self, directory: str, suffixes: tuple[str, ...] = ()) -> Volume:
+        """Measure a directory's volume, and its files whose names end in one of ``suffixes``."""
 
     def rename(self, source: str, target: str) -> None:
         """Rename within one directory, atomically replacing the target. Durable after :meth:`fsync_dir`."""
@@ -282,6 +305,18 @@ class OsFileSystem:
 
     def is_dir(self, path: str) -> bool:
         return os.path.isdir(path)
+
+    def volume(self, directory: str, suffixes: tuple[str, ...] = ()) -> Volume:
+        # Free space first: a file that is deleted meanwhile must not count twice.
+        usage = shutil.disk_usage(directory)
+        free_bytes = usage.free if usage.total else sys.maxsize  # some virtual file systems report no size
+        files = {}
+        for name in os.listdir(directory):
+            if name.endswith(suffixes):
+                with contextlib.suppress(FileNotFoundError):  # another thread renamed or deleted it
+                    status = os.stat(join(directory, name))
+                    files[name] = status.st_size if sys.platform == "win32" else 512 * status.st_blocks
+        return Volume(os.stat(directory).st_dev, free_bytes, files)
 
     def rename(self, source: str, target: str) -> None:
         os.replace(source, target)

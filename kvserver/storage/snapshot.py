@@ -33,7 +33,7 @@ import zstandard
 from kvserver import limits
 from kvserver.storage.errors import CorruptionError, SnapshotError, StorageFailedError
 from kvserver.storage.frame import crc32c_extend
-from kvserver.storage.fs import File, FileSystem, join, write_all
+from kvserver.storage.fs import File, FileSystem, Volume, join, write_all
 
 log = logging.getLogger(__name__)
 
@@ -233,6 +233,10 @@ class Snapshotter:
             StorageFailedError: An I/O error occurred.
         """
         return SnapshotWriter(self._fs, self.directory, index, term, fast=fast)
+
+    def volume(self) -> Volume:
+        """Measure the volume and the snapshots on it, including unfinished ones. Thread-safe. Raises ``OSError``."""
+        return self._fs.volume(self.directory, (SUFFIX, TEMPORARY_SUFFIX))
 
     def list(self) -> list[SnapshotInfo]:
         """List the snapshots by file name, newest first, without verifying their contents.

@@ -10,6 +10,7 @@ and then call ``write`` any number of times.
   durable when ``finish``, or the next ``write`` or ``begin``, returns.
 - The first write or sync error is permanent: that call and all later ones raise :class:`StorageFailedError`. The state
   of the kernel's pages is unknown, and only a restart that reads the disk can determine it.
+- Space is allocated before it is written. If that fails, :class:`DiskFullError` is raised and the log stays usable.
 - Replayed records are durable once the replay ends. The previous process may have died between writing a frame and
   syncing it, in which case the frame is read from the page cache. The last frame is therefore rewritten and synced.
   Nothing that depends on the log (a vote, an acknowledgement) may be sent before then.
@@ -19,7 +20,8 @@ batch first. Records are opaque, with caller-defined types in 1..255.
 
 Segments are preallocated files named ``<sequence, 16 hex digits>.wal``. The next one is prepared as ``next.tmp`` when
 the current one is half full. It is renamed only after its header and first batch are durable, so a named segment always
-has a valid start. See ``frame`` for the frame layout and ``segment`` for torn tail detection.
+has a valid start. Segments are smaller on a disk with little free space. See ``frame`` for the frame layout and
+``segment`` for torn tail detection.
 
 This module must not interpret records, decide which are obsolete, manage threads or retry.
 """
@@ -29,15 +31,16 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
+import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 import zstandard
 
 from kvserver import limits
-from kvserver.storage.errors import CorruptionError, StorageFailedError, WalError
+from kvserver.storage.errors import CorruptionError, DiskFullError, StorageFailedError, WalError
 from kvserver.storage.frame import (
     FLAG_LIST,
     FLAG_ZSTD,
@@ -51,7 +54,7 @@ from kvserver.storage.frame import (
     pack_records,
     unpack_records,
 )
-from kvserver.storage.fs import File, FileSystem, join
+from kvserver.storage.fs import File, FileSystem, Volume, join
 from kvserver.storage.segment import SegmentHeader, SegmentReader, raw_payload
 
 log = logging.getLogger(__name__)
@@ -60,6 +63,7 @@ SEGMENT_SUFFIX = ".wal"
 NEXT_NAME = "next.tmp"
 FENCED_NAME = "fenced"
 _SEGMENT_NAME = re.compile(r"[0-9a-f]{16}\.wal")
+_NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 
 COMPRESSION_LEVEL = 1
 """On 60 KB of text, level 1 compresses to 21 % in 171 us, level -1 to 22 % in 160 us, and level 3 to 22 % in 212 us.
@@ -116,11 +120,14 @@ class Wal:
         self._headers = headers
         self.bytes_written = 0
         """Bytes of frames written since the log was opened."""
+        self.bytes_to_keep_free: Callable[[int], int] = lambda free_bytes: 0
+        """Given the free space, returns how much of it a new segment must leave. Called by the writing thread."""
         self._failure: StorageFailedError | None = None
         self._compress = zstandard.ZstdCompressor(level=COMPRESSION_LEVEL).compress
         # The write position; the file is open once replay has found the tail.
         self._file: File | None = None
         self._next_file: File | None = None
+        self._next_size = 0
         self._prepare_after = 0
         """After a failed preallocation, the offset from which to retry. Attempts are slow on a nearly full disk."""
         self._begun: File | None = None
@@ -167,6 +174,7 @@ class Wal:
 
         Raises:
             WalError: The directory already contains a log.
+            DiskFullError: There is no space.
             StorageFailedError: An I/O error occurred.
         """
         try:
@@ -177,7 +185,7 @@ class Wal:
             header = SegmentHeader(1, 0, metadata, chain, len(frame))
             wal = Wal(fs, directory, metadata, [header], options)
             wal._remove_next()
-            wal._prepare_next()
+            wal._prepare_next(len(frame))
             wal._activate_next(1, frame)
             return wal
         except OSError as error:
@@ -249,6 +257,10 @@ class Wal:
     def segment_count(self) -> int:
         """The number of retained segments."""
         return len(self._headers)
+
+    def volume(self) -> Volume:
+        """Measure the volume and the segments on it. Safe while another thread writes. Raises ``OSError``."""
+        return self._fs.volume(self.directory, (SEGMENT_SUFFIX, NEXT_NAME))
 
     def replay(self, from_position: Position | None = None) -> Iterator[Record]:
         """Yield the records in order, verifying each one first.
@@ -339,14 +351,12 @@ class Wal:
                     # Truncation is a single metadata change, which a second power loss cannot tear.
                     file.truncate(reader.end)
                     file.fdatasync()
-                if file.size() < self._options.segment_bytes:
-                    file.preallocate(self._options.segment_bytes)
-                    file.fdatasync()
+                self._remove_next()
+                self._resize_tail(file, reader.end)
                 last_frame = file.pread(reader.end - reader.last_start, reader.last_start)
                 self._write_rest(file, last_frame, reader.last_start, 0)
                 self._fs.fsync_dir(self.directory)
-                self._remove_next()
-                self._segment_size = max(file.size(), self._options.segment_bytes)
+                self._segment_size = file.size()
             except BaseException:
                 file.close()
                 raise
@@ -355,6 +365,25 @@ class Wal:
         self._file = file
         self._offset, self._chain = reader.end, reader.chain
         self._zeroed_end = reader.end
+
+    def _resize_tail(self, file: File, end: int) -> None:
+        """Give the last segment, whose frames stop at ``end``, as much unused space as suits the disk."""
+        size = file.size()
+        available = self._fs.volume(self.directory).free_bytes + size - end
+        unused = min(self._segment_bytes_for(available), available)
+        is_disk_small = unused < self._options.segment_bytes
+        wanted = end + unused if is_disk_small else max(self._options.segment_bytes, size)
+        if wanted == size:
+            return
+        if wanted < size:
+            file.truncate(wanted)
+        else:
+            try:
+                file.preallocate(wanted)
+            except OSError as error:
+                if error.errno not in _NO_SPACE:  # without space the segment stays short, and the next one starts early
+                    raise
+        file.fdatasync()
 
     # -- writing --------------------------------------------------------------------------------------------------
 
@@ -370,6 +399,7 @@ class Wal:
 
         Raises:
             ValueError: A type or length is out of range. Nothing was written.
+            DiskFullError: There is no space. Nothing was written, or only a prefix of a batch of several frames.
             StorageFailedError: An I/O error occurred. The log is permanently unusable.
         """
         return self._write(records, durable=True)
@@ -423,6 +453,8 @@ class Wal:
                 first = first or position
             assert first is not None
             return first
+        except DiskFullError:
+            raise
         except OSError as error:
             raise self._fail(error) from error
         except BaseException as error:  # e.g. out of memory or an interrupt: no later batch may be written
@@ -538,8 +570,8 @@ class Wal:
         offset = len(header_frame)
         frame, chain = encode_frame(sequence, offset, header_chain, record_type, flags, payload, raw_bytes)
         previous_chain = self._chain
-        if self._next_file is None:
-            self._prepare_next()
+        if self._next_file is None or self._next_size < offset + len(frame):
+            self._prepare_next(offset + len(frame))
         self._activate_next(sequence, header_frame + frame)
         self._headers.append(SegmentHeader(sequence, previous_chain, self.metadata, header_chain, offset))
         self.bytes_written += len(header_frame) + len(frame)
@@ -549,15 +581,41 @@ class Wal:
     def _prepare_next_early(self) -> None:
         """Prepare the next segment ahead of time, when an error is not yet fatal."""
         try:
-            self._prepare_next()
-        except OSError as error:
-            log.warning("%s: cannot prepare the next WAL segment yet: %s", join(self.directory, NEXT_NAME), error)
+            self._prepare_next(0)
+        except (OSError, DiskFullError) as error:
+            if isinstance(error, OSError):  # a lack of space is reported when a write has to wait for it
+                log.warning("%s: cannot prepare the next WAL segment yet: %s", join(self.directory, NEXT_NAME), error)
             self._prepare_after = self._offset + self._segment_size // 8
             with contextlib.suppress(OSError):
                 self._remove_next()
 
-    def _prepare_next(self) -> None:
-        """Create and preallocate the next segment file."""
+    def _segment_bytes_for(self, free_bytes: int) -> int:
+        share = max(free_bytes // limits.WAL_SEGMENT_FREE_SHARE, limits.WAL_SEGMENT_BYTES_MIN)
+        return min(self._options.segment_bytes, share)
+
+    def _prepare_next(self, needed_bytes: int) -> None:
+        """Create and preallocate the next segment file, with at least ``needed_bytes``."""
+        if self._next_file is not None:
+            self._remove_next()
+        free_bytes = self._fs.volume(self.directory).free_bytes
+        available = free_bytes - self.bytes_to_keep_free(free_bytes)
+        # At most a third of what is available, because the entries written there also enlarge the next snapshot.
+        size = min(self._segment_bytes_for(free_bytes), max(available // 3, limits.WAL_SEGMENT_BYTES_MIN))
+        size = max(size, needed_bytes)
+        try:
+            if size > available:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            self._next_file = self._allocate_next(size)
+        except OSError as error:
+            if error.errno not in _NO_SPACE:
+                raise
+            self._remove_next()
+            raise DiskFullError(
+                f"{self.directory}: cannot allocate {size} bytes for the write-ahead log: {error}; free some disk space"
+            ) from error
+        self._next_size = size
+
+    def _allocate_next(self, size: int) -> File:
         path = join(self.directory, NEXT_NAME)
         try:
             file = self._fs.open(path, create=True)
@@ -565,11 +623,11 @@ class Wal:
             self._fs.unlink(path)
             file = self._fs.open(path, create=True)
         try:
-            file.preallocate(self._options.segment_bytes)
+            file.preallocate(size)
         except BaseException:
             file.close()
             raise
-        self._next_file = file
+        return file
 
     def _remove_next(self) -> None:
         """Remove an unused prepared segment."""
@@ -594,7 +652,7 @@ class Wal:
             old.close()
         self._sequence = sequence
         self._offset = self._zeroed_end = len(beginning)
-        self._segment_size = self._options.segment_bytes
+        self._segment_size = self._next_size
         self._prepare_after = 0
 
     # -- failure --------------------------------------------------------------------------------------------------
@@ -602,7 +660,7 @@ class Wal:
     def _fail(self, error: OSError) -> StorageFailedError:
         """Put the log into the permanently failed state and return the error."""
         path = segment_path(self.directory, self._sequence)
-        if error.errno == errno.ENOSPC:
+        if error.errno in _NO_SPACE:
             advice = "no space left: free some disk space, then restart the node; no acknowledged write is lost"
         else:
             advice = "no further writes will be acknowledged. Check the device, then restart the node"

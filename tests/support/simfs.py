@@ -25,7 +25,7 @@ from random import Random
 from typing import Literal
 
 from kvserver.errors import DataDirError
-from kvserver.storage.fs import FileSystem
+from kvserver.storage.fs import FileSystem, Volume
 
 SECTOR_BYTES = 512
 
@@ -424,6 +424,10 @@ class SimFile:
             raise OSError(errno.EBADF, "Bad file descriptor", self._path)
         return self._fs.disk.inodes[self._inode]
 
+    def _check_space(self, size: int) -> None:
+        if size - len(self._file().content) > self._fs.free_bytes():
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self._path)
+
     def pread(self, size: int, offset: int) -> bytes:
         self._fs.step("pread", self._path)
         return bytes(self._file().content[offset : offset + size])
@@ -444,6 +448,7 @@ class SimFile:
         if fs.step("pwritev", self._path):
             data = data[: len(data) // 2]
         end = offset + len(data)
+        self._check_space(end)
         fs.apply(("write", self._inode, offset, data))
         if durable:
             try:
@@ -480,6 +485,7 @@ class SimFile:
     def preallocate(self, size: int) -> None:
         file = self._file(write=True)
         self._fs.step("preallocate", self._path)
+        self._check_space(size)
         if size > len(file.content):
             self._fs.apply(("resize", self._inode, size))
 
@@ -525,6 +531,8 @@ class SimFileSystem:
             self.journal = []
         self.operations = 0
         """Operations so far, reads included: what faults and crashes count."""
+        self.capacity_bytes: int | None = None
+        """The size of the volume, if it is limited. Lower it to act as another program that fills the disk."""
         self.generation = 0
         self.locks: set[str] = set()
         self.faults: list[tuple[int, Fault]] = []
@@ -635,6 +643,19 @@ class SimFileSystem:
 
     def is_dir(self, path: str) -> bool:
         return path in self.disk.directories
+
+    def volume(self, directory: str, suffixes: tuple[str, ...] = ()) -> Volume:
+        """Not counted as an operation. The volume is shared by all directories, and huge unless a test says not."""
+        entries = self.disk.directory(directory).entries
+        sizes = {name: len(self.disk.inodes[inode].content) for name, inode in entries.items()}
+        return Volume(0, self.free_bytes(), {name: size for name, size in sizes.items() if name.endswith(suffixes)})
+
+    def free_bytes(self) -> int:
+        """The capacity less the size of all files."""
+        if self.capacity_bytes is None:
+            return 1 << 50
+        inodes = [inode for directory in self.disk.directories.values() for inode in directory.entries.values()]
+        return max(self.capacity_bytes - sum(len(self.disk.inodes[inode].content) for inode in inodes), 0)
 
     def rename(self, source: str, target: str) -> None:
         self.step("rename", source)

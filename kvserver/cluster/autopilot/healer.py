@@ -49,6 +49,7 @@ class Healer:
         self._clock = clock
         lapse_seconds = max(limits.HEALING_LAPSE_SECONDS, engine.settings.election_timeout_seconds)
         self._policy = HealingPolicy(engine.raft, HealingTimes(replace_after_seconds, lapse_seconds))
+        self._policy.promotion_obstacle = engine.space.promotion_obstacle
         self._decisions = dict.fromkeys([*map(str, DecisionKind), "refuse", "resize", "handover"], 0)
         self._led_at = clock.monotonic()
         self._logged: list[str] = []

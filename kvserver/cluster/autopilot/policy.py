@@ -21,7 +21,7 @@ The replicated settings used here:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -123,12 +123,14 @@ class HealingPolicy:
 
     Attributes:
         detector: The failure detector, valid while this member is the leader.
+        promotion_obstacle: Returns why a spare is too small to vote, or an empty string.
     """
 
     def __init__(self, raft: RawNode, times: HealingTimes) -> None:
         self._raft = raft
         self._times = times
         self.detector = FailureDetector(times.lapse_seconds)
+        self.promotion_obstacle: Callable[[int], str] = lambda member_id: ""
         self._membership = Membership()
         self._voters: list[Member] = []
         self._spares: list[Member] = []
@@ -313,7 +315,7 @@ class HealingPolicy:
             if not self._can_remove(voter):
                 continue
             if namesake and self._is_healthy(namesake) and silent_seconds >= self._times.takeover_seconds:
-                spare = namesake if namesake.is_learner else ready[0]
+                spare = namesake if namesake in ready else ready[0]
             elif self._is_overdue(voter) and self._may_replace_more():
                 if voter.member_id not in self._noted():
                     return self._note([*self._recent(), voter.member_id])
@@ -340,6 +342,8 @@ class HealingPolicy:
         reasons = [
             f"{_named(voter)} is silent: {self._replacement_plan(voter)}" for voter in self._silent(self._voters)
         ]
+        obstacles = [self.promotion_obstacle(spare.member_id) for spare in self._spares]
+        reasons += [f"a spare cannot be promoted: {obstacle}" for obstacle in obstacles if obstacle]
         for voter in self._voters:
             twin = self._namesake(voter)
             if self._is_healthy(voter) and twin and twin.is_learner and twin.name == voter.name:
@@ -406,7 +410,9 @@ class HealingPolicy:
         return list(filter(self._is_healthy, self._voters + self._spares))
 
     def _ready(self) -> list[Member]:
-        return [spare for spare in self._spares if self._is_healthy(spare)]
+        return [
+            spare for spare in self._spares if self._is_healthy(spare) and not self.promotion_obstacle(spare.member_id)
+        ]
 
     def _silent(self, members: Iterable[Member]) -> list[Member]:
         return [member for member in members if self.detector.is_silent(member.member_id)]

@@ -155,6 +155,7 @@ class Engine:
             ask_leader=self.ask_leader,
             withdraw=self._leader_calls.withdraw,
             read=self.read,
+            promotion_obstacle=self.space.promotion_obstacle,
         )
         self._call_handlers: dict[int, CallHandler] = {}
         self.register_call(leader_calls.PROPOSE, self._take_proposals)
@@ -386,8 +387,10 @@ class Engine:
         self.raft.tick()
         if not self._stopped:
             self.background_tasks.tick(leads=self.leader.is_self)
+            self.space.observe()
             if self.raft.leader_id:
                 self.background_tasks.publish()
+                self.space.publish_disk_limit()
                 if self.is_serving:
                     self.space.tick(leads=self.leader.is_self)
         self.admission.tick()
@@ -424,7 +427,12 @@ class Engine:
             self._jobs.extend([Job(self._install(write.installed_index))])
         if write.marker_index:
             self._snapshots.marked()
+            self._group_commit.marked()
         self.wake()
+
+    def write_blocked(self) -> None:
+        """Report that the in-flight write found no disk space. A later turn returns its records again."""
+        self._group_commit.blocked()
 
     def write_failed(self) -> None:
         """Report that the in-flight write failed. The member must stop."""
@@ -658,7 +666,23 @@ class Engine:
     @property
     def is_writing(self) -> bool:
         """Whether a log write is in flight."""
-        return self._group_commit.in_flight is not None
+        return self._group_commit.in_flight is not None and not self._group_commit.awaits_retry
+
+    @property
+    def is_log_blocked(self) -> bool:
+        """Whether the log is waiting for disk space."""
+        return self._group_commit.is_blocked
+
+    @property
+    def is_disk_full(self) -> bool:
+        """Whether the log has been waiting for disk space for an election timeout, and not for a snapshot."""
+        is_long = self._group_commit.ticks >= self.settings.election_ticks
+        return self.is_log_blocked and is_long and not self._snapshots.is_saving
+
+    @property
+    def is_snapshotting(self) -> bool:
+        """Whether a snapshot is due or not committed yet."""
+        return self._snapshots.is_active
 
     @property
     def is_removed(self) -> bool:
@@ -735,8 +759,10 @@ class Engine:
     def _watch_disk(self) -> None:
         """Transfer leadership if the disk is stalled."""
         ticks = self._group_commit.ticks
+        self.space.is_disk_full = self.is_alone and self.is_disk_full
         if disk_is_stuck(ticks, self.settings.election_ticks):
-            log.warning("the log has been waiting for the disk for %d ticks", ticks)
+            if not self.is_log_blocked:  # the driver reports that once
+                log.warning("the log has been waiting for the disk for %d ticks", ticks)
             self.step_down(lambda result: None)
 
     def _advance_applied(self, applied: int, term: int) -> None:

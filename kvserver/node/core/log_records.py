@@ -56,6 +56,8 @@ RESERVE_TXN = b"\x13"
 """A put or txn on a full store: it is applied only if ``reserve`` admits it."""
 REVISION_BUMP = b"\x14"
 """The revision that a restored store jumps to before it serves. Since data format 4."""
+DISK_LIMIT = b"\x18"
+"""A member's id and the store size that its disk can hold, or 0 if that exceeds its quota. Since data format 5."""
 FORWARDED = b"\x40"
 """A proposal forwarded by a follower: a 16-byte proposal id, then a kind and its request."""
 FORWARDED_BYTES = 17
@@ -67,7 +69,7 @@ FORWARDABLE = frozenset(
     for kind in (
         *(PUT, DELETE_RANGE, TXN, COMPACT, LEASE_GRANT, LEASE_REVOKE, ALARM, MEMBER_PUBLISH),
         *(AUTH_CHANGE, LOGIN, TOKENS_USED, SETTINGS),
-        *(SPACE_BUDGET, SPACE_ALARM, RESERVE_PUT, RESERVE_TXN, REVISION_BUMP),
+        *(SPACE_BUDGET, SPACE_ALARM, RESERVE_PUT, RESERVE_TXN, REVISION_BUMP, DISK_LIMIT),
     )
 )
 """The kinds that any member may propose, with or without a ``NAMED`` prefix."""
@@ -90,6 +92,7 @@ _USE = struct.Struct("<32sI")  # digest of the token, milliseconds since it was 
 _CHECKPOINT = struct.Struct("<qQ")  # lease id, remaining seconds
 _DIGEST = struct.Struct("<32s")
 _BUDGET = struct.Struct("<QQQ")  # member id, quota, memory
+_DISK_LIMIT = struct.Struct("<QQ")  # member id, store size
 _ALARM = struct.Struct("<Q")  # member id
 _REVISION = struct.Struct("<q")
 
@@ -173,6 +176,17 @@ def decode_budget(data: bytes) -> tuple[int, int, int]:
     """Decode a ``SPACE_BUDGET`` entry into the member id, quota and memory budget."""
     member_id, quota_bytes, memory_bytes = _BUDGET.unpack_from(data, 1)
     return member_id, quota_bytes, memory_bytes
+
+
+def encode_disk_limit(member_id: int, size_bytes: int) -> bytes:
+    """Encode a member's disk limit, without the kind byte."""
+    return _DISK_LIMIT.pack(member_id, size_bytes)
+
+
+def decode_disk_limit(data: bytes) -> tuple[int, int]:
+    """Decode a ``DISK_LIMIT`` entry into the member id and the store size."""
+    member_id, size_bytes = _DISK_LIMIT.unpack_from(data, 1)
+    return member_id, size_bytes
 
 
 def encode_alarm(member_id: int) -> bytes:

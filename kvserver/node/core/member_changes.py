@@ -12,7 +12,7 @@ could lose quorum, with etcd's rules and errors:
   members do too;
 - a voter is removed only if the remaining started members form a quorum, and so do the remaining active ones; a member
   that is down can always be removed;
-- a learner is promoted only if it has at least 90 % of the leader's log.
+- a learner is promoted only if it has at least 90 % of the leader's log, and room for the data.
 
 ``--strict-reconfig-check=false`` disables the first two rules, for repairs.
 
@@ -77,6 +77,7 @@ class MemberChanges:
         ask_leader: sends a call to the current leader, which may be this member.
         withdraw: cancels such a call, given its completion callback.
         read: calls back once the local membership is up to date.
+        promotion_obstacle: returns why a learner is too small to vote, or an empty string.
     """
 
     def __init__(
@@ -89,6 +90,7 @@ class MemberChanges:
         ask_leader: Callable[[int, bytes, Done], None],
         withdraw: Callable[[Done], None],
         read: Callable[[Reader], None],
+        promotion_obstacle: Callable[[int], str],
     ) -> None:
         self._raft = raft
         self._machine = machine
@@ -97,6 +99,7 @@ class MemberChanges:
         self._ask_leader = ask_leader
         self._withdraw = withdraw
         self._read = read
+        self._promotion_obstacle = promotion_obstacle
         self._local_requests: dict[_LocalRequest, None] = {}
         self._requests: deque[_Request] = deque()
 
@@ -244,6 +247,10 @@ class MemberChanges:
         is_promotion = single.type is ConfChangeType.ADD_NODE and not change.context
         if is_promotion:
             check_is_ready(single.node_id, {member: one.match for member, one in progress.items()}, self._raft.id)
+            if single.node_id in self._machine.conf_state.learners and (
+                obstacle := self._promotion_obstacle(single.node_id)
+            ):
+                raise KvError(f"kvserver: the promotion would stop writes: {obstacle}", Code.FAILED_PRECONDITION)
         if self._settings.strict_reconfig_check and single.type is not ConfChangeType.UPDATE_NODE:
             # Count only heartbeats since the request arrived: a peer that was active just before may have died.
             before = request.heartbeats

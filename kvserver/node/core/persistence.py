@@ -71,6 +71,7 @@ class SnapshotSchedule:
         self._bytes = 0
         self._state_bytes = 0
         self._running = False
+        self._is_saved = False
         self._wanted = False
         self._waiters: list[Done] = []
         self._next_waiters: list[Done] = []
@@ -83,6 +84,16 @@ class SnapshotSchedule:
     def is_due(self) -> bool:
         """Whether a snapshot should be started now."""
         return self._wanted and not self._running
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a snapshot is wanted, being saved, or waiting for its marker."""
+        return self._wanted or self._running
+
+    @property
+    def is_saving(self) -> bool:
+        """Whether the snapshot file is being written."""
+        return self._running and not self._is_saved
 
     def request(self, done: Done) -> None:
         """Request a snapshot. ``done`` gets ``b""`` once a snapshot started after this call is committed."""
@@ -107,6 +118,7 @@ class SnapshotSchedule:
         """Start the snapshot that is due."""
         self._wanted = False
         self._running = True
+        self._is_saved = False
         self.bytes_since = 0
         self._waiters, self._next_waiters = self._next_waiters, []
         machine = self._machine
@@ -116,6 +128,7 @@ class SnapshotSchedule:
     def saved(self, order: SnapshotOrder, saved_bytes: int) -> None:
         """Record that the snapshot file is durable, and queue its marker."""
         self.marker = (order.index, order.term)
+        self._is_saved = True
         self._index = max(self._index, order.index)
         self._bytes = max(saved_bytes, self._state_bytes // limits.SNAPSHOT_STATE_SHARE)
 
@@ -154,6 +167,9 @@ class GroupCommit:
 
     A snapshot marker is written with the Raft core's next records, or alone if there are none. While a marker is
     written alone, the core's records wait until it is durable, but its messages do not.
+
+    A write that finds no disk space stays in flight and is retried. A marker overtakes it, because the marker lets the
+    log be deleted, which frees the space.
     """
 
     def __init__(self, raft: RawNode, snapshots: SnapshotSchedule) -> None:
@@ -164,6 +180,12 @@ class GroupCommit:
         """The in-flight write."""
         self.ticks = 0
         """The age of the in-flight write, in ticks."""
+        self.is_blocked = False
+        """Whether a write has found no disk space, and none has succeeded since."""
+        self.awaits_retry = False
+        """Whether the in-flight write is not running, but waiting for its next attempt."""
+        self._last_marker: tuple[int, int] | None = None
+        self._overtaken: Ready | None = None
 
     @property
     def is_due(self) -> bool:
@@ -177,6 +199,10 @@ class GroupCommit:
     def next(self) -> LogWrite:
         """Build the next write and mark it as in flight."""
         ready, self._held = self._held, None
+        marker, self._snapshots.marker = self._snapshots.marker, None
+        if marker is not None and self.is_blocked and ready is not None:
+            self._overtaken = ready
+            ready = None
         records: list[tuple[int, bytes]] = []
         first_index = 0
         installed_index = 0
@@ -192,13 +218,16 @@ class GroupCommit:
                     records.append((log_records.ENTRIES, payload))
             if ready.hard_state is not None:
                 records.append((log_records.HARD_STATE, log_records.encode_hard_state(ready.hard_state)))
-        marker, self._snapshots.marker = self._snapshots.marker, None
         marker_index = 0
         if marker is not None:
             marker_index, term = marker
             raft = self._raft
             # The log before the snapshot is about to be deleted and may hold the last hard state, so rewrite it.
-            hard_state = HardState(raft.term, raft.vote, raft.commit_index)
+            commit = raft.commit_index
+            if self._overtaken is not None:  # the entries on disk may be ones that the overtaken write replaces
+                commit = raft.log.committed_limit() if raft.log.snapshot is None else raft.log.applied
+            hard_state = HardState(raft.term, raft.vote, commit)
+            self._last_marker = marker
             records.append((log_records.HARD_STATE, log_records.encode_hard_state(hard_state)))
             records.append((log_records.SNAPSHOT_MARKER, log_records.encode_marker(marker_index, term)))
         self.in_flight = write = LogWrite(records, ready, marker_index, first_index, installed_index)
@@ -209,7 +238,35 @@ class GroupCommit:
         self.in_flight = None
         self.ticks = 0
 
+    def blocked(self) -> None:
+        """Record that the in-flight write found no disk space."""
+        self.is_blocked = True
+        self.awaits_retry = True
+
+    def marked(self) -> None:
+        """Record that a marker is durable, and queue the records that it overtook."""
+        if self._overtaken is not None:
+            self._held = self._overtaken
+            self._overtaken = None
+
     def tick(self) -> None:
         """Advance by one tick."""
-        if self.in_flight is not None:
-            self.ticks += 1
+        write = self.in_flight
+        if not self.awaits_retry and not self.ticks:
+            self.is_blocked = False
+        if write is None:
+            return
+        if self.awaits_retry and (self._snapshots.marker is not None or self.ticks % limits.DISK_RETRY_TICKS == 0):
+            self._requeue(write)
+        self.ticks += 1
+
+    def _requeue(self, write: LogWrite) -> None:
+        snapshots = self._snapshots
+        self.in_flight = None
+        self.awaits_retry = False
+        entry_bytes = sum(len(payload) for kind, payload in write.records if kind == log_records.ENTRIES)
+        snapshots.bytes_since = max(snapshots.bytes_since - entry_bytes, 0)
+        if write.marker_index:
+            snapshots.marker = self._last_marker
+        if write.ready is not None:
+            self._held = write.ready

@@ -181,6 +181,7 @@ class StateHeader:
             **users,
             **settings,
             **space,
+            **({"disks": sorted(self.space.disks.items())} if self.space.disks else {}),
             **({"bump_pending": True} if self.is_bump_pending else {}),
         }
 
@@ -228,6 +229,7 @@ class StateHeader:
                 space=SpaceState(
                     {member_id: Budget(*sizes) for member_id, *sizes in fields.get("budgets", ())},
                     fields.get("space_alarm", 0),
+                    dict(fields.get("disks", ())),
                 ),
                 is_bump_pending=fields.get("bump_pending", False),
             )
@@ -329,6 +331,7 @@ class StateMachine:
             log_records.TOKENS_USED[0]: self._apply_tokens_used,
             log_records.TOKENS_ENDED[0]: self._apply_tokens_ended,
             log_records.SPACE_BUDGET[0]: self._apply_space_budget,
+            log_records.DISK_LIMIT[0]: self._apply_disk_limit,
             log_records.SPACE_ALARM[0]: self._apply_space_alarm,
             log_records.RESERVE_PUT[0]: self._apply_reserve_put,
             log_records.RESERVE_TXN[0]: self._apply_reserve_txn,
@@ -567,6 +570,14 @@ class StateMachine:
             self.space.budgets[member_id] = Budget(*sizes)
         return b""
 
+    def _apply_disk_limit(self, data: bytes, request: object) -> Result:
+        member_id, size_bytes = log_records.decode_disk_limit(data)
+        if size_bytes and self.membership.get(member_id) is not None:
+            self.space.disks[member_id] = size_bytes
+        else:
+            self.space.disks.pop(member_id, None)
+        return b""
+
     def _apply_space_alarm(self, data: bytes, request: object) -> Result:
         self.space.alarm_member = log_records.decode_alarm(data)
         return b""
@@ -693,6 +704,7 @@ class StateMachine:
             for single in change.changes:
                 if self.membership.get(single.node_id) is None:
                     self.space.budgets.pop(single.node_id, None)
+                    self.space.disks.pop(single.node_id, None)
         self.conf_changes.append(change)
         return b""
 

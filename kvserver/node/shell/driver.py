@@ -16,9 +16,9 @@ This holds for entries only. A removed member that does not know it yet may stil
 promises are durable before the response is sent, and the commit of a membership change is durable before the change
 takes effect.
 
-Blocking work runs in a :class:`SerialExecutor`, which calls back on the loop when it finishes. A failed write is fatal:
-nothing more is acknowledged, and the member must exit. The driver also implements ``transport.Receiver`` for the
-network.
+Blocking work runs in a :class:`SerialExecutor`, which calls back on the loop when it finishes. A write that finds no
+space is retried. Any other failed write is fatal: nothing more is acknowledged, and the member must exit. The driver
+also implements ``transport.Receiver`` for the network.
 
 Not in this module: asyncio, threads, clocks and sockets.
 """
@@ -37,9 +37,10 @@ from kvserver.metrics import APPLY_SECONDS, TRANSFER_SECONDS, Histogram
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.persistence import LogWrite, SnapshotOrder
 from kvserver.node.core.transport import Done
+from kvserver.node.shell.disk_guard import DiskGuard
 from kvserver.node.shell.stalls import NOTABLE_SECONDS, Delays, note_slice
 from kvserver.raft import Acknowledged, Message, RolledBackError, Snapshot
-from kvserver.storage import Position, SnapshotInfo, Snapshotter, StorageFailedError, Wal
+from kvserver.storage import DiskFullError, Position, SnapshotInfo, Snapshotter, StorageFailedError, Wal
 from kvserver.storage.snapshot import SnapshotWriter
 from kvserver.system.runtime import Clock
 
@@ -121,6 +122,7 @@ class Measurements:
         self.received_fsync_seconds = Histogram()
         self.delays = Delays()
         self.wal_bytes = 0
+        self.disk_free_bytes: dict[str, int] = {}
         self.slow_applies = 0
         self.late_heartbeats = 0
 
@@ -203,6 +205,12 @@ class Driver:
         self._snapshot_positions = [position for first, position in segment_positions if first <= restored][-1:]
         # The indexes of the newest committed snapshots, starting with the one that was restored, if any.
         self._snapshots = deque([restored], limits.SNAPSHOTS_KEPT)
+        self._without_fallback = 0
+        """The index of the last snapshot whose fallback was deleted for lack of space."""
+        self._disk_guard = DiskGuard(engine, wal, snapshotter, self._drop_fallback)
+        self._no_space: DiskFullError | None = None
+        """The error of the last write that found no space."""
+        self._is_disk_full = False
 
     # -- lifecycle ------------------------------------------------------------------------------------------------
 
@@ -210,6 +218,7 @@ class Driver:
         """Start ticking and running turns."""
         self._ticked_at = self.engine.machine.now = self._clock.monotonic()
         self._ticker = self._loop.call_later(self._tick_seconds, self.tick)
+        self._disk_guard.tick()
         self.engine.start()
 
     def wake(self) -> None:
@@ -261,7 +270,10 @@ class Driver:
             if output.snapshot is not None:
                 self._save_snapshot(output.snapshot)
             if output.write is not None:
-                self._write(output.write)
+                try:
+                    self._write(output.write)
+                except DiskFullError as error:
+                    self._write_blocked(error)
                 if self._begun:
                     continue  # fetch the entries that this write commits
             self._reach("after_save_before_apply")
@@ -332,9 +344,20 @@ class Driver:
             self._measurements.late_heartbeats += 1
             log.warning("heartbeats were sent %.3f s late: the disk is slow or this machine is overloaded", late)
         try:
+            self._watch_disk_space()
             self.engine.tick(now)
         except Exception as error:
             self._fail(error)
+
+    def _watch_disk_space(self) -> None:
+        self._disk_guard.tick()
+        self._measurements.disk_free_bytes = self._disk_guard.free_bytes
+        if self.engine.is_disk_full and not self._is_disk_full:
+            self._is_disk_full = True
+            log.error("the disk is full, so this member writes nothing until there is room: %s", self._no_space)
+        elif self._is_disk_full and not self.engine.is_log_blocked:
+            self._is_disk_full = False
+            log.info("the log is being written again")
 
     # -- peers ----------------------------------------------------------------------------------------------------
 
@@ -452,6 +475,9 @@ class Driver:
         if self.failure is not None:  # the member failed meanwhile, and its shutdown waits for this write
             self.engine.write_failed()
             self._after_turn()
+        elif isinstance(outcome, DiskFullError):
+            self._write_blocked(outcome)
+            self._after_turn()
         elif isinstance(outcome, Exception):
             self._fail(outcome)
         else:
@@ -462,6 +488,10 @@ class Driver:
             except Exception as error:
                 self._fail(error)
             self.turn()
+
+    def _write_blocked(self, error: DiskFullError) -> None:
+        self._no_space = error.with_traceback(None)  # the traceback holds the records
+        self.engine.write_blocked()
 
     def _written(self, write: LogWrite, position: Position | None) -> None:
         """Handle a write that is durable, or will be before its effects are observable."""
@@ -508,7 +538,17 @@ class Driver:
         """Record a committed snapshot, and delete the snapshots and log segments no longer needed as a fallback."""
         self._snapshots.append(snapshot_index)
         # Keep newer snapshots even if uncommitted: a received one may be about to be committed.
-        oldest = self._snapshots[0]
+        self._delete_files(self._snapshots[0], position)
+
+    def _drop_fallback(self) -> None:
+        """Delete the snapshots and log segments that the newest snapshot does not need."""
+        newest = self._snapshots[-1]
+        if newest != self._without_fallback:
+            self._without_fallback = newest
+            self._delete_files(newest, self._snapshot_positions[-1] if self._snapshot_positions else None)
+
+    def _delete_files(self, oldest: int, position: Position | None) -> None:
+        """Delete the snapshots before index ``oldest``, and the log segments before ``position``."""
 
         def release() -> None:
             self._snapshotter.prune(lambda info: info.index >= oldest)
@@ -566,6 +606,7 @@ class Driver:
     def _save_snapshot(self, order: SnapshotOrder) -> None:
         """Save a snapshot. Chunks are produced on the loop, one per iteration, and compressed and written off it."""
         self._saving = True
+        self._disk_guard.snapshot_started()
         _SnapshotSave(self, order, self._snapshotter, self._snapshot_executor, self._clock.monotonic()).begin()
 
     def commit_snapshot(self, writer: SnapshotWriter) -> SnapshotInfo:
@@ -575,6 +616,7 @@ class Driver:
     def snapshot_ended(self, order: SnapshotOrder, outcome: SnapshotInfo | Exception | None, started: float) -> None:
         """Handle the end of a snapshot save: its metadata, an exception, or None if it was aborted."""
         self._saving = False
+        self._disk_guard.snapshot_ended()
         if isinstance(outcome, Exception):
             # The log is intact, so no data is lost. If the disk is full, log writes report that separately.
             log.error("could not save the snapshot at index %d", order.index, exc_info=outcome)

@@ -116,18 +116,32 @@ def node_samples(engine: Engine, monitor: Monitor) -> Callable[[], Mapping[str, 
             "kvserver_gc_pause_seconds": monitor.gc_pauses,
             "kvserver_wal_batch_entries": monitor.batch_entries,
         }
-        return values | _space_samples(engine)
+        return values | _space_samples(engine) | _disk_samples(engine, monitor)
 
     return samples
+
+
+def _disk_samples(engine: Engine, monitor: Monitor) -> dict[str, Value]:
+    budgets = engine.space.budgets
+    if not budgets.own_disk_bytes:
+        return {}
+    is_exhausted = budgets.is_exhausted(budgets.own_disk_bytes)
+    return {
+        "kvserver_disk_free_bytes": {(volume,): size for volume, size in monitor.disk_free_bytes.items()},
+        "kvserver_disk_limit_bytes": budgets.own_disk_bytes,
+        "kvserver_disk_live_ratio": 1.0 if is_exhausted else min(budgets.stored_bytes / budgets.own_disk_bytes, 1.0),
+    }
 
 
 def _space_samples(engine: Engine) -> dict[str, Value]:
     machine, manager = engine.machine, engine.space
     usage = manager.usage()
+    limit = manager.limit()
     raised = {alarm.alarm for alarm in machine.alarms()}
     return {
         "kvserver_alarm_active": {(AlarmType.Name(kind),): int(kind in raised) for kind in (NOSPACE, CORRUPT)},
         "kvserver_space_policy": {(engine.settings.space_policy,): 1},
+        "kvserver_space_limit_bytes": {(limit.kind.value, f"{limit.member_id:x}"): limit.size_bytes},
         "kvserver_space_usage_ratio": usage.total,
         "kvserver_space_live_ratio": usage.live,
         "kvserver_space_rejections_total": manager.rejections,

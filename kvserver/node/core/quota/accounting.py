@@ -52,11 +52,13 @@ class SpaceState:
 
     Attributes:
         budgets: the published budgets, by member id.
-        alarm_member: the member that raised the self-clearing NOSPACE alarm, or 0 if it is not raised.
+        alarm_member: the member whose limit raised the self-clearing NOSPACE alarm, or 0 if it is not raised.
+        disks: the published disk limits, by member id; only those below the member's quota.
     """
 
     budgets: dict[int, Budget] = field(default_factory=dict)
     alarm_member: int = 0
+    disks: dict[int, int] = field(default_factory=dict)
 
 
 class Usage(NamedTuple):

@@ -128,7 +128,7 @@ class Admission:
         in_flight = self._in_flight_bytes() * (_STORED_PER_BYTE if manager.is_auto else 1)
         alone = manager.usage(write.size, write.keys)
         together = manager.usage(write.size + in_flight, write.keys + self._in_flight_keys)
-        fits = alone.live <= write.share
+        fits = alone.live <= write.share and not manager.is_disk_full
         if fits and together.total > 1 and (manager.can_shrink or (in_flight and manager.is_auto)):
             if not self._is_overdue(write):
                 if alone.total > 1:

@@ -2,26 +2,25 @@
 
 Under ``etcd``, a member raises NOSPACE when the store exceeds its quota, and the alarm stays until it is disarmed.
 
-Under ``auto``, every member publishes its budget, and the smallest applies. The leader compacts the oldest history when
-space runs low. A member that rejects a write raises an informational alarm, which the leader clears once there is space
-again. ``admission`` and ``reserve`` decide which writes are rejected.
+Under ``auto``, every member publishes its limits, and ``budgets`` combines them. The leader compacts the oldest history
+when space runs low, except for ``undo_window``. A member that rejects a write raises an informational alarm in the name
+of the member whose limit was reached, and the leader clears it once there is space again. ``admission`` and ``reserve``
+decide which writes are rejected.
 """
 
 from __future__ import annotations
 
 import logging
-from math import ceil
 from typing import Protocol
 
 from kvserver import limits
 from kvserver.errors import KvError
-from kvserver.lease import Lessor
-from kvserver.mvcc import Store
 from kvserver.node.core import log_records
-from kvserver.node.core.cluster_version import knows_format_4
-from kvserver.node.core.membership import Membership
+from kvserver.node.core.cluster_version import knows_format_4, knows_format_5
 from kvserver.node.core.quota import accounting
-from kvserver.node.core.quota.accounting import Budget, SpaceState, Usage
+from kvserver.node.core.quota.accounting import Budget, Usage
+from kvserver.node.core.quota.budgets import ClusterBudget, Limit, LimitKind, StoreState
+from kvserver.node.core.quota.undo_window import UndoWindow
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.transport import Done, Propose, Result
 from kvserver.proto.rpc_pb2 import NOSPACE, AlarmRequest, CompactionRequest
@@ -33,13 +32,9 @@ _STEP_MIN = 0.1
 """The minimum fraction of retained revisions dropped per compaction, so that a few compactions relieve the pressure."""
 
 
-class ReplicatedState(Protocol):
+class ReplicatedState(StoreState, Protocol):
     """The part of ``StateMachine`` that the space policy reads."""
 
-    store: Store
-    lessor: Lessor
-    membership: Membership
-    space: SpaceState
     no_space: bool
     corrupt: bool
     reserve_rejections: int
@@ -61,6 +56,8 @@ class SpaceManager:
 
     Attributes:
         is_auto: whether the policy is ``auto``.
+        budgets: the limits of all members.
+        is_disk_full: whether no write can succeed, because the only member's log has no room.
         rejections: the number of writes that this member rejected for lack of space.
         compactions: the number of compactions that this member triggered for lack of space.
     """
@@ -80,6 +77,11 @@ class SpaceManager:
         self._propose_as_leader = propose_as_leader
         self.is_auto = settings.space_policy == "auto"
         self._own = Budget(settings.quota_bytes, accounting.store_share(settings.memory_bytes) if self.is_auto else 0)
+        self.budgets = ClusterBudget(machine, member_id, self._own, compacts=self._compacts)
+        self.is_disk_full = False
+        self._undo_window = UndoWindow(machine.store)
+        self._obstacle = ""
+        """Why this member, a learner, cannot be promoted, as last logged."""
         self._in_flight: set[bytes] = set()
         """The entry kinds with a proposal in flight."""
         self._is_relieving = False
@@ -93,8 +95,8 @@ class SpaceManager:
 
     @property
     def budget(self) -> Budget:
-        """The effective budget: under ``auto``, the smallest of all members."""
-        return accounting.smallest([self._own, *self._machine.space.budgets.values()]) if self.is_auto else self._own
+        """The effective budget: under ``auto``, the smallest of all voters."""
+        return self.budgets.current if self.is_auto else self._own
 
     @property
     def has_reserve(self) -> bool:
@@ -128,11 +130,40 @@ class SpaceManager:
         live, total = map(max, zip(*self.usages(more_bytes, more_keys), strict=True))
         return Usage(live if self._compacts or self.is_removing else total, total)
 
+    def limit(self) -> Limit:
+        """Return the limit that is closest to stopping writes."""
+        if self.is_auto:
+            return self.budgets.tightest()
+        return Limit(self._member_id, LimitKind.QUOTA, self._own.quota_bytes, self.usage().live)
+
+    def promotion_obstacle(self, learner_id: int) -> str:
+        """Return why a learner would stop the cluster's writes as a voter, or an empty string if it would not."""
+        return self.budgets.promotion_obstacle(learner_id) if self.is_auto else ""
+
+    def problems(self) -> list[str]:
+        """Describe the limit behind the self-clearing alarm, and why this member cannot be promoted."""
+        found = [self._obstacle] if self._obstacle else []
+        if self.is_auto and self._machine.space.alarm_member:
+            found.append(self.budgets.describe(self.budgets.tightest()))
+        return found
+
+    def observe(self) -> None:
+        """Follow the disk limits and the deletes. Call this at every tick."""
+        if not self.is_auto:
+            return
+        disk_bytes = self.budgets.disk_bytes
+        self.budgets.update()
+        self._undo_window.observe(self.usage().total)
+        has_fallen = self.budgets.disk_bytes < disk_bytes * (1 - limits.DISK_REPUBLISH_SHARE)
+        if has_fallen and self._machine.store.size_bytes > self.budgets.disk_bytes:
+            self._undo_window.close()  # the disk needs the room, or no snapshot could be saved
+
     # -- proposals ------------------------------------------------------------------------------------------------
 
     def tick(self, *, leads: bool) -> None:
         """Make the proposals that are due. Call this only after the member has caught up, never on stale state."""
         self._publish_budget()
+        self._warn_if_too_small()
         if not self.is_auto and self.usage().live > 1 and not self.is_removing:
             self._raise_lasting_alarm(
                 f"the store's {self._machine.store.size_bytes} bytes exceed --quota-backend-bytes"
@@ -171,7 +202,15 @@ class SpaceManager:
             return
         store = self._machine.store
         oldest = max(store.compact_revision, 1)
-        revision = oldest + ceil((store.revision - oldest) * max(part, _STEP_MIN))
+        revision = store.log.revision_after(oldest, max(part, _STEP_MIN))
+        if revision == oldest:  # only a gap is left
+            revision = store.revision
+        kept_after = self._undo_window.revision
+        if kept_after > oldest:
+            revision = min(revision, kept_after)
+        elif kept_after == oldest and not urgent:
+            self._is_relieving = False
+            return
         used = max(usage.total for usage in usages)
 
         def compacted(result: Result) -> None:
@@ -182,10 +221,38 @@ class SpaceManager:
         request = CompactionRequest(revision=revision)
         self._propose_once(log_records.COMPACT, request.SerializeToString(), request, compacted)
 
+    def publish_disk_limit(self) -> None:
+        """Publish this member's disk limit if it has changed.
+
+        A lagging member does this too: it may need the leader to compact before the state fits on its disk.
+        """
+        if not knows_format_5(self._machine.membership.cluster_version):
+            return
+        limit = self.budgets.own_disk_bytes if self.is_auto else 0
+        if limit >= self._own.quota_bytes:
+            limit = 0
+        if _differs(self._machine.space.disks.get(self._member_id, 0), limit):
+            self._propose_once(log_records.DISK_LIMIT, log_records.encode_disk_limit(self._member_id, limit))
+
     def _publish_budget(self) -> None:
         published = self._machine.space.budgets.get(self._member_id)
-        if published != self._own and (self.has_reserve or published is not None):
-            self._propose_once(log_records.SPACE_BUDGET, log_records.encode_budget(self._member_id, *self._own))
+        budget = self._own
+        disk_bytes = self.budgets.own_disk_bytes
+        is_disk_smaller = disk_bytes < budget.quota_bytes and not self.budgets.is_exhausted(disk_bytes)
+        if self.is_auto and is_disk_smaller and not knows_format_5(self._machine.membership.cluster_version):
+            # Members of the previous release know no disk limit, but respect it as a quota.
+            if published is not None and not _differs(published.quota_bytes, disk_bytes):
+                disk_bytes = published.quota_bytes
+            budget = budget._replace(quota_bytes=disk_bytes)
+        if published != budget and (self.has_reserve or published is not None):
+            self._propose_once(log_records.SPACE_BUDGET, log_records.encode_budget(self._member_id, *budget))
+
+    def _warn_if_too_small(self) -> None:
+        is_learner = self._member_id in self._machine.conf_state.learners
+        obstacle = self.promotion_obstacle(self._member_id) if is_learner else ""
+        if obstacle and obstacle != self._obstacle:
+            log.warning("this member cannot become a voter: %s", obstacle)
+        self._obstacle = obstacle
 
     def _update_alarm(self) -> None:
         """On the leader, raise the alarm if the store is full, and clear it once there is space and rejections stop."""
@@ -194,30 +261,24 @@ class SpaceManager:
         if not machine.space.alarm_member or rejections != self._rejections_seen:
             self._rejections_seen, self._rejected_at = rejections, machine.now
         if self.has_reserve and self.usage().live > self.growth_share:
-            self._raise_alarm()
+            self._raise_alarm(may_rename=True)
         elif machine.now - self._rejected_at >= limits.SPACE_ALARM_QUIET_SECONDS:
             self._propose_once(
                 log_records.SPACE_ALARM, log_records.encode_alarm(0), done=_log_cleared, leader_only=True
             )
 
-    def _raise_alarm(self) -> None:
-        if self.has_reserve and not self._machine.space.alarm_member and log_records.SPACE_ALARM not in self._in_flight:
+    def _raise_alarm(self, *, may_rename: bool = False) -> None:
+        """Raise the self-clearing alarm. With ``may_rename``, also move it to the member that is the limit now."""
+        named = self._machine.space.alarm_member
+        if not self.has_reserve or log_records.SPACE_ALARM in self._in_flight or (named and not may_rename):
+            return
+        limit = self.budgets.tightest()
+        if limit.member_id != named:
             log.warning(
                 "the store is full: writes that grow it are rejected until data is deleted or the budget is raised; %s",
-                self._described(),
+                self.budgets.describe(limit),
             )
-            self._propose_once(log_records.SPACE_ALARM, log_records.encode_alarm(self._member_id))
-
-    def _described(self) -> str:
-        """Describe the limit that was reached, for logging."""
-        quota, *memory = (usage.live if self._compacts else usage.total for usage in self.usages())
-        budget = self.budget
-        if memory and memory[0] > quota:
-            limit = f"{budget.memory_bytes} bytes that the smallest --memory-budget-bytes leaves the store"
-        else:
-            limit = f"smallest --quota-backend-bytes, {budget.quota_bytes}"
-        what = "live data takes" if self._compacts else "with --auto-compaction-retention=0, data and history take"
-        return f"{what} {max([quota, *memory]):.0%} of the {limit}"
+            self._propose_once(log_records.SPACE_ALARM, log_records.encode_alarm(limit.member_id))
 
     def _raise_lasting_alarm(self, reason: str) -> None:
         """Raise etcd's NOSPACE, which stops all growth until it is disarmed."""
@@ -240,6 +301,11 @@ class SpaceManager:
 
         self._in_flight.add(kind)
         (self._propose_as_leader if leader_only else self._propose)(self._machine.as_cluster(kind), raw, request, ended)
+
+
+def _differs(published_bytes: int, measured_bytes: int) -> bool:
+    """Return whether a disk limit has changed enough to publish it. Free space changes all the time."""
+    return abs(published_bytes - measured_bytes) > published_bytes * limits.DISK_REPUBLISH_SHARE
 
 
 def _log_cleared(result: Result) -> None:
