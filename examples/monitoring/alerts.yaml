@@ -93,6 +93,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is full within four hours if it goes on like this."
 
+      # Per member: the cluster goes on without a member whose disk is full, so the rules above may stay silent.
+      - alert: KvserverDiskLow
+        expr: kvserver_disk_live_ratio{job=~"kvserver.*"} > 0.8
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full or nearly full."
+
       - alert: KvserverAlarm
         expr: max by (job, alarm) (kvserver_alarm_active{job=~"kvserver.*"}) == 1
         for: 1m

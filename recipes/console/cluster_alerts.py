@@ -20,7 +20,11 @@ _LEVELS: tuple[Level, ...] = ("bad", "warn", "info")
 QUOTA_SHARE = 0.8
 """The fraction of the quota above which to warn."""
 
-_BUDGET_FLAGS = "--quota-backend-bytes or the members' memory"
+_REMEDIES = {
+    "quota": "raise --quota-backend-bytes, starting with",
+    "memory": "raise the memory budget, starting with",
+    "disk": "free disk space on",
+}
 
 FREE_SHARE, FREE_BYTES = 0.5, 100_000_000
 """Defragmentation is suggested when the free space in a member's file exceeds both."""
@@ -148,7 +152,7 @@ def _alarms(readings: Sequence[MemberState], alarms: Sequence[MemberAlarm]) -> I
                 "bad",
                 "The store is full",
                 "Writes that grow it are rejected; locks, registrations and acknowledgements still work. Delete data, "
-                f"or raise {_BUDGET_FLAGS}: the alarm then clears by itself, unless a client raised it.",
+                f"or {_remedy(readings)}: the alarm then clears by itself, unless a client raised it.",
                 "/members",
             )
         elif alarm.kind == "NOSPACE":
@@ -172,18 +176,27 @@ def _space_reports(readings: Sequence[MemberState]) -> list[SpaceReport]:
     return [reading.metrics.space for reading in readings if reading.metrics.space is not None]
 
 
+def _remedy(readings: Sequence[MemberState]) -> str:
+    """Return how to raise the limit that is closest to stopping writes."""
+    names = {reading.member.id: _name(reading) for reading in readings}
+    for report in _space_reports(readings):
+        if report.limit in _REMEDIES and report.limit_member_id in names:
+            return f"{_REMEDIES[report.limit]} {names[report.limit_member_id]}"
+    return "raise --quota-backend-bytes or the members' memory"
+
+
 def _budget(readings: Sequence[MemberState], alarms: Sequence[MemberAlarm]) -> Iterator[Alert]:
     """Under ``--space-policy=auto`` the members share one budget, and history that can be compacted does not count."""
     reports = [report for report in _space_reports(readings) if report.is_auto]
     usage = max((report.usage for report in reports), default=0.0)
     if usage > QUOTA_SHARE and not any(alarm.kind == "NOSPACE" for alarm in alarms):
-        advice = f"Writes that grow the store will be rejected soon. Delete data, or raise {_BUDGET_FLAGS}."
+        advice = f"Writes that grow the store will be rejected soon. Delete data, or {_remedy(readings)}."
         yield Alert("warn", f"Data uses {usage:.0%} of the store's space", advice, "/members")
     if any(report.pressure_compactions for report in reports):
         yield Alert(
             "info",
             "Old history is being compacted to free space",
-            f"This limits undelete and key history. To keep more history, raise {_BUDGET_FLAGS}.",
+            f"This limits undelete and key history. To keep more history, {_remedy(readings)}.",
         )
 
 
@@ -196,6 +209,14 @@ def _data(readings: Sequence[MemberState]) -> Iterator[Alert]:
                 "warn",
                 f"{_name(reading)} has used {status.db_size_bytes / quota:.0%} of its space",
                 f"At {size(quota)} it rejects all writes. Compact and defragment, or raise --quota-backend-bytes.",
+                "/members",
+            )
+        if report and report.disk_usage > QUOTA_SHARE:
+            is_full = report.disk_usage >= 1
+            yield Alert(
+                "bad" if is_full else "warn",
+                f"The disk of {_name(reading)} is {'full' if is_full else 'nearly full'}",
+                "Free space outside its data directory, or enlarge the volume. The member then recovers by itself.",
                 "/members",
             )
         free = status.db_size_bytes - status.db_size_in_use_bytes

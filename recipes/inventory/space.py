@@ -34,6 +34,10 @@ class SpaceReport:
         compacts_under_pressure: Whether it compacts automatically when space is low.
         pressure_compactions: The number of such compactions since it started.
         usage: The fraction of its budget that such compaction cannot free; 0 on etcd.
+        limit: The limit that is closest to stopping writes: ``quota``, ``memory`` or ``disk``; empty if not reported.
+        limit_member_id: The member that sets it.
+        disk_limit_bytes: The store size that this member's disk can hold; 0 if not reported.
+        disk_usage: The fraction of that size which live data takes; 1 if the disk is full.
     """
 
     quota_bytes: int
@@ -41,6 +45,15 @@ class SpaceReport:
     compacts_under_pressure: bool = False
     pressure_compactions: int = 0
     usage: float = 0.0
+    limit: str = ""
+    limit_member_id: int = 0
+    disk_limit_bytes: int = 0
+    disk_usage: float = 0.0
+
+    @property
+    def is_limited_by_disk(self) -> bool:
+        """Whether this member's disk holds less than its quota allows."""
+        return 0 < self.disk_limit_bytes < self.quota_bytes
 
 
 def sample_of(metrics: str, series: str) -> float | None:
@@ -55,12 +68,17 @@ def space_report(metrics: str) -> SpaceReport | None:
     if not quota:
         return None
     compacts = bool(sample_of(metrics, "kvserver_pressure_compaction_enabled"))
+    limit = re.search(r'^kvserver_space_limit_bytes{limit="(\w+)",member="([0-9a-f]+)"}', metrics, re.MULTILINE)
     return SpaceReport(
         int(quota),
         is_auto=bool(sample_of(metrics, 'kvserver_space_policy{policy="auto"}')),
         compacts_under_pressure=compacts,
         pressure_compactions=int(sample_of(metrics, "kvserver_pressure_compactions_total") or 0),
         usage=sample_of(metrics, "kvserver_space_live_ratio" if compacts else "kvserver_space_usage_ratio") or 0.0,
+        limit=limit[1] if limit else "",
+        limit_member_id=int(limit[2], 16) if limit else 0,
+        disk_limit_bytes=int(sample_of(metrics, "kvserver_disk_limit_bytes") or 0),
+        disk_usage=sample_of(metrics, "kvserver_disk_live_ratio") or 0.0,
     )
 
 

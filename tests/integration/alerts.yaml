@@ -140,6 +140,18 @@ tests:
     promql_expr_test:
       - {expr: 'count(ALERTS) or vector(0)', eval_time: 5h, exp_samples: [{labels: "{}", value: 0}]}
 
+  - name: one member's disk is full, and the others go on
+    interval: 1m
+    input_series:
+      - {series: 'kvserver_disk_live_ratio{job="kvserver", instance="a"}', values: "0.1x10"}
+      - {series: 'kvserver_disk_live_ratio{job="kvserver", instance="b"}', values: "1x10"}
+    alert_rule_test:
+      - alertname: KvserverDiskLow
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvserver, instance: b}
+            exp_annotations: {summary: The disk of b is full or nearly full.}
+
   - name: live data fills the memory budget, far below the quota
     interval: 1m
     input_series:

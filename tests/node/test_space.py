@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from kvserver import errors, limits
 from kvserver.mvcc.txn import Txn
 from kvserver.node.core import log_records
-from kvserver.node.core.membership import removal
+from kvserver.node.core.membership import Member, addition, promotion, removal
 from kvserver.proto import rpc_pb2 as pb
 from tests.node.cluster import Cluster, request, running
 from tests.node.shell import MEMBER, Shell, Ticket, put, txn
@@ -330,6 +330,49 @@ def test_the_smallest_memory_counts_with_the_overhead_of_each_key() -> None:
     budget = leader.engine.space.budget.memory_bytes
     assert budget < 7 * MIB
     assert leader.machine.store.size_bytes < budget / 5
+
+
+def with_learner(**changes: object) -> tuple[Cluster, Shell, Shell]:
+    """Return a cluster that holds about 100 KB, its leader, and a learner with other settings."""
+    cluster, leader = running(3, **AUTO)
+    cluster.tick(2)
+    for number in range(110):
+        assert accepts(leader, put(b"item/%05d" % number, VALUE), cluster.settle)
+    cluster.see_through(request(leader, addition(Member(4, ("http://127.0.0.1:4",), is_learner=True))))
+    return cluster, leader, restart_with(cluster, cluster.start(4), **changes)
+
+
+def test_a_small_learner_neither_limits_the_cluster_nor_is_promoted_until_the_data_fits() -> None:
+    cluster, leader, learner = with_learner(quota_bytes=QUOTA // 4)
+    assert accepts(leader, put(b"new", VALUE), cluster.settle)
+    cluster.tick(2)
+    assert alarms(leader) == []
+    reason = "--quota-backend-bytes of member n (4) is too small for the data"
+    assert learner.engine.space.problems() == [reason]
+    refused = request(leader, promotion(4))
+    cluster.see_through(refused)
+    assert reason in str(refused.result)
+    assert accepts(leader, delete_items(), cluster.settle)
+    cluster.see_through(request(leader, promotion(4)))
+    assert leader.engine.space.budget.quota_bytes == QUOTA // 4
+
+
+def test_an_equal_learner_is_promoted_on_a_full_store() -> None:
+    cluster, leader, _ = with_learner()
+    fill(leader, cluster.settle)
+    cluster.see_through(request(leader, promotion(4)))
+    assert 4 in leader.machine.conf_state.voters
+
+
+def test_the_alarm_names_the_member_and_the_limit_that_caused_it() -> None:
+    cluster, leader = running(3, **{**AUTO, "quota_bytes": 10 * QUOTA})
+    first, second = cluster.followers()
+    restart_with(cluster, first, quota_bytes=QUOTA)
+    fill(leader, cluster.settle)
+    assert [alarm.memberID for alarm in leader.machine.alarms()] == [first.member_id]
+    assert f"--quota-backend-bytes of member n ({first.member_id})" in leader.engine.space.problems()[0]
+    restart_with(cluster, second, quota_bytes=QUOTA // 2)
+    assert [alarm.memberID for alarm in leader.machine.alarms()] == [second.member_id]
 
 
 def test_a_new_leader_clears_the_alarm_that_the_old_one_raised() -> None:

@@ -7,6 +7,7 @@ import re
 import urllib.request
 from base64 import b64encode
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -14,8 +15,9 @@ from kvserver.version import PEER_VERSION, cluster_version_of
 from recipes.errors import ClientError
 from recipes.sync import Client
 from tests.cluster.machines import JoiningProcess, Machines, context_of
-from tests.released.checkout import FIRST, SECOND, THIRD, server
+from tests.released.checkout import FIRST, FOURTH, SECOND, THIRD, server
 from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
+from tests.support.small_disk import small_disk
 from tests.support.waiting import SECONDS_MAX, until
 from tests.support.writing import writing
 
@@ -24,7 +26,7 @@ pytestmark = [pytest.mark.processes]
 UPGRADED = f"enabled capabilities for version {cluster_version_of(PEER_VERSION)}"
 
 REFUSED = re.compile("agreed on 3.7.0|this version reads up to|a newer one wrote it")
-"""What stops an older release, whichever it meets first: the other members, a snapshot or a log entry of format 4."""
+"""What stops an older release, whichever it meets first: the other members, or data of a later format."""
 
 
 def cluster_version(member: MemberProcess) -> str:
@@ -69,7 +71,7 @@ def test_members_move_to_this_release_one_by_one_and_back_until_the_last_has_mov
         until(lambda: REFUSED.search(third.log_tail()), third.log_tail)
 
 
-@pytest.mark.parametrize("release", [SECOND, THIRD], ids=["0.2.0", "0.3.0"])
+@pytest.mark.parametrize("release", [SECOND, THIRD, FOURTH], ids=["0.2.0", "0.3.0", "0.4.0"])
 def test_a_rolling_upgrade_loses_no_write_and_can_be_rolled_back_until_it_is_complete(release: str) -> None:
     old = server(release)
     with ClusterProcesses(old, args=["--snapshot-count=15"]) as cluster:
@@ -89,6 +91,53 @@ def test_a_rolling_upgrade_loses_no_write_and_can_be_rolled_back_until_it_is_com
         third.program = old
         third.start(wait=False)
         until(lambda: REFUSED.search(third.log_tail()), third.log_tail)
+
+
+def put_until_full(kv: Client, prefix: str) -> int:
+    """Put new keys until one is rejected for lack of space; return how many were accepted."""
+    for number in range(1000):
+        try:
+            kv.put(f"{prefix}{number}", Random(number).randbytes(100_000))
+        except ClientError as error:
+            if "database space exceeded" not in str(error):
+                raise
+            return number
+    raise AssertionError("the store never filled up")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("leader", ["m1", "m3"], ids=["0.4.0 leads", "this release leads"])
+def test_members_of_the_fourth_release_respect_a_small_disk_and_do_not_diverge(leader: str) -> None:
+    cluster = ClusterProcesses(server(FOURTH))
+    old, new, small = cluster.members.values()
+    new.program = OURS
+    small.program = OURS
+    with small_disk(15_000_000) as disk:
+        small.data_dir = disk / "data"
+        with cluster, Client(old.endpoint, timeout=SECONDS_MAX) as kv, Client(new.endpoint) as other:
+            until(lambda: kv.maintenance.status().leader_id, "no leader")
+            leading = {one.founding_id: one for one in (old, new, small)}[kv.maintenance.status().leader_id]
+            with Client(leading.endpoint, timeout=SECONDS_MAX) as current:
+                current.maintenance.move_leader(cluster[leader].founding_id)
+            until(lambda: other.maintenance.status().db_size_quota_bytes < 5_100_000, "the limit is not published")
+            for number in range(200):
+                kv.put("status", Random(number).randbytes(100_000))
+            assert 35 < put_until_full(kv, "old/") < 50
+            put_until_full(other, "new/")
+            for client in (kv, other):  # reserve writes
+                client.put("old/0", "small")
+            kv.delete("old/", prefix=True)
+            assert put_until_full(other, "again/") > 30
+            until(lambda: len(set(map(store_hash, (old, new, small)))) == 1, "the members differ")
+            run_with(new, server(FOURTH))  # the log and the snapshots are still of format 4
+            until(lambda: store_hash(new) == store_hash(small), "the members differ")
+
+
+def store_hash(member: MemberProcess) -> tuple[str, str]:
+    """Return a member's revision, and the hash of its keys and history."""
+    with urllib.request.urlopen(f"{member.client_url}/v3/maintenance/hashkv", b"{}", timeout=SECONDS_MAX) as response:
+        fields = json.load(response)
+    return fields["header"]["revision"], fields["hash"]
 
 
 def test_a_cluster_with_a_join_token_is_upgraded_from_the_third_release(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from typing import Literal
 
 import pytest
 
-from kvserver.storage import StorageFailedError, Wal
+from kvserver.storage import DiskFullError, StorageFailedError, Wal
 from tests.storage.logs import DIRECTORY, TINY, Item, create, flat, read, sample_batches, write
 from tests.support.simfs import Fault, Loss, SimFileSystem
 
@@ -28,12 +28,14 @@ def run(fs: SimFileSystem) -> tuple[list[Item], list[Item]]:
                 except StorageFailedError:
                     check_final(wal)
                     return acknowledged, batch
+                except DiskFullError:
+                    continue  # nothing was written, and the log goes on
                 acknowledged += batch
             if half is not BATCHES[8:]:
                 wal.close()
                 wal = Wal.open(fs, DIRECTORY, TINY)
                 assert [(record.type, record.payload) for record in wal.replay()] == acknowledged
-    except StorageFailedError:
+    except (StorageFailedError, DiskFullError):
         pass
     return acknowledged, []
 

@@ -11,6 +11,7 @@ from kvserver.errors import NO_VOTE_YET, Code
 from kvserver.proto import rpc_pb2
 from kvserver.system.bounded_input import read_file
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
+from recipes.ctl.core.gotext import human_bytes
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.printers.base import Health
 from recipes.ctl.core.settings import endpoints_of, make_client
@@ -116,6 +117,7 @@ def status(invocation: Invocation) -> None:
     invocation.printer().endpoint_status(answers)
     pages = {endpoint: _read_metrics(invocation, endpoint) for endpoint, _ in answers}
     _warn_of_certificates(invocation, pages)
+    _warn_of_disks(invocation, pages)
     if answers:
         _warn_of_history(invocation, answers[0][1], pages[answers[0][0]][1])
     if failed:
@@ -152,6 +154,21 @@ def _warn_of_history(invocation: Invocation, status: rpc_pb2.StatusResponse, met
         except CallError:  # compacted; or this user cannot check, which must not fail the command
             return
         invocation.eprint(f"Warning: {space.NEVER_COMPACTED}. {space.COMPACTION_ADVICE}")
+
+
+def _warn_of_disks(invocation: Invocation, pages: Mapping[str, tuple[bytes | None, str]]) -> None:
+    """Warn about each member whose disk holds less than its quota allows."""
+    from recipes.inventory.space import space_report
+
+    for endpoint, (_, metrics) in pages.items():
+        report = space_report(metrics)
+        if report is None or not report.is_limited_by_disk:
+            continue
+        if report.disk_usage >= 1:
+            invocation.eprint(f"Warning: the disk of {endpoint} is full")
+        else:
+            size = human_bytes(report.disk_limit_bytes)
+            invocation.eprint(f"Warning: the disk of {endpoint} holds only {size} of data, less than its quota")
 
 
 def _warn_of_certificates(invocation: Invocation, pages: Mapping[str, tuple[bytes | None, str]]) -> None:

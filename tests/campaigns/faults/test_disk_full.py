@@ -1,91 +1,107 @@
-"""A full disk: the node stops acknowledging and ends, and comes back with all it acknowledged when there is space."""
+"""Real processes on a small volume: nothing acknowledged is lost, and they recover without an operator."""
 
 from __future__ import annotations
 
-import json
-import subprocess
-import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 
-import grpc
 import pytest
 
-from kvserver.proto.rpc_pb2 import PutRequest, RangeRequest
-from tests.campaigns.faults.campaign import end_of
-from tests.campaigns.faults.client import Api
-from tests.support.processes import NodeProcess
+from recipes.errors import ClientError
+from recipes.sync import Client
+from tests.released.checkout import FOURTH, server
+from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
+from tests.support.small_disk import fill_disk, small_disk
+from tests.support.waiting import SECONDS_MAX, until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
-DISK_BYTES = 140 * 1024 * 1024
-"""Two log segments of 64 MiB fit, a third one does not."""
+MIB = 1024 * 1024
+DISK_BYTES = 24 * MIB
+VALUE_BYTES = 250_000
 
 
 @pytest.fixture
-def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of its own, small."""
-    path = tmp_path / "disk"
-    path.mkdir()
-    mounted = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", str(path)], capture_output=True, check=False
-    )
-    if mounted.returncode:
-        reason = f"NOT TESTED: a full disk; mounting a small file system needs root: {mounted.stderr.decode().strip()}"
-        warnings.warn(pytest.PytestWarning(reason), stacklevel=1)
-        pytest.skip(reason)
-    try:
+def disk() -> Iterator[Path]:
+    with small_disk(DISK_BYTES) as path:
         yield path
-    finally:
-        subprocess.run(["umount", str(path)], check=True)
 
 
-@pytest.mark.filterwarnings("default:NOT TESTED")
-def test_a_full_disk_ends_the_node_and_space_brings_it_back(small_disk: Path) -> None:
-    filler = small_disk / "filler"
-    node = NodeProcess(data_dir=small_disk / "node")
-    acknowledged: dict[bytes, bytes] = {}
+def value(number: int) -> bytes:
+    return Random(number).randbytes(VALUE_BYTES)
+
+
+def accepts(kv: Client, key: str, data: bytes) -> bool:
     try:
-        node.start()
-        filler.write_bytes(b"x" * (DISK_BYTES - used_bytes(small_disk) - 200_000))
-        api = Api(node.endpoint)
-        error = None
-        rng = Random(1)
-        for number in range(300):
-            key = b"key %d" % number
-            value = rng.randbytes(500_000)
-            try:
-                api.put(PutRequest(key=key, value=value))
-            except grpc.RpcError as failed:
-                error = failed
-                break
-            acknowledged[key] = value
-        api.close()
-        assert error is not None, "the disk was never full"
-        assert error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
-        assert end_of(node) == 1
-        last = json.loads(node.log_path.read_text().splitlines()[-1])
-        assert last["level"] == "fatal"
-        assert "No space left" in last["error"]
-        assert str(node.data_dir) in last["error"]
-        assert "Traceback" not in node.log_path.read_text()
-        assert acknowledged
-
-        filler.unlink()
-        node.start()
-        api = Api(node.endpoint)
-        answer = api.range(RangeRequest(key=b"\0", range_end=b"\0"))
-        found = {kv.key: kv.value for kv in answer.kvs}
-        assert acknowledged.items() <= found.items()
-        assert len(found) <= len(acknowledged) + 1
-        api.put(PutRequest(key=b"after", value=b"x"))
-        api.close()
-    finally:
-        node.close()
+        kv.put(key, data)
+    except ClientError:
+        return False
+    return True
 
 
-def used_bytes(path: Path) -> int:
-    """The bytes in use on a file system."""
-    answer = subprocess.run(["df", "-B1", "--output=used", str(path)], capture_output=True, text=True, check=True)
-    return int(answer.stdout.split()[-1])
+def stored(kv: Client, key: str) -> bytes | None:
+    item = kv.get(key)
+    return None if item is None else item.value
+
+
+def overwrite_twice_the_disk(member: MemberProcess) -> None:
+    with Client(member.endpoint, timeout=SECONDS_MAX) as kv:
+        for number in range(2 * DISK_BYTES // VALUE_BYTES):
+            kv.put("status", value(number))
+
+
+def test_a_server_resumes_after_another_program_has_filled_its_disk(disk: Path) -> None:
+    with ClusterProcesses(size=1, directory=disk) as cluster, Client(cluster.endpoints, timeout=SECONDS_MAX) as kv:
+        member = cluster["m1"]
+        kv.put("before", value(0))
+        fill_disk(disk / "foreign")
+        count = next(number for number in range(100) if not accepts(kv, f"item/{number}", value(number)))
+        assert stored(kv, "before") == value(0)
+        (disk / "foreign").unlink()
+        until(lambda: accepts(kv, "after", value(1)), member.log_tail)
+        until(lambda: not kv.maintenance.alarms(), member.log_tail)
+        overwrite_twice_the_disk(member)
+        member.kill()
+        member.start()
+        assert [stored(kv, f"item/{number}") for number in range(count)] == list(map(value, range(count)))
+
+
+@pytest.mark.parametrize("keys", [1, 1000], ids=["history", "live data"])
+def test_a_directory_that_the_fourth_release_left_on_a_full_disk_starts_again(disk: Path, keys: int) -> None:
+    (disk / "foreign").write_bytes(bytes(2 * MIB))
+    acknowledged = {}
+    # The quota is far above the disk, and gives segments of 4 MiB.
+    with ClusterProcesses(server(FOURTH), 1, args=[f"--quota-backend-bytes={32 * MIB}"], directory=disk) as cluster:
+        member = cluster["m1"]
+        with Client(member.endpoint, timeout=5) as kv:
+            for number in range(200):
+                key = f"item/{number % keys}"
+                if not accepts(kv, key, value(number)):
+                    break
+                acknowledged[key] = value(number)
+        assert member.wait_end() == 1
+        assert "No space left" in member.log_tail()
+        fill_disk(disk / "rest")
+        (disk / "foreign").unlink()
+        member.program = OURS
+        member.start()
+        with Client(member.endpoint, timeout=SECONDS_MAX) as kv:
+            assert {key: stored(kv, key) for key in acknowledged} == acknowledged
+            kv.delete("item/", prefix=True)
+            until(lambda: accepts(kv, "new", 4 * value(0)), member.log_tail)
+        overwrite_twice_the_disk(member)
+
+
+def test_a_follower_with_a_small_disk_keeps_up_and_limits_growth(disk: Path) -> None:
+    cluster = ClusterProcesses()
+    small = cluster["m3"]
+    small.data_dir = disk / "data"
+    with cluster, Client(cluster["m1"].endpoint, timeout=SECONDS_MAX) as kv:
+        until(lambda: kv.maintenance.status().db_size_quota_bytes < DISK_BYTES, "the limit is not published")
+        overwrite_twice_the_disk(cluster["m1"])
+        count = next(number for number in range(100) if not accepts(kv, f"item/{number}", value(number)))
+        until(kv.maintenance.alarms, "no alarm")
+        assert [alarm.member_id for alarm in kv.maintenance.alarms()] == [small.founding_id]
+        with Client(small.endpoint, timeout=SECONDS_MAX) as follower:
+            assert stored(follower, f"item/{count - 1}") == value(count - 1)

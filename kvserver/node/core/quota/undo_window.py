@@ -1,8 +1,8 @@
 """Keeps the history of recent deletes from compaction under pressure, so that a mistaken delete can be undone.
 
 A delete turns live data into history, which looks like pressure although no write needs the room. So a delete opens a
-window that compaction does not enter. It closes when writes have added as many bytes as were deleted, or have used half
-of the room that was left. A write that has to wait for room overrides it.
+window that compaction does not enter. It closes when writes have added half as many bytes as were deleted, so that a
+steady queue cannot keep it open, or have used half of the room that was left. A write that waits for room overrides it.
 
 The window is derived from the store's size at each tick, so it costs writes nothing. It is not replicated: every member
 tracks its own, and a restarted member assumes that all of its history is from a delete.
@@ -39,7 +39,7 @@ class UndoWindow:
         if deleted_bytes > 0 and self._last_revision >= store.compact_revision:
             room_bytes = store.size_bytes * max(1 - used, 0) / used if used else 0
             self.revision = self.revision or self._last_revision
-            self._allowance_bytes = min(self._allowance_bytes + deleted_bytes, room_bytes / 2)
+            self._allowance_bytes = min(self._allowance_bytes + deleted_bytes / 2, room_bytes / 2)
         else:
             self._allowance_bytes -= max(store.size_bytes - self._last_size_bytes, 0)
             if self._allowance_bytes < 0:

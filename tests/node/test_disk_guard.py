@@ -1,0 +1,219 @@
+"""The disk as a limit, on a simulated volume: early trimming, rejected growth, and waiting for space."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from random import Random
+from unittest import mock
+
+import pytest
+
+from kvserver import errors, limits
+from kvserver.node.core import log_records
+from kvserver.node.core.quota.budgets import LimitKind
+from kvserver.proto import rpc_pb2 as pb
+from kvserver.storage import WalOptions
+from tests.node.cluster import Cluster, running
+from tests.node.shell import Shell, Ticket, put
+from tests.node.test_space import AUTO, MIB, QUIET_TICKS, alarms, delete_items, member, submit
+from tests.support import member as member_support
+
+FORMAT_5 = {**AUTO, "cluster_version": "3.7.0+5", "quota_bytes": 1 << 30}
+DISK_BYTES = 9 * MIB
+VALUE = Random(0).randbytes(100_000)
+MEASURED_TICKS = limits.DISK_AMPLE_IDLE_TICKS + limits.DISK_MEASUREMENTS_KEPT + 2
+
+
+@pytest.fixture(autouse=True)
+def realistic_segments() -> Iterator[None]:
+    """Use segments that hold several values."""
+    with mock.patch.object(member_support, "OPTIONS", WalOptions(segment_bytes=MIB // 2, zero_ahead_bytes=512)):
+        yield
+
+
+def on_small_disk(**changes: object) -> Shell:
+    shell = member(**{**FORMAT_5, **changes})
+    shell.fs.capacity_bytes = DISK_BYTES
+    shell.ticks(MEASURED_TICKS)
+    return shell
+
+
+def cluster_of_three(**changes: object) -> tuple[Cluster, Shell, Shell]:
+    """Return a cluster, its leader, and a follower with a small disk."""
+    cluster, leader = running(3, **{**FORMAT_5, **changes})
+    leader.service.request_bytes_max = MIB
+    small = cluster.followers()[0]
+    small.fs.capacity_bytes = DISK_BYTES
+    cluster.tick(MEASURED_TICKS)
+    return cluster, leader, small
+
+
+def write(shell: Shell, request: pb.PutRequest | pb.LeaseGrantRequest, cluster: Cluster | None = None) -> object:
+    """Return the result of a write, after at least one tick."""
+    ticket = submit(shell, request)
+    while True:
+        (cluster.tick if cluster else shell.ticks)()
+        if ticket.done:
+            return ticket.result
+
+
+def item(number: int) -> pb.PutRequest:
+    return put(b"item/%05d" % number, Random(number).randbytes(len(VALUE)))
+
+
+def grow_until_rejected(shell: Shell, cluster: Cluster | None = None) -> int:
+    results = (write(shell, item(number), cluster) for number in range(200))
+    return next(number for number, result in enumerate(results) if isinstance(result, errors.NoSpaceError))
+
+
+def take_free_space(shell: Shell) -> None:
+    """Act as another program that fills the disk."""
+    assert shell.fs.capacity_bytes is not None
+    shell.fs.capacity_bytes -= shell.fs.free_bytes()
+
+
+def status(shell: Shell) -> pb.StatusResponse:
+    ticket = Ticket(shell)
+    shell.service.status(pb.StatusRequest(), ticket)
+    return ticket.answer(pb.StatusResponse)
+
+
+@pytest.mark.slow
+def test_overwrites_of_three_times_the_disk_succeed_and_survive_a_crash() -> None:
+    shell = on_small_disk()
+    for _ in range(3 * DISK_BYTES // len(VALUE)):
+        assert isinstance(write(shell, put(b"k", VALUE)), bytes)
+        assert shell.fs.free_bytes() > MIB
+    assert alarms(shell) == []
+    assert shell.after_crash().machine.store.hash_kv() == shell.machine.store.hash_kv()
+
+
+def test_growth_stops_at_a_third_of_the_disk_and_resumes_after_a_delete() -> None:
+    shell = on_small_disk()
+    assert grow_until_rejected(shell) * len(VALUE) == pytest.approx(0.9 * DISK_BYTES / 3, rel=0.05)
+    assert status(shell).dbSizeQuota == pytest.approx(DISK_BYTES / 3, rel=0.02)
+    assert "that the disk of member n (7) allows" in status(shell).errors[-1]
+    assert isinstance(write(shell, pb.LeaseGrantRequest(ID=1, TTL=60)), bytes)
+    assert isinstance(write(shell, pb.PutRequest(key=b"lock", lease=1)), bytes)
+    shell.do(delete_items())
+    shell.ticks(QUIET_TICKS)
+    assert alarms(shell) == []
+    assert grow_until_rejected(shell) > 20
+
+
+def test_log_leaves_room_for_a_slow_snapshot_and_its_marker_overtakes_the_blocked_write() -> None:
+    shell = on_small_disk()
+    for number in range(20):
+        write(shell, item(number))
+    tickets = []
+    while not shell.engine.is_log_blocked:  # the snapshot thread makes no progress meanwhile
+        assert len(tickets) < 200
+        tickets.append(shell.put(b"item/00000", Random(len(tickets)).randbytes(len(VALUE))))
+        shell.tick()
+        while shell.turn() or shell.written() or shell.work():
+            pass
+    assert shell.driver.snapshot is not None
+    markers = len(shell.markers())
+    entries = len(shell.durable_entries())
+    assert shell.saved()
+    shell.tick()
+    shell.turns()
+    shell.written()
+    assert len(shell.markers()) == markers + 1
+    assert len(shell.durable_entries()) == entries
+    shell.ticks(10)
+    assert all(isinstance(ticket.result, bytes) for ticket in tickets)
+    assert shell.after_crash().machine.store.hash_kv() == shell.machine.store.hash_kv()
+
+
+def test_a_foreign_file_stops_growth_but_not_locks() -> None:
+    shell = on_small_disk()
+    write(shell, item(0))
+    take_free_space(shell)
+    shell.ticks(MEASURED_TICKS)
+    assert isinstance(write(shell, put(b"new", 3 * VALUE)), errors.NoSpaceError)
+    assert status(shell).errors[-1] == "the disk of member n (7) is full"
+    assert isinstance(write(shell, pb.LeaseGrantRequest(ID=1, TTL=60)), bytes)
+    assert isinstance(write(shell, pb.PutRequest(key=b"lock", lease=1)), bytes)
+    shell.fs.capacity_bytes = DISK_BYTES
+    shell.ticks(QUIET_TICKS + 2)
+    assert alarms(shell) == []
+    assert isinstance(write(shell, put(b"new", 3 * VALUE)), bytes)
+
+
+@pytest.mark.parametrize("policy", ["auto", "etcd"])
+def test_a_log_without_room_waits_and_resumes(policy: str, caplog: pytest.LogCaptureFixture) -> None:
+    shell = on_small_disk(space_policy=policy)
+    assert isinstance(write(shell, put(b"acknowledged")), bytes)
+    take_free_space(shell)
+    blocked = shell.put(b"large", Random(1).randbytes(MIB))
+    shell.ticks(2 * shell.engine.settings.election_ticks)
+    assert not blocked.done
+    assert shell.driver.is_idle  # so a shutdown does not wait for space
+    assert shell.service.healthy(False, frozenset()) == (False, "DISK FULL")
+    assert caplog.text.count("writes nothing until there is room") == 1
+    assert shell.value(b"acknowledged") == b"v"
+    assert shell.value(b"large") is None
+    if policy == "auto":
+        assert isinstance(submit(shell, put(b"small")).result, errors.NoSpaceError)
+    shell.fs.capacity_bytes = DISK_BYTES
+    shell.ticks(QUIET_TICKS + MEASURED_TICKS)
+    assert isinstance(blocked.result, bytes)
+    assert shell.service.healthy(False, frozenset()) == (True, "")
+    assert alarms(shell) == []
+    assert shell.after_crash().machine.store.hash_kv() == shell.machine.store.hash_kv()
+
+
+def test_the_etcd_policy_neither_compacts_nor_rejects_for_the_disk() -> None:
+    shell = on_small_disk(space_policy="etcd", compacts_under_pressure=False)
+    for _ in range(35):
+        assert isinstance(write(shell, put(b"k", VALUE)), bytes)
+    assert shell.machine.store.size_bytes > DISK_BYTES / 3
+    assert status(shell).dbSizeQuota == FORMAT_5["quota_bytes"]
+    assert shell.machine.space.disks == {}
+
+
+def test_an_ample_disk_writes_nothing_to_the_log() -> None:
+    shell = member(**FORMAT_5)
+    shell.ticks(MEASURED_TICKS)
+    assert not any(log_records.unwrap(entry.data)[:1] == log_records.DISK_LIMIT for entry in shell.durable_entries())
+
+
+@pytest.mark.parametrize(("version", "kind"), [("3.7.0+4", LimitKind.QUOTA), ("3.7.0+5", LimitKind.DISK)])
+def test_a_followers_small_disk_limits_the_cluster_and_the_alarm_names_it(version: str, kind: LimitKind) -> None:
+    cluster, leader, small = cluster_of_three(cluster_version=version)
+    assert grow_until_rejected(leader, cluster) * len(VALUE) == pytest.approx(0.9 * DISK_BYTES / 3, rel=0.05)
+    assert [alarm.memberID for alarm in leader.machine.alarms()] == [small.member_id]
+    assert leader.engine.space.limit()[:2] == (small.member_id, kind)
+    assert bool(leader.machine.space.disks) == (kind is LimitKind.DISK)
+    cluster.check_equal()
+
+
+def test_disk_limits_survive_a_snapshot() -> None:
+    shell = on_small_disk()
+    shell.defragment()
+    shell.settle()
+    restarted = shell.after_crash(started=False)
+    assert restarted.machine.restored_index == shell.machine.applied_index
+    assert restarted.machine.space.disks == shell.machine.space.disks != {}
+
+
+@pytest.mark.parametrize("victim", ["leader", "follower"])
+def test_a_quorum_goes_on_without_a_member_whose_disk_is_full(victim: str) -> None:
+    cluster, leader = running(3, **FORMAT_5)
+    full = leader if victim == "leader" else cluster.followers()[0]
+    client = cluster.followers()[1]
+    client.service.request_bytes_max = MIB
+    full.fs.capacity_bytes = 0
+    cluster.tick(MEASURED_TICKS)
+    for number in range(15):
+        while not isinstance(result := write(client, item(number), cluster), bytes):
+            assert victim == "leader", result
+            assert not isinstance(result, errors.NoSpaceError)
+    assert full.engine.is_log_blocked
+    cluster.until(lambda: not full.engine.is_leader)
+    full.fs.capacity_bytes = None
+    cluster.until(lambda: full.machine.store.revision == client.machine.store.revision)
+    cluster.tick(MEASURED_TICKS)
+    cluster.check_equal()
+    assert client.machine.space.disks == {}

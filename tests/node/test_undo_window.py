@@ -1,0 +1,108 @@
+"""Compaction under pressure spares the history of deletes, and does not assume dense revisions."""
+
+from __future__ import annotations
+
+from array import array
+
+import pytest
+
+from kvserver import limits
+from kvserver.mvcc.revision_log import RevisionLog
+from kvserver.proto import rpc_pb2 as pb
+from tests.node.cluster import running
+from tests.node.shell import Shell, put, txn
+from tests.node.test_space import AUTO, QUOTA, SMALL_MEMORY, VALUE, accepts, delete_items, fill, member, put_op
+
+
+def filled_to(share: float) -> Shell:
+    shell = member()
+    while shell.machine.store.size_bytes < share * QUOTA:
+        assert accepts(shell, put(b"item/%05d" % shell.machine.store.revision, VALUE))
+    shell.ticks()
+    return shell
+
+
+def is_readable(shell: Shell, revision: int) -> bool:
+    return shell.machine.store.compact_revision <= revision
+
+
+@pytest.mark.parametrize("share", [0.69, 0.75, 0.89])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_large_delete_stays_undoable_while_small_writes_go_on(share: float, restarts: bool) -> None:
+    shell = filled_to(share)
+    before = shell.machine.store.revision
+    assert accepts(shell, delete_items())
+    if restarts:
+        shell = shell.after_crash()
+    for _ in range(30):
+        shell.ticks()
+        assert accepts(shell, put(b"heartbeat"))
+    assert is_readable(shell, before)
+
+
+def test_deletes_of_single_keys_stay_undoable() -> None:
+    shell = filled_to(0.8)
+    before = shell.machine.store.revision
+    for number in range(1, before):
+        assert accepts(shell, pb.DeleteRangeRequest(key=b"item/%05d" % number))
+        shell.ticks()
+    assert is_readable(shell, before)
+
+
+@pytest.mark.slow
+def test_tombstones_above_the_memory_budget_wait_for_a_write() -> None:
+    shell = member(**SMALL_MEMORY)
+    for start in range(0, 23_000, 1000):
+        assert accepts(shell, txn(*(put_op(b"item/%05d" % n, b"") for n in range(start, start + 1000))))
+    shell.ticks()
+    before = shell.machine.store.revision
+    assert accepts(shell, delete_items())
+    shell.ticks(10)
+    assert shell.engine.space.usage().total > 1
+    assert is_readable(shell, before)
+
+
+def test_writes_take_the_room_of_a_delete_before_the_store_is_full() -> None:
+    shell = filled_to(0.75)
+    assert accepts(shell, delete_items())
+    largest = 0
+    for _ in range(50):
+        shell.ticks()
+        assert accepts(shell, put(b"k", VALUE))
+        largest = max(largest, shell.machine.store.size_bytes)
+    assert 0.85 * QUOTA < largest < 0.93 * QUOTA
+
+
+def test_a_steady_queue_is_compacted_at_the_usual_pressure() -> None:
+    shell = member()
+    for number in range(400):
+        assert accepts(shell, put(b"item/%05d" % number, VALUE))
+        shell.ticks()
+        assert accepts(shell, delete_items())
+        shell.ticks()
+        assert shell.machine.store.size_bytes < (limits.SPACE_PRESSURE_SHARE + 0.05) * QUOTA
+
+
+def test_a_new_leader_also_spares_the_delete() -> None:
+    cluster, leader = running(3, **AUTO)
+    cluster.tick(2)
+    fill(leader, cluster.settle)
+    cluster.tick()
+    before = leader.machine.store.revision
+    assert accepts(leader, delete_items(), cluster.settle)
+    cluster.isolate(leader.member_id)
+    successor = cluster.elect([shell.member_id for shell in cluster.followers()])
+    cluster.tick(10)
+    assert is_readable(successor, before)
+
+
+def test_compaction_target_counts_entries_across_a_gap() -> None:
+    bump = 10**13
+    log = RevisionLog(2)
+    log.load(array("q", [2, 5, 9]), [b"a", b"b", b"c"])
+    log.skip_to(bump)
+    for _ in range(7):
+        log.append(b"d")
+    assert [log.revision_after(1, share) for share in (0.1, 0.3, 0.5, 1)] == [2, 9, bump + 1, bump + 6]
+    assert log.revision_after(5, 0.25) == bump
+    assert log.revision_after(bump + 6, 0.5) == bump + 6
