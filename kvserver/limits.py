@@ -317,6 +317,15 @@ RESERVE_LEASE_TTL_SECONDS = 300
 RESERVE_LONG_LEASE_SHARE = 0.95
 """Leases with a longer TTL are granted only up to this share of the budget, which leaves the rest to sessions."""
 
+RESERVE_FAILURE_SHARE = 0.95
+"""The bookkeeping of failed jobs may grow up to this share of the budget, which leaves the rest to claims and locks."""
+
+OVERDRAFT_SHARE = 1.05
+"""Sessions, locks, claims and writes that do not grow the store are admitted up to this share of the budget."""
+
+OVERDRAFT_HISTORY_SHARE = 0.02
+"""The share of the budget left to history when live data takes all of it, so that writes need not wait forever."""
+
 PENDING_PROPOSALS_MAX = 100_000
 """Maximum writes waiting for the disk, about one second at full speed. Further writes get "too many requests"."""
 

@@ -35,6 +35,7 @@ from kvserver.node.core.cluster_version import knows_users
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.membership import Member, addition, member_id_of, promotion, removal, update
 from kvserver.node.core.quota.admission import Write
+from kvserver.node.core.quota.reserve import Tier
 from kvserver.node.core.response_headers import renewal_fields
 from kvserver.node.core.transport import Done, Result, whole
 from kvserver.node.large_responses import LargeResponses, Start
@@ -319,9 +320,7 @@ class NodeService:
             admission.credit_bytes -= size
             self._propose(log_records.PUT, raw, request, done)
         else:
-            admission.submit(
-                Write(size, 1, self._proposer(log_records.PUT, log_records.RESERVE_PUT, raw, request), done)
-            )
+            admission.submit(Write(size, 1, self._proposer(log_records.PUT_BY_TIER, raw, request), done))
 
     def delete_range(self, raw: bytes, request: DeleteRangeRequest, done: Done) -> None:
         """Delete a range."""
@@ -352,9 +351,7 @@ class NodeService:
             self._admission.credit_bytes -= size
             self._propose(log_records.TXN, raw, txn, done)
         elif txn.summary.put_keys:
-            self._admission.submit(
-                Write(size, txn.length, self._proposer(log_records.TXN, log_records.RESERVE_TXN, raw, txn), done)
-            )
+            self._admission.submit(Write(size, txn.length, self._proposer(log_records.TXN_BY_TIER, raw, txn), done))
         else:
             self._propose(log_records.TXN, raw, txn, done)
 
@@ -382,12 +379,12 @@ class NodeService:
         """Compact the history. A physical compaction responds after the old revisions are removed."""
         self._write(log_records.COMPACT, raw, request, done)
 
-    def _proposer(self, kind: bytes, reserve_kind: bytes, raw: bytes, request: object) -> Callable[[bool, Done], None]:
-        """Return a function that proposes an admitted write on behalf of the current caller."""
+    def _proposer(self, kinds: tuple[bytes, ...], raw: bytes, request: object) -> Callable[[Tier, Done], None]:
+        """Return a function that proposes an admitted write on behalf of the current caller, given each tier's kind."""
         context = copy_context()
 
-        def propose(is_reserve: bool, done: Done) -> None:
-            context.run(self._propose, reserve_kind if is_reserve else kind, raw, request, done)
+        def propose(tier: Tier, done: Done) -> None:
+            context.run(self._propose, kinds[tier], raw, request, done)
 
         return propose
 
@@ -418,8 +415,8 @@ class NodeService:
         if len(raw) > self.request_bytes_max:
             done(errors.RequestTooLargeError())
             return
-        propose = self._proposer(log_records.LEASE_GRANT, log_records.LEASE_GRANT, raw, request)
-        share = limits.RESERVE_LONG_LEASE_SHARE if request.TTL > limits.RESERVE_LEASE_TTL_SECONDS else 1.0
+        propose = self._proposer((log_records.LEASE_GRANT,) * len(Tier), raw, request)
+        share = limits.RESERVE_LONG_LEASE_SHARE if request.TTL > limits.RESERVE_LEASE_TTL_SECONDS else None
         self._admission.submit(Write(len(raw), 1, propose, done, share))
 
     def lease_revoke(self, raw: bytes, request: LeaseRevokeRequest, done: Done) -> None:

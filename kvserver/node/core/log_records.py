@@ -58,6 +58,13 @@ REVISION_BUMP = b"\x14"
 """The revision that a restored store jumps to before it serves. Since data format 4."""
 DISK_LIMIT = b"\x18"
 """A member's id and the store size that its disk can hold, or 0 if that exceeds its quota. Since data format 5."""
+LAST_RESERVE_TXN = b"\x19"
+OVERDRAFT_PUT = b"\x1a"
+OVERDRAFT_TXN = b"\x1b"
+"""A reserve write that ``net_growth`` must admit too. Since data format 5."""
+PUT_BY_TIER = (PUT, RESERVE_PUT, RESERVE_PUT, OVERDRAFT_PUT)
+TXN_BY_TIER = (TXN, RESERVE_TXN, LAST_RESERVE_TXN, OVERDRAFT_TXN)
+"""The kind of a put and of a txn for each ``reserve.Tier``."""
 FORWARDED = b"\x40"
 """A proposal forwarded by a follower: a 16-byte proposal id, then a kind and its request."""
 FORWARDED_BYTES = 17
@@ -70,6 +77,7 @@ FORWARDABLE = frozenset(
         *(PUT, DELETE_RANGE, TXN, COMPACT, LEASE_GRANT, LEASE_REVOKE, ALARM, MEMBER_PUBLISH),
         *(AUTH_CHANGE, LOGIN, TOKENS_USED, SETTINGS),
         *(SPACE_BUDGET, SPACE_ALARM, RESERVE_PUT, RESERVE_TXN, REVISION_BUMP, DISK_LIMIT),
+        *(LAST_RESERVE_TXN, OVERDRAFT_PUT, OVERDRAFT_TXN),
     )
 )
 """The kinds that any member may propose, with or without a ``NAMED`` prefix."""

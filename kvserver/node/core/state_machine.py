@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from itertools import chain
 
 import orjson
@@ -43,8 +44,9 @@ from kvserver.mvcc.txn import Operation, Txn, is_long
 from kvserver.node.core import log_records
 from kvserver.node.core.cluster_version import is_too_old, knows_format_4, knows_format_5, knows_users
 from kvserver.node.core.membership import Member, Membership
-from kvserver.node.core.quota import reserve
+from kvserver.node.core.quota import net_growth, reserve
 from kvserver.node.core.quota.accounting import Budget, SpaceState, smallest
+from kvserver.node.core.quota.reserve import Tier
 from kvserver.node.core.response_headers import HeaderEncoder
 from kvserver.node.core.transport import Done, Result
 from kvserver.proto.rpc_pb2 import (
@@ -86,6 +88,9 @@ _REJECTED_WHEN_CORRUPT = (
     log_records.TXN,
     log_records.RESERVE_PUT,
     log_records.RESERVE_TXN,
+    log_records.LAST_RESERVE_TXN,
+    log_records.OVERDRAFT_PUT,
+    log_records.OVERDRAFT_TXN,
     log_records.COMPACT,
     log_records.LEASE_GRANT,
     log_records.LEASE_REVOKE,
@@ -99,13 +104,14 @@ _REJECTED_IF_ANONYMOUS = tuple(
 _PARSERS: dict[int, Callable[[bytes], object]] = {
     log_records.PUT[0]: PutRequest.FromString,
     log_records.RESERVE_PUT[0]: PutRequest.FromString,
+    log_records.OVERDRAFT_PUT[0]: PutRequest.FromString,
     log_records.DELETE_RANGE[0]: DeleteRangeRequest.FromString,
     log_records.LEASE_REVOKE[0]: LeaseRevokeRequest.FromString,
 }
 """The kinds whose request must be parsed for the permission check."""
 
 
-_TXNS = (log_records.TXN[0], log_records.RESERVE_TXN[0])
+_TXNS = tuple(kind[0] for kind in log_records.TXN_BY_TIER)
 
 
 class Job:
@@ -333,8 +339,11 @@ class StateMachine:
             log_records.SPACE_BUDGET[0]: self._apply_space_budget,
             log_records.DISK_LIMIT[0]: self._apply_disk_limit,
             log_records.SPACE_ALARM[0]: self._apply_space_alarm,
-            log_records.RESERVE_PUT[0]: self._apply_reserve_put,
-            log_records.RESERVE_TXN[0]: self._apply_reserve_txn,
+            log_records.RESERVE_PUT[0]: partial(self._apply_reserve_put, Tier.RESERVE),
+            log_records.OVERDRAFT_PUT[0]: partial(self._apply_reserve_put, Tier.OVERDRAFT),
+            log_records.RESERVE_TXN[0]: partial(self._apply_reserve_txn, Tier.RESERVE),
+            log_records.LAST_RESERVE_TXN[0]: partial(self._apply_reserve_txn, Tier.LAST_RESERVE),
+            log_records.OVERDRAFT_TXN[0]: partial(self._apply_reserve_txn, Tier.OVERDRAFT),
             log_records.REVISION_BUMP[0]: self._apply_revision_bump,
             log_records.FORWARDED[0]: self._apply_forwarded,
             log_records.NAMED[0]: self._apply_named,
@@ -541,25 +550,27 @@ class StateMachine:
             self.operations += request.length
         return execute(self.store, request, self.headers.framed, responds=self._has_waiter)
 
-    def _apply_reserve_put(self, data: bytes, request: object) -> Result | Job:
+    def _apply_reserve_put(self, tier: Tier, data: bytes, request: object) -> Result | Job:
         if not isinstance(request, PutRequest):
             request = PutRequest.FromString(data[1:])
-        run(self._check_reserve([request]))
+        run(self._check_reserve(tier, None, [request]))
         return self._trusted_appliers[log_records.PUT[0]](data, request)
 
-    def _apply_reserve_txn(self, data: bytes, request: object) -> Result | Job:
+    def _apply_reserve_txn(self, tier: Tier, data: bytes, request: object) -> Result | Job:
         if not isinstance(request, Txn):
-            return self._apply_txn_of(None, data, request, self._apply_reserve_txn)
-        steps = self._reserve_txn_slices(data, request)
+            return self._apply_txn_of(None, data, request, partial(self._apply_reserve_txn, tier))
+        steps = self._reserve_txn_slices(tier, data, request)
         return LongEntry(steps) if touches_more(self.store, request, APPLY_KEYS_AT_ONCE) else run(steps)
 
-    def _reserve_txn_slices(self, data: bytes, txn: Txn) -> Generator[None, None, SerializedResponse]:
-        yield from self._check_reserve((yield from path_slices(self.store, txn)))
+    def _reserve_txn_slices(self, tier: Tier, data: bytes, txn: Txn) -> Generator[None, None, SerializedResponse]:
+        yield from self._check_reserve(tier, txn, (yield from path_slices(self.store, txn)))
         return (yield from self._txn_slices(None, data, txn, self._trusted_appliers[log_records.TXN[0]]))
 
-    def _check_reserve(self, operations: Iterable[Operation]) -> Generator[None, None, None]:
+    def _check_reserve(self, tier: Tier, txn: Txn | None, operations: list[Operation]) -> Generator[None, None, None]:
         try:
             yield from reserve.check_slices(self.store, self.lessor, smallest(self.space.budgets.values()), operations)
+            if tier > Tier.RESERVE:
+                yield from net_growth.check_slices(self.store, txn, operations, is_overdraft=tier is Tier.OVERDRAFT)
         except errors.NoSpaceError:
             self.reserve_rejections += 1
             raise

@@ -198,9 +198,9 @@ def _by_its_own_clock(put: Any) -> Any:
 
 
 def _by_its_own_budget(check: Any) -> Any:
-    def change(self: StateMachine, operations: Any) -> Any:
+    def change(self: StateMachine, tier: Any, txn: Any, operations: Any) -> Any:
         own = self.space.budgets.get(self.headers.member_id)
-        return check(self, operations if own == min(self.space.budgets.values(), default=None) else [])
+        return check(self, tier, txn, operations if own == min(self.space.budgets.values(), default=None) else [])
 
     return change
 

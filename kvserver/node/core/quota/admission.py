@@ -3,9 +3,10 @@
 Under ``--space-policy=auto``, the decision depends on the projected budget usage after the write:
 
 =============================  =====================================================================================
-live data is above the budget  rejected
+live data is above 105 %       rejected; above the budget in a cluster without data format 5
 history fills the rest         waits for compaction, for at most the request timeout
-live data is in the reserve    proposed as a reserve write, which is applied only if ``reserve`` admits it
+live data is in the reserve    proposed as a reserve write, which is applied only if ``reserve`` admits it; in the last
+                               part of the reserve and above the budget, ``net_growth`` must admit it too
 otherwise                      proposed
 =============================  =====================================================================================
 
@@ -24,6 +25,7 @@ from functools import partial
 from kvserver import errors, limits
 from kvserver.errors import KvError
 from kvserver.node.core.quota.manager import SpaceManager
+from kvserver.node.core.quota.reserve import Tier
 from kvserver.node.core.transport import Done, Result
 
 _MEMORY_PER_BYTE_MAX = 50
@@ -40,17 +42,17 @@ class Write:
     Attributes:
         size: the request size in bytes.
         keys: the maximum number of keys that it creates.
-        propose: proposes the write, as a reserve write if the first argument is true.
+        propose: proposes the write, under the rules of the given tier.
         done: the completion callback.
-        share: the fraction of the budget that live data may use after the write.
+        share: the fraction of the budget that live data may use after the write, if less than for others.
         since: the arrival tick.
     """
 
     size: int
     keys: int
-    propose: Callable[[bool, Done], None]
+    propose: Callable[[Tier, Done], None]
     done: Done
-    share: float = 1.0
+    share: float | None = None
     since: int = 0
 
 
@@ -128,32 +130,43 @@ class Admission:
         in_flight = self._in_flight_bytes() * (_STORED_PER_BYTE if manager.is_auto else 1)
         alone = manager.usage(write.size, write.keys)
         together = manager.usage(write.size + in_flight, write.keys + self._in_flight_keys)
-        fits = alone.live <= write.share and not manager.is_disk_full
-        if fits and together.total > 1 and (manager.can_shrink or (in_flight and manager.is_auto)):
+        ceiling = limits.OVERDRAFT_SHARE if manager.has_overdraft else 1.0
+        fits = alone.live <= (write.share or ceiling) and not manager.is_disk_full
+        total_max = min(ceiling, max(1.0, alone.live + limits.OVERDRAFT_HISTORY_SHARE))
+        if fits and together.total > total_max and (manager.can_shrink or (in_flight and manager.is_auto)):
             if not self._is_overdue(write):
-                if alone.total > 1:
+                if alone.total > total_max:
                     manager.relieve(urgent=True)
                 return False
-            if alone.total <= 1 and manager.is_auto:  # the writes in flight are stuck; the store is not full
+            if alone.total <= total_max and manager.is_auto:  # the writes in flight are stuck; the store is not full
                 write.done(errors.TooManyRequestsError())
             else:
                 self._reject(write)
         elif not (fits if manager.is_auto else together.total <= 1):
             self._reject(write)
         elif manager.has_reserve and together.live > manager.growth_share:
-            self._propose(write, True, partial(self._applied, write, alone.live <= manager.growth_share))
+            tier = self._tier(together.live)
+            self._propose(write, tier, partial(self._applied, write, self._tier(alone.live) < tier))
         else:
             self.credit_bytes = self._credit(min(manager.growth_share - together.live, 1 - together.total))
-            self._propose(write, False, write.done)
+            self._propose(write, Tier.FREE, write.done)
         return True
 
-    def _propose(self, write: Write, is_reserve: bool, done: Done) -> None:
+    def _tier(self, live: float) -> Tier:
+        """Return the tier that live data reaches at this fraction of the budget, in a cluster that has a reserve."""
+        if live <= self._manager.growth_share:
+            return Tier.FREE
+        if live <= limits.RESERVE_FAILURE_SHARE or not self._manager.has_overdraft:
+            return Tier.RESERVE
+        return Tier.LAST_RESERVE if live <= 1 else Tier.OVERDRAFT
+
+    def _propose(self, write: Write, tier: Tier, done: Done) -> None:
         def ended(result: Result) -> None:
             self._in_flight_keys -= write.keys
             done(result)
 
         self._in_flight_keys += write.keys
-        write.propose(is_reserve, ended)
+        write.propose(tier, ended)
 
     def _credit(self, room: float) -> int:
         """Return the bytes that safely fit in ``room``, a fraction of the budget, with headroom for other members."""
@@ -166,7 +179,7 @@ class Admission:
 
         Args:
             write: the write.
-            may_fit: whether only other in-flight writes forced it into the reserve; they may not have used space.
+            may_fit: whether only other in-flight writes forced it into its tier; they may not have used space.
             result: its result; a rejected write had no effect.
         """
         if not isinstance(result, errors.NoSpaceError):

@@ -104,6 +104,11 @@ class SpaceManager:
         return self.is_auto and knows_format_4(self._machine.membership.cluster_version)
 
     @property
+    def has_overdraft(self) -> bool:
+        """Whether the policy is ``auto`` and all members support the rules of ``net_growth``."""
+        return self.is_auto and knows_format_5(self._machine.membership.cluster_version)
+
+    @property
     def growth_share(self) -> float:
         """The share of the budget that live data may grow to; less while the alarm is raised, so it does not flap."""
         return limits.SPACE_RESUME_SHARE if self._machine.space.alarm_member else limits.SPACE_GROWTH_SHARE

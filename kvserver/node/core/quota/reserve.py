@@ -8,6 +8,8 @@ The reserve admits:
 - small updates of existing keys (offsets, a guarded status), and larger ones that do not grow the value;
 - txns that delete something, and add at most a little more than they delete (acknowledgements, trims, dead letters).
 
+In the last part of the reserve, and in the overdraft beyond it, ``net_growth`` applies as well.
+
 This rule runs on apply. It reads only live keys, leases and published budgets, which are equal on all members. Any
 change to the rule or its limits therefore needs a new entry kind.
 """
@@ -17,6 +19,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Generator, Iterable
 from contextlib import closing
+from enum import IntEnum
 
 from kvserver import errors, limits
 from kvserver.lease import Lessor
@@ -30,8 +33,17 @@ from kvserver.proto.rpc_pb2 import DeleteRangeRequest, PutRequest
 _KEY_OVERHEAD_BYTES = 200
 """The overhead charged per key, so that many tiny keys are not free."""
 
-_COMPANION_VALUE_BYTES = 128
+COMPANION_VALUE_BYTES = 128
 """The value size allowed for the permanent key that may accompany a leased key."""
+
+
+class Tier(IntEnum):
+    """The part of the budget that a write reaches. The proposing member chooses it, and the entry kind records it."""
+
+    FREE = 0
+    RESERVE = 1
+    LAST_RESERVE = 2
+    OVERDRAFT = 3
 
 
 def check_slices(
@@ -70,7 +82,7 @@ def check_slices(
                 continue
             attached[request.lease] += 1
             if is_small and (lessor.key_count(request.lease) + attached[request.lease]) * size <= allowance:
-                permanent -= len(request.key) + _KEY_OVERHEAD_BYTES + _COMPANION_VALUE_BYTES
+                permanent -= len(request.key) + _KEY_OVERHEAD_BYTES + COMPANION_VALUE_BYTES
             else:
                 added += size
     added += max(permanent, 0)
