@@ -311,8 +311,10 @@ class Claimer:
         left, writes = [], []
         for (place, value, is_prefetched, record), token in sorted(won):
             one = Claimed(place, value, token, FIRST_ATTEMPT, "after start" if is_prefetched else None)
-            if record is not None:
-                one.tries = stored = Tries.decode(record)
+            remembered = self._store.recall_tries(place.key)
+            if record is not None or remembered:
+                stored = Tries.decode(record)
+                one.tries = stored = replace(stored, count=max(stored.count, remembered))
                 if stored.count >= self._store.max_tries:
                     await self._dead_letter(session, one)
                     continue
@@ -345,6 +347,8 @@ class Claimer:
         error, died = claimed.tries.error, "its consumers died or lost their sessions"
         if error and claimed.tries.running:
             error = f"{died}; before that: {error}"
+        elif not (error or claimed.tries.running):
+            error = f"no error was recorded: the store was full, or {died}"
         try:
             await claimed.job(Job, self, session).reject(error or died)
         except SessionLostError:

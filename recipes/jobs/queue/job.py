@@ -10,6 +10,10 @@ Each transition is one txn guarded by the claim, so a consumer that lost the job
 
 A rejected ack, for example an oversized one, counts as a failed attempt. An item that cannot be delayed or
 dead-lettered is *parked*: it stays in place, and its claim gets a lease that is never renewed.
+
+A full store rejects a failure that adds anything. The failure is then written with a short error text, and finally
+with none and without a new attempt record. If the call of ``on_dead_letter`` has no room either, the item is delayed
+and dead-lettered later.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ from recipes._base.lifecycle import any_thread
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import Model, parse_model
 from recipes._core.metadata import headers_in, time_in, to_datetime
-from recipes._core.redelivery import is_too_large, retry_seconds
+from recipes._core.redelivery import SHORT_ERROR_CHARS, fits, is_store_full, is_too_large, retry_seconds
 from recipes._core.telemetry import Attempt
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
@@ -39,7 +43,7 @@ from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.retry import is_transient
 from recipes.client.session import Attempts, Session
-from recipes.client.txn import Compare, Delete, Operation, Put, Txn
+from recipes.client.txn import Compare, CreateRevision, Delete, Operation, Put, Txn
 from recipes.client.types import Json
 from recipes.errors import (
     ClientError,
@@ -76,6 +80,11 @@ def _describe(error: BaseException) -> str:
         return f"{type(error).__name__}: {error}"
     except Exception:
         return f"{type(error).__name__}: <str() failed>"
+
+
+def _bare(tries: Tries) -> Tries:
+    """Return a record that is no larger than it was while the job ran."""
+    return replace(tries, error="", dead_at=0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -359,48 +368,74 @@ class Job(Held):
 
     async def _requeue(self, tries: Tries, delay: float | None) -> None:
         """End the claim and record the attempt; retry the item after ``delay``, or dead-letter it if that is None."""
-        store, priority = self._store, self._place.priority
         if delay is None:
             tries = replace(tries, dead_at=int(time.time()))
-        record = Put(store.tries_key(self.id), tries.encode())
-        if delay == 0:
-            await self._end([record])
+        attempts = Attempts(self.session, f"{self._what} cannot be {self._settled} now", extra=self._attempt.fields)
+        while True:
+            try:
+                await self._requeue_as_space_allows(tries, delay)
+                return
+            except OutcomeUnknownError:
+                raise
+            except ClientError as error:
+                if delay == 0 and not is_store_full(error):
+                    raise
+                seconds = PARK_SECONDS if delay is None else max(1, math.ceil(delay))
+                if await self._park(tries, seconds, error):
+                    return
+                await attempts.backoff(error)
+
+    async def _requeue_as_space_allows(self, tries: Tries, delay: float | None) -> None:
+        """Requeue the item with as much bookkeeping as the store accepts."""
+        if await fits(self._put_back(tries, delay)):
             return
-        try:
-            if delay is None:
-                key = store.dead_key(priority, self.id)
-                calls = [] if store.hook_call is None else [store.hook_call(key, self.fencing_token)]
-                await store.kept.write([Put(key, self.value), record, *calls], self._move)
-                logger.warning(
-                    "%s is dead-lettered after %d attempts: %s",
-                    self._what,
-                    tries.count,
-                    tries.error,
-                    extra=self._attempt.fields,
-                )
-            else:
-                await self._move(
-                    [Put(store.delayed_key(await store.due_ms(delay), priority, self.id), self.value), record]
-                )
-        except OutcomeUnknownError:
-            raise
-        except ClientError as error:
-            seconds = PARK_SECONDS if delay is None else math.ceil(delay)
+        shortened = replace(tries, error=tries.error[:SHORT_ERROR_CHARS])
+        if shortened != tries and await fits(self._put_back(shortened, delay)):
+            return
+        is_deferrable = delay is None and self._store.hook_call is not None
+        if not is_deferrable:
+            await self._put_back(tries, delay, is_bare=True)
+        elif not await fits(self._put_back(tries, None, is_bare=True)):
+            exhausted = replace(tries, count=max(tries.count, self._store.max_tries))
+            await self._put_back(exhausted, PARK_SECONDS, is_bare=True)
+
+    async def _put_back(self, tries: Tries, delay: float | None, *, is_bare: bool = False) -> None:
+        """Write a failure. If ``is_bare``, omit the error, and delete a record that came with the claim."""
+        store, priority = self._store, self._place.priority
+        record = Put(store.tries_key(self.id), (_bare(tries) if is_bare else tries).encode())
+
+        def recording(put: Put) -> Operation:
+            is_new = CreateRevision(put.key) == self._contender.token  # an older one has headers or reserves the id
+            return Txn([is_new], [Delete(put.key)], [put]) if is_bare else put
+
+        if delay is None:
+            key = store.dead_key(priority, self.id)
+            calls = [] if store.hook_call is None else [store.hook_call(key, self.fencing_token)]
+            await store.kept.write(
+                [Put(key, self.value), record, *calls],
+                lambda kept: self._move(kept[0], [recording(kept[1]), *kept[2:]]),
+            )
             logger.warning(
-                "%s could not be requeued and stays claimed for %d s: %s",
+                "%s is dead-lettered after %d attempts: %s",
                 self._what,
-                seconds,
-                error,
+                tries.count,
+                tries.error,
                 extra=self._attempt.fields,
             )
-            await self._park(record, seconds)
+            return
+        key = store.delayed_key(await store.due_ms(delay), priority, self.id) if delay else self._place.key
+        if is_bare:
+            store.remember_tries(key, tries.count)  # first: this process may claim the item before the response arrives
+        if delay:
+            await self._move(Put(key, self.value), [recording(record)])
+        else:
+            await self._end([recording(record)], waits_for_space=False)
 
-    async def _move(self, puts: Sequence[Put]) -> None:
-        """End the claim, and replace the item's key and its record. ``puts`` begins with the item."""
-        item, *records = puts
+    async def _move(self, item: Put, records: Sequence[Operation]) -> None:
+        """End the claim, and replace the item's key and its record."""
         move: list[Operation] = [Delete(self._place.key), item]
         try:
-            await self._end([*move, *records])
+            await self._end([*move, *records], waits_for_space=False)
         except ClientError as error:
             if not is_too_large(error):
                 raise
@@ -409,16 +444,28 @@ class Job(Held):
             await self._commit(move)
             await self._end([])
 
-    async def _park(self, record: Put, seconds: int) -> None:
+    async def _park(self, tries: Tries, seconds: int, cause: ClientError) -> bool:
+        """Keep the item claimed for some time. Return False if the store is too full for that, and it is still held."""
+        record = Put(self._store.tries_key(self.id), (_bare(tries) if is_store_full(cause) else tries).encode())
         try:
             lease = await self._client.grant_lease(seconds)
         except ClientError as error:
+            if is_store_full(cause):
+                return False
             logger.info(
                 "%s cannot be parked, and is free immediately: %s", self._what, error, extra=self._attempt.fields
             )
             await self._end([record])
-        else:
-            await self._commit([record, Put(self._contender.key, "parked", lease=lease), *self._ending()])
+            return True
+        logger.warning(
+            "%s could not be requeued and stays claimed for %d s: %s",
+            self._what,
+            seconds,
+            cause,
+            extra=self._attempt.fields,
+        )
+        await self._commit([record, Put(self._contender.key, "parked", lease=lease), *self._ending()])
+        return True
 
     def _ending(self) -> Sequence[Operation]:
         """Return extra operations to apply whenever the job is settled. A hook for subclasses."""
@@ -432,11 +479,14 @@ class Job(Held):
         """Return whether the outcome is small enough to share a request with those of many other jobs."""
         return True
 
-    async def _end(self, then: Sequence[Operation]) -> int:
+    async def _end(self, then: Sequence[Operation], *, waits_for_space: bool = True) -> int:
         """Delete the claim and apply ``then``, exactly once."""
-        return await self._commit([Delete(self._contender.key), *then, *self._ending()], ends_claim=True)
+        writes = [Delete(self._contender.key), *then, *self._ending()]
+        return await self._commit(writes, ends_claim=True, waits_for_space=waits_for_space)
 
-    async def _commit(self, then: Sequence[Operation], *, ends_claim: bool = False) -> int:
+    async def _commit(
+        self, then: Sequence[Operation], *, ends_claim: bool = False, waits_for_space: bool = True
+    ) -> int:
         """Write under the claim's guard, retrying while the session lives. Must be idempotent or delete the claim."""
         attempts = Attempts(self.session, f"{self._what} cannot be {self._settled} now", extra=self._attempt.fields)
         unknown = self._doubt
@@ -456,6 +506,9 @@ class Job(Held):
                         return revision
                     unknown = OutcomeUnknownError(error.code, error.message)
                 if not is_transient(error):
+                    raise
+                if is_store_full(error) and not waits_for_space:
+                    self._doubt = unknown  # for the next, smaller write
                     raise
                 await attempts.backoff(error)
         if unknown is not None:

@@ -60,8 +60,7 @@ class Search:
         """Return the item's position, or None if it is not in the queue."""
         store, origin, written = self._store, self.origin, self.tries.mod_revision
         ready = self._part(READY if origin is None else f"{READY}{origin.priority:03d}/")
-        # A delayed item without an attempt record can only be at its original key.
-        parts = [ready] if origin is not None and not written else [self._part(DELAYED), ready]
+        parts = [self._part(DELAYED), ready]
         if written:
             parts[:0] = [replace(part, min_mod_revision=written, max_mod_revision=written) for part in parts]
         found = self.unmoved or await self._find(parts)
@@ -69,7 +68,9 @@ class Search:
 
     async def is_dead(self) -> bool:
         """Return whether the item is a dead letter."""
-        if self.claimed or self.unmoved is not None or not self.tries.count:
+        if self.claimed or self.unmoved is not None:
+            return False
+        if self.tries.mod_revision and not self.tries.count:  # a full store may have a dead letter without a record
             return False
         if self.origin is None:
             dead = replace(self._part(DEAD), min_mod_revision=self.tries.mod_revision)

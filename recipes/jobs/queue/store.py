@@ -6,7 +6,8 @@ Keys, under ``queues/<name>/``:
   keep their order without relying on a clock;
 - ``delayed/<due>/<priority>/<id>``: an item that is not delivered before ``due``, in Unix milliseconds of server time;
 - ``claims/<id>``: the consumer that holds the item; leased, so the item is released if the consumer dies;
-- ``tries/<id>``: the item's attempt count, its last error, whether the last attempt is unsettled, and its headers;
+- ``tries/<id>``: the item's attempt count, its last error, whether the last attempt is unsettled, and its headers.
+  On a full store, an item that has failed or is a dead letter may have none;
 - ``dead/<priority>/<id>``: a dead letter;
 - ``waiting/..``: the wait list of idle or crowded-out consumers (:mod:`recipes.jobs.queue.idle_consumers`);
 - ``skip``: where the claimed items end; leased, and written only if they are many (:mod:`recipes.jobs.queue.scan`);
@@ -58,8 +59,10 @@ ID_BYTES = 8
 ERROR_CHARS_MAX = 1000
 """Maximum stored length of an error message."""
 
-_COUNTING_BYTES = len(', "running": true') + 1
-"""What counting an attempt can add to its record, including one more digit."""
+UNRECORDED_ITEMS_MAX = 50_000
+"""Maximum items whose attempts a process counts in memory, because a full store has no room for their records."""
+
+_RUNNING_BYTES = len(', "running": true')
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,9 +153,11 @@ class Tries:
         if self.metadata:
             record["metadata"] = self.metadata
         text = json.dumps({**record, "running": True} if self.running else record)
-        if self.metadata and not self.running:  # a full store rejects the next count if it grows a large record
-            text += " " * _COUNTING_BYTES
-        return text
+        if not (self.metadata or self.error):
+            return text
+        # Padded to the size that it has while running, with two digits. A full store rejects a count that grows a large
+        # record, and must see every error text as growth.
+        return text + " " * ((0 if self.running else _RUNNING_BYTES) + (self.count < 10))
 
     @classmethod
     def decode(cls, item: KeyValue | None) -> Tries:
@@ -199,6 +204,19 @@ class QueueStore:
         self.fence_key = f"{self.base}{VOIDED}puts"
         self.in_use = (self.base + CLAIMS, self.base + IDLE_CONSUMERS)
         self.hook_call: Callable[[str, int], Put] | None = None
+        self._unrecorded: dict[str, int] = {}
+
+    # attempts that a full store could not record
+
+    def remember_tries(self, key: str, count: int) -> None:
+        """Keep the attempt count of the item at ``key`` in memory, until this process claims it again."""
+        if len(self._unrecorded) >= UNRECORDED_ITEMS_MAX:
+            del self._unrecorded[next(iter(self._unrecorded))]
+        self._unrecorded[key] = count
+
+    def recall_tries(self, key: str) -> int:
+        """Return and forget the count of :meth:`remember_tries`, or 0."""
+        return self._unrecorded.pop(key, 0)
 
     # keys
 

@@ -195,6 +195,7 @@ class Backlog:
     Attributes:
         in_flight: The messages being processed, by id.
         dead: Messages to be dead-lettered. Call :meth:`dead_lettered` after removing one.
+        postponed: Dead letters that a full store rejected; see :meth:`postpone`.
         ended: Settled revived messages, whose keys are deleted with the next commit; see :meth:`forget`.
         settled: The offset and message count of each completed revision. The caller clears it.
     """
@@ -202,6 +203,7 @@ class Backlog:
     def __init__(self, progress: ShardProgress, *, tries_max: int) -> None:
         self.in_flight: dict[str, Message] = {}
         self.dead: deque[PendingLetter] = deque()
+        self.postponed: deque[PendingLetter] = deque()
         self.ended: deque[Message] = deque()
         self.settled: list[tuple[int, int]] = []
         self._sizes: dict[int, int] = {}
@@ -430,6 +432,27 @@ class Backlog:
     def dead_lettered(self, message: Message) -> None:
         """Record that a message from ``dead`` is written as a dead letter in the next commit."""
         self._settle(message)
+
+    def postpone(self, letter: PendingLetter) -> None:
+        """Undo :meth:`dead_lettered`: the message stays pending in the record, but does not hold up the shard."""
+        self.postponed.append(letter)
+        message = letter.message
+        if (message.id, message.offset) in self._revived:
+            return
+        if message.offset in self._left:
+            self._left[message.offset] += 1
+            return
+        self._sizes[message.offset] = size = dict(self.settled)[message.offset]
+        self.settled.remove((message.offset, size))
+        self._left = dict(sorted([*self._left.items(), (message.offset, 1)]))
+
+    def resume(self, count: int) -> None:
+        """Move up to ``count`` postponed letters back to ``dead``."""
+        for _ in range(min(count, len(self.postponed))):
+            letter = self.postponed.popleft()
+            if (letter.message.id, letter.message.offset) not in self._revived:
+                self._open += 1
+            self.dead.append(letter)
 
     def _let_go(self, message: Message) -> None:
         del self.in_flight[message.id]

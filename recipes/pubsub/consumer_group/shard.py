@@ -5,6 +5,9 @@ does the I/O: one task prefetches messages, and another commits the record whene
 
 A commit is conditional on the claim and on the previous record, so a member that was paused cannot roll back progress.
 One txn is in flight at a time, and covers everything processed since the previous one.
+
+A commit that a full store rejects is repeated with less: with short error texts, then without its dead letters, and
+then without the attempt counts. A postponed letter's message stays pending until the letter is written.
 """
 
 from __future__ import annotations
@@ -12,15 +15,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from contextvars import Context
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from recipes._base.callables import DRAINED
 from recipes._base.lifecycle import Condition, start_detached
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import to_value
 from recipes._core.crash_isolation import POLL_SECONDS, Suspect
-from recipes._core.redelivery import is_too_large, retry_seconds
+from recipes._core.redelivery import SHORT_ERROR_CHARS, is_store_full, is_too_large, retry_seconds
 from recipes.client.background_cleanup import CUT_OFF
 from recipes.client.cancellation import closing
 from recipes.client.client import Client
@@ -46,6 +50,9 @@ EXTRA_WRITES_MAX = 90
 
 REVIVED_MAX = 100
 """Revived messages read per request."""
+
+POSTPONED_SECONDS = 1.0
+"""The interval between attempts to write a dead letter that a full store has rejected."""
 
 RETRY_SECONDS_MAX = 320.0
 """The maximum retry backoff."""
@@ -111,6 +118,7 @@ class Shard:
         self._pending: list[PendingLetter] = []
         self._ended: list[Message] = []
         self._ended_at = 0
+        self._resume_at = 0.0
         self._waiters: list[asyncio.Future[None]] = []
         self._changed = asyncio.Event()
         self._urgent = asyncio.Event()
@@ -416,7 +424,7 @@ class Shard:
         """Commit the record whenever it changes."""
         retry = Retry(logger, f"{self._key}: offsets could not be committed", level=logging.WARNING, extra=self.fields)
         while True:
-            await self._changed.wait()
+            await self._until_changed()
             try:
                 await self._store(owner=True)
             except ClientError as error:
@@ -428,6 +436,15 @@ class Shard:
                     await self._urgent.wait()
             except TimeoutError:
                 pass
+
+    async def _until_changed(self) -> None:
+        """Wait for something to commit, which includes a postponed letter that is due for another attempt."""
+        backlog = self._backlog
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(self._resume_at if backlog.postponed else None):
+                await self._changed.wait()
+        if asyncio.get_running_loop().time() >= self._resume_at:
+            backlog.resume(1)
 
     async def _store(self, *, owner: bool) -> None:
         """Commit the record and wake the waiters.
@@ -444,10 +461,8 @@ class Shard:
             waiters, self._waiters = self._waiters, []
         if self._subscriber is not None:
             self._backlog.read_through(self._subscriber.position)
-        record = self._backlog.progress(self.partition.fencing_token if owner else 0).encode()
-        settled = len(self._backlog.settled)
         try:
-            floor = await self._replace(record)
+            floor, settled = await self._commit_as_space_allows(self.partition.fencing_token if owner else 0)
         except BaseException as error:
             self._changed.set()
             if isinstance(error, ClientError):
@@ -461,6 +476,17 @@ class Shard:
             self._backlog.forget(message)
             self._ended_at = self._stored_at
             self._settled.notify_all()
+        for dead in self._pending:
+            message = dead.message
+            logger.error(
+                "%s/%s is dead-lettered after %d attempts: %s",
+                message.topic,
+                message.id,
+                dead.tries,
+                dead.reason,
+                extra={**self.fields, "message_id": message.id, "attempt": dead.tries},
+            )
+        self._backlog.resume(2 * len(self._pending))  # there is room again
         self._letters.clear()
         self._pending.clear()
         self._ended.clear()
@@ -476,6 +502,45 @@ class Shard:
         del self._backlog.settled[:settled]
         if late:
             await shielded(count_handled_late(self._client, self._settings.keys, self._settings.group, late))
+
+    async def _commit_as_space_allows(self, owner: int) -> tuple[int, int]:
+        """Write as much as the store accepts. Return the topic's floor, and how many of ``settled`` are committed."""
+        is_shortened = False
+        has_counts = True
+        while True:
+            progress = self._backlog.progress(owner)
+            settled = len(self._backlog.settled)
+            try:
+                return await self._replace((progress if has_counts else replace(progress, tries={})).encode()), settled
+            except ClientError as error:
+                if not is_store_full(error):
+                    raise
+                if not is_shortened and any(len(dead.reason) > SHORT_ERROR_CHARS for dead in self._pending):
+                    is_shortened = True
+                    self._shorten_letters()
+                elif self._pending:
+                    self._postpone_letters()
+                elif has_counts and progress.tries:
+                    has_counts = False
+                else:
+                    raise
+
+    def _shorten_letters(self) -> None:
+        shortened = [replace(dead, reason=dead.reason[:SHORT_ERROR_CHARS]) for dead in self._pending]
+        self._letters = [put for dead in shortened for put in self._settings.letters.letter(dead)]
+
+    def _postpone_letters(self) -> None:
+        if not self._resume_at:
+            logger.warning(
+                "%s: the store is full; dead letters are postponed until there is room", self._key, extra=self.fields
+            )
+        self._resume_at = asyncio.get_running_loop().time() + POSTPONED_SECONDS
+        for dead in self._pending:
+            self._backlog.postpone(dead)
+            if dead.message in self._ended:  # a revived message keeps its key
+                self._ended.remove(dead.message)
+        self._letters.clear()
+        self._pending.clear()
 
     async def _replace(self, record: bytes) -> int:
         """Write the record and return the topic's floor at that revision."""
@@ -536,11 +601,3 @@ class Shard:
             backlog.dead_lettered(message)
             if backlog.ended and backlog.ended[-1] is message:  # a revived message that is dead-lettered again
                 self._ended.append(backlog.ended.pop())
-            logger.error(
-                "%s/%s is dead-lettered after %d attempts: %s",
-                message.topic,
-                message.id,
-                dead.tries,
-                dead.reason,
-                extra={**self.fields, "message_id": message.id, "attempt": dead.tries},
-            )
