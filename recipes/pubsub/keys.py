@@ -81,6 +81,11 @@ class TopicKeys:
         return f"{self.buckets}policy/live"
 
     @property
+    def handled(self) -> str:
+        """The key that tells trims of handled messages from others: :mod:`recipes.pubsub.handled_messages`."""
+        return f"{self.buckets}handled/live"
+
+    @property
     def receipts(self) -> str:
         """The prefix of the leased proofs of publishes in the caller's own txn."""
         return f"{RECEIPTS}{self.name}/"

@@ -13,6 +13,8 @@ keys below ``topics.buckets/<topic>/``:
   outlives the lease, and tells subscribers which messages they missed;
 - ``<lease hex>/live`` expires with the messages.
 
+A publish that a full store rejects also triggers a check, so limits apply even if nothing is ever published again.
+
 A publisher that starts using a bucket folds the expired ones into the floor.
 """
 
@@ -20,7 +22,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -29,12 +32,20 @@ from itertools import groupby
 from kvserver.errors import Code
 from recipes._base.loggers import get_logger
 from recipes._core.expiry import SharedLease
+from recipes._core.redelivery import fits
 from recipes.client.client import Client
 from recipes.client.lease_clock import now
 from recipes.client.txn import Delete, Get, ModRevision, Put, Version
 from recipes.client.types import KeyValue
 from recipes.errors import NO_SPACE_TEXT, ClientError, OutcomeUnknownError, UnavailableError
-from recipes.pubsub.consumer_group.lost_messages import count_trimmed, fold_expired
+from recipes.pubsub.consumer_group.lost_messages import (
+    count_lost,
+    count_trimmed,
+    fold_expired,
+    group_progress,
+    unhandled_among,
+)
+from recipes.pubsub.handled_messages import HandledLimit, only_handled, unrestricted_floor
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import SEGMENTS, RetentionPolicy
 from recipes.pubsub.subscriber import Subscriber
@@ -53,11 +64,22 @@ TRIM_EVERY_MAX = 1000
 RECORD_SECONDS = 60.0
 """Minimum time between two checks that the recorded policy is this publisher's."""
 
+RELIEF_SECONDS = 1.0
+"""Minimum time between two checks that rejected publishes trigger, while the checks find nothing to delete."""
+
+PREPARED_SECONDS = 10.0
+"""Maximum time between two checks of a publisher that prepares messages, and so never learns of a rejection."""
+
 
 class Retention:
-    """Enforces a topic's retention for one publisher."""
+    """Enforces a topic's retention for one publisher.
+
+    Attributes:
+        handled_limit: An additional limit for the messages that every consumer group has handled.
+    """
 
     def __init__(self, client: Client, keys: TopicKeys, policy: RetentionPolicy) -> None:
+        self.handled_limit: HandledLimit | None = None
         self._client = client
         self._keys = keys
         self._policy = policy
@@ -68,6 +90,8 @@ class Retention:
         self._messages = random.randrange(self._check_messages)
         self._bytes = random.randrange(self._check_bytes)
         self._record_at = 0.0
+        self._relieve_at = 0.0
+        self._prepared_check_at = 0.0
         self._pending_floor = 0
         """A floor that could not be written because the store was full."""
 
@@ -106,19 +130,46 @@ class Retention:
         self._messages += messages
         if self._policy.keep_bytes is not None:
             self._bytes += size
-        if self._messages < self._check_messages and self._bytes < self._check_bytes and not self._pending_floor:
-            return
-        self._messages = self._bytes = 0
-        try:
-            await self._enforce()
-        except ClientError as error:  # the message is published; the next check trims
-            logger.warning("could not trim topic %s: %s", self._keys.name, error, extra={"topic": self._keys.name})
+        is_due = self._messages >= self._check_messages or self._bytes >= self._check_bytes
+        if self.handled_limit is not None:
+            self.handled_limit.count(messages, size)
+            is_due = is_due or self.handled_limit.is_due
+        if is_due or self._pending_floor:
+            await self._check(is_full=False)
 
-    async def _enforce(self) -> None:
+    async def prepared(self, messages: int, size: int) -> None:
+        """Count messages whose commit is not observed, like :meth:`published`."""
+        if now() >= self._prepared_check_at:
+            self._prepared_check_at = now() + PREPARED_SECONDS
+            self._messages = self._check_messages
+        await self.published(messages, size)
+
+    async def rejected(self) -> bool:
+        """Enforce the limits after a full store has rejected a publish. Return whether that deleted any message."""
+        if now() < self._relieve_at:
+            return False
+        self._relieve_at = now() + RELIEF_SECONDS
+        if not await self._check(is_full=True):
+            return False
+        self._relieve_at = 0.0
+        return True
+
+    async def _check(self, *, is_full: bool) -> int:
+        self._messages = 0
+        self._bytes = 0
+        try:
+            return await self._enforce(is_full)
+        except ClientError as error:  # the next check trims
+            logger.warning("could not trim topic %s: %s", self._keys.name, error, extra={"topic": self._keys.name})
+            return 0
+
+    async def _enforce(self, is_full: bool) -> int:
         policy, deleted = self._policy, 0
         await self._settle_floor()
+        if self.handled_limit is not None:
+            deleted += await self._trim_handled(0 if is_full else await self.handled_limit.messages_kept())
         if policy.keep_messages is not None:
-            slack = max(0, policy.keep_messages // 10 - self._check_messages)
+            slack = 0 if is_full else max(0, policy.keep_messages // 10 - self._check_messages)
             deleted += await self.trim(keep=policy.keep_messages, slack=slack)
         if policy.keep_bytes is not None:
             deleted += await self._trim_bytes(policy.keep_bytes)
@@ -127,6 +178,7 @@ class Retention:
             await self._record()
         if deleted:
             logger.info("topic %s: trimmed %d messages", self._keys.name, deleted, extra={"topic": self._keys.name})
+        return deleted
 
     async def _read_policy(self, timeout: float | timedelta | None = None) -> tuple[RetentionPolicy, int]:
         item = await self._client.get(self._keys.policy, timeout=timeout)
@@ -137,14 +189,20 @@ class Retention:
     ) -> None:
         """Store this publisher's limits, unless another publisher wrote the record after revision ``seen``."""
         key, record = self._keys.policy, replace(self._policy, segments=tuple(segments)).encode()
-        await self._client.txn(when=[ModRevision(key) == seen], then=[Put(key, record)], timeout=timeout)
+        write = self._client.txn(when=[ModRevision(key) == seen], then=[Put(key, record)], timeout=timeout)
+        if not await fits(write):  # the next check tries again
+            logger.debug("topic %s: its limits are not recorded: the store is full", self._keys.name)
+
+    def _segments(self, stored: RetentionPolicy) -> tuple[tuple[int, int], ...]:
+        """Return the stored size index, unless it is for another limit: one of its segments may exceed this one."""
+        return stored.segments if self._policy.keep_bytes in (None, stored.keep_bytes) else ()
 
     async def _record(self, *, timeout: float | timedelta | None = None) -> None:
         """Record the limits for monitoring."""
         try:
             stored, seen = await self._read_policy(timeout)
             if replace(stored, segments=()) != self._policy:
-                await self._write_policy(stored.segments, seen, timeout)
+                await self._write_policy(self._segments(stored), seen, timeout)
         except ClientError as error:
             if error.code != Code.PERMISSION_DENIED:
                 raise
@@ -153,7 +211,7 @@ class Retention:
     async def _trim_bytes(self, keep: int) -> int:
         """Add the new messages to the size index, and trim the segments that are not needed to hold ``keep`` bytes."""
         stored, seen = await self._read_policy()
-        segments = [segment for segment in stored.segments if segment[0] < seen]  # the rest predate a store reset
+        segments = [one for one in self._segments(stored) if one[0] < seen]  # the rest predate a store reset
         async for message in Subscriber(self._client, self._keys, after=segments[-1][0] if segments else 0)._stored():
             size = len(message.value) + len(message._metadata)
             if segments and (segments[-1][1] < self._check_bytes or segments[-1][0] == message.offset):
@@ -167,15 +225,41 @@ class Retention:
         await self._write_policy(segments, seen)
         return deleted
 
+    async def _trim_handled(self, keep: int) -> int:
+        """Delete the messages that every consumer group has handled, except among the ``keep`` newest."""
+        try:
+            groups = (await group_progress(self._client, self._keys)).values()
+        except ClientError as error:
+            if error.code != Code.PERMISSION_DENIED:
+                raise
+            logger.debug("topic %s: its handled messages are not trimmed: %s", self._keys.name, error)
+            return 0
+
+        def handled(oldest: Sequence[KeyValue]) -> list[KeyValue]:
+            unhandled = {item.mod_revision for shards in groups for item in unhandled_among(self._keys, shards, oldest)}
+            # On a full store, one message may be pending because its dead letter has no room.
+            return only_handled(oldest, unhandled, skips=keep == 0)
+
+        reached = [max(max(shard.offset, shard.through) for shard in shards) for shards in groups]
+        return await self.trim(keep=keep, through=min(reached, default=0), handled=handled)
+
     # trimming
 
-    async def trim(self, *, keep: int = 0, through: int | None = None, slack: int = 0) -> int:
+    async def trim(
+        self,
+        *,
+        keep: int = 0,
+        through: int | None = None,
+        slack: int = 0,
+        handled: Callable[[Sequence[KeyValue]], list[KeyValue]] | None = None,
+    ) -> int:
         """Delete the oldest messages and return how many were deleted.
 
         Args:
             keep: Keep this many of the newest messages, rounded up to whole batches.
             through: Keep the messages after this offset.
             slack: Do nothing unless more than this many can be deleted.
+            handled: Selects the handled messages among the oldest; only those are deleted.
         """
         await self._settle_floor()
         messages, deleted = self._keys.messages, 0
@@ -190,33 +274,41 @@ class Retention:
             oldest, surplus = list(page), max(0, min(surplus, page.count - keep))
             if len(oldest) > surplus:
                 oldest = [item for item in oldest if item.mod_revision < page[surplus].mod_revision]
-            count = await self._delete(oldest, found.range(0).first)
+            chosen = oldest if handled is None else handled(oldest)
+            count = await self._delete(chosen, found.range(0).first, are_handled=handled is not None)
             deleted += count
-            if count == len(oldest) and not (page.more and surplus == SCAN_KEYS):
+            if count == len(chosen) and not (count and page.more and surplus == SCAN_KEYS):
                 break
         return deleted
 
-    async def _delete(self, oldest: Sequence[KeyValue], floor: KeyValue | None) -> int:
+    async def _delete(self, oldest: Sequence[KeyValue], floor: KeyValue | None, *, are_handled: bool) -> int:
         """Delete messages and raise the floor, until another process moves it; return how many were deleted."""
         key, deleted = self._keys.floor, 0
         highest, seen = (0, 0) if floor is None else (int(floor.value), floor.mod_revision)
+        marks = []
+        if oldest and are_handled:
+            before = unrestricted_floor(floor, await self._client.get(self._keys.handled))
+            marks.append(Put(self._keys.handled, str(before)))
+        uncounted: Counter[str] = Counter()
         for chunk in _chunks(oldest):
             highest = max(highest, chunk[-1].mod_revision)
             deletes = [Delete(item.raw_key) for item in chunk]
             try:
                 result = await self._client.txn(
-                    when=[ModRevision(key) == seen], then=[Put(key, str(highest)), *deletes]
+                    when=[ModRevision(key) == seen], then=[Put(key, str(highest)), *marks, *deletes]
                 )
             except ClientError as error:
                 if error.message != NO_SPACE_TEXT:
                     raise
                 await self._delete_without_floor(oldest[deleted:])
-                return len(oldest)
+                deleted = len(oldest)
+                break
             if not result:
                 break
             seen = result.revision
             deleted += len(chunk)
-            await count_trimmed(self._client, self._keys, chunk, result.revision)
+            uncounted += await count_trimmed(self._client, self._keys, chunk, seen)
+        await count_lost(self._client, self._keys, uncounted, seen)  # the later chunks may have made room
         return deleted
 
     async def _delete_without_floor(self, oldest: Sequence[KeyValue]) -> None:

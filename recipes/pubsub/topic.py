@@ -23,24 +23,26 @@ up. So a message has a size limit, and the oldest messages are deleted when the 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from hashlib import blake2b
+from typing import TypeVar
 
 from recipes._base.arguments import duration, in_seconds, plain_name, whole_number
 from recipes._base.serialization import Storable, to_value
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handoff import Handoff, compose_handoff, receipt_lease
 from recipes._core.metadata import encode_metadata, stamp, with_sequence
+from recipes._core.redelivery import is_store_full
 from recipes._core.telemetry import Sending
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import commit_once
 from recipes.client.lease_clock import now
 from recipes.client.txn import CreateRevision, Delete, Operation, Put
-from recipes.errors import LeaseNotFoundError
+from recipes.errors import ClientError, LeaseNotFoundError, OutcomeUnknownError
 from recipes.jobs.queue.keys import hook_base
 from recipes.primitives.keys import MEMBERS
 from recipes.pubsub.consumer_group.group_subscriber import DEFAULT_TRIES, GroupSubscriber
@@ -50,8 +52,13 @@ from recipes.pubsub.retention import Retention
 from recipes.pubsub.retention_policy import RetentionPolicy
 from recipes.pubsub.subscriber import Message, Subscriber, to_messages
 
+T = TypeVar("T")
+
 MESSAGES_KEPT = 100_000
 """The default number of messages that a topic keeps."""
+
+SHARDS = 8
+"""The default number of shards of a consumer group."""
 
 MESSAGE_BYTES_MAX = 1024 * 1024
 """Maximum bytes per publish. Servers accept requests of up to 1.5 MiB."""
@@ -95,7 +102,7 @@ class Topic:
             message back once to measure it. None for no limit.
 
     A message is deleted as soon as any limit allows it, even if a consumer group has not processed it. Publishers
-    enforce the limits, so configure all of them alike.
+    enforce the limits, also when a full store rejects their messages. Configure all of them alike.
 
     ::
 
@@ -175,7 +182,18 @@ class Topic:
         with Sending(self.name, headers, len(values)) as send:
             batch = self._batch(values, key, id, send.headers)
             send.id = batch.marker.removeprefix(self._keys.messages)
-            return await self._publish(batch, "" if id is None else batch.marker, timeout)
+            variants = "" if id is None else batch.marker
+            return await self._making_room(partial(self._publish, batch, variants, timeout))
+
+    async def _making_room(self, write: Callable[[], Awaitable[T]]) -> T:
+        """Call ``write``. If a full store rejects it, enforce the limits, and repeat it once if that freed space."""
+        try:
+            return await write()
+        except ClientError as error:
+            is_rejected = is_store_full(error) and not isinstance(error, OutcomeUnknownError)
+            if not (is_rejected and await self._retention.rejected()):
+                raise
+        return await write()
 
     async def _publish(self, batch: _Batch, variants: str, timeout: float | timedelta | None) -> int:
         first = next(iter(batch.messages))
@@ -235,7 +253,7 @@ class Topic:
         with Sending(self.name, headers, len(values)) as send:
             batch = self._batch(values, key, id, {} if send.headers is None else send.headers, is_prepared=True)
             send.id = message_id = batch.marker.removeprefix(self._keys.messages)
-            lease_id = await self._retention.bucket(timeout, verify=True)
+            lease_id = await self._making_room(partial(self._retention.bucket, timeout, verify=True))
             puts = [Put(name, value, lease=lease_id or None) for name, value in batch.messages.items()]
             bucket = Put(self._keys.bucket(lease_id), "") if lease_id else None
             stored = [CreateRevision(batch.marker), CreateRevision(f"{batch.marker}/", prefix=True)]
@@ -243,7 +261,7 @@ class Topic:
             receipts = self._keys.receipts
             receipt = Put(receipts + message_id, "", lease=await receipt_lease(self._client, receipts, timeout))
             handoff = compose_handoff(self._client, batch.id, receipt, puts, unless=unless, shared=bucket)
-        await self._retention.published(len(values), batch.size)  # the commit is not observed, so count them now
+        await self._retention.prepared(len(values), batch.size)
         return handoff
 
     def _batch(
@@ -307,7 +325,7 @@ class Topic:
         self,
         group: str,
         *,
-        shards: int = 8,
+        shards: int = SHARDS,
         replay: bool = True,
         max_tries: int = DEFAULT_TRIES,
         tries: int = DEFAULT_TRIES,

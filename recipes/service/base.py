@@ -50,8 +50,9 @@ from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.group_subscriber import GroupSubscriber
-from recipes.pubsub.topic import Topic
+from recipes.pubsub.topic import SHARDS, Topic
 from recipes.service.announcer import Announcer
+from recipes.service.default_topic import DEFAULT_MESSAGES, DefaultTopic
 from recipes.service.handler_signature import HandlerSignature, Invoke
 from recipes.service.lock_name import LockNameTemplate
 from recipes.service.runtime import ReopenableView, Runtime
@@ -117,6 +118,7 @@ class BaseService(Generic[Enqueued]):
         self._group_overrides: Mapping[str, Any] = {}  # set by the test harness
         self._cron_jobs: dict[Callable[..., object], tuple[str, Invoke]] = {}
         self._topics: dict[str, Callable[[], Topic]] = {}
+        self._declared_shards: dict[str, int] = {}
         self._http_clients: Any = None
 
     def _connect(self) -> Client:
@@ -388,6 +390,43 @@ class BaseService(Generic[Enqueued]):
 
         return decorate if function is None else decorate(function)
 
+    def topic(
+        self,
+        name: str,
+        *,
+        keep_bytes: int | None = None,
+        keep_messages: int | None = DEFAULT_MESSAGES,
+        keep_seconds: float | timedelta | None = None,
+        shards: int = SHARDS,
+    ) -> None:
+        """Declare a topic's limits and its number of shards, before the service starts.
+
+        Publishers enforce the limits, so declare the same ones in every service that publishes to the topic. A limit
+        deletes messages even if a consumer group has not handled them; they are counted as the group's lost messages.
+
+        If no limit is declared, the topic keeps 100,000 messages. Those that every consumer group has handled are then
+        kept only up to 16 MiB or 5% of the server's quota, whichever is less, and not at all on a full store.
+
+        Args:
+            name: The topic's name.
+            keep_bytes: Keep the newest messages up to this total payload size. None for no limit.
+            keep_messages: Keep this many of the newest messages. None for no limit.
+            keep_seconds: Keep each message for this long. None for no limit.
+            shards: The number of shards of this service's consumer groups, which limits how many processes handle
+                messages. Must be the same for all members of a group.
+        """
+        self._runtime.check_not_running("topic")
+        if name in self._declared_shards:
+            raise ValueError(f"topic {name!r} is already declared: pass all its options to one svc.topic call")
+        whole_number("shards", shards)
+        create: Callable[[Client], Topic] = partial(DefaultTopic, name=name)
+        if keep_messages is not DEFAULT_MESSAGES or keep_bytes is not None or keep_seconds is not None:
+            create = partial(
+                Topic, name=name, keep_bytes=keep_bytes, keep_messages=keep_messages, keep_seconds=keep_seconds
+            )
+        self._topics[name] = self._runtime.per_connection(create)  # validates the arguments now
+        self._declared_shards[name] = shards
+
     def subscribe(
         self,
         topic: str,
@@ -430,7 +469,8 @@ class BaseService(Generic[Enqueued]):
 
             def join() -> GroupSubscriber:
                 chosen: dict[str, Any] = {"replay": replay, "ttl": self._ttl, **options, **self._group_overrides}
-                return Topic(self._runtime.client, topic).consume(group, **chosen)
+                shards = self._declared_shards.get(topic, SHARDS)
+                return Topic(self._runtime.client, topic).consume(group, shards=shards, **chosen)
 
             def run() -> Awaitable[None]:
                 member = join()
@@ -541,7 +581,7 @@ class BaseService(Generic[Enqueued]):
     def _topic(self, topic: str) -> Topic:
         self._runtime.running_loop(f"publish to {topic!r}")
         if topic not in self._topics:
-            self._topics[topic] = self._runtime.per_connection(partial(Topic, name=topic))
+            self._topics[topic] = self._runtime.per_connection(partial(DefaultTopic, name=topic))
         return self._topics[topic]()
 
     def _dead_letter_hook(self, function: Callable[[Any], object] | None) -> Callable[[object], Awaitable[None]] | None:

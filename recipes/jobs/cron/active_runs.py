@@ -25,6 +25,7 @@ from typing import Any
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.owner import current_caller
+from recipes._core.redelivery import is_store_full
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
 from recipes.client.lease_clock import now
@@ -32,7 +33,7 @@ from recipes.client.retry import is_transient
 from recipes.client.session import Attempts, Session
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put
 from recipes.client.types import KeyValue
-from recipes.errors import NO_SPACE_TEXT, ClientError, LeaseNotFoundError
+from recipes.errors import ClientError, LeaseNotFoundError
 from recipes.jobs.cron.keys import OPEN_RUNS, RUN_CLAIMS, RUNS
 from recipes.jobs.cron.run_report import RunReport
 
@@ -149,6 +150,8 @@ class ActiveRuns:
             except LeaseNotFoundError:
                 return 0
             except ClientError as error:
+                if is_store_full(error) and not await self._may_hold(claim, session):
+                    raise  # the caller may make room
                 await attempts.after(error)
                 if session.lost.is_set() or not is_wanted():
                     raise
@@ -157,6 +160,14 @@ class ActiveRuns:
                 return result.revision
             found = result.range(0).first
             return found.create_revision if found is not None and found.lease_id == session.lease_id else 0
+
+    async def _may_hold(self, claim: str, session: Session) -> bool:
+        """Return whether a rejected txn may have been applied, as on etcd the one that exceeds the quota is."""
+        try:
+            found = await self._client.get(claim)
+        except ClientError:
+            return True
+        return found is not None and found.lease_id == session.lease_id
 
     async def drop_claim(self, time: str, revision: int) -> None:
         """Delete a claim that this process left behind at or before ``revision``; a newer claim is kept."""
@@ -290,7 +301,7 @@ class ActiveRuns:
                         otherwise=[Get(key)],
                     )
                 except (ClientError, UnicodeError) as error:
-                    if is_transient(error) and NO_SPACE_TEXT not in str(error):
+                    if is_transient(error) and not is_store_full(error):
                         await attempts.backoff(error)
                         continue
                     del choices[0]

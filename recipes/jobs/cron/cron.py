@@ -35,7 +35,7 @@ from recipes._base.callables import Handler
 from recipes._base.lifecycle import Reader
 from recipes._base.loggers import get_logger
 from recipes._core.handler_runner import Stoppable, handle
-from recipes._core.redelivery import retry_seconds
+from recipes._core.redelivery import is_store_full, retry_seconds
 from recipes.client.client import Client
 from recipes.client.forking import register_after_fork
 from recipes.client.idempotent_writes import fence
@@ -161,6 +161,7 @@ class Cron(Reader):
         self._late = timedelta(seconds=duration("late", late, most=LATE_SECONDS_MAX))
         self._considered = self._prechecked = NEVER
         self._writing = ""
+        self._store_is_full = False
         self._prefix = f"{RUNS}{name}/"
         self._last = f"{LAST_RUN}{name}"
         self._name = _unique_name()
@@ -385,6 +386,7 @@ class Cron(Reader):
         alone = overlap in ("skip", "wait")
         patience = min(due + self._late, self._next_after(due)) if overlap == "wait" else NEVER
         has_waited = False
+        self._store_is_full = False
         while (current := await self._now()) - due <= self._late or has_waited:
             in_vain, has_waited = has_waited and current >= patience, False
             try:
@@ -436,6 +438,7 @@ class Cron(Reader):
                 elif (begun := await self._begin(due, seen, overlap)) is not None:
                     return begun
             except ClientError as error:
+                self._store_is_full = is_store_full(error)
                 await retry.after(error)
                 if self._closed.is_set():
                     return None
@@ -458,6 +461,8 @@ class Cron(Reader):
         then: list[Operation] = [Put(key, record), Put(self._last, text)]
         if len(history) == HISTORY_FIRES:
             then.insert(0, Delete(self._prefix, range_end=history[-1].raw_key))
+        elif self._store_is_full and (older := [item for item in history if item.key < key]):
+            then.insert(0, Delete(older[-1].raw_key))  # a full store admits a record in place of another
         return when, then
 
     async def _skip(self, text: str, seen: TxnResult) -> bool:

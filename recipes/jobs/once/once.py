@@ -23,6 +23,7 @@ from types import TracebackType
 from recipes._base.arguments import default_owner, plain_name
 from recipes._base.loggers import get_logger
 from recipes._core.expiry import Expiry
+from recipes._core.redelivery import SHORT_ERROR_CHARS, fits
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
@@ -193,6 +194,10 @@ class Once:
         else:
             await self._commit(held, record, [put])
 
+    async def _write_failure(self, error: str) -> None:
+        if not await fits(self._write(self._next("failed", error))):
+            await self._write(self._next("failed", error[:SHORT_ERROR_CHARS]))
+
     async def _commit(self, held: HeldLock, record: Record, then: Sequence[Put]) -> None:
         attempts = Attempts(held.session, repr(self.name))
         while True:
@@ -268,8 +273,7 @@ class Once:
             elif isinstance(error, NotBegunError):
                 await closing(self._client, self._roll_back())
             else:
-                failed = self._next("failed", f"{type(error).__name__}: {error}")
-                await closing(self._client, self._write(failed))
+                await closing(self._client, self._write_failure(f"{type(error).__name__}: {error}"))
         except (SessionLostError, ClientError) as late:
             if error is None:
                 raise

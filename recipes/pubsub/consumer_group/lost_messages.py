@@ -16,12 +16,14 @@ from __future__ import annotations
 import logging
 import math
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 
 from kvserver.errors import Code
 from recipes._base.loggers import get_logger
+from recipes._core.redelivery import fits
 from recipes.client.client import Client
 from recipes.client.txn import Delete, Get, ModRevision, Put
 from recipes.client.types import KeyValue
@@ -48,16 +50,21 @@ def _balance(value: bytes) -> int:
         return 0
 
 
-async def count_trimmed(client: Client, keys: TopicKeys, messages: Sequence[KeyValue], revision: int) -> None:
-    """Charge messages that were deleted at ``revision`` to each group that had not handled them."""
+async def count_trimmed(client: Client, keys: TopicKeys, messages: Sequence[KeyValue], revision: int) -> Counter[str]:
+    """Charge messages that were deleted at ``revision`` to each group that had not handled them.
 
-    def unhandled(shards: Sequence[ShardProgress]) -> int:
-        starts = [keys.span(number, len(shards))[0] for number in range(len(shards))]
-        return sum(
-            not shards[bisect_right(starts, item.raw_key) - 1].has_handled(item.mod_revision) for item in messages
-        )
+    Returns:
+        The charges that a full store rejected, for :func:`count_lost`.
+    """
+    return await _charge(client, keys, lambda shards: len(unhandled_among(keys, shards, messages)), revision)
 
-    await _charge(client, keys, unhandled, revision)
+
+def unhandled_among(keys: TopicKeys, shards: Sequence[ShardProgress], messages: Sequence[KeyValue]) -> list[KeyValue]:
+    """Return the messages that a group has not handled, given its progress in each shard."""
+    starts = [keys.span(number, len(shards))[0] for number in range(len(shards))]
+    return [
+        item for item in messages if not shards[bisect_right(starts, item.raw_key) - 1].has_handled(item.mod_revision)
+    ]
 
 
 async def fold_expired(client: Client, keys: TopicKeys, *, timeout: float | timedelta | None = None) -> None:
@@ -81,7 +88,7 @@ async def fold_expired(client: Client, keys: TopicKeys, *, timeout: float | time
         return sum(_estimate_after(bucket, reached) for bucket in expired)
 
     if result:  # else another process is doing the same
-        await _charge(client, keys, unhandled, result.revision)
+        await count_lost(client, keys, await _charge(client, keys, unhandled, result.revision), result.revision)
 
 
 def _estimate_after(bucket: KeyValue, offset: int) -> int:
@@ -98,20 +105,32 @@ async def count_handled_late(client: Client, keys: TopicKeys, group: str, messag
         logger.warning("topic %s: could not count lost messages: %s", keys.name, error, extra={"topic": keys.name})
 
 
+async def count_lost(client: Client, keys: TopicKeys, lost: Mapping[str, int], revision: int) -> None:
+    """Charge each group with a number of messages that were deleted up to ``revision``."""
+    for group, messages in lost.items():
+        try:
+            await _add(client, keys.lost(group), messages, revision)
+        except ClientError as error:
+            logger.warning("topic %s: could not count lost messages: %s", keys.name, error, extra={"topic": keys.name})
+
+
 async def _charge(
     client: Client, keys: TopicKeys, unhandled: Callable[[Sequence[ShardProgress]], int], revision: int
-) -> None:
+) -> Counter[str]:
+    """Charge each group; return the charges that a full store rejected."""
+    rejected: Counter[str] = Counter()
     try:
-        for group, shards in (await _progress(client, keys, revision)).items():
-            if lost := unhandled(shards):
-                await _add(client, keys.lost(group), lost, revision)
+        for group, shards in (await group_progress(client, keys, revision)).items():
+            if (lost := unhandled(shards)) and not await fits(_add(client, keys.lost(group), lost, revision)):
+                rejected[group] = lost
     except ClientError as error:
         level = logging.INFO if error.code == Code.PERMISSION_DENIED else logging.WARNING  # a role that only publishes
         logger.log(level, "topic %s: could not count lost messages: %s", keys.name, error, extra={"topic": keys.name})
+    return rejected
 
 
-async def _progress(client: Client, keys: TopicKeys, revision: int) -> dict[str, list[ShardProgress]]:
-    """Return the progress of each group in each of its shards, as of a revision."""
+async def group_progress(client: Client, keys: TopicKeys, revision: int = 0) -> dict[str, list[ShardProgress]]:
+    """Return the progress of each group in each of its shards, as of a revision or now."""
     found = await client.range(keys.groups, prefix=True, revision=revision)
     items = {item.key: item for item in found}
     groups = {}

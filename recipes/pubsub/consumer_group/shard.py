@@ -37,6 +37,7 @@ from recipes.primitives.partitioner.partitioner import Partition
 from recipes.pubsub.consumer_group.dead_letters import LETTER_BYTES_MAX, DeadLetters
 from recipes.pubsub.consumer_group.lost_messages import count_handled_late, fold_expired
 from recipes.pubsub.consumer_group.offsets import Backlog, PendingLetter, ShardProgress
+from recipes.pubsub.handled_messages import had_handled
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.subscriber import Message, Resync, Subscriber
 
@@ -350,6 +351,8 @@ class Shard:
             if isinstance(found, Message):
                 self._backlog.read([found, *subscriber._rest(found.offset)])
                 self._offer()
+                continue
+            if await had_handled(self._client, settings.keys, found):
                 continue
             settings.on_gap(found)
             if not found.trimmed:

@@ -1,0 +1,332 @@
+"""Every write that a consumer makes, on a kvserver that other keys have filled. docs/sizing.md lists the writes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, suppress
+from itertools import count
+from pathlib import Path
+from typing import Protocol
+
+import pytest
+import pytest_asyncio
+
+from recipes import (
+    Client,
+    ClientError,
+    Cron,
+    Job,
+    JobFailedError,
+    Lock,
+    Message,
+    Once,
+    Queue,
+    Service,
+    Topic,
+    Work,
+    WorkJob,
+)
+from recipes._core.redelivery import is_store_full
+from recipes.pubsub.consumer_group import offsets
+from tests.released.checkout import FOURTH, server
+from tests.support.processes import NodeProcess
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
+
+SECONDS = 30
+QUOTA_BYTES = 300_000
+ARGS = ["--unsafe-no-fsync", "--quota-backend-bytes", str(QUOTA_BYTES)]
+ERROR = "the mail server refused the connection; " * 20
+
+Fill = Callable[[], Awaitable[None]]
+
+
+@pytest.fixture(scope="module")
+def endpoint() -> Iterator[str]:
+    with NodeProcess(args=ARGS) as process:
+        yield process.endpoint
+
+
+@pytest_asyncio.fixture
+async def kv(endpoint: str) -> AsyncIterator[Client]:
+    async with Client(endpoint, timeout=SECONDS) as client:
+        await client.delete(b"\0", range_end=b"\0")
+        yield client
+
+
+async def until_rejected(write: Callable[[int], Awaitable[object]]) -> int:
+    """Repeat a write until the store is full; return how many were accepted."""
+    for number in count():
+        try:
+            await write(number)
+        except ClientError as error:
+            if not is_store_full(error):
+                raise
+            return number
+    raise AssertionError
+
+
+async def fill_to(kv: Client, percent: int) -> None:
+    """Fill the store below ``ballast/``: with new keys to 90 %, and with updates from there."""
+    for number in range(30):
+        await kv.put(f"ballast/grown/{number}", "")
+    await until_rejected(lambda number: kv.put(f"ballast/large/{number}", bytes(10_000)))
+    await until_rejected(lambda number: kv.put(f"ballast/small/{number}", bytes(500)))
+    grown = await until_rejected(lambda number: kv.put(f"ballast/grown/{number}", bytes(QUOTA_BYTES // 100)))
+    await until_rejected(lambda number: kv.put(f"ballast/grown/{grown}", bytes(100 * number)))
+    for number in range(100 - percent):
+        await kv.put(f"ballast/grown/{number}", "")
+
+
+@pytest.fixture(params=[92, 97, 100])
+def fill(request: pytest.FixtureRequest, kv: Client) -> Fill:
+    """Fills the store up to one of the three rules for a full store."""
+    return lambda: fill_to(kv, request.param)
+
+
+class Runnable(Protocol):
+    def stop(self) -> None: ...
+
+
+@asynccontextmanager
+async def running(recipe: Runnable, run: Awaitable[None]) -> AsyncIterator[None]:
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(run)  # type: ignore[arg-type]
+        yield
+        recipe.stop()
+
+
+async def has_counts(queue: Queue, *, delayed: int = 0, dead: int = 0) -> bool:
+    stats = await queue.stats()
+    return (stats.ready, stats.claimed, stats.delayed, stats.dead) == (0, 0, delayed, dead)
+
+
+async def fail_bad(job: Job) -> None:
+    if job.text == "bad":
+        raise ConnectionError(ERROR)
+
+
+@pytest.mark.parametrize("prefetch", [0, 8])
+async def test_queue_claims_acknowledges_retries_and_dead_letters(kv: Client, fill: Fill, prefetch: int) -> None:
+    queue = Queue(kv, "mail", max_tries=3, retry_delay=0.001, keep=3600)
+    await queue.put("bad")
+    await queue.put("bad", id="custom")
+    await queue.put("bad", headers={"trace": "1"})
+    await queue.put_many(["good"] * 20)
+    await fill()
+    async with running(queue, queue.run(fail_bad, concurrency=4, prefetch=prefetch)):
+        await eventually(lambda: has_counts(queue, dead=3))
+    letters = await queue.dead_letters()
+    assert [letter.text for letter in letters] == ["bad"] * 3
+    assert {"trace": "1"} in [letter.headers for letter in letters]
+
+
+async def test_release_and_immediate_retry_keep_the_attempt_count(kv: Client, fill: Fill) -> None:
+    queue = Queue(kv, "mail", max_tries=2)
+    await queue.put("x")
+    await fill()
+    async with queue.consumer() as jobs:
+        await (await jobs.claim(timeout=SECONDS)).release()
+        for attempt in (1, 2):
+            job = await jobs.claim(timeout=SECONDS)
+            assert job.tries == attempt
+            await job.nack(ERROR)
+    assert await has_counts(queue, dead=1)
+
+
+async def test_work_reports_progress_stores_results_and_finds_failed_jobs(kv: Client, fill: Fill) -> None:
+    work = Work(kv, "thumbnails", max_tries=1)
+    bad, good = await work.submit("bad"), await work.submit("good")
+    await fill()
+
+    async def handle(job: WorkJob) -> None:
+        await job.report(0.5, "resizing")
+        await fail_bad(job)
+        job.set_result("done")
+
+    async with running(work, work.run(handle)):
+        assert await work.result(good, timeout=SECONDS) == b"done"
+        with pytest.raises(JobFailedError):
+            await work.result(bad, timeout=SECONDS)
+
+
+async def test_hook_call_without_room_is_deferred_and_not_lost(
+    kv: Client, fill: Fill, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recipes.jobs.queue.job.PARK_SECONDS", 0.05)
+    queue, letters, handled = Queue(kv, "mail", max_tries=1), [], []
+    await queue.put("bad", headers={"trace": "1"})
+    await queue.put("good")
+    await fill()
+
+    async def handle(job: Job) -> None:
+        handled.append(job.text)
+        await fail_bad(job)
+
+    async with running(queue, queue.run(handle, on_dead_letter=letters.append)):
+        await eventually(lambda: "good" in handled)
+        await kv.delete("ballast/", prefix=True)
+        await eventually(lambda: letters)
+    assert handled == ["bad", "good"]
+    assert letters[0].headers == {"trace": "1"}
+
+
+async def test_group_commits_and_postpones_dead_letters(
+    kv: Client, fill: Fill, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(offsets, "LEFT_MAX", 100)  # fewer than the letters
+    monkeypatch.setattr("recipes.pubsub.consumer_group.shard.POSTPONED_SECONDS", 0.05)
+    topic, handled, letters = Topic(kv, "orders"), [], set()
+    await topic.publish("first")
+    async with topic.consume("billing", shards=1) as group:
+        await (await group.next(timeout=SECONDS)).ack()
+    for _ in range(120):  # their attempt counts exceed a small update
+        await topic.publish("bad")
+    await topic.publish("good")
+    await fill()
+
+    async def handle(message: Message) -> None:
+        if message.text == "bad":
+            raise ConnectionError(ERROR[:100])
+        handled.append(message.text)
+
+    group = topic.consume("billing", shards=1, max_tries=2, retry_delay=0.01)
+    async with running(group, group.run(handle, concurrency=8)):
+        await eventually(lambda: handled)
+    async with running(group, group.run(handle, on_dead_letter=lambda letter: letters.add(letter.message.id))):
+        await kv.delete("ballast/", prefix=True)
+        await eventually(lambda: len(letters) == 120)
+    assert handled == ["good"]
+
+
+@pytest.mark.slow
+async def test_cron_starts_retries_and_ends_runs(kv: Client, fill: Fill) -> None:
+    runs = []
+
+    async def fail_once(fire: object) -> None:
+        runs.append(fire)
+        if len(runs) == 1:
+            raise ConnectionError(ERROR)
+
+    await kv.put("fires/cleanup/2020-01-01T00:00:00Z", "earlier ended 0.1")
+    await kv.put("fires.last/cleanup", "2020-01-01T00:00:00Z")
+    await fill()
+    async with Cron(kv, "cleanup", 1, retry=True) as cron, running(cron, cron.run(fail_once)):
+        await eventually(lambda: len(runs) >= 2)
+
+
+async def test_once_records_its_end_but_does_not_start(kv: Client, fill: Fill) -> None:
+    with pytest.raises(ConnectionError):
+        async with Once(kv, "failing"), Once(kv, "migration") as once:
+            await fill()
+            once.set_result("3 tables")
+            raise ConnectionError(ERROR * 10)
+    assert '"failed"' in (await kv.get("once/failing/record")).text
+    async with Once(kv, "migration", retry=True) as once:
+        once.set_result("3 tables")
+    assert await once.is_done()
+    with pytest.raises(ClientError, match="space exceeded"):
+        async with Once(kv, "new"):
+            pytest.fail("it ran without a record")
+
+
+async def test_subscriber_reads_and_saves_its_position(kv: Client, fill: Fill) -> None:
+    topic = Topic(kv, "orders")
+    await kv.put("position", "0")
+    offset = await topic.publish("x")
+    await fill()
+    async with topic.subscribe(replay=True) as subscriber:
+        await subscriber.next(SECONDS)
+        await kv.put("position", str(subscriber.offset))
+    assert (await kv.get("position")).text == str(offset)
+
+
+@pytest.mark.slow
+async def test_tiny_items_that_all_fail_leave_room_for_locks_and_drain(kv: Client) -> None:
+    queue = Queue(kv, "m", max_tries=2, retry_delay=0.001)
+    items = 50 * await until_rejected(lambda _: queue.put_many([""] * 50))
+
+    async def fail(job: Job) -> None:
+        raise ConnectionError(ERROR)
+
+    async with running(queue, queue.run(fail, concurrency=32)):
+        await eventually(lambda: has_counts(queue, dead=items))
+    async with Lock(kv, "checkout", timeout=SECONDS):
+        pass
+    async with running(queue, queue.run(fail_bad, concurrency=32)):
+        assert await queue.retry() == items
+        await eventually(lambda: has_counts(queue))
+
+
+@pytest.mark.slow
+async def test_store_that_the_previous_release_left_full_drains(tmp_path: Path) -> None:
+    class PreviousRelease(NodeProcess):
+        def command(self) -> list[str]:
+            return [*server(FOURTH), *super().command()[3:]]
+
+    with PreviousRelease(data_dir=tmp_path, args=ARGS) as old:
+        async with Client(old.endpoint, timeout=SECONDS) as kv:
+            await Queue(kv, "mail").put_many(["bad", *["good"] * 40])
+            await fill_to(kv, 100)
+            await until_rejected(lambda _: kv.grant_lease(300))
+    with NodeProcess(data_dir=tmp_path, args=ARGS) as new:
+        async with Client(new.endpoint, timeout=SECONDS) as kv:
+            queue = Queue(kv, "mail", max_tries=1)
+            async with running(queue, queue.run(fail_bad, concurrency=4)):
+                await eventually(lambda: has_counts(queue, dead=1))
+
+
+# -- topics -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("limit", [{"keep_bytes": 50_000}, {"keep_messages": 5}])
+async def test_limit_applies_when_publishes_are_rejected(kv: Client, limit: dict[str, int]) -> None:
+    unbounded = Topic(kv, "events", keep_bytes=10**9)
+    await unbounded.prepare_publish("records the size index")
+    async with unbounded.consume("idle", shards=1):
+        pass
+    published = await until_rejected(lambda _: unbounded.publish(bytes(10_000)))
+    await Topic(kv, "events", **limit).publish(bytes(10_000))
+    kept = len(await unbounded.messages())
+    assert kept <= 7
+    assert int((await kv.get("topics.groups/events/idle/lost")).text) == published + 1 - kept
+
+
+async def test_service_trims_handled_messages_by_default(
+    kv: Client, endpoint: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    svc, handled = Service("shop", endpoints=endpoint), asyncio.Queue()
+
+    @svc.subscribe("events")
+    async def on_event(event: bytes) -> None:
+        await handled.put(event)
+
+    for _ in range(2):  # after the restart, the idle shards are behind the floor
+        async with svc:
+            for _ in range(40):
+                await svc.publish("events", bytes(5000), key="one shard")
+                await handled.get()
+    assert len(await Topic(kv, "events").messages()) < 30
+    assert "trimmed before" not in caplog.text
+
+
+async def test_service_keeps_unhandled_messages_and_trims_past_a_pending_one(kv: Client, endpoint: str) -> None:
+    topic = Topic(kv, "events")
+    await topic.publish("first")
+    async with topic.consume("billing", shards=1) as group, Service("shop", endpoints=endpoint) as svc:
+        pending = await group.next(timeout=SECONDS)
+        published = await until_rejected(lambda _: svc.publish("events", bytes(10_000)))
+        assert len(await topic.messages()) == published + 1
+        for _ in range(published):
+            await (await group.next(timeout=SECONDS)).ack()
+
+        async def is_published() -> bool:
+            with suppress(ClientError):
+                return bool(await svc.publish("events", "after " * 2000))
+            return False
+
+        await eventually(is_published)
+        assert [message.text[:5] for message in await topic.messages()] == ["first", "after"]
+        await pending.ack()
