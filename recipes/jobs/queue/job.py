@@ -40,7 +40,7 @@ from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import fence, shielded
 from recipes.client.key_ranges import to_bytes
-from recipes.client.lease_clock import SessionState
+from recipes.client.lease_clock import SessionState, now
 from recipes.client.retry import is_transient
 from recipes.client.session import Attempts, Session
 from recipes.client.txn import Compare, CreateRevision, Delete, Operation, Put, Txn
@@ -68,6 +68,9 @@ DELAY_SECONDS_MAX = 10 * 365 * 86_400.0
 
 PARK_SECONDS = 60
 """How long an item that cannot be dead-lettered is parked before the next attempt."""
+
+FULL_SECONDS = 1.0
+"""Once a failure has fit only without its error text, later ones omit theirs for this long, to avoid rejections."""
 
 _ACKNOWLEDGED = "acknowledged"
 _RETURNED = "returned"
@@ -387,17 +390,21 @@ class Job(Held):
 
     async def _requeue_as_space_allows(self, tries: Tries, delay: float | None) -> None:
         """Requeue the item with as much bookkeeping as the store accepts."""
-        if await fits(self._put_back(tries, delay)):
-            return
-        shortened = replace(tries, error=tries.error[:SHORT_ERROR_CHARS])
-        if shortened != tries and await fits(self._put_back(shortened, delay)):
-            return
+        is_known_full = now() < self._store.full_until
+        if not is_known_full:
+            if await fits(self._put_back(tries, delay)):
+                return
+            shortened = replace(tries, error=tries.error[:SHORT_ERROR_CHARS])
+            if shortened != tries and await fits(self._put_back(shortened, delay)):
+                return
         is_deferrable = delay is None and self._store.hook_call is not None
         if not is_deferrable:
             await self._put_back(tries, delay, is_bare=True)
         elif not await fits(self._put_back(tries, None, is_bare=True)):
             exhausted = replace(tries, count=max(tries.count, self._store.max_tries))
             await self._put_back(exhausted, PARK_SECONDS, is_bare=True)
+        if not is_known_full:
+            self._store.full_until = now() + FULL_SECONDS
 
     async def _put_back(self, tries: Tries, delay: float | None, *, is_bare: bool = False) -> None:
         """Write a failure. If ``is_bare``, omit the error, and delete a record that came with the claim."""

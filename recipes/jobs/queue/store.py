@@ -191,6 +191,7 @@ class QueueStore:
         fence_key: Written to void the puts that are in flight.
         in_use: The prefixes that have keys only while consumers are running.
         hook_call: Returns the write that schedules ``on_dead_letter``, if the consumers have such a hook.
+        full_until: Until this monotonic time, the store is assumed to have no room for error texts.
     """
 
     def __init__(self, client: Client, name: str, *, max_tries: int, retry_delay: float, keep: float | None) -> None:
@@ -204,6 +205,7 @@ class QueueStore:
         self.fence_key = f"{self.base}{VOIDED}puts"
         self.in_use = (self.base + CLAIMS, self.base + IDLE_CONSUMERS)
         self.hook_call: Callable[[str, int], Put] | None = None
+        self.full_until = 0.0
         self._unrecorded: dict[str, int] = {}
 
     # attempts that a full store could not record

@@ -198,7 +198,7 @@ async def test_on_a_full_store_a_finished_run_is_not_repeated_and_the_next_waits
         machines.clock.now += timedelta(days=1)
         await eventually(lambda: refused.count(2) > 2)
     (await machines.begins(2)).set_result(None)
-    await machines.show("", "ended")
+    await machines.show("ended")  # after a rejection, its record takes the place of the oldest
 
 
 async def test_a_late_cleanup_spares_the_claim_of_the_next_attempt(kv: Client) -> None:
