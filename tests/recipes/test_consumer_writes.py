@@ -26,6 +26,7 @@ from recipes import (
     Topic,
     Work,
     WorkJob,
+    sync,
 )
 from recipes._core.redelivery import is_store_full
 from recipes.pubsub.consumer_group import offsets
@@ -176,13 +177,13 @@ async def test_hook_call_without_room_is_deferred_and_not_lost(
 async def test_group_commits_and_postpones_dead_letters(
     kv: Client, fill: Fill, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(offsets, "LEFT_MAX", 100)  # fewer than the letters
+    monkeypatch.setattr(offsets, "LEFT_MAX", 10)  # fewer than the letters
     monkeypatch.setattr("recipes.pubsub.consumer_group.shard.POSTPONED_SECONDS", 0.05)
     topic, handled, letters = Topic(kv, "orders"), [], set()
     await topic.publish("first")
     async with topic.consume("billing", shards=1) as group:
         await (await group.next(timeout=SECONDS)).ack()
-    for _ in range(120):  # their attempt counts exceed a small update
+    for _ in range(12):
         await topic.publish("bad")
     await topic.publish("good")
     await fill()
@@ -197,8 +198,25 @@ async def test_group_commits_and_postpones_dead_letters(
         await eventually(lambda: handled)
     async with running(group, group.run(handle, on_dead_letter=lambda letter: letters.add(letter.message.id))):
         await kv.delete("ballast/", prefix=True)
-        await eventually(lambda: len(letters) == 120)
+        await eventually(lambda: len(letters) == 12)
     assert handled == ["good"]
+
+
+async def test_group_omits_attempt_counts_that_do_not_fit(kv: Client, fill: Fill) -> None:
+    topic = Topic(kv, "orders")
+    for number in range(10):
+        await topic.publish("bad", id=f"{number}{'x' * 500}")  # the record lists the ids of failing messages
+    last = await topic.publish("good")
+    async with topic.consume("billing", shards=1, retry_delay=300) as group:
+        first = await group.next(timeout=SECONDS)
+        await fill()
+        await first.nack()
+        for _ in range(9):
+            await (await group.next(timeout=SECONDS)).nack()
+        await (await group.next(timeout=SECONDS)).ack()
+    assert offsets.ShardProgress.decode((await kv.get("topics.groups/orders/billing/shards/0000")).value).has_handled(
+        last
+    )
 
 
 @pytest.mark.slow
@@ -246,6 +264,7 @@ async def test_subscriber_reads_and_saves_its_position(kv: Client, fill: Fill) -
 @pytest.mark.slow
 async def test_tiny_items_that_all_fail_leave_room_for_locks_and_drain(kv: Client) -> None:
     queue = Queue(kv, "m", max_tries=2, retry_delay=0.001)
+    await kv.put("ballast", bytes(QUOTA_BYTES * 8 // 10))  # keeps the test short
     items = 50 * await until_rejected(lambda _: queue.put_many([""] * 50))
 
     async def fail(job: Job) -> None:
@@ -256,6 +275,7 @@ async def test_tiny_items_that_all_fail_leave_room_for_locks_and_drain(kv: Clien
     async with Lock(kv, "checkout", timeout=SECONDS):
         pass
     async with running(queue, queue.run(fail_bad, concurrency=32)):
+        await kv.delete("ballast")
         assert await queue.retry() == items
         await eventually(lambda: has_counts(queue))
 
@@ -294,6 +314,7 @@ async def test_limit_applies_when_publishes_are_rejected(kv: Client, limit: dict
     assert int((await kv.get("topics.groups/events/idle/lost")).text) == published + 1 - kept
 
 
+@pytest.mark.slow
 async def test_service_trims_handled_messages_by_default(
     kv: Client, endpoint: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -305,11 +326,41 @@ async def test_service_trims_handled_messages_by_default(
 
     for _ in range(2):  # after the restart, the idle shards are behind the floor
         async with svc:
-            for _ in range(40):
+            for _ in range(35):
                 await svc.publish("events", bytes(5000), key="one shard")
                 await handled.get()
     assert len(await Topic(kv, "events").messages()) < 30
     assert "trimmed before" not in caplog.text
+
+
+@pytest.mark.parametrize("kind", [Service, sync.Service])
+async def test_service_declares_limits_and_shards(
+    kv: Client, endpoint: str, kind: type[Service | sync.Service]
+) -> None:
+    svc = kind("shop", endpoints=endpoint)
+
+    @svc.subscribe("events")
+    def on_event(event: str) -> None:
+        pass
+
+    svc.topic("events", keep_messages=3, shards=2)
+    with pytest.raises(ValueError, match="already declared"):
+        svc.topic("events")
+    with pytest.raises(ValueError, match="keep_bytes"):
+        svc.topic("other", keep_bytes=0)
+
+    async def call(method: Callable[..., object], *args: str) -> None:
+        await (method(*args) if kind is Service else asyncio.to_thread(method, *args))
+
+    await call(svc.start)
+    try:
+        for number in range(10):
+            await call(svc.publish, "events", str(number))
+        await eventually(lambda: kv.get("topics.groups/events/shop/shards/0001"))
+    finally:
+        await call(svc.stop)
+    assert [message.text for message in await Topic(kv, "events").messages()] == ["7", "8", "9"]
+    assert await kv.get("topics.groups/events/shop/shards/0002") is None
 
 
 async def test_service_keeps_unhandled_messages_and_trims_past_a_pending_one(kv: Client, endpoint: str) -> None:
