@@ -7,7 +7,9 @@ The protocol has no field for this, and tools treat any entry in the ``errors`` 
 from __future__ import annotations
 
 import re
+import socket
 import ssl
+import sys
 import time
 from contextlib import closing
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
@@ -15,6 +17,7 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from kvserver.security.expiry import DAYS_LEFT_METRIC, WARNING_DAYS, first_expiry
 from recipes._base.loggers import get_logger
 from recipes.client.endpoints import Endpoint
+from recipes.client.settings import SocketFile
 from recipes.client.tls import Tls
 
 logger = get_logger("recipes.client.certificates")
@@ -37,7 +40,10 @@ def read_metrics(
     shown, text = None, ""
     try:
         with closing(connection):
-            connection.connect()
+            if isinstance(endpoint, SocketFile):
+                _connect_to_file(connection, endpoint, tls, timeout)
+            else:
+                connection.connect()
             sock = connection.sock
             shown = sock.getpeercert(binary_form=True) if isinstance(sock, ssl.SSLSocket) else None
             if not handshake_only:
@@ -47,6 +53,18 @@ def read_metrics(
     except (OSError, HTTPException) as error:  # a gRPC-only port or proxy
         logger.debug("could not read the certificate expiry of %s: %s", endpoint, error)
     return shown, text
+
+
+def _connect_to_file(
+    connection: HTTPConnection, endpoint: SocketFile, tls: ssl.SSLContext | None, timeout: float
+) -> None:
+    if sys.platform == "win32":
+        raise OSError("Unix sockets are not available on Windows")
+    connection.sock = socket.socket(socket.AF_UNIX)
+    connection.sock.settimeout(timeout)
+    connection.sock.connect(endpoint.path)
+    if endpoint.tls:
+        connection.sock = (tls or Tls().context()).wrap_socket(connection.sock, server_hostname=endpoint.host)
 
 
 def days_left(shown: bytes | None, metrics: str) -> dict[str, float]:

@@ -497,6 +497,11 @@ class Client:
         return f"Client({', '.join(map(str, self.endpoints))!r}, namespace={self._prefix!r})"
 
 
+def client_for(config: ChannelConfig, namespace: str | bytes = "") -> Client:
+    """Return a new client with settings that the constructor does not offer: for ``kvctl`` and the console."""
+    return Client(namespace=namespace, _core=_new_core(config))
+
+
 def _new_core(config: ChannelConfig) -> Core:
     """Create a client's shared state. The import is lazy, so importing a recipe does not load the network stack."""
     from recipes.client.core import Core

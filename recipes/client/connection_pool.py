@@ -21,7 +21,10 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
 
+from kvserver.errors import Code
 from kvserver.wire.client import GrpcConnection, GrpcError
+from kvserver.wire.client_connection import Completion
+from kvserver.wire.limits import WireLimits
 from recipes._base.loggers import get_logger
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import disown, keep
@@ -53,6 +56,27 @@ PING_TIMEOUT_SECONDS_WITH_OTHERS = 5.0
 """Keep-alive pings for a server that is silent while calls are open; etcd allows one every 5 s. A ping that times out
 drops the connection. The timeout is shorter if there are other endpoints to fail over to.
 """
+
+
+class _LimitedConnection(GrpcConnection):
+    """A connection that rejects large requests. A subclass, so that other clients do not pay for the check."""
+
+    request_bytes_max = 0
+
+    def start_unary(
+        self,
+        completion: Completion,
+        path: bytes,
+        message: bytes,
+        timeout_seconds: float | None = None,
+        metadata: tuple[tuple[bytes, bytes], ...] = (),
+    ) -> None:
+        if len(message) > self.request_bytes_max:
+            text = f"trying to send message larger than max ({len(message)} vs. {self.request_bytes_max})"
+            # Not gRPC's RESOURCE_EXHAUSTED, which may refer to a response and so leaves a write's outcome unknown.
+            completion.set_exception(GrpcError(Code.INVALID_ARGUMENT, text))
+        else:
+            super().start_unary(completion, path, message, timeout_seconds, metadata)
 
 
 class Server:
@@ -176,8 +200,9 @@ class Pool:
             PING_TIMEOUT_SECONDS if len(self._servers) == 1 else PING_TIMEOUT_SECONDS_WITH_OTHERS,
         )
         context = config.tls_for(endpoint)
+        kind = _LimitedConnection if config.request_bytes_max else GrpcConnection
         try:
-            connection = await GrpcConnection.connect(
+            connection = await kind.connect(
                 endpoint.host,
                 endpoint.port,
                 socket_file=endpoint.path if isinstance(endpoint, SocketFile) else "",
@@ -186,11 +211,14 @@ class Pool:
                 timeout_seconds=config.dial_timeout_seconds,
                 keepalive_seconds=ping_seconds,
                 keepalive_timeout_seconds=ping_timeout_seconds,
+                limits=WireLimits(message_bytes_max=config.response_bytes_max) if config.response_bytes_max else None,
             )
         except GrpcError as error:
             if context is not None and not isinstance(error.__cause__, ConnectionRefusedError):
                 offer_http2(context)  # a program may share its context with a library that sets another protocol
             raise
+        if isinstance(connection, _LimitedConnection):
+            connection.request_bytes_max = config.request_bytes_max
         try:
             await self._prepare(connection)
         except BaseException:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import sys
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 
@@ -17,7 +18,7 @@ from hpack import Decoder, Encoder, HPACKError
 from kvserver.wire import frames
 from recipes.client.endpoints import Endpoint
 from recipes.client.lease_clock import now
-from recipes.client.settings import ChannelConfig
+from recipes.client.settings import ChannelConfig, SocketFile
 
 PATH = "/version"
 """Every member serves this path, with no leader or authentication required."""
@@ -63,12 +64,11 @@ async def read_date(config: ChannelConfig, endpoint: Endpoint) -> DateReading:
         NoDateError: the port does not serve HTTP.
     """
     context = config.tls_for(endpoint)
-    reader, writer = await asyncio.open_connection(
-        endpoint.host,
-        endpoint.port,
-        ssl=context,
-        server_hostname=config.server_name if context is not None else None,
-    )
+    name = None if context is None else config.server_name or endpoint.host
+    if isinstance(endpoint, SocketFile) and sys.platform != "win32":
+        reader, writer = await asyncio.open_unix_connection(endpoint.path, ssl=context, server_hostname=name)
+    else:
+        reader, writer = await asyncio.open_connection(endpoint.host, endpoint.port, ssl=context, server_hostname=name)
     try:
         secured: ssl.SSLObject | None = writer.get_extra_info("ssl_object")
         over_http2 = secured is not None and secured.selected_alpn_protocol() == "h2"

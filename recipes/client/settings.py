@@ -6,13 +6,14 @@ import ssl
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
+from recipes._base.environment import split_endpoints
 from recipes.client.endpoints import Endpoint, parse_endpoints
 from recipes.client.tls import Tls, offer_http2, reloading_context
 
 
 @dataclass(frozen=True, slots=True)
 class SocketFile(Endpoint):
-    """A Unix socket endpoint, as accepted by ``kvctl``.
+    """A Unix socket endpoint: ``unix://PATH``, or ``unixs://PATH`` with TLS.
 
     Attributes:
         path: The socket's path.
@@ -22,6 +23,24 @@ class SocketFile(Endpoint):
 
     def __str__(self) -> str:
         return self.path
+
+
+def parse_address(text: str, *, tls: bool = False) -> Endpoint:
+    """Parse one endpoint as ``kvctl`` does: it may be a Unix socket, and ``tls`` applies only if it has no scheme.
+
+    >>> parse_address("unixs:///run/kv.sock")
+    SocketFile(host='localhost', port=0, tls=True, path='/run/kv.sock')
+    >>> [parse_address(text, tls=True).tls for text in ("h:1", "http://h:1")]
+    [True, False]
+
+    Raises:
+        ValueError: the address is invalid.
+    """
+    scheme, separator, rest = text.partition("://")
+    if separator and scheme in ("unix", "unixs"):
+        return SocketFile("localhost", 0, scheme == "unixs", rest)
+    (endpoint,) = parse_endpoints(text)
+    return endpoint if separator else replace(endpoint, tls=tls)
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +58,8 @@ class ChannelConfig:
         password: The user's password.
         token: The auth token to send until a user has authenticated, or None.
         keepalive: The ping interval and ping timeout in seconds, or None for the defaults.
+        request_bytes_max: Larger unary requests are not sent. 0 leaves the limit to the server.
+        response_bytes_max: Larger responses are rejected. 0 for the default.
     """
 
     endpoints: tuple[Endpoint, ...]
@@ -49,8 +70,10 @@ class ChannelConfig:
     server_name: str | None = None
     user: str | None = None
     password: str = field(default="", repr=False)
-    token: bytes | None = None
+    token: bytes | None = field(default=None, repr=False)
     keepalive: tuple[float, float] | None = None
+    request_bytes_max: int = 0
+    response_bytes_max: int = 0
 
     @classmethod
     def parse(
@@ -72,7 +95,8 @@ class ChannelConfig:
             raise ValueError(f"timeout ({timeout}) and dial_timeout ({dial_timeout}) must be above 0 seconds")
         if password and not user:
             raise ValueError("password= needs user=")
-        parsed = parse_endpoints(endpoints)
+        texts = split_endpoints(endpoints if isinstance(endpoints, str) else ",".join(endpoints))
+        parsed = tuple(map(parse_address, texts)) or parse_endpoints(endpoints)  # which rejects an empty list
         name = None
         always = tls is not None
         if isinstance(tls, Tls):

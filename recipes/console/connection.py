@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import random
 import ssl
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from recipes.client.client import Client
-from recipes.client.core import Core
-from recipes.client.settings import ChannelConfig
+from recipes._base.environment import split_endpoints
+from recipes.client.client import Client, client_for
+from recipes.client.endpoints import Endpoint
+from recipes.client.settings import ChannelConfig, parse_address
+from recipes.client.tls import Tls, offer_http2
 
 INVALID_TOKEN = b"nobody"
 """An invalid auth token that stops the client certificate from authenticating the user. Clusters with authentication
@@ -30,6 +31,7 @@ class Connection:
         user: The user name, or None for no authentication.
         password: The user's password.
         must_sign_in: Require a sign-in instead of authenticating by client certificate.
+        base: The remaining settings, such as an auth token and keep-alives, if they come from ``kvctl``'s flags.
     """
 
     endpoints: tuple[str, ...] = ("127.0.0.1:2379",)
@@ -40,6 +42,7 @@ class Connection:
     user: str | None = None
     password: str = field(default="", repr=False)
     must_sign_in: bool = False
+    base: ChannelConfig | None = None
 
     def as_user(self, user: str, password: str) -> Connection:
         """Return a copy with another user's credentials."""
@@ -51,14 +54,27 @@ class Connection:
         Args:
             endpoints: The servers to connect to. Defaults to all.
         """
-        config = ChannelConfig.parse(
-            self.endpoints if endpoints is None else endpoints,
-            timeout=self.timeout,
-            dial_timeout=self.dial_timeout,
-            tls=self.tls,
+        chosen = self.endpoints if endpoints is None else endpoints
+        addresses = split_endpoints(chosen if isinstance(chosen, str) else ",".join(chosen))
+        parsed = tuple(map(self.endpoint, addresses))
+        tls = self.tls
+        if tls is None and any(endpoint.tls for endpoint in parsed):
+            tls = Tls().context()
+        config = replace(
+            self.base or ChannelConfig(parsed, self.timeout, self.dial_timeout, tls_always=self.tls is not None),
+            endpoints=parsed,
+            tls=tls and offer_http2(tls),
             user=self.user,
             password=self.password,
         )
         if self.must_sign_in:
             config = replace(config, token=INVALID_TOKEN)
-        return Client(_core=Core(config, random.Random()))
+        elif self.user is not None:  # a user who signed in must not act with the token of --auth-jwt-token
+            config = replace(config, token=None)
+        return client_for(config)
+
+    def endpoint(self, address: str) -> Endpoint:
+        """Parse a configured address or a member's URL."""
+        endpoint = parse_address(address, tls=self.tls is not None)
+        tls_always = self.tls is not None if self.base is None else self.base.tls_always
+        return replace(endpoint, tls=True) if tls_always else endpoint

@@ -21,10 +21,10 @@ from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.cluster import Member
-from recipes.client.endpoints import parse_endpoints
 from recipes.client.lease_clock import now
 from recipes.client.maintenance import MemberStatus
 from recipes.client.retry import is_outage
+from recipes.client.settings import SocketFile
 from recipes.client.tls import Tls
 from recipes.console.connection import Connection
 from recipes.console.member_metrics import MemberMetrics, read_member_metrics
@@ -301,8 +301,7 @@ class Monitor:
             return reading  # that context only offers HTTP/2, and each new client mutates it
         until, known = self._metrics.get(reading.url, (0.0, MemberMetrics()))
         if reading.status is not None and now() >= until:
-            (endpoint,) = parse_endpoints(reading.url)
-            endpoint = replace(endpoint, tls=endpoint.tls or tls is not None)
+            endpoint = self._connection.endpoint(reading.url)
             known = await asyncio.to_thread(
                 read_member_metrics,
                 endpoint,
@@ -323,9 +322,11 @@ class Monitor:
 
     async def _fetch_release(self, url: str) -> str | None:
         """Return the kvserver version, "" if there is none, or None after a timeout."""
-        (endpoint,) = parse_endpoints(url)
+        endpoint = self._connection.endpoint(url)
+        if isinstance(endpoint, SocketFile):  # Tornado's client cannot connect to it
+            return ""
         tls = self._connection.http_tls or self._connection.tls or (Tls().context() if endpoint.tls else None)
-        address = f"{'https' if tls is not None else 'http'}://{endpoint}/version"
+        address = f"{'https' if endpoint.tls else 'http'}://{endpoint}/version"
         try:
             answer = await AsyncHTTPClient().fetch(address, ssl_options=tls, request_timeout=RESPONSE_SECONDS_MAX)
             return str(orjson.loads(answer.body).get("kvserver", ""))

@@ -12,6 +12,7 @@ from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.endpoints import Endpoint, parse_endpoints
 from recipes.client.retry import Retry
+from recipes.client.settings import SocketFile
 from recipes.errors import ClientError
 
 logger = get_logger(__name__)
@@ -61,6 +62,8 @@ def source_host(endpoints: Sequence[Endpoint]) -> str:
     """
     failure = None
     for endpoint in endpoints:
+        if isinstance(endpoint, SocketFile):  # on this machine
+            continue
         try:
             found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_DGRAM)
             family, kind, _, _, target = min(found, key=lambda one: one[0] != socket.AF_INET)

@@ -32,7 +32,8 @@ from recipes._base.serialization import Storable, to_value
 from recipes._core.handoff import Handoff
 from recipes._core.threads import call_on_thread
 from recipes.client.background import on_background_thread
-from recipes.client.client import Client
+from recipes.client.client import Client, client_for
+from recipes.client.settings import ChannelConfig
 from recipes.config.binding import Model
 from recipes.config.document import DocumentFormat
 from recipes.config.hot_config import HotConfig
@@ -111,7 +112,7 @@ class BaseService(Generic[Enqueued]):
         self._drain = duration("drain", drain, zero=True)
         self._namespace = namespace
         self._endpoints = endpoints if endpoints is None or isinstance(endpoints, str) else ",".join(endpoints)
-        self._overrides: Mapping[str, str] = {}
+        self._channel_config: ChannelConfig | None = None  # set by kvctl serve
         self._runtime = Runtime(self.name, self._connect)
         self._tasks: dict[str, Task[Any, Any, Enqueued]] = {}
         self._subscriptions: list[tuple[str, str]] = []
@@ -122,8 +123,10 @@ class BaseService(Generic[Enqueued]):
         self._http_clients: Any = None
 
     def _connect(self) -> Client:
-        """Return a new client. ``kvctl serve`` passes its flags as overrides of the environment."""
-        environ = {**os.environ, **self._overrides}
+        """Return a new client."""
+        if self._channel_config is not None:
+            return client_for(self._channel_config, self._namespace)
+        environ = dict(os.environ)
         if self._endpoints is not None:
             environ["KVCTL_ENDPOINTS"] = self._endpoints
         return Client.from_env(environ, namespace=self._namespace)

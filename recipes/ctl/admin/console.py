@@ -19,7 +19,7 @@ from recipes.console.options import Options, parse_listen
 from recipes.console.server import Console
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.core.settings import credentials_of, endpoints_of, http_tls_context, tls_context
+from recipes.ctl.core.settings import http_tls_context
 
 
 def run(invocation: Invocation) -> None:
@@ -71,15 +71,17 @@ def cannot_listen(host: str, port: int, error: OSError) -> CommandError:
 
 def connection_of(invocation: Invocation) -> Connection:
     """Return the cluster connection settings from the flags."""
-    flags, credentials = invocation.flags, credentials_of(invocation)
+    settings = invocation.settings()
+    config = settings.channel_config()
     return Connection(
-        tuple(endpoints_of(flags)),
-        timeout=invocation.timeout,
-        dial_timeout=flags.seconds("dial-timeout"),
-        tls=tls_context(flags),
-        http_tls=http_tls_context(flags),
-        user=None if credentials is None else credentials.user,
-        password="" if credentials is None else credentials.password,
+        tuple(settings.endpoints),
+        timeout=config.timeout_seconds,
+        dial_timeout=config.dial_timeout_seconds,
+        tls=settings.tls,
+        http_tls=http_tls_context(invocation.flags),
+        user=config.user,
+        password=config.password,
+        base=config,
     )
 
 

@@ -13,11 +13,10 @@ from typing import TypeVar
 import orjson
 
 from kvserver.system.textfile import readable
-from recipes.client.client import Client
+from recipes.client.client import Client, client_for
 from recipes.client.types import Json
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.core.settings import credentials_of, tls_context
 from recipes.errors import RecipeError
 
 T = TypeVar("T")
@@ -32,19 +31,11 @@ def connected(invocation: Invocation, work: Callable[[Client], Coroutine[None, N
         CommandError: ``work`` failed.
     """
     invocation.printer()
-    credentials = credentials_of(invocation)
+    config = invocation.settings().channel_config()
     flags = invocation.flags
 
     async def run() -> T:
-        async with Client(
-            flags.texts("endpoints"),
-            namespace=flags.text("namespace") if flags.has("namespace") else "",
-            timeout=invocation.timeout,
-            dial_timeout=flags.seconds("dial-timeout"),
-            tls=tls_context(flags),
-            user=None if credentials is None else credentials.user,
-            password="" if credentials is None else credentials.password,
-        ) as client:
+        async with client_for(config, flags.text("namespace") if flags.has("namespace") else "") as client:
             return await work(client)
 
     try:

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from recipes.ctl.core.log import BackgroundLog
     from recipes.ctl.core.printers.base import Printer
     from recipes.ctl.core.programs import Program
+    from recipes.ctl.core.settings import ConnectionSettings
     from recipes.ctl.core.transport import Client
 
 
@@ -54,6 +55,7 @@ class Invocation:
         self.arguments = arguments
         self.stdin, self.stdout, self.stderr = streams
         self.environ = environ
+        self._settings: ConnectionSettings | None = None
         self._client: Client | None = None
         self._printer: Printer | None = None
         self._log: BackgroundLog | None = None
@@ -131,6 +133,19 @@ class Invocation:
 
     # connection
 
+    def settings(self) -> ConnectionSettings:
+        """Return the connection settings from the flags and the environment. A password is prompted for only once.
+
+        Raises:
+            CommandError: The settings are invalid.
+        """
+        if self._settings is None:
+            self.read_environment()
+            from recipes.ctl.core.settings import ConnectionSettings
+
+            self._settings = ConnectionSettings(self)
+        return self._settings
+
     def client(self) -> Client:
         """Return the client for the configured endpoints. It connects on its first call.
 
@@ -138,10 +153,7 @@ class Invocation:
             CommandError: The settings are invalid, or authentication failed.
         """
         if self._client is None:
-            self.read_environment()
-            from recipes.ctl.core.settings import make_client
-
-            self._client = make_client(self)
+            self._client = self.settings().blocking_client(self.eprint)
             self.printer()
             self._client.authenticate()
         return self._client
@@ -156,14 +168,14 @@ class Invocation:
         """``--command-timeout`` in seconds."""
         return self.flags.seconds("command-timeout")
 
-    def read_environment(self) -> None:
+    def read_environment(self, *, allow_shadowing: bool = False) -> None:
         """Fill in unset global flags from the environment. Idempotent.
 
         Invalid values are ignored, as in etcdctl.
 
         Raises:
             CommandError: An ``ETCDCTL_`` variable conflicts with a flag, which etcdctl rejects. Flags simply override
-                ``KVCTL_`` variables.
+                ``KVCTL_`` variables, and with ``allow_shadowing`` all.
         """
         if self._environment_read:
             return
@@ -175,7 +187,7 @@ class Invocation:
                 if not text:
                     continue
                 if flag.name in given:
-                    if variable.startswith("ETCDCTL_"):
+                    if variable.startswith("ETCDCTL_") and not allow_shadowing:
                         raise CommandError(
                             EXIT_ERROR,
                             f"conflicting environment variable {variable} is shadowed by corresponding "

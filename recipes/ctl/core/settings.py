@@ -1,9 +1,13 @@
-"""Builds a client from the flags: endpoints, TLS and credentials. Error messages match etcdctl's."""
+"""Turns the flags into connection settings, for every command. Error messages match etcdctl's.
+
+Commands get them from ``Invocation.settings``, and build no client from the flags themselves.
+"""
 
 from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 
 from kvserver.system.bounded_input import read_file
@@ -11,10 +15,12 @@ from kvserver.system.input_files import bounded_path
 from recipes._base.environment import split_endpoints, split_user
 from recipes.ctl.core.exit_codes import EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.flags import FlagSet
-from recipes.ctl.core.transport import MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX, Client, Credentials
+from recipes.ctl.core.transport import MESSAGE_BYTES_MAX, PING_SECONDS_MIN, REQUEST_BYTES_MAX, Client, Credentials
 
 if TYPE_CHECKING:
     import ssl
+
+    from recipes.client.settings import ChannelConfig
 
 PASSPHRASE_BYTES_MAX = 1023
 """The size of OpenSSL's passphrase buffer."""
@@ -37,37 +43,81 @@ class ClientContext(Protocol):
         ...
 
 
-def make_client(caller: ClientContext, endpoints: list[str] | None = None) -> Client:
-    """Create the client without connecting.
+class ConnectionSettings:
+    """The validated connection flags. Not a dataclass, whose import would slow down every command.
 
     Args:
         caller: Provides the flags and prompts.
-        endpoints: Overrides ``--endpoints``.
+        destination: The endpoints of a mirror's destination, which has its own TLS and user flags.
 
     Raises:
         CommandError: A setting is invalid.
     """
-    flags = caller.flags
-    if flags.text("discovery-srv"):
-        raise CommandError(EXIT_ERROR, "discovery by DNS is not supported: list the servers with --endpoints")
-    if endpoints is None:
-        endpoints = endpoints_of(flags)
-    tls = tls_context(flags)
-    credentials = credentials_of(caller)
-    if not endpoints:
-        raise CommandError(EXIT_BAD_CONNECTION, "etcdclient: no available endpoints")
-    return Client(
-        endpoints,
-        tls=tls,
-        credentials=credentials,
-        dial_timeout=flags.seconds("dial-timeout"),
-        keepalive_seconds=flags.seconds("keepalive-time"),
-        keepalive_timeout_seconds=flags.seconds("keepalive-timeout"),
-        warn=caller.eprint,
-        token=flags.text("auth-jwt-token"),
-        request_bytes_max=request_bytes_max(flags),
-        response_bytes_max=flags.number("max-recv-bytes") or MESSAGE_BYTES_MAX,
-    )
+
+    def __init__(self, caller: ClientContext, destination: str | None = None) -> None:
+        flags = caller.flags
+        if flags.text("discovery-srv"):
+            raise CommandError(EXIT_ERROR, "discovery by DNS is not supported: list the servers with --endpoints")
+        whose = "" if destination is None else "dest-"
+        self.endpoints = endpoints_of(flags) if destination is None else _split(destination)
+        self.tls = tls_context(flags, whose)
+        self.credentials = credentials_of(caller, whose)
+        self.token = flags.text("auth-jwt-token") if destination is None else ""
+        self.timeout = flags.seconds("command-timeout")
+        self.dial_timeout = flags.seconds("dial-timeout")
+        self.keepalive = (max(PING_SECONDS_MIN, flags.seconds("keepalive-time")), flags.seconds("keepalive-timeout"))
+        self.request_bytes_max = flags.number("max-request-bytes")
+        self.response_bytes_max = flags.number("max-recv-bytes")
+        if not self.endpoints:
+            raise CommandError(EXIT_BAD_CONNECTION, "etcdclient: no available endpoints")
+
+    def blocking_client(self, warn: Callable[[str], None], endpoints: list[str] | None = None) -> Client:
+        """Return kvctl's own client, which is not connected yet. ``endpoints`` overrides ``--endpoints``."""
+        return Client(
+            endpoints or self.endpoints,
+            tls=self.tls,
+            credentials=self.credentials,
+            dial_timeout=self.dial_timeout,
+            keepalive_seconds=self.keepalive[0],
+            keepalive_timeout_seconds=self.keepalive[1],
+            warn=warn,
+            token=self.token,
+            request_bytes_max=self.request_bytes_max or REQUEST_BYTES_MAX,
+            response_bytes_max=self.response_bytes_max or MESSAGE_BYTES_MAX,
+        )
+
+    def channel_config(self, endpoints: list[str] | None = None) -> ChannelConfig:
+        """Return the settings for the library's client. ``endpoints`` overrides ``--endpoints``.
+
+        Raises:
+            CommandError: An endpoint or a timeout is invalid.
+        """
+        from recipes.client.settings import ChannelConfig, parse_address
+        from recipes.client.tls import Tls, offer_http2
+
+        if self.timeout <= 0 or self.dial_timeout <= 0:
+            raise bad_args("--command-timeout and --dial-timeout must be above 0 seconds")
+        try:
+            parsed = tuple(parse_address(text, tls=self.tls is not None) for text in endpoints or self.endpoints)
+        except ValueError as error:
+            raise bad_args(str(error)) from None
+        tls = self.tls
+        if tls is None and any(endpoint.tls for endpoint in parsed):
+            tls = offer_http2(Tls().context())
+        credentials = self.credentials
+        return ChannelConfig(
+            parsed,
+            self.timeout,
+            self.dial_timeout,
+            tls=tls,
+            tls_always=self.tls is not None and all(endpoint.tls for endpoint in parsed),
+            user=None if credentials is None else credentials.user,
+            password="" if credentials is None else credentials.password,
+            token=self.token.encode() if self.token and credentials is None else None,
+            keepalive=self.keepalive,
+            request_bytes_max=self.request_bytes_max,
+            response_bytes_max=self.response_bytes_max,
+        )
 
 
 def endpoints_of(flags: FlagSet) -> list[str]:
@@ -76,8 +126,12 @@ def endpoints_of(flags: FlagSet) -> list[str]:
     Raises:
         CommandError: An endpoint has no host.
     """
+    return _split(",".join(flags.texts("endpoints")))
+
+
+def _split(endpoints: str) -> list[str]:
     try:
-        return split_endpoints(",".join(flags.texts("endpoints")))
+        return split_endpoints(endpoints)
     except ValueError as error:
         raise CommandError(EXIT_ERROR, str(error)) from None
 
@@ -87,8 +141,8 @@ def request_bytes_max(flags: FlagSet) -> int:
     return flags.number("max-request-bytes") or REQUEST_BYTES_MAX
 
 
-def tls_context(flags: FlagSet) -> ssl.SSLContext | None:
-    """Return the TLS context from the flags, or None if TLS is off.
+def tls_context(flags: FlagSet, whose: str = "") -> ssl.SSLContext | None:
+    """Return the TLS context from the flags, or None if TLS is off. ``whose`` is as in :func:`credentials_of`.
 
     Raises:
         CommandError: A certificate or key file is unreadable or invalid.
@@ -96,8 +150,9 @@ def tls_context(flags: FlagSet) -> ssl.SSLContext | None:
     for name in ("cert", "key", "cacert"):
         if not flags.text(name) and name in flags.given:
             raise bad_args(f"empty string is passed to --{name} option")
-    cert, key, cacert = flags.text("cert"), flags.text("key"), flags.text("cacert")
-    if not (cert or key or cacert) and flags.on("insecure-transport"):
+    cert, key, cacert = (flags.text(whose + name) for name in ("cert", "key", "cacert"))
+    skips_verify = not whose and flags.on("insecure-skip-tls-verify")
+    if not (cert or key or cacert or skips_verify) and flags.on(f"{whose}insecure-transport"):
         return None
     from recipes.client.tls import ReloadingContext, offer_http2
 
@@ -108,7 +163,7 @@ def tls_context(flags: FlagSet) -> ssl.SSLContext | None:
 
     def load() -> ssl.SSLContext:
         try:
-            return _load_context(flags, passphrases, may_ask=is_first)
+            return _load_context(cert, key, cacert, passphrases, verify=not skips_verify, may_ask=is_first)
         except CommandError as error:
             if is_first:
                 raise
@@ -119,12 +174,13 @@ def tls_context(flags: FlagSet) -> ssl.SSLContext | None:
     return offer_http2(context)
 
 
-def _load_context(flags: FlagSet, passphrases: list[str | bytes], *, may_ask: bool) -> ssl.SSLContext:
+def _load_context(
+    cert: str, key: str, cacert: str, passphrases: list[str | bytes], *, verify: bool, may_ask: bool
+) -> ssl.SSLContext:
     import ssl
 
     from recipes.client.tls import verify_like_go
 
-    cert, key, cacert = flags.text("cert"), flags.text("key"), flags.text("cacert")
     context = ssl.create_default_context()
     try:
         if cacert:
@@ -138,7 +194,7 @@ def _load_context(flags: FlagSet, passphrases: list[str | bytes], *, may_ask: bo
         reason = (error.strerror or str(error)).lower()
         raise bad_args(f"open {error.filename}: {reason}") from None
     verify_like_go(context)
-    if flags.on("insecure-skip-tls-verify"):
+    if not verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
     return context

@@ -51,6 +51,9 @@ MESSAGE_BYTES_MAX = (1 << 31) - 1
 REQUEST_BYTES_MAX = 2 << 20
 """Maximum request size, as in the Go client."""
 
+PING_SECONDS_MIN = 10.0
+"""etcd drops clients that ping more often than every five seconds; its own client rounds up to ten."""
+
 RETRY_SECONDS = 0.1
 """Backoff after all endpoints have failed. Constant, because commands are short-lived."""
 
@@ -356,8 +359,7 @@ class Client:
         self.missing_permission = ""
         """The permission that the last denied call was missing."""
         self._dial_timeout = dial_timeout
-        # etcd drops clients that ping more often than every five seconds; its own client rounds up to ten.
-        self.keepalive = (max(10.0, keepalive_seconds), keepalive_timeout_seconds)
+        self.keepalive = (max(PING_SECONDS_MIN, keepalive_seconds), keepalive_timeout_seconds)
         self._warn = warn
         self._warned = ""
         self._next = 0

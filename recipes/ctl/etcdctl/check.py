@@ -16,14 +16,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 
-from recipes.client.client import Client
-from recipes.client.tls import Tls
+from recipes.client.cert_expiry import read_metrics
+from recipes.client.client import Client, client_for
 from recipes.ctl.core.application import connected
 from recipes.ctl.core.exit_codes import EXIT_BAD_FEATURE, EXIT_ERROR, EXIT_INVALID_INPUT, CommandError
 from recipes.ctl.core.gotext import quote
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.progress import ProgressLine
-from recipes.ctl.core.settings import endpoints_of, http_tls_context
+from recipes.ctl.core.settings import http_tls_context
 from recipes.errors import RecipeError
 
 CLEANUP_SECONDS_MAX = 30.0
@@ -233,9 +233,11 @@ async def _measured(invocation: Invocation, client: Client, work: Callable[[], A
         await client.compact(deleted.revision, physical=True, timeout=CLEANUP_SECONDS_MAX)
         invocation.line(f"Compacted with revision {deleted.revision}")
     if invocation.flags.on("auto-defrag"):
-        for endpoint in endpoints_of(invocation.flags):
+        settings = invocation.settings()
+        for endpoint in settings.endpoints:
             invocation.line(f"Defragmenting {quote(endpoint)}")
-            await client.maintenance.defragment(endpoint, timeout=CLEANUP_SECONDS_MAX)
+            async with client_for(settings.channel_config([endpoint])) as member:
+                await member.maintenance.defragment(timeout=CLEANUP_SECONDS_MAX)
             invocation.line(f"Defragmented {quote(endpoint)}")
     return report
 
@@ -246,18 +248,13 @@ def _resident_bytes(invocation: Invocation, when: str) -> float:
     Raises:
         CommandError: The metrics cannot be read.
     """
-    from urllib.request import urlopen
-
-    endpoint = endpoints_of(invocation.flags)[0]
-    tls = http_tls_context(invocation.flags)
-    url = endpoint if "://" in endpoint else f"http{'s' if tls is not None else ''}://{endpoint}"
-    try:
-        with urlopen(f"{url}/metrics", timeout=invocation.timeout, context=tls or Tls().context()) as response:
-            for line in response:
-                name, _, value = line.decode().partition(" ")
-                if name == "process_resident_memory_bytes":
-                    return float(value)
-    except OSError as error:
-        invocation.line(f"fetch error: {error}")
+    endpoint = invocation.settings().channel_config().endpoints[0]
+    _, metrics = read_metrics(endpoint, http_tls_context(invocation.flags), invocation.timeout)
+    for line in metrics.splitlines():
+        name, _, value = line.partition(" ")
+        if name == "process_resident_memory_bytes":
+            return float(value)
+    if not metrics:
+        invocation.line(f"fetch error: {endpoint} does not serve /metrics")
     invocation.line(f"FAIL: Could not read process_resident_memory_bytes {when} the put operations.")
     raise CommandError(EXIT_ERROR, None)

@@ -8,20 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import os
-import random
 import signal
 from contextlib import suppress
+from dataclasses import replace
 
 from kvserver.errors import PermissionDeniedError
 from kvserver.proto import rpc_pb2
 from recipes._base.arguments import author
 from recipes._base.lifecycle import first_of
-from recipes.client.client import Client
-from recipes.client.core import Core
-from recipes.client.endpoints import Endpoint
+from recipes.client.client import Client, client_for
 from recipes.client.session import TTL_SECONDS_MIN, Session
-from recipes.client.settings import ChannelConfig, SocketFile
-from recipes.client.tls import Tls, offer_http2
+from recipes.client.settings import ChannelConfig
 from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_NOT_FREE, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.transport import CANCELLED_TEXT, CallError
@@ -67,7 +64,8 @@ class Acquisition:
         invocation = self._invocation
         try:
             invocation.client().reach(invocation.timeout)
-            config = _config(invocation)
+            # The blocking client has authenticated already.
+            config = replace(invocation.settings().channel_config(), token=invocation.client().token or None)
             with invocation.background_log():
                 asyncio.run(self._take(config))
         except StoppedBySignalError:
@@ -84,7 +82,7 @@ class Acquisition:
     async def _take(self, config: ChannelConfig) -> None:
         async with (
             Supervisor(self._invocation, link=self._link) as programs,
-            Client(_core=Core(config, random.Random())) as client,
+            client_for(config) as client,
         ):
             session = Session(client, ttl=max(self._invocation.flags.number("ttl"), TTL_SECONDS_MIN), tied_to_loop=True)
             try:
@@ -186,25 +184,3 @@ class Acquisition:
             return await asyncio.to_thread(running.wait), running.terminated
         finally:
             following.cancel()
-
-
-def _config(invocation: Invocation) -> ChannelConfig:
-    """Convert the blocking client's settings, including its token, for the library client."""
-    client = invocation.client()
-    endpoints = tuple(
-        SocketFile("localhost", 0, target.secure, target.address)
-        if isinstance(target.address, str)
-        else Endpoint(*target.address, target.secure)
-        for target in client.targets
-        if target.address is not None
-    )
-    return ChannelConfig(
-        endpoints,
-        invocation.timeout,
-        invocation.flags.seconds("dial-timeout"),
-        tls=client.tls or (offer_http2(Tls().context()) if any(endpoint.tls for endpoint in endpoints) else None),
-        user=None if client.credentials is None else client.credentials.user,
-        password="" if client.credentials is None else client.credentials.password,
-        keepalive=client.keepalive,
-        token=client.token or None,
-    )

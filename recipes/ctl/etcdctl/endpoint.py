@@ -14,8 +14,8 @@ from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.gotext import human_bytes
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.printers.base import Health
-from recipes.ctl.core.settings import endpoints_of, make_client
-from recipes.ctl.core.transport import CallError, Client, Target
+from recipes.ctl.core.settings import endpoints_of
+from recipes.ctl.core.transport import CallError, Client
 
 
 def cluster_endpoints(invocation: Invocation) -> list[str]:
@@ -42,7 +42,10 @@ def cluster_endpoints(invocation: Invocation) -> list[str]:
 def health(invocation: Invocation) -> None:
     """Report which endpoints are healthy: they serve a linearizable read, have no alarm and are not awaiting a vote."""
     invocation.printer()
-    healths = [_health(invocation, make_client(invocation, [e])) for e in cluster_endpoints(invocation)]
+    healths = [
+        _health(invocation, invocation.settings().blocking_client(invocation.eprint, [e]))
+        for e in cluster_endpoints(invocation)
+    ]
     printer = invocation.printer()
     printer.endpoint_health(healths)
     invocation.stdout.flush()
@@ -127,16 +130,13 @@ def status(invocation: Invocation) -> None:
 def _read_metrics(invocation: Invocation, endpoint: str) -> tuple[bytes | None, str]:
     """Return a server's certificate and metrics, where available."""
     from recipes.client.cert_expiry import read_metrics
-    from recipes.client.endpoints import Endpoint
 
     tls = invocation.client().tls
-    target = Target(endpoint, tls is not None)
-    if not isinstance(target.address, tuple):
-        return None, ""
+    (address,) = invocation.settings().channel_config([endpoint]).endpoints
     if tls is not None:
         tls.set_alpn_protocols(["http/1.1"])  # a second context would ask for a passphrase again
     try:
-        return read_metrics(Endpoint(*target.address, target.secure), tls, invocation.flags.seconds("dial-timeout"))
+        return read_metrics(address, tls, invocation.settings().dial_timeout)
     finally:
         if tls is not None:
             tls.set_alpn_protocols(["h2"])

@@ -20,9 +20,8 @@ from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import EVERY_KEY, prefix_end
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import to_value
-from recipes.client.client import Client
+from recipes.client.client import Client, client_for
 from recipes.client.retry import Retry, is_transient
-from recipes.client.tls import Tls
 from recipes.client.txn import Delete, Put
 from recipes.client.types import WatchEvent
 from recipes.client.watcher import Watcher
@@ -31,7 +30,7 @@ from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.gotext import raw
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.progress import ProgressLine
-from recipes.ctl.core.settings import credentials_of
+from recipes.ctl.core.settings import ConnectionSettings
 from recipes.errors import (
     ClientError,
     CompactedError,
@@ -73,17 +72,8 @@ def run(invocation: Invocation) -> None:
 
 async def _mirror(invocation: Invocation, source: Client) -> None:
     flags = invocation.flags
-    user = credentials_of(invocation, "dest-")
-    files = [flags.text(f"dest-{name}") or None for name in ("cacert", "cert", "key")]
-    tls = Tls(*files) if any(files) or not flags.on("dest-insecure-transport") else None
-    async with Client(
-        invocation.words[0],
-        timeout=invocation.timeout,
-        dial_timeout=flags.seconds("dial-timeout"),
-        tls=tls,
-        user=None if user is None else user.user,
-        password="" if user is None else user.password,
-    ) as destination:
+    settings = ConnectionSettings(invocation, destination=invocation.words[0])
+    async with client_for(settings.channel_config()) as destination:
         mirror = Mirror(invocation, source, destination)
         printing = asyncio.create_task(mirror.print_totals())
         try:

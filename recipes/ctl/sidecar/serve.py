@@ -9,9 +9,9 @@ import sys
 from importlib import import_module
 from typing import Any
 
+from recipes._base.environment import split_endpoints
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.core.settings import credentials_of
 from recipes.errors import RecipeError
 from recipes.service.base import BaseService
 from recipes.service.service import Service
@@ -27,7 +27,8 @@ def run(invocation: Invocation) -> None:
         raise bad_args(f"{module}:{name} has no handlers; import the modules that declare them in {module}")
     if service._runtime.loop is not None:
         raise bad_args(f"importing {module} starts the service; name a module that only declares it")
-    service._overrides = _connection_variables(invocation)
+    invocation.read_environment(allow_shadowing=True)
+    service._channel_config = invocation.settings().channel_config(split_endpoints(service._endpoints or ""))
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     try:
         if isinstance(service, Service):
@@ -52,20 +53,3 @@ def _load(module: str, name: str) -> Any:
         found = [key for key, value in vars(imported).items() if isinstance(value, BaseService)]
         raise bad_args(f"{module}:{name} is not a Service" + (f"; did you mean {module}:{found[0]}?" if found else ""))
     return service
-
-
-def _connection_variables(invocation: Invocation) -> dict[str, str]:
-    """Return the connection flags that were given, as the variables that ``Client.from_env`` reads."""
-    flags, values = invocation.flags, {}
-    for name in flags.given:
-        if name == "endpoints":
-            values[name] = ",".join(flags.texts(name))
-        elif name in ("cacert", "cert", "key"):
-            values[name] = flags.text(name)
-        elif name in ("dial-timeout", "command-timeout"):
-            values[name] = f"{flags.seconds(name):f}s"
-        elif name in ("insecure-transport", "insecure-skip-tls-verify"):
-            values[name] = str(flags.on(name)).lower()
-    if (credentials := credentials_of(invocation)) is not None:
-        values.update(user=credentials.user, password=credentials.password)
-    return {f"KVCTL_{name.upper().replace('-', '_')}": value for name, value in values.items()}

@@ -15,7 +15,6 @@ from functools import partial
 from recipes._base.instance import Status
 from recipes._base.lifecycle import first_of
 from recipes.client.client import Client
-from recipes.client.endpoints import parse_endpoints
 from recipes.ctl.core.arguments import pairs_of, seconds_of, split_program
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
@@ -167,7 +166,7 @@ def _address(invocation: Invocation) -> tuple[str, dict[str, str]]:
 
 async def _own_host(invocation: Invocation) -> str:
     """Return the local IP address used to reach the cluster."""
-    host = await wait_for_own_host(parse_endpoints(invocation.flags.texts("endpoints")))
+    host = await wait_for_own_host(invocation.settings().channel_config().endpoints)
     if host == LOOPBACK:
         invocation.eprint("registering 127.0.0.1, which other machines cannot reach; use --address to change it")
     return host
