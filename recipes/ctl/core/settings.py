@@ -15,12 +15,22 @@ from kvserver.system.input_files import bounded_path
 from recipes._base.environment import split_endpoints, split_user
 from recipes.ctl.core.exit_codes import EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.flags import FlagSet
-from recipes.ctl.core.transport import MESSAGE_BYTES_MAX, PING_SECONDS_MIN, REQUEST_BYTES_MAX, Client, Credentials
+from recipes.ctl.core.transport import (
+    MESSAGE_BYTES_MAX,
+    PING_SECONDS_MIN,
+    REQUEST_BYTES_MAX,
+    Client,
+    Credentials,
+    Target,
+)
 
 if TYPE_CHECKING:
     import ssl
 
+    from recipes.client.endpoints import Endpoint
     from recipes.client.settings import ChannelConfig
+
+PORT_MAX = 65535
 
 PASSPHRASE_BYTES_MAX = 1023
 """The size of OpenSSL's passphrase buffer."""
@@ -86,19 +96,29 @@ class ConnectionSettings:
             response_bytes_max=self.response_bytes_max or MESSAGE_BYTES_MAX,
         )
 
+    def _endpoint(self, text: str) -> Endpoint:
+        """Return an endpoint as kvctl's own client reads it, which is as lenient as etcdctl."""
+        from recipes.client.endpoints import Endpoint
+        from recipes.client.settings import parse_address
+
+        target = Target(text, self.tls is not None)
+        if isinstance(target.address, tuple) and target.address[1] <= PORT_MAX:
+            return Endpoint(*target.address, target.secure)
+        return parse_address(text, tls=self.tls is not None)  # a Unix socket, the default port, or an error
+
     def channel_config(self, endpoints: list[str] | None = None) -> ChannelConfig:
         """Return the settings for the library's client. ``endpoints`` overrides ``--endpoints``.
 
         Raises:
             CommandError: An endpoint or a timeout is invalid.
         """
-        from recipes.client.settings import ChannelConfig, parse_address
+        from recipes.client.settings import ChannelConfig
         from recipes.client.tls import Tls, offer_http2
 
         if self.timeout <= 0 or self.dial_timeout <= 0:
             raise bad_args("--command-timeout and --dial-timeout must be above 0 seconds")
         try:
-            parsed = tuple(parse_address(text, tls=self.tls is not None) for text in endpoints or self.endpoints)
+            parsed = tuple(map(self._endpoint, endpoints or self.endpoints))
         except ValueError as error:
             raise bad_args(str(error)) from None
         tls = self.tls
