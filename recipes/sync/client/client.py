@@ -31,7 +31,8 @@ class Client(BlockingProxy):
     """A client for an etcd v3 cluster.
 
     Args:
-        endpoints: ``"h:p"``, ``"h1:p,h2:p"``, ``"http://h:p"``, or a sequence of these. List every member.
+        endpoints: ``"h:p"``, ``"h1:p,h2:p"``, ``"http://h:p"``, ``"unix://PATH"``, or a sequence of these. List
+            every member.
         namespace: A prefix added to every key and stripped from results.
         timeout: The default deadline for each call, in seconds.
         dial_timeout: The connect timeout for each endpoint, in seconds.
