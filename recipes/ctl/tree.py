@@ -108,7 +108,7 @@ _RESTORE_LONG = """Creates a member's data directory from a snapshot file.
 Run it on each machine with the same file, --initial-cluster and --initial-cluster-token, then start the members with
 the same flags. They bootstrap a new cluster, which members of the old cluster cannot join.
 
-On first start the cluster bumps its revision to the Unix time in microseconds, so clients detect the restore and no
+On first start the cluster bumps its revision to a value derived from the clock, so clients detect the restore and no
 fencing token repeats, even if a backup is restored twice. --bump-revision=N adds exactly N instead; 0 keeps the
 revisions and the history."""
 
@@ -673,11 +673,13 @@ def build(program: str = "kvctl") -> Command:
                 long="Prints a shell completion script. To load it:\n\n$ source <(kvctl completion bash)",
                 group=UTILITY,
             ),
-            Command("options", "Show the global command-line flags", "recipes.ctl.cli:options_command", group=UTILITY),
+            Command(
+                "options", "Show the global command-line flags", "recipes.ctl.dispatch:options_command", group=UTILITY
+            ),
             Command(
                 "help [command]",
                 "Help about any command",
-                "recipes.ctl.cli:help_command",
+                "recipes.ctl.dispatch:help_command",
                 long="Shows help for the given command.",
                 group=UTILITY,
             ),

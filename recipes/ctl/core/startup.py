@@ -1,16 +1,34 @@
-"""Process startup: undoes Python's locale coercion, and acts as init when running as PID 1.
+"""Process startup: tunes the GC for imports, undoes Python's locale coercion, and acts as init when running as PID 1.
 
 Every command loads this module, so it imports only modules that are already loaded.
 """
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
 
 SI_KERNEL = 0x80
 """The ``si_code`` of a signal from the terminal."""
+
+YOUNG_OBJECTS = 50_000
+"""GC threshold while a command is being imported: imports create many objects but no garbage."""
+
+_GC_THRESHOLDS = gc.get_threshold()
+
+
+def defer_gc() -> None:
+    """Collect garbage rarely until :func:`resume_gc`."""
+    gc.set_threshold(YOUNG_OBJECTS)
+
+
+def resume_gc() -> None:
+    """Undo :func:`defer_gc`, if it was called: a command may run for months."""
+    if gc.get_threshold()[0] == YOUNG_OBJECTS:
+        gc.freeze()
+        gc.set_threshold(*_GC_THRESHOLDS)
 
 
 def restore_locale() -> None:

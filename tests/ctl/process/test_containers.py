@@ -7,6 +7,7 @@ import io
 import os
 import signal
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -61,6 +62,59 @@ async def test_pid_1_reaps_orphans_and_ends_at_sigterm(endpoint: str, kv: Client
         await eventually(lambda: len(children_of(init)) == 1)
         os.kill(init, signal.SIGTERM)  # for which watch has no handler
         assert (await end_of(outer))[0] == 143
+
+
+PAUSE_AT_IMPORT = """
+import os, sys
+
+def pause(event, arguments):
+    if event == "import" and arguments[0] == {module!r}:
+        os.write(1, b"importing\\n")
+        os.read(0, 1)
+
+sys.addaudithook(pause)
+"""
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("as_module", [False, True])
+@pytest.mark.parametrize(
+    ("script", "package", "first_import", "words", "succeeds"),
+    [
+        ("kvserver", "kvserver", "kvserver.system.runtime", ["--version"], True),
+        ("kvserver", "kvserver", "kvserver.system.runtime", ["restore", "--help"], False),
+        ("kvctl", "recipes.ctl", "recipes.ctl.core.flags", ["watch", "--help"], False),
+    ],
+)
+@pytest.mark.asyncio
+async def test_pid_1_stops_at_a_signal_during_its_imports(
+    container: tuple[str, ...],
+    tmp_path: Path,
+    number: int,
+    as_module: bool,
+    script: str,
+    package: str,
+    first_import: str,
+    words: list[str],
+    succeeds: bool,
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text(PAUSE_AT_IMPORT.format(module=first_import))
+    program = (sys.executable, "-m", package) if as_module else (str(Path(sys.executable).with_name(script)),)
+    async with launched("env", f"PYTHONPATH={tmp_path}", *container, *program, *words) as outer:
+        assert await line_of(outer) == "importing"
+        (init,) = children_of(outer.pid)
+        os.kill(init, number)
+        assert await end_of(outer) == (0 if succeeds else 128 + number, "", "")
+
+
+def test_importing_the_entry_points_installs_no_signal_handler() -> None:
+    program = (
+        "import signal\n"
+        "before = list(map(signal.getsignal, signal.valid_signals()))\n"
+        "import kvserver.__main__, kvserver.cli, recipes.ctl.cli, recipes.ctl.dispatch\n"
+        "assert before == list(map(signal.getsignal, signal.valid_signals()))\n"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 @pytest.mark.parametrize("words", [("dns",), ("metrics",), ("console", "--open=false")])
