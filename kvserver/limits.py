@@ -469,6 +469,9 @@ PEER_REFUSALS_NOTED = 1000
 WALL_CLOCK_SECONDS_MIN, WALL_CLOCK_SECONDS_MAX = 1_735_689_600, 7_258_118_400
 """The years 2025 and 2200. A clock outside them is not set, so bootstrapping and restoring wait for it."""
 
+RESTORE_REVISIONS_PER_SECOND = 100_000
+"""The rate of the clock that a restore bumps the revision to: more than a cluster writes, yet 14 digits until 2056."""
+
 RESTORE_BUMP_REVISIONS = 1_000_000_000
 """Revision bump on restore if the revision is ahead of the clock: more than was written since any useful backup."""
 

@@ -179,6 +179,7 @@ kvserver_space_limit_bytes{limit,member} gauge The limit that is closest to stop
 kvserver_space_usage_ratio gauge Share of the quota, memory budget or disk limit that is used, whichever is highest.
 kvserver_space_live_ratio gauge Usage ratio excluding the history that can be compacted to free space.
 kvserver_space_rejections_total counter Writes that this member rejected for lack of space.
+kvserver_restore_revision gauge The revision that the latest restore bumped the store to, or 0.
 kvserver_pressure_compaction_enabled gauge 1 if history is compacted when space is short.
 kvserver_pressure_compactions_total counter Compactions that this member caused because space was short.
 kvserver_memory_budget_bytes gauge Memory that the store may take on the smallest member; 0 if there is no limit.

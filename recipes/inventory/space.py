@@ -38,6 +38,7 @@ class SpaceReport:
         limit_member_id: The member that sets it.
         disk_limit_bytes: The store size that this member's disk can hold; 0 if not reported.
         disk_usage: The fraction of that size which live data takes; 1 if the disk is full.
+        restore_revision: The revision that the latest restore bumped the store to; 0 if none or not reported.
     """
 
     quota_bytes: int
@@ -49,6 +50,7 @@ class SpaceReport:
     limit_member_id: int = 0
     disk_limit_bytes: int = 0
     disk_usage: float = 0.0
+    restore_revision: int = 0
 
     @property
     def is_limited_by_disk(self) -> bool:
@@ -79,24 +81,38 @@ def space_report(metrics: str) -> SpaceReport | None:
         limit_member_id=int(limit[2], 16) if limit else 0,
         disk_limit_bytes=int(sample_of(metrics, "kvserver_disk_limit_bytes") or 0),
         disk_usage=sample_of(metrics, "kvserver_disk_live_ratio") or 0.0,
+        restore_revision=int(sample_of(metrics, "kvserver_restore_revision") or 0),
     )
 
 
-def overdue_revision(revision: int, used_bytes: int, quota_bytes: int, report: SpaceReport | None) -> int:
+def overdue_revision(
+    revision: int, used_bytes: int, quota_bytes: int, report: SpaceReport | None, *, raft_index: int
+) -> int:
     """Return a revision that should have been compacted by now; 0 if there is no reason to check.
 
-    If it is still readable, nine tenths of all revisions ever written are kept. Unlike revision 1, it also exposes a
-    cluster that was compacted once, long ago.
+    If it is still readable, most revisions that the cluster has written are kept. Unlike the first revision, it also
+    exposes a cluster that was compacted once, long ago. Revisions that a restore skipped do not count.
 
     Args:
         revision: The current revision.
         used_bytes: The size of the data, without free pages.
         quota_bytes: The quota in the member's status, 0 for etcd 3.5.
         report: The member's space report, if available.
+        raft_index: The member's commit index.
     """
+    if report is not None and report.restore_revision:
+        written = revision - report.restore_revision
+        kept = written - written // 10
+    elif 0 < raft_index < revision:
+        # Restored, at an unknown revision. The Raft log began there, but some of its entries wrote no revision.
+        written = raft_index
+        kept = written // 2
+    else:
+        written = revision
+        kept = written - max(1, written // 10)
     if report is None:
         is_due = used_bytes >= UNKNOWN_POLICY_SHARE_MIN * (quota_bytes or DEFAULT_QUOTA_BYTES)
     else:
-        is_large = revision >= HISTORY_REVISIONS_MIN or used_bytes >= HISTORY_SHARE_MIN * report.quota_bytes
+        is_large = written >= HISTORY_REVISIONS_MIN or used_bytes >= HISTORY_SHARE_MIN * report.quota_bytes
         is_due = is_large and not report.compacts_under_pressure
-    return max(1, revision // 10) if is_due else 0
+    return revision - kept if is_due and kept < written else 0

@@ -6,6 +6,7 @@ import asyncio
 import io
 import shutil
 import time
+import urllib.request
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -20,10 +21,11 @@ from kvserver.cluster.bootstrap import bootstrapper
 from kvserver.config import Config
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.store import Store
-from kvserver.node.start.revision_bump import bump_revision
+from kvserver.node.start.revision_bump import bump_revision, clock_revision
 from kvserver.server import Server
 from recipes import Client
 from recipes.ctl.cli import main
+from recipes.inventory.space import space_report
 from tests.bbolt.stores import file_of, read_back, store_of
 from tests.cluster.machines import Machines, kvserver
 from tests.support.processes import free_port
@@ -83,10 +85,33 @@ async def test_a_second_restore_continues_above_the_first(way: str, backup: Path
         ]
         began = time.time()
         revisions.append(await revision_of(members[:2]))  # a majority is enough
-        assert began <= (revisions[-1] + 1) / 1e6
+        assert clock_revision(began, 1) <= revisions[-1]
         assert await revision_of(members) == revisions[-1], "neither a restart nor a late member bumps again"
         shutil.rmtree(tmp_path / "data")
-    assert revisions[0] < revisions[1] < 2**53
+    assert revisions[0] < revisions[1] < 10**14
+
+
+@pytest.mark.asyncio
+async def test_a_store_with_long_revisions_stays_on_the_clock_of_microseconds(backup: Path, tmp_path: Path) -> None:
+    restored_yesterday = read_back(file_of(STORE), int((time.time() - 86_400) * 1e6))
+    await asyncio.to_thread(backup.write_bytes, file_of(restored_yesterday))
+    for attempt in ("first", "second"):
+        began = int(time.time() * 1e6)
+        assert began <= await revision_of([restore(backup, *configs(tmp_path / attempt))]) <= time.time() * 1e6
+
+
+@pytest.mark.asyncio
+async def test_the_metrics_report_the_revision_of_the_restore(backup: Path, tmp_path: Path) -> None:
+    def read_metrics(url: str) -> str:
+        with urllib.request.urlopen(f"{url}/metrics") as response:
+            return str(response.read().decode())
+
+    config = restore(backup, *configs(tmp_path), f"--bump-revision={10**15}")
+    async with Server(config) as server, Client(server.client_url, timeout=SECONDS_MAX) as kv:
+        await kv.compact((await kv.put("k", "new")).revision)
+        report = space_report(await asyncio.to_thread(read_metrics, server.client_url))
+    assert report is not None
+    assert report.restore_revision == STORE.revision + 10**15
 
 
 @pytest.mark.asyncio
@@ -123,7 +148,7 @@ async def test_nothing_is_served_until_the_clock_is_set(
     clock.return_value = 1_800_000_000.0
     async with Server(config) as server, Client(server.client_url, timeout=SECONDS_MAX) as kv:
         assert (await kv.get("k")).text == "saved"
-        assert (await kv.put("k", "new")).revision == 1_800_000_000_000_001
+        assert (await kv.put("k", "new")).revision == 6_431_040_000_001
 
 
 @pytest.mark.asyncio
@@ -141,7 +166,7 @@ async def test_a_restore_with_a_token_waits_for_the_clock(
         await eventually(lambda: "behind the token's creation" in caplog.text)
         assert not (machines["m1"].home / "members-ca.crt").exists()
         clock.return_value = began = time.time()
-        assert began <= (await starting + 1) / 1e6
+        assert clock_revision(began, 1) <= await starting
 
 
 def test_a_bumped_store_equals_one_restored_at_that_revision() -> None:

@@ -1,7 +1,9 @@
-"""The last step of a restore: before serving, the revision jumps to the Unix time in microseconds.
+"""The last step of a restore: before serving, the revision jumps to a reading of the clock.
 
 A fixed bump repeats revisions, and so fencing tokens, when a second restore uses the same or an older backup. The lost
-cluster's last revision is unknown, but no cluster writes a million revisions per second, so the clock is always ahead.
+cluster's last revision is unknown, but the clock counts faster than any cluster writes, so it is always ahead. It
+counts from 2025, which keeps revisions within the 14 digits that Lua 5.1 and LuaJIT print exactly.
+
 Members restore the file independently and at different times, so they agree on one clock reading through the log: each
 proposes its own, and the first entry wins.
 """
@@ -22,13 +24,27 @@ from kvserver.system.runtime import clock_problem
 
 log = logging.getLogger(__name__)
 
+LONG_REVISION_MIN = 10**14
+"""The first revision with 15 digits."""
+
+
+def clock_revision(now: float, revision: int) -> int:
+    """Return the revision that the Unix time ``now`` stands for, in a store that is at ``revision``.
+
+    >>> clock_revision(1_800_000_000, 7), clock_revision(1_800_000_000, 1_790_000_000_000_000)
+    (6431040000000, 1800000000000000)
+    """
+    if revision >= LONG_REVISION_MIN:  # 0.4.0 restored to the Unix time in microseconds; only that clock is ahead
+        return int(now * 1_000_000)
+    return int((now - limits.WALL_CLOCK_SECONDS_MIN) * limits.RESTORE_REVISIONS_PER_SECOND)
+
 
 async def bump_revision(engine: Engine, wall_clock: Callable[[], float] = time.time) -> None:
     """Return when no bump is pending or the member has stopped; waits while the clock is clearly wrong."""
     logged = ""
     while engine.machine.is_bump_pending and not engine.is_stopped:
         now = wall_clock()
-        problem = clock_problem(now) or await _propose(engine, int(now * 1_000_000))
+        problem = clock_problem(now) or await _propose(engine, clock_revision(now, engine.machine.store.revision))
         if problem:
             if problem != logged:
                 log.warning("the restore is not finished: %s", problem)

@@ -74,7 +74,8 @@ async def _uncompacted(ctx: RequestContext, readings: Sequence[MemberState]) -> 
         if (status := reading.status) is None or not status.is_leader:
             continue
         used, quota = status.db_size_in_use_bytes, status.db_size_quota_bytes
-        if revision := space.overdue_revision(status.revision, used, quota, reading.metrics.space):
+        report = reading.metrics.space
+        if revision := space.overdue_revision(status.revision, used, quota, report, raft_index=status.raft_index):
             try:
                 await ctx.kv.range("health", revision=revision, count_only=True, serializable=True)
             except ClientError:  # compacted, or permission denied

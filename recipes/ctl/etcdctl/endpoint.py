@@ -147,7 +147,10 @@ def _warn_of_history(invocation: Invocation, status: rpc_pb2.StatusResponse, met
     from recipes.inventory import space
 
     report = space.space_report(metrics)
-    if revision := space.overdue_revision(status.header.revision, status.dbSizeInUse, status.dbSizeQuota, report):
+    revision = space.overdue_revision(
+        status.header.revision, status.dbSizeInUse, status.dbSizeQuota, report, raft_index=status.raftIndex
+    )
+    if revision:
         request = rpc_pb2.RangeRequest(key=b"health", revision=revision, count_only=True, serializable=True)
         try:
             invocation.client().call("KV/Range", request, rpc_pb2.RangeResponse, invocation.timeout)

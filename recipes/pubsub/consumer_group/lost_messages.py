@@ -37,6 +37,9 @@ logger = get_logger("recipes.groupsubscriber.losses")
 FOLDED_BUCKETS = 50
 """Expired buckets that are removed in one txn, of at most 128 operations."""
 
+RESTORE_GAP_REVISIONS = 1_000_000_000
+"""A bucket that spans this many revisions has probably seen a restore, which skips revisions."""
+
 
 def lost_count(value: bytes) -> int:
     """Return the number of lost messages from the value of a group's ``lost`` key."""
@@ -94,7 +97,10 @@ async def fold_expired(client: Client, keys: TopicKeys, *, timeout: float | time
 def _estimate_after(bucket: KeyValue, offset: int) -> int:
     """Estimate how many of a bucket's messages came after an offset; the key's version counts its publishes."""
     revisions = bucket.mod_revision - bucket.create_revision + 1
-    return math.ceil(bucket.version * min(revisions, max(0, bucket.mod_revision - offset)) / revisions)
+    later = min(revisions, max(0, bucket.mod_revision - offset))
+    if revisions > RESTORE_GAP_REVISIONS:  # the rate per revision is not steady, so use the upper bound
+        return min(bucket.version, later)
+    return math.ceil(bucket.version * later / revisions)
 
 
 async def count_handled_late(client: Client, keys: TopicKeys, group: str, messages: int) -> None:

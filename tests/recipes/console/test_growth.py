@@ -104,7 +104,28 @@ def test_a_small_lag_counts_once_it_is_a_day_old() -> None:
     ],
 )
 def test_when_history_is_checked(revision: int, used: int, report: SpaceReport | None, expected: int) -> None:
-    assert overdue_revision(revision, used, 100, report) == expected
+    assert overdue_revision(revision, used, 100, report, raft_index=2 * revision) == expected
+
+
+RESTORED = 10**13
+
+
+@pytest.mark.parametrize(
+    ("written", "used", "report", "expected"),
+    [
+        (5000, 1, SpaceReport(100, restore_revision=RESTORED), RESTORED + 500),
+        (50, 25, SpaceReport(100, restore_revision=RESTORED), RESTORED + 5),
+        (10, 1, SpaceReport(100, restore_revision=RESTORED), 0),
+        (0, 90, SpaceReport(100, restore_revision=RESTORED), 0),  # the restore has just compacted everything
+        (5000, 1, SpaceReport(100), RESTORED + 2000),  # etcd does not report the restore
+        (10, 1, SpaceReport(100), 0),
+        (5000, 80, None, RESTORED + 2000),
+    ],
+)
+def test_revisions_skipped_by_a_restore_are_not_history(
+    written: int, used: int, report: SpaceReport | None, expected: int
+) -> None:
+    assert overdue_revision(RESTORED + written, used, 100, report, raft_index=written + written // 5) == expected
 
 
 @asynccontextmanager
