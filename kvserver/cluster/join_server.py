@@ -147,10 +147,11 @@ class JoinServer:
         config, engine = self._config, self._engine
         machine = Applicant(engine.member_id, config.name, config.initial_advertise_peer_urls)
         cluster_id = engine.machine.headers.cluster_id
+        served = tuple(one.member_id for one in engine.machine.membership.members() if one.client_urls)
         return {
             "id": machine.id,
             "process": self.process_id,
-            "standing": MachineStatus(machine, promise=self._home.record.promise, cluster_id=cluster_id),
+            "standing": MachineStatus(machine, promise=self._home.record.promise, cluster_id=cluster_id, served=served),
             "caller": host,
             "names": {url: one.name for one in engine.machine.membership.members() for url in one.peer_urls},
             "has_majority": bool(engine.raft.leader_id),

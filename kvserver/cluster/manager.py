@@ -26,7 +26,7 @@ from kvserver.metrics import Metrics
 from kvserver.node.core.engine import Engine
 from kvserver.node.start.bootstrap import Identity
 from kvserver.node.start.data_dir import has_empty_log, has_log
-from kvserver.node.start.force_new_cluster import FORCED
+from kvserver.node.start.force_new_cluster import FORCED, archive_advice
 from kvserver.node.start.wal_pairing import Pairing
 from kvserver.peer import Network
 from kvserver.storage import Lock, OsFileSystem
@@ -70,14 +70,19 @@ class ClusterManager:
         given, home, fs = self._given, self._home, OsFileSystem()
         self._lock = home.lock()
         home.load()
-        if was_removed or home.record.is_removed:
+        is_forced = given.force_new_cluster and not (home.path / FORCED).exists()
+        if home.record.is_removed and is_forced and not was_removed:
+            self._check_archive_is_back()
+        elif was_removed or home.record.is_removed:
             # After an interrupted attempt, parts of the log may have been moved already.
             home.archive(given.wal_path, is_empty=not home.record.is_removed and has_empty_log(fs, given.wal_path))
         is_new = not has_log(fs, given.wal_path)
         if is_new:
             Pairing(fs, given.data_path, given.wal_path).check_without_log()
             if given.force_new_cluster:
-                raise ConfigError(f"--force-new-cluster needs a member's data, and {given.data_path} has none")
+                raise ConfigError(
+                    f"--force-new-cluster needs a member's data, and {given.data_path} has none{archive_advice(given)}"
+                )
             home.create()
             if not home.record.cluster_id:
                 await Bootstrapper(given, home, self._clock, self._rng).run()
@@ -87,8 +92,10 @@ class ClusterManager:
                 "log. To keep that data, start as before without --join and, if the cluster has no token yet, run "
                 f"'kvserver token create --data-dir {given.data_path}'; to join another cluster, use empty directories"
             )
-        elif given.force_new_cluster and not (home.path / FORCED).exists():
+        elif is_forced:
             await self._check_no_live_cluster()
+            if home.record.is_removed:
+                home.save(replace(home.record, is_removed=False))
             if home.read(MEMBERS_CA) and not home.has_keys():  # only warn: a spare may have the last copy of the data
                 log.warning(
                     "this member lacks the CA keys, so no machine can join it: run 'kvserver cert restore "
@@ -104,6 +111,12 @@ class ClusterManager:
             )
         renew_at_start(config, home)
         return self._first_start(config) if is_new else (config, None)
+
+    def _check_archive_is_back(self) -> None:
+        """Refuse to force a part of the log, left by an interrupted archival or an incomplete move back."""
+        wal_path = self._given.wal_path
+        if archive := self._home.unreturned_log(wal_path):
+            raise ConfigError(f"--force-new-cluster needs the whole log: move the files in {archive} to {wal_path}")
 
     async def _check_no_live_cluster(self) -> None:
         """Refuse to force a second cluster, as would happen if the flag were added on every machine."""

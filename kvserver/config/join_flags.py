@@ -14,6 +14,9 @@ CLIENT_PORT, PEER_PORT = 2379, 2380
 CLUSTER_FOLDER = "member/cluster"
 """The subdirectory of the data directory used by ``kvserver.cluster``. Exists only if join tokens are used."""
 
+ARCHIVE_PREFIX = "replaced-"
+"""Starts the name of the directory that keeps the former ``member`` directory of a removed or fenced member."""
+
 _HOST_NAME = re.compile(r"([\w-]{1,63}\.)*[\w-]{1,63}")
 
 

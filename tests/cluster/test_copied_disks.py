@@ -13,8 +13,9 @@ import pytest
 
 from kvserver.cluster.bootstrap.cluster_dir import ClusterDir, MachineRecord
 from kvserver.config import Config
-from kvserver.errors import MemberFencedError
+from kvserver.errors import ConfigError, MemberFencedError
 from kvserver.server import Server
+from kvserver.storage.wal import FENCED_NAME
 from tests.cluster.machines import Machines
 from tests.support.processes import free_port
 from tests.support.waiting import eventually
@@ -92,3 +93,29 @@ async def test_without_join_a_rolled_back_member_ends_and_starts_again_only_by_f
     for config in (replace(victim, force_new_cluster=True), victim):
         async with Server(config) as server:
             assert server.service.healthy(True, frozenset())[0]
+
+
+@pytest.mark.parametrize("has_wal_dir", [False, True])
+async def test_the_archive_of_a_fenced_member_is_named_and_can_be_forced(tmp_path: Path, has_wal_dir: bool) -> None:
+    with Machines(tmp_path, 1, start=False) as machines:
+        (machine,) = machines
+        machine.args = [f"--wal-dir={tmp_path / 'log'}"] * has_wal_dir
+        config = machine.config()
+        forced = replace(config, force_new_cluster=True)
+        async with Server(config) as server:
+            member_id = server.service.member_id
+        async with Server(forced):  # leaves the marker that makes a later start ignore the flag
+            pass
+        (config.wal_path / FENCED_NAME).touch()
+        archive = machine.data_dir / f"replaced-{member_id:x}"
+        with pytest.raises(ConfigError, match=f"archived in {archive}"):
+            await Server(forced).start()
+        archive.rename(machine.data_dir / "member")
+        if has_wal_dir:
+            with pytest.raises(ConfigError, match="needs the whole log"):
+                await Server(forced).start()
+            for path in (config.wal_path / archive.name).iterdir():
+                path.replace(config.wal_path / path.name)
+        for flags in (forced, config):
+            async with Server(flags) as server:
+                assert server.service.member_id == member_id

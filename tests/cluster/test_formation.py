@@ -15,6 +15,8 @@ from kvserver.cluster.bootstrap.formation import (
     Formation,
     Join,
     MachineStatus,
+    Promise,
+    RenewId,
     Wait,
 )
 
@@ -55,8 +57,48 @@ def test_one_machine_that_has_started_settles_it() -> None:
     assert step(b=None, c=MachineStatus(C, cluster_id=7)) == Join(7, ("c",))
 
 
+MOVED = replace(B, peer_urls=("https://new",))
+STARTED = MachineStatus(A, promise=CHARTER, cluster_id=CHARTER.cluster_id)
+
+
+def step_after_move(**changes: MachineStatus | None) -> object:
+    answers = {"a": STARTED, "b": MachineStatus(MOVED, promise=CHARTER), "c": MachineStatus(C, promise=CHARTER)}
+    answers |= changes
+    return Formation(MOVED, 3, Random(0), promise=CHARTER).decide(list(answers), answers)
+
+
+def test_a_moved_founder_starts_under_its_id_once_all_machines_respond() -> None:
+    assert Formation.may_keep_id(MOVED, CHARTER)
+    assert step_after_move() == Bootstrap(CHARTER, ("a",))
+    waiting = step_after_move(c=None)
+    assert isinstance(waiting, Wait)
+    assert "or is a clone" in waiting.reason
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"c": MachineStatus(B, promise=CHARTER)},
+        {"c": MachineStatus(replace(B, peer_urls=("https://another",)), promise=CHARTER)},
+        {"a": replace(STARTED, served=(A.id, B.id))},
+        {"a": replace(STARTED, served=(A.id, C.id)), "c": None},
+        {"a": MachineStatus(A, cluster_id=7)},
+    ],
+    ids=["original", "other clone", "has served", "formed without it", "other cluster"],
+)
+def test_a_moved_founder_gives_up_an_id_that_may_not_be_its_own(changes: dict[str, MachineStatus | None]) -> None:
+    assert step_after_move(**changes) == RenewId()
+
+
+def test_a_move_does_not_release_a_promise() -> None:
+    waiting = step_after_move(a=MachineStatus(D))
+    assert isinstance(waiting, Wait)
+    assert "may have started the cluster" in waiting.reason
+    assert step_after_move(a=MachineStatus(replace(D, name=A.name))) == Promise(None), "the proposer lost its disk"
+
+
 def test_a_standing_survives_the_wire() -> None:
-    standing = MachineStatus(A, (1, 2, 3), CHARTER, 7, BootstrapBlocker.FORMER_MEMBER, "backup")
+    standing = MachineStatus(A, (1, 2, 3), CHARTER, 7, BootstrapBlocker.FORMER_MEMBER, "backup", (1, 2))
     assert MachineStatus.decode(standing.encode()) == standing
 
 

@@ -12,11 +12,16 @@ import pytest
 
 from kvserver.cluster.autopilot import healer
 from kvserver.cluster.autopilot.policy import HealingTimes
+from kvserver.cluster.bootstrap.bootstrapper import Bootstrapper
+from kvserver.cluster.bootstrap.cluster_dir import ClusterDir
+from kvserver.cluster.bootstrap.formation import Applicant, BootstrapProposal
 from kvserver.config.options import DEFAULT_NAME
+from kvserver.errors import StartupError
 from kvserver.node.service import outcome
 from kvserver.proto.rpc_pb2 import MemberRemoveRequest
 from kvserver.server import Server
 from tests.cluster.machines import Machines
+from tests.cluster.test_copied_disks import starting as starting_all
 from tests.cluster.test_right_after import serving
 from tests.support.waiting import eventually
 
@@ -49,6 +54,48 @@ async def test_all_members_exchange_addresses_and_one_then_loses_its_disk(
             async with Server(replace(m1.config(), name=DEFAULT_NAME)) as new:
                 ids[0] = new.service.member_id
                 await eventually(lambda: members(new) == dict(zip(ids, expected, strict=True)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("swaps", [False, True])
+async def test_founders_move_after_the_first_has_started(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, swaps: bool
+) -> None:
+    bootstrap = Bootstrapper._bootstrap
+    stopped = []
+
+    def stop_all_but_the_proposer(self: Bootstrapper, proposal: BootstrapProposal, machine: Applicant) -> None:
+        if machine != proposal.founders[0]:
+            stopped.append(machine.name)
+            raise StartupError("stopped")
+        bootstrap(self, proposal, machine)
+
+    with Machines(tmp_path, start=False) as machines:
+        listed = list(machines)
+        with monkeypatch.context() as patched:
+            patched.setattr(Bootstrapper, "_bootstrap", stop_all_but_the_proposer)
+            async with starting_all(*(machine.config() for machine in listed)) as (_, started):
+                with pytest.raises(StartupError, match="stopped"):
+                    await started
+                await eventually(lambda: len(stopped) == 2)
+        homes = [ClusterDir(machine.data_dir) for machine in listed]
+        for home in homes:
+            home.load()
+        if swaps:
+            m1, m2, m3 = listed
+            m1.port, m2.port, m3.port = m2.port, m3.port, m1.port
+            for machine in listed:
+                machine.args = [f"--initial-advertise-peer-urls=https://{machine.peer_address}"]
+        else:
+            for name in stopped:  # they find their new addresses in --join
+                machines[name].port = machines.add(f"former {name}").port
+            machines.join[:] = [machine.peer_address for machine in listed]
+        expected = {
+            home.record.id: (machine.name, (f"https://{machine.peer_address}",), False)
+            for home, machine in zip(homes, listed, strict=True)
+        }
+        async with serving(listed) as servers:
+            await eventually(lambda: all(members(server) == expected for server in servers))
 
 
 @pytest.mark.parametrize("has_wal_dir", [False, True])

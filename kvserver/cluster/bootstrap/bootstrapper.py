@@ -26,6 +26,7 @@ from kvserver.cluster.bootstrap.formation import (
     Join,
     MachineStatus,
     Promise,
+    RenewId,
 )
 from kvserver.cluster.bootstrap.initial_state import InitialState, initial_state_of
 from kvserver.cluster.bootstrap.join_channel import ChannelServer, Json, UnknownTokenError, call
@@ -167,7 +168,9 @@ class Bootstrapper:
             await self._promise(step.proposal, beginning)
             formation.promised(step.proposal)
         elif isinstance(step, Bootstrap):
-            self._bootstrap(step.proposal)
+            self._bootstrap(step.proposal, machine)
+        elif isinstance(step, RenewId):
+            self._reset_identity(beginning.content)
         elif isinstance(step, Join):
             via = step.via[self._rng.randrange(0, len(step.via))]  # any one of them may be partitioned from the others
             await self._join(machine, step.cluster_id, via, answers[via])
@@ -261,12 +264,13 @@ class Bootstrapper:
         answer = await call(proposer.peer_urls[0], self._token, {"ask": "proposal", "cluster_id": proposal.cluster_id})
         return only(answer["files"], SAVED)
 
-    def _bootstrap(self, proposal: BootstrapProposal) -> None:
+    def _bootstrap(self, proposal: BootstrapProposal, machine: Applicant) -> None:
         home = self._home
         if str(proposal.cluster_id) not in home.record.proposed:  # a disk copied from before the promise
             self._reset_identity(home.record.content)
             return
-        machine = next(founder for founder in proposal.founders if founder.id == home.record.id)
+        founder = next(founder for founder in proposal.founders if founder.id == machine.id)
+        machine = replace(machine, name=founder.name)  # a member keeps its default name when it moves
         if files := home.record.proposed[str(proposal.cluster_id)]:
             home.write(files | Authorities(files).sign_machine(self._signing_request(machine), member_id=machine.id))
         home.save(replace(self._record(machine, proposal.cluster_id), promise=proposal))

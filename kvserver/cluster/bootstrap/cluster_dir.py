@@ -28,8 +28,9 @@ from typing import Any, Self
 from kvserver.cluster.bootstrap.formation import BootstrapProposal, JsonValue
 from kvserver.cluster.bootstrap.join_tokens import NO_AUTHORITY, JoinToken
 from kvserver.cluster.ca import KEYS, MEMBERS_CA, PemFiles, SigningRequest, read_files
-from kvserver.config.join_flags import CLUSTER_FOLDER
+from kvserver.config.join_flags import ARCHIVE_PREFIX, CLUSTER_FOLDER
 from kvserver.errors import DataDirError
+from kvserver.node.start.force_new_cluster import FORCED
 from kvserver.security.issuing import new_key, public_key_of, replace_file
 from kvserver.storage import Lock, OsFileSystem
 
@@ -39,7 +40,6 @@ _RECORD = "machine.json"
 _OPERATOR_TOKEN = "operator.token"
 OPERATOR_URL = "operator.url"
 _OTHERS = "others.urls"
-_ARCHIVE_PREFIX = "replaced-"
 _MACHINE_KEYS = ("member.key", "admin.key")
 
 
@@ -148,7 +148,7 @@ class ClusterDir:
     def drop_keys(self) -> None:
         """Delete the CA keys, including their copies in archived data."""
         present = self.read(MEMBERS_CA)
-        for folder in (self.path, *self.data_path.glob(f"{_ARCHIVE_PREFIX}*/{self.path.name}")):
+        for folder in (self.path, *self.data_path.glob(f"{ARCHIVE_PREFIX}*/{self.path.name}")):
             if read_files(folder, [MEMBERS_CA]) == present:  # another cluster's keys may be the last copy
                 for name in KEYS:
                     (folder / name).unlink(missing_ok=True)
@@ -188,7 +188,7 @@ class ClusterDir:
 
     def was_member(self) -> bool:
         """Return whether the directory holds the archived data of a former member."""
-        return any(self.data_path.glob(f"{_ARCHIVE_PREFIX}*"))
+        return any(self.data_path.glob(f"{ARCHIVE_PREFIX}*"))
 
     def save_peers(self, join: Sequence[str], urls: Sequence[str]) -> None:
         """Store the other members' peer URLs, along with the ``--join`` value that led to them."""
@@ -202,9 +202,16 @@ class ClusterDir:
 
     def former_peers(self, join: Sequence[str]) -> list[str]:
         """Return the peer URLs in the most recently archived data, provided ``--join`` has not changed."""
-        files = sorted(self.data_path.glob(f"{_ARCHIVE_PREFIX}*/{self.path.name}/{_OTHERS}"), key=os.path.getmtime)
+        files = sorted(self.data_path.glob(f"{ARCHIVE_PREFIX}*/{self.path.name}/{_OTHERS}"), key=os.path.getmtime)
         listed, *urls = (files[-1].read_text() if files else "").split("\n")
         return urls if listed == ",".join(join) else []
+
+    def unreturned_log(self, wal_path: Path) -> Path | None:
+        """Return this member's archive inside a separate ``--wal-dir``, if it has files that the log lacks."""
+        archives = wal_path.glob(f"{ARCHIVE_PREFIX}{self.record.id:x}*")
+        newest = max(archives, default=None)  # later archives have longer names
+        is_returned = newest is None or all((wal_path / path.name).exists() for path in newest.iterdir())
+        return None if is_returned else newest
 
     def archive(self, wal_path: Path, *, is_empty: bool = False) -> None:
         """Archive a removed member's data under another name. Resumes after a crash.
@@ -213,7 +220,7 @@ class ClusterDir:
         """
         self.save(replace(self.record, is_removed=True))
         member = self.path.parent
-        name = f"{_ARCHIVE_PREFIX}{self.record.id:x}"
+        name = f"{ARCHIVE_PREFIX}{self.record.id:x}"
         while (self.data_path / name).exists():  # the archive was copied back
             name += "+"
         kept = [self.data_path / name]
@@ -227,6 +234,7 @@ class ClusterDir:
         self.admin_env.unlink(missing_ok=True)
         member.rename(kept[0])
         self._fs.fsync_dir(str(self.data_path))
+        (kept[0] / self.path.name / FORCED).unlink(missing_ok=True)  # so that the archive can be forced
         self.record = MachineRecord()
         if is_empty:
             for path in kept:

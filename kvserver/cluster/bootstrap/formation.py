@@ -11,8 +11,11 @@ The proposer may withdraw its proposal until it starts. Any other promise holds 
 its disk, and every founder has confirmed that it has not started. An address list therefore never bootstraps a second
 cluster while one of its machines has data from the first, or a binding promise.
 
-Machines are compared by ID, never by address, because they may know each other under different names. Authentication,
-files and the clock are left to ``bootstrapper``.
+Machines are compared by ID, never by address, because they may know each other under different names, and may move.
+A founder that restarts with another name or URL may also be a clone of that founder. It therefore takes no step until
+all its addresses have responded without a second machine of that ID, and takes a new ID if it turns out to be the copy.
+
+Authentication, files and the clock are left to ``bootstrapper``.
 """
 
 from __future__ import annotations
@@ -86,6 +89,10 @@ class BootstrapProposal(JsonValue):
         """Return the cluster's initial members."""
         return tuple(Member(founder.id, founder.peer_urls, founder.name) for founder in self.founders)
 
+    def has_moved(self, machine: Applicant) -> bool:
+        """Return whether a machine has a founder's ID, but another name or URL."""
+        return machine.id in _ids(self.founders) and machine not in self.founders
+
     @classmethod
     def from_fields(cls, fields: Mapping[str, Any]) -> Self:
         """Build a proposal from a parsed JSON object."""
@@ -111,6 +118,7 @@ class MachineStatus(JsonValue):
         cluster_id: The cluster whose data it has, or 0.
         hindrance: Why it cannot bootstrap. The name is part of the wire format.
         content: Identifies the backup that it would start from, or "".
+        served: The IDs of its cluster's members that have served clients. Releases up to 0.4.0 omit it.
     """
 
     machine: Applicant
@@ -119,6 +127,7 @@ class MachineStatus(JsonValue):
     cluster_id: int = 0
     hindrance: BootstrapBlocker = BootstrapBlocker.NONE
     content: str = ""
+    served: tuple[int, ...] = ()
 
     @classmethod
     def from_fields(cls, fields: Mapping[str, Any]) -> Self:
@@ -130,6 +139,7 @@ class MachineStatus(JsonValue):
             int(fields["cluster_id"]),
             BootstrapBlocker(fields["hindrance"]),
             str(fields["content"]),
+            tuple(map(int, fields.get("served", ()))),
         )
 
 
@@ -161,6 +171,11 @@ class Join:
 
     cluster_id: int
     via: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class RenewId:
+    """Step: take a new ID and start over, because the ID on the disk may belong to another machine."""
 
 
 Responses = Mapping[str, MachineStatus | None]
@@ -198,9 +213,9 @@ class Formation:
     def may_keep_id(machine: Applicant, promise: BootstrapProposal | None) -> bool:
         """Return whether a starting machine may reuse the ID on its disk, which may come from a cloned image.
 
-        Only a promise depends on the ID, and it binds the ID to one address. A new ID is as safe as a new disk.
+        Only a promise depends on the ID. Without one, a new ID is as safe as a new disk.
         """
-        return promise is not None and machine in promise.founders
+        return promise is not None and machine.id in _ids(promise.founders)
 
     def standing(self) -> MachineStatus:
         """Return the status to report to other machines."""
@@ -217,7 +232,7 @@ class Formation:
 
     def decide(
         self, addresses: Sequence[str], answers: Responses, blocker: BootstrapBlocker = BootstrapBlocker.NONE
-    ) -> Wait | Promise | Bootstrap | Join:
+    ) -> Wait | Promise | Bootstrap | Join | RenewId:
         """Return the step to take after a round.
 
         Args:
@@ -228,11 +243,14 @@ class Formation:
         self._blocker = blocker
         self._seen = ()
         started = {address: one for address, one in answers.items() if one and one.cluster_id}
+        if self._has_moved(started) and (check := self._rule_out_clone(addresses, answers, started)):
+            return check
         if started:
             return self._follow(started)
-        if self._promise and (step := self._review(self._promise, answers)):
+        silent = [address for address in addresses if not answers.get(address)]
+        if self._promise and (step := self._review(self._promise, answers, is_complete=not silent)):
             return step
-        if silent := [address for address in addresses if not answers.get(address)]:
+        if silent:
             return Wait(f"no response from {', '.join(silent)}; bootstrapping needs all machines of --join")
         listed = {one.machine.id: one for address in addresses if (one := answers.get(address))}
         standings = [listed[machine_id] for machine_id in sorted(listed)]
@@ -242,6 +260,41 @@ class Formation:
         if reason := self._disagreement(standings) or self._unreachable(answers):
             return Wait(reason)
         return self._propose(standings) if self._seen[0] == self._machine else self._endorse(standings[0])
+
+    def _has_moved(self, started: Mapping[str, MachineStatus]) -> bool:
+        """Return whether a proposal knows this machine's ID under another name or URL."""
+        proposals = [self._promise, *(one.promise for one in started.values())]
+        return any(proposal.has_moved(self._machine) for proposal in proposals if proposal)
+
+    def _rule_out_clone(
+        self, addresses: Sequence[str], answers: Responses, started: Mapping[str, MachineStatus]
+    ) -> Wait | RenewId | None:
+        """Return the step for a founder that has moved, or None if no other machine can have its ID."""
+        own = self._machine
+        twins = [one for one in answers.values() if one and one.machine.id == own.id and one.machine != own]
+        if any(map(self._yields_to, twins)):
+            return RenewId()
+        served = {member_id for one in started.values() for member_id in one.served}
+        if own.id in served:  # this disk lacks the log that the member had
+            return RenewId()
+        if started and not isinstance(self._follow(started), Bootstrap):  # the ID is of no use in that cluster
+            return RenewId()
+        listed = {one.machine for address in addresses if (one := answers.get(address))}
+        is_complete = all(map(answers.get, addresses)) and len(listed) >= self._size and own in listed
+        if is_complete and not twins:
+            return None
+        if served and not twins:  # the cluster has formed without this founder, so it can join as a new member
+            return RenewId()
+        return Wait(
+            f"{own} has moved since it promised a cluster, or is a clone; it continues when --join lists it and all "
+            "machines of --join respond with their own IDs"
+        )
+
+    def _yields_to(self, twin: MachineStatus) -> bool:
+        """Return whether another machine with this machine's ID keeps it. Of two that have moved, exactly one does."""
+        if twin.cluster_id or not (twin.promise and twin.promise.has_moved(twin.machine)):
+            return True
+        return (twin.machine.peer_urls, twin.machine.name) < (self._machine.peer_urls, self._machine.name)
 
     def _follow(self, started: Mapping[str, MachineStatus]) -> Wait | Bootstrap | Join:
         """Return the step for entering an existing cluster."""
@@ -257,9 +310,13 @@ class Formation:
             return Wait(f"--join leads to different clusters: {found}; list the machines of one")
         return Join(next(iter(clusters)), tuple(started))
 
-    def _review(self, proposal: BootstrapProposal, answers: Responses) -> Wait | Promise | None:
-        """Return the step that a promise requires when no responder has started, or None to continue."""
-        present = {one.machine.id: one for one in answers.values() if one}
+    def _review(self, proposal: BootstrapProposal, answers: Responses, *, is_complete: bool) -> Wait | Promise | None:
+        """Return the step that a promise requires when no responder has started, or None to continue.
+
+        Unless the round ``is_complete``, a founder that seems to have moved may be the clone of a silent one.
+        """
+        responders = [one for one in answers.values() if one]
+        present = {one.machine.id: one for one in responders if is_complete or not proposal.has_moved(one.machine)}
         absent = [founder for founder in proposal.founders if founder.id not in present]
         proposer = proposal.founders[0]
         if proposer.id == self._machine.id:
@@ -269,7 +326,7 @@ class Formation:
             return Promise(None) if is_void else None
         if proposer.id in present:
             return None if present[proposer.id].promise == proposal else Promise(None)
-        if silent := [founder for founder in absent if not any(map(answers.get, founder.peer_urls))]:
+        if silent := [founder for founder in absent if not _is_replaced(founder, answers)]:
             return Wait(f"no response from {_named(silent)}, which may have started the cluster that this one promised")
         return Promise(None)
 
@@ -332,6 +389,12 @@ class Formation:
         if proposer.promise and proposer.promise.founders == self._seen:
             return Promise(proposer.promise)
         return Wait(f"no proposal yet from {proposer.machine}")
+
+
+def _is_replaced(founder: Applicant, answers: Responses) -> bool:
+    """Return whether another machine responds at a founder's URL or under its name: the founder has lost its ID."""
+    others = {address: one.machine for address, one in answers.items() if one and one.machine.id != founder.id}
+    return any(address in founder.peer_urls or other.name == founder.name for address, other in others.items())
 
 
 def _bound(proposal: BootstrapProposal) -> Wait:

@@ -183,9 +183,11 @@ class CertRenewer:
         config, engine, record = self.config, self.engine, self.home.record
         peer_urls = config.initial_advertise_peer_urls
         if self.given.join:
-            if peer_urls != record.peer_urls:
+            machine = Applicant(engine.member_id, config.name, peer_urls)
+            moved_before_start = record.first_token and record.promise and record.promise.has_moved(machine)
+            if peer_urls != record.peer_urls or moved_before_start:
                 try:
-                    await self.healer.admit(Applicant(engine.member_id, config.name, peer_urls))
+                    await self.healer.admit(machine)
                 except KvError as error:
                     if error.code != Code.UNAVAILABLE:
                         raise

@@ -10,6 +10,7 @@ from math import ceil
 
 from kvserver import limits
 from kvserver.config import Config
+from kvserver.config.join_flags import CLUSTER_FOLDER
 from kvserver.errors import KvError, MemberFencedError
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.log_bounds import LogBounds, segment_bytes
@@ -113,12 +114,12 @@ def _build_engine(
     initial = replay_committed(
         machine, data_dir.entries, data_dir.hard_state, config.snapshot_catchup_entries, bounds.kept_bytes
     )
-    bootstrap.check_data_dir_owner(
-        config, identity.member_id, _members_known(machine, initial), may_swap=bool(machine.membership.settings)
-    )
+    # A cluster that has never had a leader has no settings yet.
+    has_tokens = bool(machine.membership.settings) or (config.data_path / CLUSTER_FOLDER).is_dir()
+    bootstrap.check_data_dir_owner(config, identity.member_id, _members_known(machine, initial), may_swap=has_tokens)
     data_dir.accept()
     if config.force_new_cluster:
-        initial = force_new_cluster(data_dir, initial)
+        initial = force_new_cluster(config, data_dir, initial)
         if is_fenced:
             data_dir.wal.set_fenced(False)  # the peers that it made promises to are now removed
     raft = RawNode(

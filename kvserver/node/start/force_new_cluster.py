@@ -8,12 +8,13 @@ committed entries. They use a new, higher term, so that a log of the old cluster
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
 from kvserver.config import Config
-from kvserver.config.join_flags import CLUSTER_FOLDER
+from kvserver.config.join_flags import ARCHIVE_PREFIX, CLUSTER_FOLDER
 from kvserver.errors import DataDirError
 from kvserver.node.core import log_records
 from kvserver.node.core.membership import promotion, removal
@@ -51,10 +52,23 @@ def forcing_once(config: Config, fs: FileSystem) -> Iterator[Config]:
     fs.fsync_dir(str(folder))
 
 
-def force_new_cluster(data_dir: DataDir, initial: InitialState) -> InitialState:
+def archive_advice(config: Config) -> str:
+    """Return the end of an error message: how to force the newest archived data. Empty if there is no archive."""
+    archives = config.data_path.glob(f"{ARCHIVE_PREFIX}*")
+    archive = max(archives, key=os.path.getmtime, default=None)
+    if archive is None:
+        return ""
+    steps = f"replace {config.data_path / 'member'} with it"
+    if (archived_log := config.wal_path / archive.name).is_dir():
+        steps += f", replace the files in {config.wal_path} with those in {archived_log}"
+    return f". Its former data is archived in {archive}: if that is the last copy, {steps}, and force again"
+
+
+def force_new_cluster(config: Config, data_dir: DataDir, initial: InitialState) -> InitialState:
     """Durably make this member the only one in its cluster. Does nothing if it already is.
 
     Args:
+        config: the member's configuration.
         data_dir: the member's data directory, fully read.
         initial: the recovered initial state of the Raft core.
 
@@ -72,7 +86,7 @@ def force_new_cluster(data_dir: DataDir, initial: InitialState) -> InitialState:
     for entry in initial.entries:
         if entry.type == EntryType.CONF_CHANGE and entry.index > initial.applied:
             state = apply_change(state, ConfChange.decode(entry.data))
-    changes = _changes_to_be_alone(member_id, state, data_dir.wal.directory)
+    changes = _changes_to_be_alone(member_id, state, config)
     if not changes:
         return initial
     term = initial.hard_state.term + 1
@@ -90,7 +104,7 @@ def force_new_cluster(data_dir: DataDir, initial: InitialState) -> InitialState:
     return initial._replace(hard_state=hard_state, entries=[*initial.entries, *entries])
 
 
-def _changes_to_be_alone(member_id: int, state: ConfState, directory: str) -> list[ConfChange]:
+def _changes_to_be_alone(member_id: int, state: ConfState, config: Config) -> list[ConfChange]:
     changes = []
     if state.voters_outgoing:
         changes.append(ConfChange())
@@ -98,8 +112,8 @@ def _changes_to_be_alone(member_id: int, state: ConfState, directory: str) -> li
     if member_id not in state.voters:
         if member_id not in state.learners:
             raise DataDirError(
-                f"{directory}: member {member_id:x} has not received its cluster's data or was removed, so "
-                "--force-new-cluster has no data to start from; use it on another member"
+                f"{config.wal_path}: member {member_id:x} has not received its cluster's data or was removed, so "
+                f"--force-new-cluster has no data to start from; use it on another member{archive_advice(config)}"
             )
         changes.append(promotion(member_id))
     others = sorted({*state.voters, *state.learners} - {member_id})

@@ -21,6 +21,7 @@ from kvserver.cluster.bootstrap.formation import (
     Join,
     MachineStatus,
     Promise,
+    RenewId,
 )
 from kvserver.errors import Code, KvError, MemberNotFoundError
 from kvserver.node.core import log_records
@@ -104,6 +105,12 @@ class Box:
         self.volume = replace(image, machine=Applicant(image.machine.id, self.name, (self.url,)))
         self.id = image.machine.id
 
+    def move(self, url: str) -> None:
+        """End the process, and give the machine another URL. Its address follows, like a DNS name."""
+        self.crash()
+        self.url = url
+        self.volume.machine = replace(self.volume.machine, peer_urls=(url,))
+
     def crash(self) -> None:
         """End the process."""
         self.raft = self.formation = None
@@ -113,7 +120,9 @@ class Box:
         """Return what it answers to those who look for a cluster."""
         volume = self.volume
         if self.raft:
-            return MachineStatus(volume.machine, promise=volume.promise, cluster_id=volume.cluster_id)
+            members = (one.member_id for one in self.membership.members())
+            served = tuple(one for one in members if one in self.story.judge.served)
+            return MachineStatus(volume.machine, promise=volume.promise, cluster_id=volume.cluster_id, served=served)
         return self.formation.standing() if self.formation else None
 
     def tick(self) -> None:
@@ -135,6 +144,7 @@ class Box:
     def _go_round(self) -> None:
         """Go on with a round, whose questions and answers may each take ticks."""
         if self.formation is None and not Formation.may_keep_id(self.volume.machine, self.volume.promise):
+            self.story.judge.renews_at_start(self)
             self.wipe(was_member=self.volume.was_member)
         story, volume = self.story, self.volume
         if self.formation is None:
@@ -160,11 +170,16 @@ class Box:
             case Promise(proposal):
                 story.judge.promises(self, proposal)
                 volume.promise = proposal
+                if proposal:
+                    story.owners[self.id] = self  # it may have the only remaining copy of another machine's disk
                 self.formation.promised(proposal)
                 story.stepped(self)
             case Bootstrap(proposal):
                 story.judge.founds(self, proposal)
                 self._enter(proposal.cluster_id, proposal)
+            case RenewId():
+                story.count("id renewed", self.address)
+                self.wipe(was_member=volume.was_member)
             case Join(cluster_id, via):
                 self._apply(cluster_id, story.rng.choice(via))
             case _:
@@ -192,6 +207,7 @@ class Box:
 
     def _enter(self, cluster_id: int, proposal: BootstrapProposal | None) -> None:
         self.story.judge.enters(self)
+        self.story.owners[self.id] = self
         self.volume.cluster_id, self.volume.promise, self.volume.started_at = cluster_id, proposal, self.story.now
         self.story.cluster_of[self.id] = cluster_id
         self._start_raft()

@@ -51,6 +51,8 @@ class Judge:
         """By machine and charter: the addresses that the machine had when it promised."""
         self._for_strangers: set[int] = set()
         self.rolled_back: set[int] = set()
+        self.served: set[int] = set()
+        """The members that have applied an entry of a leader."""
 
     def _holders(self, asker: Box) -> list[Box]:
         """Return the machines that had a cluster's data during all of somebody's round."""
@@ -88,7 +90,14 @@ class Judge:
 
     def enters(self, box: Box) -> None:
         """Judge a machine that becomes a member."""
-        demand(self._story.owners[box.id] is box, "a clone runs under the id of its original")
+        twins = [other for other in self._story.boxes if other is not box and other.id == box.id]
+        demand(not any(twin.volume.cluster_id for twin in twins), "a clone runs under the id of its original")
+        if box.volume.promise and box.volume.promise.has_moved(box.volume.machine):
+            self._story.count("moved founder starts", box.address)
+
+    def renews_at_start(self, box: Box) -> None:
+        """Judge a machine that takes a new id before it has asked the others."""
+        demand(not box.volume.promise or self._story.owners[box.id] is not box, "a founder lost its id")
 
     def fences(self, box: Box, error: Exception) -> None:
         """Judge a member that finds itself rolled back."""
@@ -173,6 +182,8 @@ class Judge:
     def applies(self, box: Box, entry: Entry) -> None:
         """Judge an entry that a member has applied. The first to apply a write acknowledges it."""
         record = self.records[box.volume.cluster_id]
+        if entry.index > len(record.proposal.founders):
+            self.served.add(box.id)
         if entry.index <= len(record.log):
             demand(record.log[entry.index - 1] == entry, "an acknowledged entry was lost")
             return

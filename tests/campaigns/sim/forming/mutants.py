@@ -68,7 +68,7 @@ BUGS = (
         "if reason := self._disagreement(standings) or",
         "if not self._promise and (theirs := standings[0].promise) and self._machine in theirs.founders:\n"
         "        return Promise(theirs)\n    if reason :=",
-        500,
+        2958,
     ),
     Bug(
         "starts when a majority has promised",
@@ -90,9 +90,9 @@ BUGS = (
         "takes silence for 'not started'",
         "was broken",
         Formation._review,
-        "if not any(map(answers.get, founder.peer_urls))",
+        "if not _is_replaced(founder, answers)",
         "if False",
-        136,
+        160,
     ),
     Bug(
         "keeps a round in which a disk was wiped",
@@ -119,7 +119,7 @@ BUGS = (
         Formation._ineligibility,
         "if blocker:",
         "if blocker is BootstrapBlocker.FORMER_MEMBER:",
-        6,
+        16,
     ),
     Bug(
         "founds after it was replaced",
@@ -135,15 +135,23 @@ BUGS = (
         Formation.may_keep_id,
         "promise is not None and",
         "promise is None or",
-        40,
+        28,
     ),
     Bug(
         "keeps the promise of an image",
         "a clone runs",
-        Formation.may_keep_id,
-        " and machine in promise.founders",
-        "",
+        Formation.decide,
+        "if self._has_moved(started) and",
+        "if False and",
         812,
+    ),
+    Bug(
+        "takes a new id after a move",
+        "lost its id",
+        Formation.may_keep_id,
+        "machine.id in _ids(promise.founders)",
+        "machine in promise.founders",
+        18,
     ),
     Bug(
         "goes on with a rolled-back log",

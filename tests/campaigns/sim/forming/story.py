@@ -54,7 +54,7 @@ class Story:
         """Play the story; raises ``RuleBrokenError``."""
         if self._strikes_founding:
             self._make_mistakes()
-            faults = (self._wipe, self._crash, self._cut, self._relist, self._wipe_all, self._copy_disk)
+            faults = (self._wipe, self._crash, self._cut, self._relist, self._wipe_all, self._copy_disk, self._move)
             self._storm(self.rng.randint(6, 18), faults)
         else:
             self._calm()
@@ -200,7 +200,7 @@ class Story:
     def stepped(self, box: Box) -> None:
         """Strike, now and then, right after a promise, a start or a change of members."""
         if self.chance(self._malice):
-            fault = self.rng.choice((self._wipe, self._crash, self._cut))
+            fault = self.rng.choice((self._wipe, self._crash, self._cut, *[self._move] * self._strikes_founding))
             victim = box if self.chance(0.5) else self.rng.choice(self.boxes)
             self.count(f"{fault.__name__[1:]} right after a step", victim.address)
             fault(victim)
@@ -244,6 +244,14 @@ class Story:
         box.crash()
         box.clock_offset = self.rng.uniform(0, 1e6)
         box.wakes_at = self.now + self.rng.randint(1, 5)
+
+    def _move(self, box: Box) -> None:
+        """Restart some machines with their disks at new URLs."""
+        for one in self.boxes:
+            if one is box or self.chance(0.5):
+                self.routes.pop(one.url, None)
+                one.move(f"https://{one.address}-{self.rng.getrandbits(24)}")
+                self.routes[one.url] = one
 
     def _vanish(self, box: Box) -> None:
         box.crash()
@@ -340,6 +348,8 @@ class Story:
         if not any(box.volume.cluster_id for box in listed):
             if any(box.volume.was_member or self.now >= box.token_ends_at for box in listed):
                 return "founding refused"
+            if any(map(self._is_bound_to_untraceable, listed)):
+                return "bound to a founder that moved and was unlisted"
             return ""
         record = self.judge.records[clusters.pop()]
         if leaders := self._leaders():
@@ -347,6 +357,11 @@ class Story:
         views = [box.raft.conf_state.voters for box in self.boxes if box.raft and box.id in record.voters]
         lost = any(2 * sum(map(self._has_disk, voters)) <= len(voters) for voters in (record.voters, *views))
         return "majority of disks lost" if lost else ""
+
+    def _is_bound_to_untraceable(self, box: Box) -> bool:
+        """Return whether a machine has promised a founder that it cannot find, and that may therefore have started."""
+        founders = box.volume.promise.founders if box.volume.promise else ()
+        return any(one.name not in self._listed and one.peer_urls[0] not in self.routes for one in founders)
 
     def _has_disk(self, member_id: int) -> bool:
         return self.owners[member_id].id == member_id

@@ -13,7 +13,7 @@ EVENTS = {
     *("promise void", "wipe right after a step", "relist", "wrong URL", "message repeated", "cut", "snapshot"),
     *("replace by namesake", "replace by spare", "came back after its removal", "name refused", "grow", "shrink"),
     *("handover", "write acknowledged", "end: whole", "end: founding refused", "end: majority of disks lost"),
-    *("copy disk", "rolled back", "fenced"),
+    *("copy disk", "rolled back", "fenced", "moved founder starts", "id renewed"),
 }
 
 
