@@ -45,9 +45,10 @@ class UnaryFuture(asyncio.Future[bytes]):
         request: The path and message, if the caller stored them to send the call on another connection as well.
         runs_to_end: Set if the server must not see this call cancelled. Once it is sent, only its deadline resets the
             stream, and a response after cancellation is discarded.
+        successor: The future that receives such a response.
     """
 
-    __slots__ = ("connection", "deadline", "message", "request", "runs_to_end", "stream_id")
+    __slots__ = ("connection", "deadline", "message", "request", "runs_to_end", "stream_id", "successor")
 
     connection: GrpcConnection
     deadline: float | None
@@ -55,6 +56,7 @@ class UnaryFuture(asyncio.Future[bytes]):
     request: tuple[bytes, bytes] | None
     runs_to_end: bool
     stream_id: int
+    successor: UnaryFuture | None
 
     def cancel(self, msg: object = None) -> bool:
         """Cancel the call."""
@@ -73,8 +75,10 @@ class UnaryFuture(asyncio.Future[bytes]):
         if self.runs_to_end:
             successor = UnaryFuture(loop=self.get_loop())
             successor.connection, successor.request, successor.runs_to_end = self.connection, None, True
+            successor.successor = None
             successor.add_done_callback(_mark_retrieved)
             if self.connection.hand_over(self, successor):
+                self.successor = successor
                 return
         self.connection.cancel_unary(self)
 
@@ -338,6 +342,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         future.request = None
         future.runs_to_end = False
         future.stream_id = 0
+        future.successor = None
         if timeout_seconds is None:
             future.deadline = None
         else:

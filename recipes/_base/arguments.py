@@ -169,7 +169,6 @@ class TimeLimit:
         timeout: Seconds, or None for no limit.
         sentence: Builds the error message from the formatted timeout.
         error: The exception class to raise.
-        spent: Seconds of the timeout that have already passed.
     """
 
     __slots__ = ("_error", "_limit", "_sentence", "_timeout")
@@ -179,10 +178,9 @@ class TimeLimit:
         timeout: float | timedelta | None,
         sentence: Callable[[str], str],
         error: type[WaitTimeoutError | AcquireTimeoutError] = WaitTimeoutError,
-        spent: float = 0.0,
     ) -> None:
         self._timeout = check_timeout(timeout)
-        self._limit = asyncio.timeout(None if self._timeout is None else self._timeout - spent)
+        self._limit = asyncio.timeout(self._timeout)
         self._sentence = sentence
         self._error = error
 

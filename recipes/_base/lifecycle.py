@@ -29,6 +29,20 @@ def any_thread(function: Callable[P, T]) -> Callable[P, T]:
     return function
 
 
+def undone_by(undo: Callable[[Any, Any], Awaitable[object]]) -> Callable[[Callable[P, T]], Callable[P, T]]:
+    """Mark an async method whose result is something that the caller holds.
+
+    A blocking caller can be interrupted after the method has returned on the loop, and before the result reaches it.
+    The blocking API then awaits ``undo(self, result)``, which must give back that result and nothing else.
+    """
+
+    def mark(method: Callable[P, T]) -> Callable[P, T]:
+        method.undo = undo  # type: ignore[attr-defined]
+        return method
+
+    return mark
+
+
 async def result_of(task: asyncio.Future[T]) -> T:
     """Await a task without cancelling it if the caller is cancelled.
 

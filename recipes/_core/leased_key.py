@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from collections.abc import Callable, Sequence
 from contextvars import Context
 from typing import TypeAlias
 
 from kvserver.proto import kv_pb2, rpc_pb2
 from recipes._base.lifecycle import start_detached
-from recipes.client.calling_thread import deferred, on_calling_thread
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import fence
 from recipes.client.key_ranges import to_bytes
@@ -89,16 +87,10 @@ class LeasedKey:
 
     def _follow(self, revision: int) -> None:
         """Watch for a deletion after ``revision``, at which the key exists."""
-        when = time.monotonic() + FOLLOW_AFTER_SECONDS
-        if on_calling_thread():
-            deferred.add(self, lambda: self._watch_at(when, revision))
-        else:
-            self._watch_at(when, revision)
-
-    def _watch_at(self, when: float, revision: int) -> None:
         if self._timer is None:
-            loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(when - time.monotonic(), self._watch, revision, context=Context())
+            self._timer = asyncio.get_running_loop().call_later(
+                FOLLOW_AFTER_SECONDS, self._watch, revision, context=Context()
+            )
 
     def _watch(self, revision: int) -> None:
         watches = self._client._core.watches
@@ -108,7 +100,6 @@ class LeasedKey:
             self._own = watches.add(spec, WakeSink(self._own_key_event), start_revision=revision + 1)
 
     def _unfollow(self) -> None:
-        deferred.withdraw(self)
         if self._timer is not None:
             self._timer.cancel()
         if self._own is not None:

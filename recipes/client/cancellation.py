@@ -22,7 +22,6 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
-from recipes.client.calling_thread import on_calling_thread
 from recipes.client.client import Client
 
 T = TypeVar("T")
@@ -49,7 +48,7 @@ def past_deadline(expired: bool = True) -> Iterator[None]:
 
 def is_past_deadline() -> bool:
     """Return whether the caller was cancelled or its deadline has expired."""
-    caller = None if on_calling_thread() else asyncio.current_task()
+    caller = asyncio.current_task()
     return deadline_expired.get() or (caller is not None and caller.cancelling() > 0)
 
 

@@ -22,6 +22,7 @@ import asyncio
 import random
 import time
 from collections.abc import Callable
+from functools import partial
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
@@ -37,9 +38,9 @@ from recipes._base.error_classification import (
 from recipes._base.lifecycle import result_of, start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.background import on_background_thread, post_after_fork
-from recipes.client.calling_thread import running_loop, to_loop
+from recipes.client.calling_thread import on_error, running_loop, to_loop
 from recipes.client.connection_pool import Pool
-from recipes.client.direct import DirectCalls
+from recipes.client.direct import DirectCalls, DirectWrite
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import after_fork_hooks, keep, notice_fork, register_after_fork
 from recipes.client.health_check import ServerHealthCheck
@@ -47,6 +48,7 @@ from recipes.client.loop_shutdown import sweep_at_end
 from recipes.client.permission_errors import missing_permission
 from recipes.client.retry import backoff_seconds
 from recipes.client.settings import ChannelConfig
+from recipes.client.write_order import WriteOrder
 from recipes.errors import (
     ClientError,
     DeadlineExceededError,
@@ -103,6 +105,7 @@ class Channel:
         "_timeout",
         "_token",
         "_token_refused",
+        "_write_order",
         "config",
     )
 
@@ -126,6 +129,7 @@ class Channel:
         self._last_failure = ""
         self._pool = Pool(self.config, self._rng, self._prepare)
         self._direct = DirectCalls()
+        self._write_order = WriteOrder()
         self._health_check = ServerHealthCheck(
             self._elsewhere, lambda: self._metadata, self._leave, self._on_unresponsive
         )
@@ -210,21 +214,31 @@ class Channel:
         call = None
         if running_loop() is None:  # a blocking caller
             if connection is not None and not connection.closed:
-                call = self._direct.unary(connection, path, message, timeout, metadata)
+                if read_only:
+                    call = self._direct.unary(connection, path, message, timeout, metadata, None)
+                elif self._write_order.is_clear():
+                    write = DirectWrite()
+                    await on_error(partial(self._recover, write, timeout))
+                    call = self._direct.unary(connection, path, message, timeout, metadata, write)
                 if call is not None and call.done() and call.exception() is None:
                     return call.result()
             await to_loop()
-            if call is None:
-                connection, metadata = self._connection, self._local_metadata if local else self._metadata
-            elif not call.done():
+            if call is not None and not call.done():
                 self._direct.adopt(call)
                 self._health_check.include(call)
+        if call is None and self._in_background:
+            if not read_only:
+                timeout = await self._write_order.wait(path, timeout)
+            connection = self._connection
+            metadata = self._local_metadata if local else self._metadata
         if connection is None or (call is None and (connection.closed or running_loop() is not self._loop)):
             return await self._unary_with_retries(path, message, timeout, read_only, local, None)
         if call is None:
             call = connection.unary(path, message, timeout_seconds=timeout, metadata=metadata)
         if read_only:
             self._note_read(call, path, message)
+        elif self._in_background:
+            self._write_order.add(call, path)
         try:
             return await call
         except GrpcError as error:
@@ -260,11 +274,18 @@ class Channel:
                 call = connection.unary(path, message, timeout_seconds=remaining, metadata=metadata)
                 if read_only:
                     self._note_read(call, path, message)
+                elif self._in_background:
+                    self._write_order.add(call, path)
                 return await call
             except GrpcError as error:
                 failed = error
                 failed.code = protocol_code(error.code, error.message)
             await self._after_failure(connection, failed, metadata, remaining, read_only, (path, message))
+
+    async def _recover(self, write: DirectWrite, timeout: float) -> None:
+        """Make the thread's later writes wait for one that it was sending when it was interrupted."""
+        if (outcome := self._direct.recover(write, timeout)) is not None:
+            self._write_order.add_interrupted(outcome)
 
     def _note_read(self, call: UnaryFuture, path: bytes, message: bytes) -> None:
         if self._several:

@@ -63,11 +63,6 @@ class Core:
             self._loop_keepalives = KeepaliveHub(Channel(self.config))
         return self._loop_keepalives
 
-    @property
-    def has_spare_leases(self) -> bool:
-        """Whether :meth:`spare_leases` has created its pool, which only the loop may do."""
-        return self._spare_leases is not None
-
     def spare_leases(self) -> SpareLeases:
         """Return the pool of leases kept for reuse by later locks."""
         if self._spare_leases is None:

@@ -3,7 +3,7 @@
 It leads to the same address as the channel's connection and serves one thread at a time; other threads use the loop.
 It carries only first attempts. The channel handles a failure like any other, and a call that takes longer than
 :data:`~recipes.client.calling_thread.WAIT_SECONDS` moves to the loop together with its connection. A connection whose
-caller was interrupted is never used again, and is closed when it is garbage-collected.
+caller was interrupted carries no further call.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import ssl
 import time
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import Context
 from typing import Any, NamedTuple, cast
 
@@ -22,6 +23,7 @@ from kvserver.system.tcp import configure_tcp
 from kvserver.wire.client import GrpcConnection, UnaryFuture
 from kvserver.wire.headers import Field
 from recipes._base.callables import comes_from_signal
+from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.background import post
 from recipes.client.calling_thread import WAIT_SECONDS
@@ -92,6 +94,7 @@ class _DirectConnection(GrpcConnection):
         super().__init__(like._loop, like._loop.create_future(), authority, scheme, like.limits, *keepalive)
         self._greeted_future = None
         self.is_aborted = False
+        self.awaited: UnaryFuture | None = None  # None while an interrupt could leave the protocol state inconsistent
         sock = socket.socket(address.family)
         weakref.finalize(self, sock.close).atexit = False
         sock.setblocking(False)
@@ -144,9 +147,30 @@ class _DirectConnection(GrpcConnection):
     def send_and_wait(self, call: UnaryFuture) -> None:
         """Send the call that was just started, and read until it has ended or the loop has to take over."""
         self._flush()
+        self.awaited = call
         until = time.monotonic() + WAIT_SECONDS
         while not call.done() and self._wait(until):
+            self.awaited = None
             self._read()
+            self.awaited = call
+
+    def shut_down(self) -> None:
+        """Shut the socket down, below TLS. Unlike closing, this is safe while another thread polls it."""
+        with suppress(OSError):  # it has already ended
+            socket.socket.shutdown(self.wire.socket, socket.SHUT_RDWR)
+
+    async def drain(self, timeout: float) -> None:
+        """Stop sending, wait until the server has read everything and closed its side, and close the socket.
+
+        This needs no protocol state, so it works wherever the caller was interrupted.
+        """
+        with self.wire.socket as sock, socket.socket(fileno=sock.detach()) as plain:
+            plain.setblocking(False)
+            with suppress(OSError):  # a reset or the timeout ends the wait too
+                plain.shutdown(socket.SHUT_WR)
+                async with asyncio.timeout(timeout):
+                    while await self._loop.sock_recv(plain, _RECEIVE_BYTES):
+                        pass
 
     def adopt(self) -> None:
         """Let the loop finish the call in flight, and then close the connection."""
@@ -165,6 +189,12 @@ class _DirectConnection(GrpcConnection):
             super()._arm(deadline)
 
 
+class DirectWrite:
+    """The connection on which a write is in flight, if any, for :meth:`DirectCalls.recover`."""
+
+    connection: _DirectConnection | None = None
+
+
 class DirectCalls:
     """Opens, lends and closes a channel's direct connection. Only :meth:`unary` runs on the calling thread."""
 
@@ -173,6 +203,8 @@ class DirectCalls:
         self._current: _DirectConnection | None = None
         self._idle: list[_DirectConnection] = []  # popping the connection is what makes a thread its user
         self._adopted: set[GrpcConnection] = set()
+        self._lent: weakref.WeakSet[_DirectConnection] = weakref.WeakSet()  # those that a thread may be using
+        self._draining: set[asyncio.Task[None]] = set()
         self._calls = 0
         self._counted_since = 0.0
         self._used = False
@@ -190,9 +222,19 @@ class DirectCalls:
             self._address = _Address(connection, sock.family, peer, tls and tls.context, tls and tls.server_hostname)
 
     def unary(
-        self, parent: GrpcConnection, path: bytes, message: bytes, timeout: float, metadata: tuple[Field, ...]
+        self,
+        parent: GrpcConnection,
+        path: bytes,
+        message: bytes,
+        timeout: float,
+        metadata: tuple[Field, ...],
+        write: DirectWrite | None,
     ) -> UnaryFuture | None:
-        """Make a call, or return None if it has to use the loop. Pass a call that is not done to :meth:`adopt`."""
+        """Make a call, or return None if it has to use the loop. Pass a call that is not done to :meth:`adopt`.
+
+        Args:
+            write: None for a read. After an exception, pass it to :meth:`recover`.
+        """
         if len(message) > REQUEST_BYTES_MAX or not timeout > WAIT_SECONDS:
             return None
         if self._skips > 0:
@@ -206,19 +248,33 @@ class DirectCalls:
             else:
                 self._skips = SHARED_CALLS
             return None
-        if direct is not self._current:
-            return None
-        if direct.parent is not parent or not direct.is_usable():
-            self._current = None
-            return None
-        self._used = True
-        call = direct.unary(path, message, timeout_seconds=timeout, metadata=metadata)
-        direct.send_and_wait(call)
+        try:
+            if direct is not self._current or direct.parent is not parent or not direct.is_usable():
+                self._discard(direct)
+                return None
+            self._used = True
+            if write is not None:
+                direct.awaited = None
+                write.connection = direct
+            call = direct.unary(path, message, timeout_seconds=timeout, metadata=metadata)
+            direct.send_and_wait(call)
+        except BaseException:
+            if write is None or write.connection is None:
+                self._discard(direct)
+            raise
         if call.done():
+            if write is not None:
+                write.connection = None
             self._idle.append(direct)
             if direct is not self._current:  # it was closed meanwhile
-                self._idle.clear()
+                self._close_idle()
         return call
+
+    def _discard(self, direct: _DirectConnection) -> None:
+        """Close a connection that the calling thread has borrowed."""
+        direct.wire.socket.close()
+        if direct is self._current:
+            self._current = None
 
     def _dial_if_busy(self) -> None:
         present = time.monotonic()
@@ -240,8 +296,11 @@ class DirectCalls:
         if self._address is not None and self._address.connection is direct.parent:
             self._forget()
             self._current, self._used = direct, True
+            self._lent.add(direct)
             self._idle.append(direct)
             self._close_if_idle(weakref.ref(direct))
+        else:
+            direct.wire.socket.close()
 
     def _close_if_idle(self, reference: weakref.ref[_DirectConnection]) -> None:
         if self._current is None or self._current is not reference():
@@ -256,13 +315,37 @@ class DirectCalls:
     def _forget(self) -> None:
         """Stop lending the connection. It is closed as soon as no thread uses it."""
         self._current, self._calls = None, 0
-        self._idle.clear()
+        self._close_idle()
+
+    def _close_idle(self) -> None:
+        # Explicitly: an exception's traceback may keep the connection alive until the garbage collector runs.
+        while self._idle:
+            with suppress(IndexError):  # another thread took it
+                self._idle.pop().wire.socket.close()
+
+    def recover(self, write: DirectWrite, timeout: float) -> asyncio.Future[Any] | None:
+        """Take over an interrupted write. Return a future that is done once no later write can overtake it."""
+        direct = write.connection
+        if direct is None or direct not in self._lent or direct.wire.socket.fileno() < 0:
+            return None  # it was not sent, has ended, or has already moved to the loop
+        if (call := direct.awaited) is not None and not call.done():
+            self.adopt(call)
+            return call
+        self._take_back(direct)
+        task = start_detached(direct.drain(timeout), name="recipes-draining an interrupted write")
+        self._draining.add(task)
+        task.add_done_callback(self._draining.discard)
+        return task
+
+    def _take_back(self, direct: _DirectConnection) -> None:
+        self._lent.discard(direct)
+        if direct is self._current:
+            self._forget()
 
     def adopt(self, call: UnaryFuture) -> None:
         """Finish a slow call on the loop."""
         direct = cast(_DirectConnection, call.connection)
-        if direct is self._current:
-            self._forget()
+        self._take_back(direct)
         if direct.is_aborted or self._address is None:
             direct.abort()
         else:
@@ -276,8 +359,12 @@ class DirectCalls:
             current.is_aborted = True
         self._address = None
         self._forget()
+        for lent in self._lent:
+            lent.shut_down()
         for direct in list(self._adopted):
             direct.abort()
+        for task in self._draining:
+            task.cancel()
 
     def abandon(self) -> None:
         """Close the inherited sockets in a forked child, which does not affect the parent's."""

@@ -24,7 +24,7 @@ import concurrent.futures.thread  # noqa: F401, for its hook after a fork: see t
 import os
 from collections.abc import Callable
 from typing import Protocol
-from weakref import WeakSet
+from weakref import ref
 
 from recipes._base.loggers import get_logger
 from recipes.errors import ForkedError
@@ -45,7 +45,7 @@ _pid = os.getpid()
 _hook_locks: dict[int, _thread.RLock] = {}  # one lock per process: the parent's may be held
 _hooks_done_pid = _pid
 _module_hooks: list[Callable[[], None]] = []
-_registered: WeakSet[Inheritable] = WeakSet()
+_registered: set[ref[Inheritable]] = set()
 _afterwards: list[Callable[[], None]] = []
 _kept: list[object] = []
 
@@ -86,7 +86,8 @@ class Origin:
 def register_after_fork(thing: Inheritable) -> None:
     """Register ``thing.after_fork()`` to run in every forked child. Keeps only a weak reference."""
     notice_fork()
-    _registered.add(thing)
+    # Not a WeakSet, whose callback is Python code: an interrupt that arrived in it would be lost.
+    _registered.add(ref(thing, _registered.discard))
 
 
 def after_fork_in_child(forget: Callable[[], None]) -> None:
@@ -150,8 +151,9 @@ def _in_child() -> None:
     _afterwards.clear()
     for forget in _module_hooks:
         _run(forget)
-    for thing in list(_registered):
-        _run(thing.after_fork)
+    for reference in list(_registered):
+        if (thing := reference()) is not None:
+            _run(thing.after_fork)
     while _afterwards:
         _run(_afterwards.pop(0))
 

@@ -7,11 +7,10 @@ if the application's loop has stopped.
 
 from __future__ import annotations
 
-from collections import deque
-from contextlib import suppress
+import threading
+from collections import defaultdict, deque
 from contextvars import Context
-from dataclasses import dataclass
-from itertools import starmap
+from typing import NamedTuple
 
 from recipes.client.background import lease_loop
 from recipes.client.keepalive import KeepaliveHub, LeaseKeeper
@@ -24,20 +23,16 @@ AGE_SECONDS_MAX = 30.0
 """Older leases are not reused, so that a key attached by another process does not live forever."""
 
 
-@dataclass(slots=True, eq=False)
-class Spare:
-    """A reusable lease."""
+class Spare(NamedTuple):
+    """A lease without a holder."""
 
     keeper: LeaseKeeper
     granted_at: float
-    idle_since: float = 0.0
+    idle_since: float
 
 
 class SpareLeases:
-    """One client's spare leases, by TTL.
-
-    Safe on any thread and under interrupts, without a lock: a lease moves between the pool and its holder's list in one
-    atomic step, so it is always in exactly one of them.
+    """One client's spare leases, by TTL. Thread-safe.
 
     Args:
         hub: The hub that renews them.
@@ -45,47 +40,46 @@ class SpareLeases:
 
     def __init__(self, hub: KeepaliveHub) -> None:
         self._hub = hub
-        self._by_ttl: dict[int, deque[Spare]] = {}
-        self._kept_at = 0.0
+        self._lock = threading.Lock()
+        self._by_ttl: defaultdict[int, deque[Spare]] = defaultdict(deque)
         self._sweeping = False
         self._closed = False
 
-    def take(self, ttl: int, holder: list[Spare]) -> None:
-        """Move the most recently released lease, if any, to ``holder``. LIFO order lets surplus leases time out."""
-        if spares := self._by_ttl.get(ttl):
-            _move(spares, holder)
+    def take(self, ttl: int) -> Spare | None:
+        """Return the most recently released lease, or None. LIFO order lets surplus leases time out."""
+        with self._lock:
+            spares = self._by_ttl.get(ttl)
+            return spares.pop() if spares else None
 
-    def accepts(self, spare: Spare) -> bool:
-        """Return whether a lease may be kept; otherwise the caller has to revoke it."""
-        return not self._closed and now() - spare.granted_at <= AGE_SECONDS_MAX
-
-    def keep(self, ttl: int, holder: list[Spare]) -> None:
-        """Move a lease that has no key from ``holder`` to the pool."""
-        holder[0].keeper.notify = lambda _: None  # the next holder checks its clock
-        holder[0].idle_since = self._kept_at = now()
-        if not self._sweeping:
-            lease_loop().call_soon_threadsafe(self._start_sweeping, context=Context())
-        _move(holder, self._by_ttl.setdefault(ttl, deque()))
+    def keep(self, ttl: int, keeper: LeaseKeeper, granted_at: float) -> bool:
+        """Keep a lease that has no key; return False if the caller has to revoke it instead."""
+        present = now()
+        with self._lock:
+            if self._closed or present - granted_at > AGE_SECONDS_MAX:
+                return False
+            keeper.notify = lambda _: None  # the next holder checks its clock
+            self._by_ttl[ttl].append(Spare(keeper, granted_at, present))
+            if not self._sweeping:
+                self._sweeping = True
+                lease_loop().call_soon_threadsafe(self._sweep_later, context=Context())
+        return True
 
     def revoke(self, idle_seconds: float = 0.0) -> None:
         """Revoke, in the background, the leases that have been idle for ``idle_seconds``."""
-        limit = now() - idle_seconds
-        for ttl, spares in self._by_ttl.copy().items():
-            with suppress(IndexError):
-                while spares[0].idle_since <= limit:
-                    keeper = spares.popleft().keeper  # at worst a newer spare, which is just as safe to revoke
+        with self._lock:
+            limit = now() - idle_seconds
+            for ttl, spares in list(self._by_ttl.items()):
+                while spares and spares[0].idle_since <= limit:
+                    keeper = spares.popleft().keeper
                     self._hub.remove(keeper)
                     self._hub.revoke_soon(keeper.lease_id, ttl)
+                if not spares:
+                    del self._by_ttl[ttl]
 
     def close(self) -> None:
         """Revoke all spare leases and stop accepting new ones."""
         self._closed = True
         self.revoke()
-
-    def _start_sweeping(self) -> None:
-        if not self._sweeping:
-            self._sweeping = True
-            self._sweep_later()
 
     def _sweep_later(self) -> None:
         # Delayed: a busy client reuses the lease immediately, and each release would then wake this loop again.
@@ -93,14 +87,7 @@ class SpareLeases:
 
     def _sweep(self) -> None:
         self.revoke(IDLE_SECONDS)
-        self._sweeping = False  # first: keep() writes the time before it reads this
-        if now() - self._kept_at < IDLE_SECONDS or any(self._by_ttl.copy().values()):
-            self._start_sweeping()
-
-
-def _move(source: list[Spare] | deque[Spare], target: list[Spare] | deque[Spare]) -> None:
-    """Move the last item, if any. No bytecode runs in between, so neither can a signal handler."""
-    try:
-        target.extend(starmap(source.pop, [()]))
-    except IndexError:
-        pass  # another thread took the last one
+        with self._lock:
+            self._sweeping = bool(self._by_ttl)
+            if self._sweeping:
+                self._sweep_later()

@@ -19,7 +19,7 @@ import os
 import threading
 from collections.abc import Callable, Mapping
 from datetime import timedelta
-from typing import Literal, Self
+from typing import Self
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
@@ -28,7 +28,6 @@ from recipes._base.callables import call_listener, check_function
 from recipes._base.instruments import instruments
 from recipes._base.lifecycle import Openable, any_thread
 from recipes._base.loggers import get_logger
-from recipes.client.calling_thread import running_loop
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.forking import register_after_fork
@@ -90,7 +89,6 @@ class LostEvent(asyncio.Event):
         self._probe = probe
         self._thread = threading.get_ident()
         self._callbacks: list[Callable[[], None]] = []
-        self._awaited_on: asyncio.AbstractEventLoop | None = None
 
     def belongs_here(self) -> None:
         """Bind the event to the current thread, if it was created on another."""
@@ -105,19 +103,10 @@ class LostEvent(asyncio.Event):
         if callback in self._callbacks:
             self._callbacks.remove(callback)
 
-    async def wait(self) -> Literal[True]:
-        """Wait until the resource is lost."""
-        self._awaited_on = asyncio.get_running_loop()
-        return True if self._probe is _surely else await super().wait()  # in this order: see set()
-
     def set(self) -> None:
-        """Set the event and run its callbacks. A blocking caller may do so on its own thread."""
-        self._probe = _surely  # also breaks the reference cycle with the event's owner
-        loop = self._awaited_on
-        if loop is None or loop is running_loop() or not loop.is_running():
-            super().set()
-        else:
-            loop.call_soon_threadsafe(super().set)
+        """Set the event and run its callbacks."""
+        super().set()
+        self._probe = _surely  # break the reference cycle with the event's owner
         callbacks, self._callbacks = self._callbacks, []
         for callback in callbacks:
             callback()

@@ -2,9 +2,6 @@
 
 A subclass of :class:`Acquirable` defines the queues to join and the handle that the holder gets. This module implements
 ownership, timeouts, reentrancy, and cancelling the ``async with`` body on loss.
-
-The public methods may start on a blocking caller's thread (:mod:`recipes.client.calling_thread`), so the lists of
-holdings and bodies are copied before they are searched.
 """
 
 from __future__ import annotations
@@ -13,19 +10,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from types import TracebackType
-from typing import Generic, Literal, TypedDict, TypeVar, cast, overload
+from typing import Generic, Literal, TypedDict, TypeVar, overload
 from weakref import WeakSet
 
 from recipes._base.arguments import TimeLimit, default_owner, duration
-from recipes._base.instruments import instruments, tracer
-from recipes._base.lifecycle import any_thread, start_detached
+from recipes._base.lifecycle import any_thread, start_detached, undone_by
 from recipes._core.owner import current_caller, is_running
 from recipes._core.telemetry import LockWait
-from recipes.client.calling_thread import WAIT_SECONDS, on_calling_thread, on_error, resume, to_loop
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
 from recipes.client.key_ranges import to_text
-from recipes.client.lease_clock import now
 from recipes.client.session import Session, check_ttl
 from recipes.client.types import KeyValue
 from recipes.errors import (
@@ -87,7 +81,6 @@ class Acquirable(Generic[H]):
     _SHAREABLE = True
     _TAKES_SPARE_LEASES = True
     _ALWAYS_WAITS = False
-    _RUNS_ON_CALLING_THREAD = False
 
     _traced_as: tuple[str, str] | None = None
     """The kind and the name in telemetry. None for an election's candidate, who may wait forever by design."""
@@ -154,15 +147,21 @@ class Acquirable(Generic[H]):
 
     def _holding_of(self, who: object) -> Holding[H] | None:
         holding = None
-        for holding in self._holdings.copy():
+        for holding in self._holdings.copy():  # any thread may read ``held``
             if holding.caller is who:
                 break
         return holding
 
     def is_held_by(self, who: object) -> bool:
         """Return whether ``who``, usually a task, has acquired this object and not released it."""
-        holding = self._holding_of(who)
-        return holding is not None and holding.caller is who
+        return any(holding.caller is who for holding in self._holdings)
+
+    async def _give_back(self, held: H) -> None:
+        """Undo the acquire that returned ``held``. Unlike :meth:`release`, this never falls back to another holder."""
+        for holding in self._holdings:
+            if holding.held is held:
+                await self._release(holding)
+                return
 
     @overload
     async def acquire(self, blocking: Literal[False, 0]) -> H | None: ...  # type: ignore[overload-overlap]
@@ -172,6 +171,7 @@ class Acquirable(Generic[H]):
         self, blocking: bool | float | timedelta | None = True, timeout: float | timedelta | None = None
     ) -> H: ...
 
+    @undone_by(_give_back)
     async def acquire(
         self, blocking: bool | float | timedelta | None = True, timeout: float | timedelta | None = None
     ) -> H | None:
@@ -205,70 +205,21 @@ class Acquirable(Generic[H]):
                 raise AcquireTimeoutError(f"{self._not_acquired('0 s')}; {self._WAITED_FOR.format('another client')}")
             return held
         who = current_caller()
-        acquisition = await self._new_acquisition(who, timeout, waits=True)
         self._check_caller(who)
         if (again := self._enter_again(who)) is not None:
             return again
-        if self._traced_as is None or on_calling_thread():
+        acquisition = Acquisition(self._client, self._shared, self._ttl, waits=True)
+        if self._traced_as is None:
             return await self._wait(who, acquisition, timeout)
         with LockWait(*self._traced_as):
             return await self._wait(who, acquisition, timeout)
 
-    async def _new_acquisition(self, who: object, timeout: float | None, *, waits: bool) -> Acquisition:
-        """Return a new acquisition. A blocking caller keeps running it only in the simple case."""
-        stays = (
-            on_calling_thread()
-            and self._RUNS_ON_CALLING_THREAD
-            and self._shared is None
-            and self._client._core.has_spare_leases
-            and (timeout is None or timeout > 2 * WAIT_SECONDS)
-            and not self.is_held_by(who)
-            and tracer() is None  # OpenTelemetry takes locks
-            and instruments() is None
-        )
-        if not stays:
-            await to_loop()
-            return Acquisition(self._client, self._shared, self._ttl, waits=waits)
-        acquisition = Acquisition(self._client, None, self._ttl, waits=waits)
-        await on_error(lambda: self._discard(acquisition))
-        return acquisition
-
-    async def _before_release(self, holding: Holding[H]) -> None:
-        """Move a blocking caller's release to the loop, unless the loop has had no part in the acquisition."""
-        is_simple = self._RUNS_ON_CALLING_THREAD and self._shared is None and holding.depth == 1
-        if is_simple and holding.caller is current_caller():
-            await on_error(lambda: self._discard(holding.acquisition, holding))
-            if holding.acquisition.detach_from_loop():
-                return
-        await to_loop()
-
-    async def _discard(self, acquisition: Acquisition, known: Holding[H] | None = None) -> None:
-        """Give up an acquisition after a blocking call failed at an arbitrary point."""
-        holding = known or next((one for one in self._holdings.copy() if one.acquisition is acquisition), None)
-        if holding is not None:
-            if holding in self._holdings:
-                self._holdings.remove(holding)
-            for entry in self._bodies.copy():
-                if entry[0] is holding:
-                    self._bodies.remove(entry)
-            holding.held._dismiss()
-            holding.held.lost.set()
-        await acquisition.discard()
-
     async def _wait(self, who: object, acquisition: Acquisition, timeout: float | None) -> H | None:
         try:
-            work = self._acquire(who, acquisition, timeout)
             if timeout is None:
-                return await work
-            began = now()
-            if on_calling_thread():  # only a task can have a time limit
-                try:
-                    work.send(None)
-                except StopIteration as done:
-                    return cast("H | None", done.value)
-                await to_loop()
-            async with TimeLimit(timeout, self._not_acquired, AcquireTimeoutError, now() - began):
-                return await resume(work)
+                return await self._acquire(who, acquisition, None)
+            async with TimeLimit(timeout, self._not_acquired, AcquireTimeoutError):
+                return await self._acquire(who, acquisition, timeout)
         except AcquireTimeoutError as error:
             raise await self._explain(error, acquisition, timeout) from None
         finally:
@@ -295,6 +246,7 @@ class Acquirable(Generic[H]):
         holders = (", ".join(owners[:OWNERS_MAX]) or "another client") + more
         return AcquireTimeoutError(f"{error}; {self._WAITED_FOR.format(holders)}")
 
+    @undone_by(_give_back)
     async def try_acquire(self) -> H | None:
         """Acquire without waiting; return None if unavailable.
 
@@ -303,22 +255,21 @@ class Acquirable(Generic[H]):
             ClientError: the cluster rejected the request or was unreachable.
         """
         who = current_caller()
-        acquisition = await self._new_acquisition(who, None, waits=False)
         if (again := self._enter_again(who)) is not None:
             return again
         try:
-            return await self._acquire(who, acquisition, None)
+            return await self._acquire(who, Acquisition(self._client, self._shared, self._ttl, waits=False), None)
         finally:
             self._acquiring -= 1
 
     def _enter_again(self, who: object) -> H | None:
         """Return the existing handle on a reentrant acquire; otherwise record that an acquire has started."""
-        mine = self._holding_of(who) if self.is_held_by(who) else None
+        mine = next((holding for holding in self._holdings if holding.caller is who), None)
         if mine is not None and self._reentrant:
             mine.held.check()
             mine.depth += 1
             return mine.held
-        if mine is not None and mine.held.lost.is_set() and all(one is not mine for one, _ in self._bodies.copy()):
+        if mine is not None and mine.held.lost.is_set() and all(holding is not mine for holding, _ in self._bodies):
             # Lost but never released: allow a retry loop to acquire again.
             self._holdings.remove(mine)
             mine.held._dismiss()
@@ -342,9 +293,7 @@ class Acquirable(Generic[H]):
                 return None
             held = self._hold(acquisition.places, acquisition.session)
             held.check()
-        except BaseException as error:
-            if on_calling_thread() or isinstance(error, GeneratorExit):
-                raise  # the blocking caller runs _discard
+        except BaseException:
             if held is not None:
                 held._dismiss()
             await acquisition.abandon()
@@ -368,9 +317,6 @@ class Acquirable(Generic[H]):
         """
         who = current_caller()
         holding = self._holding_of(who)
-        if holding is not None and on_calling_thread():
-            await self._before_release(holding)
-            holding = self._holding_of(who)
         if holding is None:
             if self._inherited:  # lost with the fork
                 return False
@@ -397,28 +343,22 @@ class Acquirable(Generic[H]):
     async def __aenter__(self) -> H:
         held = await self.acquire(timeout=self._timeout)
         holding = self._holdings[-1]
-        if holding.held is not held:  # reentrant acquire, or another thread's
-            holding = next(holding for holding in self._holdings.copy() if holding.held is held)
+        if holding.held is not held:  # reentrant acquire
+            holding = next(holding for holding in self._holdings if holding.held is held)
         self._bodies.append((holding, LossScope(held) if self._on_lost == "cancel" else None))
         return held
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        holding, body = entry = self._own_body()
-        if on_calling_thread():
-            await self._before_release(holding)
-        self._bodies.remove(entry)
+        holding, body = self._bodies.pop(0 if len(self._bodies) == 1 else self._body_of(current_caller()))
         unreleased = holding in self._holdings
         try:
             if body is not None:
                 await body.leave(kind)
-        except BaseException:
-            if holding in self._holdings and not on_calling_thread():
+        finally:
+            if holding in self._holdings:
                 await self._release(holding)
-            raise
-        if holding in self._holdings:
-            await self._release(holding)
         if kind is None and body is not None and unreleased:
             for place in holding.acquisition.places:
                 if place.deleted:  # the body finished before the watch reported the deletion
@@ -426,13 +366,9 @@ class Acquirable(Generic[H]):
                         f"{self._what} is no longer held: another client deleted its key {to_text(place.key)!r}"
                     )
 
-    def _own_body(self) -> tuple[Holding[H], LossScope | None]:
-        """Return the caller's innermost body, else the last: one task may enter a generator and another leave it."""
-        bodies = self._bodies[::-1]
-        if len(bodies) == 1:
-            return bodies[0]
-        who = current_caller()
-        return next((entry for entry in bodies if entry[0].caller is who), bodies[0])
+    def _body_of(self, who: object) -> int:
+        """Return the index of the caller's body, else the last: one task may enter a generator and another leave it."""
+        return next((index for index in reversed(range(len(self._bodies))) if self._bodies[index][0].caller is who), -1)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._what}, {'held' if self._holdings else 'not held'})"

@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from recipes._base.loggers import get_logger
-from recipes.client.calling_thread import deferred, on_calling_thread, to_loop
 from recipes.client.cancellation import CLEANUP_SECONDS, closing, is_past_deadline, past_deadline
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
@@ -76,16 +75,14 @@ class Acquisition:
             try:
                 return await self._take(contenders, is_spare=True)
             except SessionLostError as error:
-                if self.behind is not None or (on_calling_thread() and self.session.state is SessionState.CONNECTED):
-                    raise  # in the second case a signal handler raised it
-                await to_loop()
+                if self.behind is not None:
+                    raise
                 logger.info("spare lease is unusable, requesting a new one: %s", error)
             with past_deadline():
                 await self.abandon()
             self._own = OwnSession(self._client, self.session.ttl)
             self.session, self.places = self._own.session, []
             contact = max(ATTEMPT_SECONDS_MIN, self._until - now())
-        await to_loop()
         await self._own.grant(contact)
         return await self._take(contenders)
 
@@ -121,17 +118,6 @@ class Acquisition:
         for place in reversed(places):
             await place.abandon(end_session=False)
 
-    async def discard(self) -> None:
-        """End an owned session and its keys, wherever an interrupt stopped :meth:`take` or :meth:`release`."""
-        assert self._own is not None
-        for place in self.places:
-            place.stop_following()
-        await self._own.discard()
-
-    def detach_from_loop(self) -> bool:
-        """Return whether the calling thread may release: the loop is not involved yet, and now never will be."""
-        return len(self.session._listeners) == 1 and deferred.withdraw(self.places[0])
-
     async def release(self) -> bool | None:
         """Release all contenders within the client's timeout, even if cancelled.
 
@@ -148,7 +134,6 @@ class Acquisition:
             with past_deadline():
                 await closing(self._client, self.leave())
             raise
-        await to_loop()
         return await closing(self._client, self.leave(), seconds=until - now())
 
     async def _try_leave(self, until: float) -> bool:

@@ -36,7 +36,6 @@ from recipes._base.lifecycle import result_of, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.leased_key import LeasedKey, WakeSink
 from recipes._core.wait_until import POLL_SECONDS
-from recipes.client.calling_thread import on_calling_thread, to_loop
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
 from recipes.client.key_ranges import to_bytes, to_text
@@ -143,8 +142,6 @@ class Contender(LeasedKey):
         """
         self._begin_entering()
         holds = await self._write(self._enter(seconds))
-        if not holds:
-            await to_loop()
         self._follow(self._blocker_revision)
         return holds
 
@@ -176,8 +173,6 @@ class Contender(LeasedKey):
         if crowded or turn.stride:
             blocker = turn.behind(responses[0].response_range.count)
             return blocker if blocker is None or crowded or responses[1].response_txn.succeeded else UNKNOWN
-        if self._is_mutex and responses[0].response_txn.succeeded:  # hot: the lock is free
-            return None
         cut = len(self._client.namespace)
         before = [RangeResult(read.response_range, cut) for one in responses for read in one.response_txn.responses]
         return UNKNOWN if _has_data(before) else turn.blocker(before, self.token)
@@ -209,7 +204,7 @@ class Contender(LeasedKey):
                 raise self._lease_gone() from None
             except RecipeError as error:
                 self._unknown += isinstance(error, OutcomeUnknownError)
-                if attempts.over or not is_outage(error) or on_calling_thread():
+                if attempts.over or not is_outage(error):
                     # Nothing to undo, unless a response was lost or this write exceeded the space quota.
                     self._entering = self._unknown > 0 or may_have_written(error)
                     raise
@@ -219,7 +214,6 @@ class Contender(LeasedKey):
             self._blocker = self._initial_blocker(result.responses[:-1], crowded=crowded)
             return self._blocker is None
         # An earlier attempt whose response was lost created the key; others may already be queued behind it.
-        await to_loop()
         self._unknown -= 1
         self.token = result.responses[0].response_range.kvs[0].create_revision
         self._blocker, self._blocker_revision = await self._poll()
@@ -472,8 +466,6 @@ class Contender(LeasedKey):
         try:
             result = await self._client.rpc.kv.delete_range(request, timeout=attempt_seconds(seconds))
         except (ClientError, RuntimeError) as error:
-            if on_calling_thread():  # from a signal handler
-                raise
             logger.info("%s: %s; retrying", self.key, error, extra=self._fields)
             self._existed = isinstance(error, OutcomeUnknownError)
             return False

@@ -17,7 +17,7 @@ from typing import Unpack
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import check_client
 from recipes._base.callables import Handler
-from recipes._base.lifecycle import Condition
+from recipes._base.lifecycle import Condition, undone_by
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import Storable, to_value
 from recipes._core.handler_runner import Stoppable
@@ -191,6 +191,7 @@ class Election:
             timeout=timeout,
         )
 
+    @undone_by(lambda _, leadership: leadership.resign())
     async def campaign(self, value: Storable | None = None, *, timeout: float | timedelta | None = None) -> Leadership:
         """Campaign and wait until elected.
 

@@ -58,7 +58,6 @@ class Lock(Acquirable[HeldLock]):
     """
 
     _IN_USE_HINT = " (reentrant=True allows the holding task to acquire it again)"
-    _RUNS_ON_CALLING_THREAD = True
 
     def __init__(
         self,

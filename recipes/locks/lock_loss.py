@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from typing import Literal, Protocol, TypeAlias
 
-from recipes.client.calling_thread import on_calling_thread
 from recipes.client.session import LostEvent
 from recipes.errors import SessionLostError
 
@@ -54,7 +53,7 @@ class LossScope:
 
     def __init__(self, held: HeldObject) -> None:
         self._held = held
-        self._task = None if on_calling_thread() else asyncio.current_task()
+        self._task = asyncio.current_task()
         self._cancelling = self._task.cancelling() if self._task is not None else 0
         self._cancelled = False
         self._over = False

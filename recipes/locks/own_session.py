@@ -6,14 +6,12 @@ holder's keys were confirmed deleted, and the program never read the lease ID, w
 
 from __future__ import annotations
 
+import asyncio
+
 from recipes.client.client import Client
 from recipes.client.lease_clock import LeaseClock, SessionState, now
-from recipes.client.lease_reuse import Spare
 from recipes.client.session import CLOSED, Session, new_lease_id
 from recipes.client.types import unnamed_leases
-
-_PASSED_ON = LeaseClock(0.0, 0.0)
-_PASSED_ON.lose(CLOSED)
 
 
 class OwnSession:
@@ -23,34 +21,30 @@ class OwnSession:
         session: The session; open after :meth:`take_spare` or :meth:`grant`.
     """
 
-    __slots__ = ("_lease", "session")
+    __slots__ = ("_granted_at", "session")
 
     def __init__(self, client: Client, ttl: int) -> None:
         self.session = Session(client, ttl=ttl)
         self.session._advice = "acquire it again"
-        self._lease: list[Spare] = []  # empty unless this session is responsible for the lease
+        self._granted_at = 0.0
 
     def take_spare(self) -> bool:
         """Open the session with a spare lease, and return whether there was one. The lease may have expired since."""
-        self.session.client._core.spare_leases().take(self.session.ttl, self._lease)
-        if not self._lease:
+        session = self.session
+        spare = session.client._core.spare_leases().take(session.ttl)
+        if spare is None:
             return False
-        self._attach()
-        unnamed_leases.add(self.session._lease_id)
-        return True
-
-    def _attach(self) -> None:
-        session, keeper = self.session, self._lease[0].keeper
-        session._loop = session.client._core.channel.open_on
-        session._lease_id, session._keeper = keeper.lease_id, keeper
-        session._clock = keeper.clock
+        keeper, self._granted_at, _ = spare
+        session._loop = asyncio.get_running_loop()
+        session._lease_id, session._clock, session._keeper = keeper.lease_id, keeper.clock, keeper
         keeper.notify = session._notify
+        unnamed_leases.add(keeper.lease_id)
+        return True
 
     async def grant(self, timeout: float) -> None:
         """Open the session with a new lease."""
         await self.session.open(timeout=timeout)
-        if (keeper := self.session._keeper) is not None:
-            self._lease.append(Spare(keeper, now()))
+        self._granted_at = now()
         unnamed_leases.add(self.session._lease_id)
 
     def pass_on(self) -> bool:
@@ -63,22 +57,12 @@ class OwnSession:
         session._lease_id = new_lease_id()
         spares = session.client._core.spare_leases()
         # Check again: another thread may have read the lease ID in between.
-        if keeper.lease_id not in unnamed_leases or not spares.accepts(self._lease[0]):
+        if keeper.lease_id not in unnamed_leases or not spares.keep(session.ttl, keeper, self._granted_at):
             session._lease_id = keeper.lease_id
             return False
         unnamed_leases.discard(keeper.lease_id)
-        session._clock = _PASSED_ON
-        session._keeper = None
+        closed = LeaseClock(0.0, 0.0)
+        closed.lose(CLOSED)
+        session._keeper, session._clock = None, closed
         session._changed(SessionState.LOST)
-        spares.keep(session.ttl, self._lease)
         return True
-
-    async def discard(self) -> None:
-        """Revoke the lease unless it is back in the pool, wherever an interrupt stopped the other methods."""
-        session = self.session
-        if self._lease:
-            if session._keeper is not None or session._clock in (None, _PASSED_ON):  # otherwise it was closed
-                self._attach()
-            unnamed_leases.discard(session._lease_id)
-            await session.close()
-            session.lost.set()

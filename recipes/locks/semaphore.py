@@ -53,7 +53,6 @@ class Semaphore(Acquirable[HeldPermit]):
     """
 
     _WAITED_FOR = "all permits are held by {}"
-    _RUNS_ON_CALLING_THREAD = True
 
     def __init__(
         self,

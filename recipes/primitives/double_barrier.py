@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import Unpack
 
 from recipes._base.arguments import check_client, in_seconds, whole_number
+from recipes._base.lifecycle import undone_by
 from recipes._core.wait_until import wait_until
 from recipes.client.cancellation import past_deadline
 from recipes.client.client import Client
@@ -85,6 +86,7 @@ class DoubleBarrier:
         self.name = to_text(to_bytes(name))
         self.members = members
 
+    @undone_by(lambda self, _: self._place.release())
     async def enter(self, *, timeout: float | timedelta | None = None) -> Participation:
         """Wait until the group is complete.
 

@@ -8,8 +8,9 @@ Each public class with an asynchronous API gets a class with the same name and p
 asynchronous                   blocking                                 through
 =============================  =======================================  ==========================================
 ``async def f() -> T``         ``def f() -> T``                         ``run``
+``@undone_by``, ``open``       the same, undone after an interrupt      ``acquiring``, ``Call``
 ``def f() -> T``, properties   the same                                 ``call``
-``async with``, ``async for``  ``with``, ``for``                        ``enter``, ``leave``, ``Within``, ``Stream``
+``async with``, ``async for``  ``with``, ``for``                        ``entering``, ``Within``, ``Stream``
 ``asyncio.Event``              :class:`~recipes.sync.bridge.Event`      ``wrap``
 a value, a txn's operations    the same, serialized by the caller       ``to_value``, ``serializing``
 a listener                     the same                                 ``as_listener``

@@ -31,11 +31,11 @@ MADE_ON_ANY_THREAD = frozenset({"Client", "Lock", "MultiLock", "RWLock", "Semaph
 than creating one. A module-level client must not start a thread in the master of a prefork server.
 """
 
-STARTED_ON_CALLING_THREAD = {
-    "Client": {"get", "range", "put", "delete", "txn"},
-    "Acquirable": {"acquire", "try_acquire", "release", "__aenter__", "__aexit__"},
-}
+STARTED_ON_CALLING_THREAD = {"Client": {"get", "range", "put", "delete", "txn"}}
 """By class, the methods that follow the rules of :mod:`recipes.client.calling_thread`."""
+
+RELEASING = frozenset({"ack", "close", "leave", "nack", "reject", "release", "resign"})
+"""The names of methods that give up something held, and that must therefore start even after an interrupt."""
 
 SERIALIZERS = {
     "Storable": ("recipes._base.serialization", "to_value"),
@@ -274,17 +274,25 @@ class ClassWriter:
                 f"    @classmethod\n    def {key}({parameters}) -> {returns}:\n{text}"
                 f'        return cast("{returns}", {asked})'
             )
-        starts_here = key in STARTED_ON_CALLING_THREAD.get(self.name[1], ())
-        here = ", here=True" if starts_here else ""
         if key == "__aexit__":
             self.module.bridge.add("leave")
+            self.module.runtime.add(("recipes.sync.with_statement", "watched"))
             swallows = "" if returns == "None" else "return "
-            work = f"{swallows}leave(self._inner, {handed}{here})"
-            return f"    def __exit__({parameters}) -> {returns}:\n        {work}"
+            work = f"{swallows}leave(self._inner, {handed})"
+            return f"    @watched\n    def __exit__({parameters}) -> {returns}:\n        {work}"
         if key == "__aenter__":
-            self.module.bridge.add("enter")
-            work = f"enter(self._inner{here})"
-            return self.method("__enter__", parameters, returns, "", work, self.result(member, returns))
+            self.module.bridge.add("entering")
+            return self.undoable(member, "__enter__", parameters, returns, "", "entering(self, self._inner)")
+        if any(decorator.startswith("undone_by(") for decorator in decorators):
+            self.module.bridge.add("acquiring")
+            call = f"acquiring(self._inner.{key}, {handed})" if handed else f"acquiring(self._inner.{key})"
+            if key == "__anext__":
+                return self.undoable(member, "__next__", parameters, returns, "", call)
+            return self.signatures(key, member) + self.undoable(member, key, parameters, returns, text, call)
+        if key == "open" and isinstance(node, ast.AsyncFunctionDef):
+            self.module.bridge.add("Call")
+            call = f"Call(self._inner.open({handed}), lambda _: self._inner.close())"
+            return self.undoable(member, key, parameters, returns, text, call)
         if key == "__anext__":
             self.module.bridge.add("advance")
             turned = self.result(member, returns)
@@ -304,7 +312,9 @@ class ClassWriter:
             work = f"Stream(self._inner.{key}({handed}))"
             return self.method(key, parameters, f"Stream[{item}]", text, work, None)
         if isinstance(node, ast.AsyncFunctionDef):
-            run = "run_here" if starts_here else "run"
+            run = "finish" if key in RELEASING else "run"
+            if key in STARTED_ON_CALLING_THREAD.get(self.name[1], ()):
+                run = "run_here"
             self.module.bridge.add(run)
             work = f"{run}(self._inner.{key}({handed}))"
         else:
@@ -314,6 +324,19 @@ class ClassWriter:
             return self.registration(key, member, parameters, returns, text, work, function)
         method = self.method(key, parameters, returns, text, work, self.result(member, returns))
         return self.signatures(key, member) + method
+
+    def undoable(self, member: Member, key: str, parameters: str, returns: str, text: str, call: str) -> str:
+        """Return a method whose result is given back if an interrupt keeps it from reaching the caller."""
+        result = "undoable.run()"
+        if (turned := self.result(member, returns)) is not None:
+            self.module.runtime.add(("typing", "cast"))
+            result = f'cast("{turned}", self._wrap({result}))'
+        return (
+            f"    def {key}({parameters}) -> {returns}:\n{text}"
+            f"        undoable = {call}\n"
+            f"        try:\n            return {result}\n"
+            "        except BaseException:\n            undoable.abandon()\n            raise"
+        )
 
     def overloaded(self, key: str, member: Member, head: str, returns: str, handed: str, *, any_thread: bool) -> str:
         """Return an overloaded synchronous method."""

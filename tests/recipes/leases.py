@@ -8,6 +8,7 @@ from contextlib import closing
 from http import HTTPStatus
 from http.client import HTTPConnection
 
+from recipes.client.keepalive import LeaseKeeper
 from recipes.client.lease_reuse import Spare, SpareLeases
 
 _spare: set[int] = set()
@@ -32,14 +33,16 @@ def revoke_all(endpoint: str) -> None:
             assert answer.status in (HTTPStatus.OK, HTTPStatus.NOT_FOUND), text  # it may have expired meanwhile
 
 
-def _keep_noted(self: SpareLeases, ttl: int, holder: list[Spare]) -> None:
-    _spare.add(holder[0].keeper.lease_id)
-    _keep(self, ttl, holder)
+def _keep_noted(self: SpareLeases, ttl: int, keeper: LeaseKeeper, granted_at: float) -> bool:
+    if kept := _keep(self, ttl, keeper, granted_at):
+        _spare.add(keeper.lease_id)
+    return kept
 
 
-def _take_noted(self: SpareLeases, ttl: int, holder: list[Spare]) -> None:
-    _take(self, ttl, holder)
-    _spare.difference_update(spare.keeper.lease_id for spare in holder)
+def _take_noted(self: SpareLeases, ttl: int) -> Spare | None:
+    if (spare := _take(self, ttl)) is not None:
+        _spare.discard(spare.keeper.lease_id)
+    return spare
 
 
 SpareLeases.keep, SpareLeases.take = _keep_noted, _take_noted

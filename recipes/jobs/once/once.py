@@ -21,6 +21,7 @@ from datetime import timedelta
 from types import TracebackType
 
 from recipes._base.arguments import default_owner, plain_name
+from recipes._base.lifecycle import undone_by
 from recipes._base.loggers import get_logger
 from recipes._core.expiry import Expiry
 from recipes._core.redelivery import SHORT_ERROR_CHARS, fits
@@ -246,6 +247,7 @@ class Once:
         except ClientError as error:
             logger.warning("%r was not started, but its record may show that it was: %s", self.name, error)
 
+    @undone_by(lambda self, _: self.__aexit__(NotBegunError, NotBegunError(), None))
     async def __aenter__(self) -> Once:
         self._record = Record.decode(await self._client.get(self._key))
         if self._record.state == "done":

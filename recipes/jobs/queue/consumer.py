@@ -16,7 +16,7 @@ from datetime import timedelta
 from typing import Self
 
 from recipes._base.arguments import TimeLimit, default_owner
-from recipes._base.lifecycle import Openable
+from recipes._base.lifecycle import Openable, undone_by
 from recipes._base.loggers import get_logger
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
@@ -76,6 +76,7 @@ class Consumer(Openable):
         self._closed = False
         self._spare: Claimer | None = None  # reused, to keep its contention estimate
 
+    @undone_by(lambda _, job: job.release())
     async def claim(self, *, timeout: float | timedelta | None = None) -> Job:
         """Wait for the next job, retrying during outages. May be called concurrently.
 
@@ -92,6 +93,7 @@ class Consumer(Openable):
         ):
             return await self._next()
 
+    @undone_by(lambda _, job: job.release())
     async def try_claim(self) -> Job | None:
         """Return the next job without waiting, or None if there is none.
 
@@ -110,6 +112,7 @@ class Consumer(Openable):
     def __aiter__(self) -> Self:
         return self
 
+    @undone_by(lambda _, job: job.release())
     async def __anext__(self) -> Job:
         try:
             return await self._next()

@@ -23,7 +23,7 @@ from typing import Self
 
 from recipes._base.arguments import TimeLimit, duration, in_seconds, number, plain_name, unique_owner, whole_number
 from recipes._base.callables import Handler
-from recipes._base.lifecycle import Openable
+from recipes._base.lifecycle import Openable, undone_by
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import Storable, to_value
 from recipes._core.deletion import delete_unless_in_use
@@ -371,6 +371,7 @@ class Worker(Openable):
         self._shared = Consumer(pool, client, ttl=ttl, owner=name, kind=WorkJob)
         self._closed = False
 
+    @undone_by(lambda _, job: job.release())
     async def next(self, *, timeout: float | timedelta | None = None) -> WorkJob:
         """Wait for the next job.
 
@@ -389,6 +390,7 @@ class Worker(Openable):
     def __aiter__(self) -> Self:
         return self
 
+    @undone_by(lambda _, job: job.release())
     async def __anext__(self) -> WorkJob:
         if self._origin is not None:
             self._origin.check(f"worker {self.name!r}")

@@ -31,7 +31,7 @@ from typing import Self
 
 from recipes._base.arguments import TimeLimit, duration, plain_name, unique_owner, whole_number
 from recipes._base.callables import check_function
-from recipes._base.lifecycle import Condition, Openable, start_detached
+from recipes._base.lifecycle import Condition, Openable, start_detached, undone_by
 from recipes._base.loggers import get_logger
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.cancellation import closing, opening
@@ -199,6 +199,7 @@ class Partitioner(Openable):
         """The generation of the latest assignment that this member has seen, or 0 if there is none."""
         return self._assignment.generation
 
+    @undone_by(lambda self, partition: self._offer_again(partition))
     async def next(self, *, timeout: float | timedelta | None = None) -> Partition:
         """Wait for the next partition that this member acquires. The caller must release it.
 
@@ -219,6 +220,7 @@ class Partitioner(Openable):
     def __aiter__(self) -> Self:
         return self
 
+    @undone_by(lambda self, partition: self._offer_again(partition))
     async def __anext__(self) -> Partition:
         if self._origin is not None:
             self._origin.check(f"the partitioner of {self.name!r}")
@@ -229,6 +231,10 @@ class Partitioner(Openable):
                 raise RuntimeError("the partitioner is not open: enter it as a context manager, or call open() first")
             await self._condition.wait()
         return self._new.popleft()
+
+    async def _offer_again(self, partition: Partition) -> None:
+        self._new.appendleft(partition)
+        self._condition.notify_all()
 
     def _has_new(self) -> bool:
         while self._new and self._new[0].lost.is_set():

@@ -31,7 +31,7 @@ from typing import Self
 
 from recipes._base.arguments import TimeLimit, duration, plain_name, whole_number
 from recipes._base.callables import Handler
-from recipes._base.lifecycle import Condition, Openable, start_detached
+from recipes._base.lifecycle import Condition, Openable, start_detached, undone_by
 from recipes._base.loggers import get_logger
 from recipes._core.crash_isolation import POLL_SECONDS, is_isolating, worker_loop
 from recipes._core.deletion import delete_unless_in_use
@@ -266,6 +266,7 @@ class GroupSubscriber(Openable):
     def _new_partitioner(self) -> Partitioner:
         return Partitioner(self._client, self._keys.partitioner(self.group), self._shards, ttl=self._ttl)
 
+    @undone_by(lambda _, delivery: delivery.release())
     async def next(self, *, timeout: float | timedelta | None = None) -> Delivery:
         """Wait for the next delivery.
 
@@ -283,6 +284,7 @@ class GroupSubscriber(Openable):
     def __aiter__(self) -> Self:
         return self
 
+    @undone_by(lambda _, delivery: delivery.release())
     async def __anext__(self) -> Delivery:
         while True:
             if self._closed:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes._base import lifecycle as source
-from recipes.sync.bridge import BlockingProxy, call, enter, leave, run
+from recipes.sync.bridge import BlockingProxy, Call, call, entering, finish, leave
+from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -19,15 +20,26 @@ class Openable(BlockingProxy):
 
     def open(self) -> Self:
         """Open the object and return it."""
-        return cast("Self", self._wrap(run(self._inner.open())))
+        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def close(self) -> None:
         """Close the object."""
-        run(self._inner.close())
+        finish(self._inner.close())
 
     def __enter__(self) -> Self:
-        return cast("Self", self._wrap(enter(self._inner)))
+        undoable = entering(self, self._inner)
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
@@ -47,8 +59,14 @@ class Reader(BlockingProxy):
         return self
 
     def __enter__(self) -> Self:
-        return cast("Self", self._wrap(enter(self._inner)))
+        undoable = entering(self, self._inner)
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, cast
 from recipes._base.serialization import to_value
 from recipes.client import client as source
 from recipes.client.client import PAGE_KEYS
-from recipes.sync.bridge import BlockingProxy, Stream, call, enter, leave, run, run_here, wrap
+from recipes.sync.bridge import BlockingProxy, Stream, call, entering, finish, leave, run, run_here, wrap
 from recipes.sync.serializing import serialized_operations
+from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     import ssl
@@ -414,11 +415,17 @@ class Client(BlockingProxy):
 
     def close(self) -> None:
         """Close the connection and all watches. Sessions that are still open are left to expire."""
-        run(self._inner.close())
+        finish(self._inner.close())
 
     def __enter__(self) -> Client:
-        return cast("Client", self._wrap(enter(self._inner)))
+        undoable = entering(self, self._inner)
+        try:
+            return cast("Client", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.client import session as source
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import Event, as_listener, call, inner_client, run
+from recipes.sync.bridge import Call, Event, as_listener, call, finish, inner_client
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -110,7 +110,12 @@ class Session(Openable):
         Raises:
             ClientError: the lease could not be granted.
         """
-        return cast("Self", self._wrap(run(self._inner.open(timeout=timeout))))
+        undoable = Call(self._inner.open(timeout=timeout), lambda _: self._inner.close())
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def close(self) -> None:
         """Revoke the lease, which deletes all its keys immediately. Idempotent, and completes even if cancelled.
@@ -118,4 +123,4 @@ class Session(Openable):
         If the cluster is unreachable, this returns after the client's timeout, or promptly if cancelled. The revocation
         is then retried in the background while the client is open; failing that, the lease expires.
         """
-        run(self._inner.close())
+        finish(self._inner.close())

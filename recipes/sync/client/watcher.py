@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.client import watcher as source
 from recipes.sync._base.lifecycle import Reader
-from recipes.sync.bridge import advance, call, enter, run
+from recipes.sync.bridge import advance, call, entering, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -71,4 +71,9 @@ class Watcher(Reader):
         call(self._inner.close)
 
     def __enter__(self) -> Self:
-        return cast("Self", self._wrap(enter(self._inner)))
+        undoable = entering(self, self._inner)
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise

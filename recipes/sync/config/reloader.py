@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Generic, cast
 from recipes.config import reloader as source
 from recipes.config.binding import Model
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import run
+from recipes.sync.bridge import Call, finish
 
 if TYPE_CHECKING:
     from typing import Self
@@ -44,8 +44,13 @@ class Reloader(Openable, Generic[Model]):
             ConfigInvalidError: No valid configuration is stored or cached, and there is no default.
             ClientError: The initial read failed, and there is no cache or default.
         """
-        return cast("Self", self._wrap(run(self._inner.open())))
+        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def close(self) -> None:
         """Stop watching. ``current`` keeps its last value. Closing completes even if cancelled."""
-        run(self._inner.close())
+        finish(self._inner.close())

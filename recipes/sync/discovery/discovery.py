@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.discovery import discovery as source
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import Within, as_inline, as_listener, call, inner_client, run
+from recipes.sync.bridge import Call, Within, as_inline, as_listener, call, finish, inner_client, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
@@ -176,8 +176,13 @@ class Discovery(Openable):
         Raises:
             ClientError: The initial read failed and there is no cache.
         """
-        return cast("Self", self._wrap(run(self._inner.open())))
+        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def close(self) -> None:
         """Stop watching."""
-        run(self._inner.close())
+        finish(self._inner.close())

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 from recipes.discovery import registration as source
 from recipes.discovery.health_check import CHECK_FAILURES
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import as_handler, call, inner_client, run
+from recipes.sync.bridge import Call, as_handler, call, finish, inner_client, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Mapping, Sequence
@@ -137,7 +137,12 @@ class Registration(Openable):
             TimeoutError: The record was not stored in time. Nothing is left registered.
             ClientError: The cluster rejected the request or is unreachable.
         """
-        return cast("Self", self._wrap(run(self._inner.open(timeout=timeout))))
+        undoable = Call(self._inner.open(timeout=timeout), lambda _: self._inner.close())
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def __await__(self) -> Generator[object, None, Self]:
         """Support ``registry.register(...)`` as a shorthand for :meth:`open`."""
@@ -150,4 +155,4 @@ class Registration(Openable):
         within the client's timeout and the record expires with its lease. In a forked child it does nothing, because
         the record belongs to the parent.
         """
-        run(self._inner.close())
+        finish(self._inner.close())

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Generic, cast, overload
 
 from recipes.locks import acquirable as source
-from recipes.sync.bridge import BlockingProxy, H, enter, leave, run_here
+from recipes.sync.bridge import BlockingProxy, H, acquiring, entering, finish, leave
+from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -55,7 +56,12 @@ class Acquirable(BlockingProxy, Generic[H]):
             ClientError: the cluster rejected the request or was unreachable.
             RuntimeError: the calling thread is already a holder.
         """
-        return cast("H | None", self._wrap(run_here(self._inner.acquire(blocking, timeout))))
+        undoable = acquiring(self._inner.acquire, blocking, timeout)
+        try:
+            return cast("H | None", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def try_acquire(self) -> H | None:
         """Acquire without waiting; return None if unavailable.
@@ -64,7 +70,12 @@ class Acquirable(BlockingProxy, Generic[H]):
             OutcomeUnknownError: the response was lost. No key is left in the queue.
             ClientError: the cluster rejected the request or was unreachable.
         """
-        return cast("H | None", self._wrap(run_here(self._inner.try_acquire())))
+        undoable = acquiring(self._inner.try_acquire)
+        try:
+            return cast("H | None", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def release(self) -> bool:
         """Release the lock or permit.
@@ -79,12 +90,18 @@ class Acquirable(BlockingProxy, Generic[H]):
         Raises:
             NotHeldError: the lock or permit is not held.
         """
-        return run_here(self._inner.release())
+        return finish(self._inner.release())
 
     def __enter__(self) -> H:
-        return cast("H", self._wrap(enter(self._inner, here=True)))
+        undoable = entering(self, self._inner)
+        try:
+            return cast("H", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        leave(self._inner, kind, error, traceback, here=True)
+        leave(self._inner, kind, error, traceback)

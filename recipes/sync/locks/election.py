@@ -6,8 +6,21 @@ from typing import TYPE_CHECKING, cast
 
 from recipes._base.serialization import to_value
 from recipes.locks import election as source
-from recipes.sync.bridge import BlockingProxy, Event, Stream, as_handler, call, enter, inner_client, leave, run
+from recipes.sync.bridge import (
+    BlockingProxy,
+    Event,
+    Stream,
+    acquiring,
+    as_handler,
+    call,
+    entering,
+    finish,
+    inner_client,
+    leave,
+    run,
+)
 from recipes.sync.locks.fencing import Held
+from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -50,7 +63,7 @@ class Leadership(Held):
         Returns:
             True if this candidate was still the leader, False if leadership had been lost.
         """
-        return run(self._inner.resign())
+        return finish(self._inner.resign())
 
 
 class Election(BlockingProxy):
@@ -110,10 +123,12 @@ class Election(BlockingProxy):
             SessionLostError: the session was lost, which ends the candidacy.
             ClientError: the server rejected the request.
         """
-        return cast(
-            "Leadership",
-            self._wrap(run(self._inner.campaign(None if value is None else to_value(value), timeout=timeout))),
-        )
+        undoable = acquiring(self._inner.campaign, None if value is None else to_value(value), timeout=timeout)
+        try:
+            return cast("Leadership", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def lead(self, value: Storable | None = None, *, timeout: float | timedelta | None = None) -> LeadContext:
         """Return a context manager that campaigns, runs its body while leader, and resigns.
@@ -168,8 +183,14 @@ class LeadContext(BlockingProxy):
     _inner: source.LeadContext
 
     def __enter__(self) -> Leadership:
-        return cast("Leadership", self._wrap(enter(self._inner)))
+        undoable = entering(self, self._inner)
+        try:
+            return cast("Leadership", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:

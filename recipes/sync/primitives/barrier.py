@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from recipes.primitives import barrier as source
-from recipes.sync.bridge import BlockingProxy, call, inner_client, run
+from recipes.sync.bridge import BlockingProxy, call, finish, inner_client, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -62,7 +62,7 @@ class Barrier(BlockingProxy):
         Raises:
             OutcomeUnknownError: the response was lost; check with :meth:`is_held`.
         """
-        return run(self._inner.release(timeout=timeout))
+        return finish(self._inner.release(timeout=timeout))
 
     def is_held(self, *, timeout: float | timedelta | None = None) -> bool:
         """Return whether the barrier is held."""

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.primitives import cache as source
 from recipes.sync._base.lifecycle import Openable, Reader
-from recipes.sync.bridge import advance, as_inline, call, inner_client, run
+from recipes.sync.bridge import Call, advance, as_inline, call, finish, inner_client, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -137,11 +137,16 @@ class Cache(Openable):
         Raises:
             ClientError: the request was rejected or the cluster is unreachable.
         """
-        return cast("Self", self._wrap(run(self._inner.open())))
+        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def close(self) -> None:
         """Stop watching and end all change iterators. The cached keys stay readable."""
-        run(self._inner.close())
+        finish(self._inner.close())
 
 
 class CacheView(Openable):
@@ -178,8 +183,13 @@ class CacheView(Openable):
         Raises:
             ClientError: the request was rejected or the cluster is unreachable.
         """
-        return cast("Self", self._wrap(run(self._inner.open())))
+        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def close(self) -> None:
         """Stop watching. The view stays readable."""
-        run(self._inner.close())
+        finish(self._inner.close())

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes.primitives import double_barrier as source
-from recipes.sync.bridge import BlockingProxy, call, enter, inner_client, leave, run
+from recipes.sync.bridge import BlockingProxy, acquiring, call, entering, finish, inner_client, leave
 from recipes.sync.locks.fencing import Held
+from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -97,7 +98,12 @@ class DoubleBarrier(BlockingProxy):
             SizeConflictError: other members use a different group size.
             ClientError: the server rejected a request.
         """
-        return cast("Participation", self._wrap(run(self._inner.enter(timeout=timeout))))
+        undoable = acquiring(self._inner.enter, timeout=timeout)
+        try:
+            return cast("Participation", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def leave(self, *, timeout: float | timedelta | None = None) -> bool:
         """Wait until all members of the group have left or died. This member is always removed.
@@ -112,11 +118,17 @@ class DoubleBarrier(BlockingProxy):
             TimeoutError: other members did not leave within the timeout.
             NotHeldError: this object has not entered the barrier.
         """
-        return run(self._inner.leave(timeout=timeout))
+        return finish(self._inner.leave(timeout=timeout))
 
     def __enter__(self) -> Participation:
-        return cast("Participation", self._wrap(enter(self._inner)))
+        undoable = entering(self, self._inner)
+        try:
+            return cast("Participation", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.primitives import group as source
 from recipes.sync._base.lifecycle import Openable, Reader
-from recipes.sync.bridge import BlockingProxy, advance, call, inner_client, run
+from recipes.sync.bridge import BlockingProxy, Call, advance, call, finish, inner_client, run
 from recipes.sync.primitives.cache import CacheView
 
 if TYPE_CHECKING:
@@ -96,11 +96,16 @@ class Membership(Openable):
             TimeoutError: the timeout expired; the member is not registered.
             ClientError: the server rejected a request.
         """
-        return cast("Self", self._wrap(run(self._inner.open(timeout=timeout))))
+        undoable = Call(self._inner.open(timeout=timeout), lambda _: self._inner.close())
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def close(self) -> None:
         """Leave the group. Completes even if the caller is cancelled."""
-        run(self._inner.close())
+        finish(self._inner.close())
 
 
 class GroupView(CacheView):

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.pubsub import subscriber as source
 from recipes.sync._base.lifecycle import Reader
-from recipes.sync.bridge import Stream, advance, as_listener, call, enter, run
+from recipes.sync.bridge import Stream, advance, as_listener, call, entering, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -82,4 +82,9 @@ class Subscriber(Reader):
         call(self._inner.close)
 
     def __enter__(self) -> Self:
-        return cast("Self", self._wrap(enter(self._inner)))
+        undoable = entering(self, self._inner)
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise

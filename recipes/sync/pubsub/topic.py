@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 from recipes._base.serialization import to_value
 from recipes.pubsub import topic as source
 from recipes.pubsub.consumer_group.group_subscriber import DEFAULT_TRIES
-from recipes.pubsub.topic import MESSAGES_KEPT
+from recipes.pubsub.topic import MESSAGES_KEPT, SHARDS
 from recipes.sync.bridge import BlockingProxy, call, inner_client, run
 from recipes.sync.serializing import serialized_values
 
@@ -35,7 +35,7 @@ class Topic(BlockingProxy):
             message back once to measure it. None for no limit.
 
     A message is deleted as soon as any limit allows it, even if a consumer group has not processed it. Publishers
-    enforce the limits, so configure all of them alike.
+    enforce the limits, also when a full store rejects their messages. Configure all of them alike.
 
     ::
 
@@ -177,7 +177,7 @@ class Topic(BlockingProxy):
         self,
         group: str,
         *,
-        shards: int = 8,
+        shards: int = SHARDS,
         replay: bool = True,
         max_tries: int = DEFAULT_TRIES,
         tries: int = DEFAULT_TRIES,

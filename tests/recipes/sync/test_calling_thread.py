@@ -1,29 +1,26 @@
-"""Calls and locks that run on the calling thread: failures, slow servers, interrupts, threads and forks."""
+"""Key-value calls that run on the calling thread: failures, slow servers, interrupts, threads and forks."""
 
 from __future__ import annotations
 
-import gc
 import os
-import random
-import sys
+import signal
 import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
-from types import FrameType
 from typing import Any
 from unittest.mock import Mock, patch
 
 import pytest
 
-from recipes import AcquireTimeoutError, DeadlineExceededError, OutcomeUnknownError, SessionLostError, Tls
+from recipes import DeadlineExceededError, OutcomeUnknownError, Put, Tls
 from recipes.client import background, direct
-from recipes.sync import Client, Lock, Semaphore, bridge
+from recipes.sync import Client, Lock, bridge
 from recipes.testing import EmbeddedNode, FaultProxy, drop_connection
 from tests.recipes.client.secure import SERVER_NAME, Certificates, SecureEtcd
+from tests.recipes.sync.interrupt_points import Interrupt, each_point, ignores_unstarted_coroutines
 from tests.support.platforms import needs_signals
 
 pytestmark = needs_signals  # as a stand-in for poll and fork
@@ -78,12 +75,6 @@ def without_loop(action: Callable[[], object]) -> None:
     until(stayed)
 
 
-def cycle(lock: Lock | Semaphore) -> None:
-    with lock as held:
-        held.check()
-    assert held.lost.is_set()
-
-
 def test_a_busy_client_needs_no_loop_and_one_more_connection(behind: Client, proxy: FaultProxy) -> None:
     large = "x" * 300_000
     behind.put("large", large)
@@ -92,13 +83,6 @@ def test_a_busy_client_needs_no_loop_and_one_more_connection(behind: Client, pro
     with ThreadPoolExecutor(8) as threads:
         assert {item.text for item in threads.map(behind.get, ["k", "large"] * 20) if item} == {"v", large}
     assert proxy.connections == 2
-
-
-@pytest.mark.parametrize("timeout", [None, SECONDS])
-def test_an_uncontended_lock_needs_no_loop(client: Client, timeout: float | None) -> None:
-    without_loop(lambda: cycle(Lock(client, "x", ttl=60, timeout=timeout)))
-    without_loop(lambda: cycle(Semaphore(client, "y", 2, ttl=60, timeout=timeout)))
-    assert [item.key for item in client.range("", prefix=True)] == ["y/size"]
 
 
 def test_the_connection_closes_when_idle_and_with_the_client(
@@ -235,105 +219,6 @@ def test_a_forked_child_leaves_the_connection_alone(etcd: Any) -> None:
         assert kv._inner._channel._direct._idle == [connection]
 
 
-def test_a_lock_taken_here_times_out_and_reports_its_loss(client: Client) -> None:
-    without_loop(lambda: cycle(Lock(client, "x", ttl=60)))
-    with pytest.raises(SessionLostError), Lock(client, "x", ttl=60) as held:
-        cycle(Lock(client, "spare", ttl=60))
-        with pytest.raises(AcquireTimeoutError, match=r"in 0\.25 s"):
-            Lock(client, "x", ttl=60).acquire(timeout=0.25)
-        client.delete(held.key)
-        assert held.lost.wait(SECONDS)
-
-
-def test_a_release_here_wakes_those_who_wait_for_the_loss(client: Client) -> None:
-    lock = Lock(client, "x", ttl=60)
-    without_loop(lambda: cycle(lock))
-    with ThreadPoolExecutor(1) as thread:
-        with lock as held:
-            waiting = thread.submit(held.lost.wait, 2 * SECONDS)
-            until(lambda: held._inner.lost._awaited_on)
-        assert waiting.result(SECONDS)
-
-
-def test_threads_share_a_lock_object(client: Client) -> None:
-    lock, inside = Lock(client, "x", ttl=60), threading.Lock()
-
-    def enter(_: int) -> int:
-        with lock as held:
-            assert inside.acquire(blocking=False)
-            assert lock.held == held
-            inside.release()
-            return held.fencing_token
-
-    with ThreadPoolExecutor(3) as threads:
-        assert len(set(threads.map(enter, range(30)))) == 30
-    assert not client.range("", prefix=True)
-
-
-@contextmanager
-def signal_at(step: int, handler: Callable[[], object]) -> Iterator[list[str]]:
-    """Run ``handler`` before a bytecode of the library, as a signal would. Yields the functions running then."""
-    stack: list[str] = []
-
-    def trace(frame: FrameType, event: str, _: object) -> Any:
-        nonlocal step
-        if not frame.f_globals["__name__"].startswith(("recipes.", "kvserver.")):
-            return None
-        frame.f_trace_opcodes = True
-        step -= event == "opcode"
-        if step == 0 and not stack:
-            outer: FrameType | None = frame
-            while outer is not None:
-                stack.append(outer.f_code.co_name)
-                outer = outer.f_back
-            handler()
-        return trace
-
-    before = sys.gettrace()
-    gc.disable()  # a finalizer would shift the steps, and Python would ignore an error in it
-    sys.settrace(trace)
-    try:
-        yield stack
-    finally:
-        sys.settrace(before)
-        gc.enable()
-
-
-STEPS = 6300
-"""A little more than the bytecodes of a lock cycle."""
-
-
-def interrupt(client: Client, lock: Lock, step: int, kind: type[BaseException]) -> bool:
-    """Raise at one step of a lock cycle, check what is left, and return whether the cycle had that many steps."""
-    bridge.call(client._inner._channel._direct._forget)  # what the idle timer would do after an interrupt
-    without_loop(lambda: cycle(lock))
-    error, raised = kind("from a handler"), None
-    try:
-        with signal_at(step, Mock(side_effect=error)) as stack, lock:
-            pass
-    except BaseException as caught:
-        raised = caught
-    # Python itself ignores errors in finalizers.
-    assert raised is error or (raised is None and stack[:1] in ([], ["<genexpr>"])), (step, stack)
-    if lock.held is not None:  # as with any context manager: just after entering, or just before leaving
-        assert not {"_wait", "_release"} & set(stack), (step, stack)
-        lock.release()
-    until(lambda: not client.range("", prefix=True))
-    return raised is error
-
-
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning", "ignore:coroutine .* never awaited")
-def test_an_interrupt_anywhere_leaves_no_lock_or_lease(client: Client) -> None:
-    rng = random.Random(0)
-    kinds = [KeyboardInterrupt, TimeoutError, RuntimeError, SessionLostError]
-    interrupted = [
-        interrupt(client, Lock(client, "x", ttl=60, timeout=rng.choice([None, SECONDS])), step, rng.choice(kinds))
-        for step in rng.sample(range(1, STEPS), 40)
-    ]
-    gc.collect()  # coroutines that never started warn now, and not in another test
-    assert sum(interrupted) > 15
-
-
 def test_waking_the_loop_does_not_swallow_a_handlers_error() -> None:
     loop = Mock(call_soon_threadsafe=Mock(side_effect=RuntimeError("from a handler")), is_closed=lambda: False)
     with (
@@ -343,14 +228,78 @@ def test_waking_the_loop_does_not_swallow_a_handlers_error() -> None:
         background.post(id, None)
 
 
-def test_a_signal_handler_may_call_and_lock_anywhere(client: Client) -> None:
-    def handle() -> None:
-        cycle(Lock(client, "other", ttl=60))
-        client.put("handled", "")
+def test_close_ends_the_connection_despite_a_traceback(proxy: FaultProxy) -> None:
+    with Client(proxy.endpoint, timeout=SECONDS) as kv:
+        without_loop(lambda: kv.get("k"))
+        connection = kv._inner._channel._direct._idle[0]  # as the traceback of a server's error would keep it
+    assert connection.wire.socket.fileno() < 0
 
-    without_loop(lambda: cycle(Lock(client, "x", ttl=60)))
-    for step in random.Random(0).sample(range(1, STEPS), 40):
-        with signal_at(step, handle):
-            cycle(Lock(client, "x", ttl=60))
-    (item,) = client.range("", prefix=True)
-    assert item.version > 20
+
+WRITES: dict[str, Callable[[Client], object]] = {
+    "put": lambda kv: kv.put("ordered", "first"),
+    "delete": lambda kv: kv.delete("ordered"),
+    "txn": lambda kv: kv.txn(then=[Put("ordered", "first")]),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize("busy", [True, False], ids=["on the calling thread", "on the loop"])
+def test_a_write_waits_for_the_threads_interrupted_write(
+    behind: Client, client: Client, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch, write: str, busy: bool
+) -> None:
+    monkeypatch.setattr(direct, "BUSY_CALLS", 1000)  # connecting again would wait for the held responses
+    if not busy:
+        monkeypatch.setattr(direct, "REQUEST_BYTES_MAX", 0)
+    before = client.put("ordered", "before").revision
+
+    def interrupt_once_applied() -> None:
+        until(lambda: client.range("ordered").revision > before)
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+
+    bridge.call(proxy.hold_answers)
+    handler = signal.signal(signal.SIGUSR1, Mock(side_effect=Interrupt))
+    with ThreadPoolExecutor(1) as other:
+        try:
+            other.submit(interrupt_once_applied)
+            with pytest.raises(Interrupt):
+                WRITES[write](behind)
+        finally:
+            signal.signal(signal.SIGUSR1, handler)
+        with pytest.raises(DeadlineExceededError, match="not sent"):
+            behind.put("ordered", "unsent", timeout=0.2)
+        unrelated = other.submit(behind.put, "other", "thread")
+        until(lambda: client.get("other"))
+        bridge.call(proxy.restore)
+        unrelated.result(SECONDS)
+    behind.put("ordered", "last")
+    assert [item.text for item in client.range("ordered")] == ["last"]
+
+
+@pytest.mark.slow
+@ignores_unstarted_coroutines
+def test_an_interrupt_anywhere_in_a_write_keeps_the_order(node: EmbeddedNode, namespace: str) -> None:
+    with Client(node.endpoint, namespace=namespace, timeout=SECONDS) as kv:
+        for point in each_point(stride=2):
+            bridge.call(
+                kv._inner._channel._direct._forget
+            )  # as the idle timer would, if the connection was not returned
+            without_loop(lambda: kv.put("ordered", "before"))
+            point.run(lambda: kv.put("ordered", "interrupted"))
+            kv.put("ordered", "last")
+            assert [item.text for item in kv.range("ordered")] == ["last"], point
+
+
+@pytest.mark.slow
+def test_a_signal_handler_may_call_and_lock_anywhere(node: EmbeddedNode, namespace: str) -> None:
+    def handle() -> None:
+        with Lock(kv, "other", ttl=60):
+            kv.put("handled", "")
+
+    def work() -> None:
+        with Lock(kv, "x", ttl=60):
+            kv.put("worked", "")
+
+    with Client(node.endpoint, namespace=namespace, timeout=SECONDS) as kv:
+        for point in each_point(handle, stride=5):
+            point.run(work)
+        assert [item.key for item in kv.range("", prefix=True)] == ["handled", "worked"]

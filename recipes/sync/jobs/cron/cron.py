@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from recipes.jobs.cron import cron as source
 from recipes.sync._base.lifecycle import Reader
 from recipes.sync.bridge import advance, as_handler, call, inner_client, leave, run
+from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -152,6 +153,7 @@ class Cron(Reader):
         """Stop scheduling and end any pending iteration. Idempotent."""
         call(self._inner.close)
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes.jobs.once import once as source
-from recipes.sync.bridge import BlockingProxy, call, enter, inner_client, leave, run
+from recipes.sync.bridge import BlockingProxy, call, entering, inner_client, leave, run
+from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -92,8 +93,14 @@ class Once(BlockingProxy):
         run(self._inner.reset(timeout=timeout))
 
     def __enter__(self) -> Once:
-        return cast("Once", self._wrap(enter(self._inner)))
+        undoable = entering(self, self._inner)
+        try:
+            return cast("Once", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:

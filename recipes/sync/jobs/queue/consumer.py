@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.jobs.queue import consumer as source
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import advance, run
+from recipes.sync.bridge import Call, acquiring, finish
 from recipes.sync.jobs.queue.job import Job
 
 if TYPE_CHECKING:
@@ -41,7 +41,12 @@ class Consumer(Openable):
             AcquireTimeoutError: no job arrived within the timeout. Nothing stays claimed.
             ClientError: a permanent error occurred.
         """
-        return cast("Job", self._wrap(run(self._inner.claim(timeout=timeout))))
+        undoable = acquiring(self._inner.claim, timeout=timeout)
+        try:
+            return cast("Job", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def try_claim(self) -> Job | None:
         """Return the next job without waiting, or None if there is none.
@@ -49,13 +54,23 @@ class Consumer(Openable):
         Raises:
             ClientError: the request was rejected or the cluster is unreachable.
         """
-        return cast("Job | None", self._wrap(run(self._inner.try_claim())))
+        undoable = acquiring(self._inner.try_claim)
+        try:
+            return cast("Job | None", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Job:
-        return cast("Job", self._wrap(advance(self._inner)))
+        undoable = acquiring(self._inner.__anext__)
+        try:
+            return cast("Job", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def open(self) -> Self:
         """Open the session that holds the claims.
@@ -63,11 +78,16 @@ class Consumer(Openable):
         Raises:
             ClientError: the lease could not be granted.
         """
-        return cast("Self", self._wrap(run(self._inner.open())))
+        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def close(self) -> None:
         """Close the session, which immediately releases unsettled jobs to other consumers. Idempotent.
 
         If the cluster is unreachable, this returns within the client's timeout; the claims expire with the TTL.
         """
-        run(self._inner.close())
+        finish(self._inner.close())

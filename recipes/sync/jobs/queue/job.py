@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING, cast, overload
 
 from recipes._base.serialization import Model
 from recipes.jobs.queue import job as source
-from recipes.sync.bridge import call, enter, leave, run
+from recipes.sync.bridge import call, entering, finish, leave
 from recipes.sync.locks.fencing import Held
 from recipes.sync.serializing import serialized_operations
+from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -103,7 +104,7 @@ class Job(Held):
             OutcomeUnknownError: the session was lost before the acknowledgement was confirmed.
             NotHeldError: the job was already settled.
         """
-        return run(self._inner.ack(serialized_operations(then)))
+        return finish(self._inner.ack(serialized_operations(then)))
 
     def nack(self, error: str = "", *, delay: float | timedelta = 0) -> None:
         """Report a failed attempt. The item is redelivered, or dead-lettered after ``max_tries`` attempts.
@@ -115,7 +116,7 @@ class Job(Held):
         Raises:
             SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
-        run(self._inner.nack(error, delay=delay))
+        finish(self._inner.nack(error, delay=delay))
 
     def reject(self, error: str = "") -> None:
         """Dead-letter the item immediately, without further retries.
@@ -126,7 +127,7 @@ class Job(Held):
         Raises:
             SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
-        run(self._inner.reject(error))
+        finish(self._inner.reject(error))
 
     def release(self) -> None:
         """Return the item to the queue without counting this attempt.
@@ -134,15 +135,21 @@ class Job(Held):
         Raises:
             SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
-        run(self._inner.release())
+        finish(self._inner.release())
 
     def lost_error(self) -> SessionLostError:
         """Return an error that explains why the job was lost."""
         return call(self._inner.lost_error)
 
     def __enter__(self) -> Self:
-        return cast("Self", self._wrap(enter(self._inner)))
+        undoable = entering(self, self._inner)
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:

@@ -8,7 +8,7 @@ from recipes._base.serialization import to_value
 from recipes.jobs.queue.queue import RETRY_DELAY_SECONDS
 from recipes.jobs.work import work as source
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import BlockingProxy, advance, as_handler, call, inner_client, run
+from recipes.sync.bridge import BlockingProxy, Call, acquiring, as_handler, call, finish, inner_client, run
 from recipes.sync.jobs.queue.job import Job
 from recipes.sync.primitives.cache import CacheView
 
@@ -277,13 +277,23 @@ class Worker(Openable):
             AcquireTimeoutError: no job arrived within the timeout. Nothing stays claimed.
             StopIteration: the worker was closed.
         """
-        return cast("WorkJob", self._wrap(run(self._inner.next(timeout=timeout))))
+        undoable = acquiring(self._inner.next, timeout=timeout)
+        try:
+            return cast("WorkJob", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> WorkJob:
-        return cast("WorkJob", self._wrap(advance(self._inner)))
+        undoable = acquiring(self._inner.__anext__)
+        try:
+            return cast("WorkJob", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def open(self) -> Self:
         """Join the pool.
@@ -291,14 +301,19 @@ class Worker(Openable):
         Raises:
             ClientError: the server rejected a request.
         """
-        return cast("Self", self._wrap(run(self._inner.open())))
+        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def close(self) -> None:
         """Leave the pool, which immediately releases unfinished jobs. Completes even if the caller is cancelled.
 
         If the cluster is unreachable, this returns within the client's timeout; the claims expire with the TTL.
         """
-        run(self._inner.close())
+        finish(self._inner.close())
 
 
 class WorkView(CacheView):

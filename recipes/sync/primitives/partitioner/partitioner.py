@@ -6,8 +6,20 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.primitives.partitioner import partitioner as source
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import Event, advance, as_handler, call, enter, inner_client, leave, run
+from recipes.sync.bridge import (
+    Call,
+    Event,
+    acquiring,
+    as_handler,
+    call,
+    entering,
+    finish,
+    inner_client,
+    leave,
+    run,
+)
 from recipes.sync.locks.fencing import Held
+from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -54,11 +66,17 @@ class Partition(Held):
         Returns:
             True if the partition was still held, False if it had been lost.
         """
-        return run(self._inner.release())
+        return finish(self._inner.release())
 
     def __enter__(self) -> Self:
-        return cast("Self", self._wrap(enter(self._inner)))
+        undoable = entering(self, self._inner)
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
@@ -145,13 +163,23 @@ class Partitioner(Openable):
             ClientError: the server rejected this member's requests.
             ForkedError: the partitioner was opened in the parent process.
         """
-        return cast("Partition", self._wrap(run(self._inner.next(timeout=timeout))))
+        undoable = acquiring(self._inner.next, timeout=timeout)
+        try:
+            return cast("Partition", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Partition:
-        return cast("Partition", self._wrap(advance(self._inner)))
+        undoable = acquiring(self._inner.__anext__)
+        try:
+            return cast("Partition", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def run(self, work: Callable[[Partition], None], *, drain: float | timedelta = 30.0) -> None:
         """Run ``work(partition)`` in its own thread for each owned partition, until stopped, cancelled or closed.
@@ -186,7 +214,12 @@ class Partitioner(Openable):
             SizeConflictError: the group has a different number of partitions.
             ClientError: the server rejected a request.
         """
-        return cast("Self", self._wrap(run(self._inner.open(timeout=timeout))))
+        undoable = Call(self._inner.open(timeout=timeout), lambda _: self._inner.close())
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def close(self) -> None:
         """Leave the group. Partitions still in use are lost, and other members take over immediately. Idempotent.
@@ -194,4 +227,4 @@ class Partitioner(Openable):
         If the cluster is unreachable, this returns after the client's timeout, or soon after cancellation, and
         continues in the background. Remaining keys expire with the TTL.
         """
-        run(self._inner.close())
+        finish(self._inner.close())

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.primitives.rate_limiter import rate_limiter as source
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import call, inner_client, run
+from recipes.sync.bridge import Call, call, finish, inner_client, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -104,8 +104,13 @@ class RateLimiter(Openable):
             ClientError: the cluster is unreachable.
             RuntimeError: the limiter is closed.
         """
-        return cast("Self", self._wrap(run(self._inner.open())))
+        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def close(self) -> None:
         """Deregister this process and release its share. Pending calls raise RuntimeError."""
-        run(self._inner.close())
+        finish(self._inner.close())

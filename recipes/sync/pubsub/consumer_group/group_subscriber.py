@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, cast
 from recipes.pubsub.consumer_group import group_subscriber as source
 from recipes.pubsub.consumer_group.group_subscriber import DRAIN_SECONDS
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import BlockingProxy, advance, as_handler, call, enter, leave, run
+from recipes.sync.bridge import BlockingProxy, Call, acquiring, as_handler, call, entering, finish, leave, run
+from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -54,7 +55,7 @@ class Delivery(BlockingProxy):
             SessionLostError: the shard was lost; the message is redelivered to another member.
             ClientError: the commit failed; it is retried in the background.
         """
-        run(self._inner.ack())
+        finish(self._inner.ack())
 
     def nack(self, error: str = "", *, delay: float | timedelta | None = None) -> None:
         """Report a failed attempt. The message is redelivered, or dead-lettered after ``max_tries`` attempts.
@@ -66,7 +67,7 @@ class Delivery(BlockingProxy):
         Raises:
             SessionLostError: the shard was lost. See :meth:`ack` for other errors.
         """
-        run(self._inner.nack(error, delay=delay))
+        finish(self._inner.nack(error, delay=delay))
 
     def reject(self, reason: str = "", *, error: str = "") -> None:
         """Dead-letter the message immediately, without further retries.
@@ -77,7 +78,7 @@ class Delivery(BlockingProxy):
         Raises:
             SessionLostError: the shard was lost. See :meth:`ack` for other errors.
         """
-        run(self._inner.reject(reason, error=error))
+        finish(self._inner.reject(reason, error=error))
 
     def done(self) -> None:
         """Alias of :meth:`ack`."""
@@ -89,11 +90,17 @@ class Delivery(BlockingProxy):
 
     def release(self) -> None:
         """Return the message for redelivery without counting this attempt."""
-        run(self._inner.release())
+        finish(self._inner.release())
 
     def __enter__(self) -> Message:
-        return enter(self._inner)
+        undoable = entering(self, self._inner)
+        try:
+            return undoable.run()
+        except BaseException:
+            undoable.abandon()
+            raise
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
@@ -146,13 +153,23 @@ class GroupSubscriber(Openable):
             StopIteration: the subscription was closed.
             ForkedError: the subscription was opened in the parent process.
         """
-        return cast("Delivery", self._wrap(run(self._inner.next(timeout=timeout))))
+        undoable = acquiring(self._inner.next, timeout=timeout)
+        try:
+            return cast("Delivery", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Delivery:
-        return cast("Delivery", self._wrap(advance(self._inner)))
+        undoable = acquiring(self._inner.__anext__)
+        try:
+            return cast("Delivery", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def run(
         self,
@@ -255,7 +272,12 @@ class GroupSubscriber(Openable):
             SizeConflictError: the other members use a different number of shards.
             ClientError: a request was rejected or the cluster is unreachable.
         """
-        return cast("Self", self._wrap(run(self._inner.open())))
+        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
 
     def close(self) -> None:
         """Leave the group. Unacknowledged messages are redelivered to other members. Idempotent.
@@ -263,4 +285,4 @@ class GroupSubscriber(Openable):
         If the cluster is unreachable, this returns after the client's timeout, or soon after cancellation, and
         continues in the background. The most recently processed messages may then be redelivered.
         """
-        run(self._inner.close())
+        finish(self._inner.close())

@@ -1,0 +1,98 @@
+"""Detects a ``with`` statement that ends without having run its ``__exit__``.
+
+An interrupt can raise as ``__exit__`` begins, before any ``try`` in it is active, so no code in that method can
+guarantee the release. But a ``with`` statement looks ``__exit__`` up before it calls ``__enter__``, and holds the only
+reference to the result until it ends. :func:`watched` makes that result a new object for each statement, and a weak
+reference reports when the statement drops it. This does not depend on the lifetime of the context manager, which may be
+shared, or on the garbage collector.
+
+Code that calls ``__enter__`` and ``__exit__`` itself, such as ``ExitStack``, gets the plain methods.
+"""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from collections.abc import Callable
+from functools import partial, update_wrapper
+from opcode import opmap
+from types import FrameType, MethodType
+from typing import Any, TypeVar, cast
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_LOOKS_UP_EXIT = opmap.get("BEFORE_WITH", opmap.get("LOAD_SPECIAL"))  # the second since Python 3.14
+
+
+class WithStatement:
+    """One execution of a ``with`` statement.
+
+    Attributes:
+        manager: The context manager.
+    """
+
+    __slots__ = ("__weakref__", "_exit", "_held_by_statement", "manager")
+
+    def __init__(self, manager: object, method: Callable[..., object]) -> None:
+        self.manager = manager
+        self._exit: Callable[..., object] = MethodType(method, manager)
+        self._held_by_statement: weakref.ref[Callable[..., object]] | None = None
+
+    def bind(self) -> Callable[..., object]:
+        """Return the statement's ``__exit__``."""
+        # A partial has no frame, so the traceback of an interrupt does not keep it alive.
+        bound = partial(WithStatement._run_exit, self)
+        self._held_by_statement = weakref.ref(bound)
+        return bound
+
+    def _run_exit(self, *exception: object) -> object:
+        return self._exit(*exception)
+
+    def watch(self, leave: Callable[..., object], on_end: Callable[[object], None]) -> None:
+        """Make ``leave`` the statement's ``__exit__``, and call ``on_end`` as a finalizer when the statement ends."""
+        assert self._held_by_statement is not None
+        bound = self._held_by_statement()
+        assert bound is not None
+        self._exit = leave
+        self._held_by_statement = weakref.ref(bound, on_end)
+
+    def unwatch(self) -> None:
+        """Do not call ``on_end``. Python would swallow an interrupt that arrives in a finalizer."""
+        self._held_by_statement = None
+
+
+_beginning: weakref.WeakValueDictionary[int, WithStatement] = weakref.WeakValueDictionary()
+"""The statements that are about to call ``__enter__``, by the id of their frame. Threads, greenlets and signal handlers
+have separate frames."""
+
+
+class _WatchedExit:
+    """The descriptor behind :func:`watched`."""
+
+    def __init__(self, method: Callable[..., object]) -> None:
+        self._method = method
+        update_wrapper(self, method)
+
+    def __call__(self, *args: object, **kwargs: object) -> object:
+        return self._method(*args, **kwargs)
+
+    def __get__(self, manager: object, owner: type | None = None) -> Callable[..., object]:
+        if manager is None:
+            return self._method
+        frame = sys._getframe().f_back
+        if frame is None or frame.f_code.co_code[frame.f_lasti] != _LOOKS_UP_EXIT:
+            return MethodType(self._method, manager)
+        statement = WithStatement(manager, self._method)
+        _beginning[id(frame)] = statement
+        return statement.bind()
+
+
+def watched(method: F) -> F:
+    """Decorate an ``__exit__`` method, so that ``__enter__`` can find its statement with :func:`statement_in`."""
+    return cast(F, _WatchedExit(method))
+
+
+def statement_in(frame: FrameType | None, manager: object) -> WithStatement | None:
+    """Return the statement in ``frame`` that is entering ``manager``, or None if ``__enter__`` was called directly."""
+    statement = _beginning.pop(id(frame), None)
+    return statement if statement is not None and statement.manager is manager else None

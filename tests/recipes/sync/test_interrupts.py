@@ -1,0 +1,245 @@
+"""An interrupt at any point of a blocking call undoes that call's acquisition, and no other."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, suppress
+from operator import attrgetter
+from typing import Any
+
+import pytest
+
+import recipes
+from recipes import sync
+from recipes.sync import Client
+from recipes.testing import EmbeddedNode
+from tests.recipes.cancellation import CancelAt, Moment
+from tests.recipes.leases import in_use
+from tests.recipes.sync.interrupt_points import Interrupt, each_point, ignores_unstarted_coroutines
+from tests.support.waiting import eventually, until
+
+pytestmark = [ignores_unstarted_coroutines, pytest.mark.filterwarnings("ignore:.*dropped without being opened")]
+
+TTL = 600
+"""Longer than any wait, so that expiry hides no leak."""
+
+
+@pytest.fixture
+def kv(node: EmbeddedNode, namespace: str) -> Iterator[Client]:
+    with Client(node.endpoint, namespace=namespace, timeout=30) as client:
+        before = in_use(client.leases())
+        yield client
+        until(lambda: not in_use(client.leases()) - before, "a lease is still renewed")
+
+
+def leased(kv: Client) -> list[str]:
+    return [item.key for item in kv.range("", prefix=True) if item.lease_id]
+
+
+def enter_and_leave(manager: AbstractContextManager[object]) -> None:
+    with manager:
+        pass
+
+
+BLOCKS: dict[str, Callable[[Client], Any]] = {
+    "lock": lambda kv: sync.Lock(kv, "x", ttl=TTL),
+    "write lock": lambda kv: sync.RWLock(kv, "x", ttl=TTL).write_lock(),
+    "multi-lock": lambda kv: sync.MultiLock(kv, ["x", "y"], ttl=TTL),
+    "election": lambda kv: sync.Election(kv, "x", ttl=TTL).lead(),
+    "session": lambda kv: sync.Session(kv, ttl=TTL),
+    "membership": lambda kv: sync.Group(kv, "x").join("me", ttl=TTL),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", BLOCKS)
+def test_an_interrupted_block_leaves_nothing_held(kv: Client, name: str) -> None:
+    enter_and_leave(BLOCKS[name](kv))
+    for point in each_point():
+        manager = BLOCKS[name](kv)
+        assert point.run(lambda: enter_and_leave(manager)) == bool(point.stack), point  # noqa: B023
+        until(lambda: not leased(kv), point.__repr__)
+
+
+CALLS: dict[str, tuple[Callable[[Client], Any], str, str]] = {
+    "acquire": (BLOCKS["lock"], "acquire", "session.close"),
+    "try_acquire": (lambda kv: sync.Semaphore(kv, "x", 1, ttl=TTL), "try_acquire", "session.close"),
+    "campaign": (lambda kv: sync.Election(kv, "x", ttl=TTL), "campaign", "resign"),
+    "double barrier": (lambda kv: sync.DoubleBarrier(kv, "x", 1, ttl=TTL), "enter", "session.close"),
+    "session": (BLOCKS["session"], "open", "close"),
+    "registration": (lambda kv: sync.Registry(kv).register("x", "127.0.0.1:1", ttl=TTL, drain=0), "open", "close"),
+}
+"""How to create an object, the method that acquires, and the method of its result that ends the lease."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CALLS)
+def test_a_call_that_raises_holds_nothing(kv: Client, name: str) -> None:
+    create, acquire, end = CALLS[name]
+    attrgetter(end)(getattr(create(kv), acquire)())()
+    results = []
+    for point in each_point():
+        method = getattr(create(kv), acquire)
+
+        def call() -> None:
+            nonlocal results
+            results = [method()]  # noqa: B023
+
+        if not point.run(call):
+            attrgetter(end)(results[0])()
+        until(lambda: not leased(kv), point.__repr__)
+
+
+@pytest.mark.slow
+def test_an_interrupt_frees_only_its_own_permit_of_a_shared_semaphore(kv: Client) -> None:
+    shared = sync.Semaphore(kv, "x", 2, ttl=TTL)
+    enter_and_leave(shared)
+
+    def let_another_thread_enter() -> None:
+        permits.append(other.submit(shared.__enter__).result())
+        raise Interrupt
+
+    with ThreadPoolExecutor(1) as other:
+        for point in each_point(let_another_thread_enter):
+            permits: list[sync.HeldPermit] = []
+            if point.run(lambda: enter_and_leave(shared)):
+                until(lambda: leased(kv) == [permits[0].key], point.__repr__)  # noqa: B023
+                permits[0].check()
+                other.submit(shared.__exit__, None, None, None).result()
+
+
+@pytest.mark.slow
+def test_an_interrupted_reentry_keeps_the_outer_hold(kv: Client) -> None:
+    lock = sync.Lock(kv, "x", ttl=TTL, reentrant=True)
+    with lock as held:
+        for point in each_point():
+            point.run(lambda: enter_and_leave(lock))
+            assert leased(kv) == [held.key], point
+    assert not leased(kv)
+
+
+@pytest.mark.slow
+def test_an_interrupted_release_completes_or_has_not_begun(kv: Client) -> None:
+    lock = sync.Lock(kv, "x", ttl=TTL)
+    for point in each_point():
+        lock.acquire()
+        point.run(lock.release)
+        if point.stack in (["release"], ["finish", "release"], ["__init__", "finish", "release"]):
+            assert lock.release()
+        until(lambda: not leased(kv), point.__repr__)
+
+
+@pytest.mark.slow
+def test_an_interrupt_neither_loses_nor_acknowledges_a_job(kv: Client) -> None:
+    queue = sync.Queue(kv, "x")
+    handled: list[sync.Job] = []
+    claimed = None
+
+    def handle() -> None:
+        nonlocal claimed, handled
+        claimed = consumer.claim(timeout=30)
+        with claimed:
+            handled = [claimed]
+
+    with queue.consumer(ttl=TTL) as consumer:
+        queue.put("item")
+        for point in each_point():
+            handled, claimed = [], None
+            point.run(handle)
+            if claimed is not None and "__enter__" in point.stack:
+                with suppress(sync.NotHeldError):  # the interrupt may have come before the block had begun
+                    claimed.release()
+            until(lambda: not any("/claims/" in key for key in leased(kv)), point.__repr__)
+            if not queue.stats().ready:
+                assert handled, point
+                queue.put("item")
+
+
+@pytest.mark.slow
+def test_an_interrupt_never_records_an_operation_that_did_not_run(kv: Client) -> None:
+    names = map(str, itertools.count())
+    runs = 0
+
+    def run_once() -> None:
+        nonlocal runs
+        with once:
+            runs += once.mine
+
+    for point in each_point(stride=2):
+        name = next(names)
+        once = sync.Once(kv, name, ttl=TTL)
+        runs = 0
+        point.run(run_once)
+        until(lambda: not leased(kv), point.__repr__)
+        with sync.Once(kv, name, ttl=TTL, retry=True) as again:
+            assert runs or again.mine, point
+
+
+@pytest.mark.slow
+def test_an_interrupted_locked_function_releases(node: EmbeddedNode, namespace: str, kv: Client) -> None:
+    svc = sync.Service("x", endpoints=node.endpoint, namespace=namespace, ttl=TTL)
+
+    @svc.locked("report")
+    def report() -> None:
+        pass
+
+    with svc:
+        report()
+        for point in each_point(stride=2):
+            point.run(report)
+            until(lambda: not any("report/" in key for key in leased(kv)), point.__repr__)
+
+
+def test_entering_without_a_with_statement_keeps_the_lock(kv: Client) -> None:
+    lock = sync.Lock(kv, "x", ttl=TTL)
+    looked_up = lock.__exit__
+    held = lock.__enter__()
+    del looked_up
+    with ExitStack() as stack:
+        other = stack.enter_context(sync.Lock(kv, "y", ttl=TTL))
+        assert leased(kv) == [held.key, other.key]
+    lock.__exit__(None, None, None)
+    assert not leased(kv)
+
+
+def test_a_generator_that_moves_to_another_thread_releases_its_own_permit(kv: Client) -> None:
+    shared = sync.Semaphore(kv, "x", 2, ttl=TTL)
+
+    def stream() -> Iterator[None]:
+        with shared:
+            yield
+
+    generator = stream()
+    next(generator)
+    with ThreadPoolExecutor(1) as other:
+        held = other.submit(shared.__enter__).result()
+        other.submit(list, generator).result()
+        assert leased(kv) == [held.key]
+        other.submit(shared.__exit__, None, None, None).result()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("moment", ["early", "late"])
+@pytest.mark.asyncio
+async def test_a_cancelled_task_frees_only_its_own_permit(node: EmbeddedNode, namespace: str, moment: Moment) -> None:
+    async def cycle() -> None:
+        async with shared:
+            await asyncio.sleep(0)
+
+    async with recipes.Client(node.endpoint, namespace=namespace, timeout=30) as kv:
+        shared = recipes.Semaphore(kv, "x", 2, ttl=TTL)
+
+        async def only_the_other_holds() -> bool:
+            return [item.key for item in await shared.holders()] == [held.key]
+
+        async with shared as held:
+            for number in itertools.count(1):
+                cancelling = CancelAt(cycle(), number, moment)
+                await asyncio.wait({asyncio.ensure_future(cancelling)})
+                await eventually(only_the_other_holds)
+                if not cancelling.hit:
+                    break
+        assert number > 2
