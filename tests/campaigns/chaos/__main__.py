@@ -1,7 +1,8 @@
 """``python -m tests.campaigns.chaos``: the recipes' guarantees under faults; exits with 1 after a violation.
 
 Async and blocking workers use three members through a proxy that drops responses and delivers requests late, while
-workers are killed and paused, leaders are killed, and history is compacted.
+workers are killed and paused, leaders are killed, and history is compacted. Other workers have their calls
+interrupted at random instants, under threads and under gevent.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from itertools import groupby, islice
 from pathlib import Path
 
 from tests.campaigns.chaos.campaign import Campaign
+from tests.campaigns.chaos.history import OVERFILLED
 from tests.campaigns.chaos.planted import BUGS
+from tests.released.checkout import FOURTH, checkout
 from tests.support.clusters import OURS
 from tests.support.etcd import newest
 
@@ -33,13 +36,17 @@ def run(options: argparse.Namespace, planted: str = "") -> bool:
         f"{planted or 'chaos'} on {server}, seed {options.seed}; logs in {directory} stay after a failure", flush=True
     )
     began, cpu_before = time.monotonic(), sum(os.times()[:4])
-    history = Campaign(directory, options.seed, program=program, planted=planted).run(options.seconds)
+    library = str(checkout(FOURTH)) if options.released else ""
+    history = Campaign(directory, options.seed, program=program, planted=planted, library=library).run(options.seconds)
     seconds, violations = time.monotonic() - began, history.violations()
     print(history)
     for _, found in groupby(sorted(violations), key=lambda violation: violation.partition(":")[0]):
         print(*islice(found, VIOLATIONS_SHOWN), sep="\n")
-    passed = any(found.startswith(BUGS[planted].check) for found in violations) if planted else not violations
-    verdict = ("caught" if passed else "NOT CAUGHT") if planted else ("clean" if passed else "FAILED")
+    expected = OVERFILLED if options.released else ""
+    if planted:
+        expected = BUGS[planted].check
+    passed = any(found.startswith(expected) for found in violations) if expected else not violations
+    verdict = ("caught" if passed else "NOT CAUGHT") if expected else ("clean" if passed else "FAILED")
     cores = (sum(os.times()[:4]) - cpu_before) / seconds
     print(f"{verdict}: {len(violations)} violations in {seconds:.0f} s, using {cores:.2f} cores\n", flush=True)
     if passed:
@@ -50,13 +57,19 @@ def run(options: argparse.Namespace, planted: str = "") -> bool:
 def main() -> int:
     """Run."""
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.chaos", description=__doc__)
-    parser.add_argument("--seconds", type=float, help="duration of the faults (default: 1800, or 30 with --planted)")
+    parser.add_argument(
+        "--seconds", type=float, help="duration of the faults (default: 1800; --planted: 30, --released: 60)"
+    )
     parser.add_argument("--seed", type=int, default=int(time.time()) % 100_000, help="of the faults (default: random)")
     parser.add_argument("--server", choices=["kvserver", "etcd"], default="kvserver")
     parser.add_argument("--planted", nargs="*", choices=BUGS, help="one run for each of these bugs (default: all)")
+    parser.add_argument(
+        "--released", action="store_true", help="interrupt release 0.4.0, whose overfilled semaphore must be caught"
+    )
     options = parser.parse_args()
     if options.seconds is None:
-        options.seconds = 1800 if options.planted is None else 30
+        usual = 1800 if options.planted is None else 30
+        options.seconds = 60 if options.released else usual
     runs = [""] if options.planted is None else options.planted or BUGS
     passed = [run(options, planted) for planted in runs]
     return 0 if all(passed) else 1

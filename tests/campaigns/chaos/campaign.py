@@ -23,6 +23,8 @@ from tests.campaigns.chaos.history import (
     EVENTS,
     FILES,
     HANDOFF,
+    INTERRUPT_STYLES,
+    INTERRUPTED,
     MAX_TRIES,
     ORDERS,
     POISON,
@@ -42,7 +44,11 @@ PATIENCE_SECONDS = 120.0
 
 POLL_SECONDS = 0.2
 
-WORKERS = [*(("all", style) for style in STYLES * 2), (FILES, "")]
+WORKERS = [
+    *(("all", style) for style in STYLES * 2),
+    (FILES, ""),
+    *((INTERRUPTED, style) for style in INTERRUPT_STYLES),
+]
 """Role and style. The worker of the files gets a random style at each start."""
 
 PATTERNS = (
@@ -60,6 +66,7 @@ PATTERNS = (
 
 PERMANENT = (
     "journal/",
+    "interrupted/",
     "fires/",
     "fires.last/",
     "topics/",
@@ -81,15 +88,22 @@ class Campaign:
         seed: Of the faults.
         program: The server.
         planted: The name of a bug for the workers, see :mod:`tests.campaigns.chaos.planted`.
+        library: A directory with another release of the library, for the interrupted workers. The campaign then does
+            not wait for leftovers to go.
     """
 
-    def __init__(self, directory: Path, seed: int, *, program: Sequence[str] = OURS, planted: str = "") -> None:
+    def __init__(
+        self, directory: Path, seed: int, *, program: Sequence[str] = OURS, planted: str = "", library: str = ""
+    ) -> None:
+        self._library = library
         self._directory = directory
         self._seed = seed
         self._planted = planted
         self._cluster = ClusterProcesses(program)
         self._members = list(self._cluster.members.values())
         self._proxy = Proxy([member.endpoint for member in self._members])
+        # A write whose connection breaks has an unknown outcome and no order, so these connections are only slow.
+        self._slow_proxy = Proxy([member.endpoint for member in self._members])
         self._kv = Client(self._cluster.endpoints, timeout=PATIENCE_SECONDS)
         self._rng = Random(seed)
         self._starts = itertools.count()
@@ -111,7 +125,7 @@ class Campaign:
         return self._history
 
     async def _run(self, seconds: float) -> None:
-        async with self._kv, self._proxy:
+        async with self._kv, self._proxy, self._slow_proxy:
             try:
                 for slot in range(len(WORKERS)):
                     self._start(slot)
@@ -136,10 +150,15 @@ class Campaign:
         seed = f"{self._seed}-{number}"
         role, style = WORKERS[slot]
         style = style or Random(seed).choice(STYLES)
-        arguments = (self._proxy.endpoints, str(self._events), role, style, seed, self._planted)
-        self._workers[slot] = Program(
-            f"{number}-{role}-{style}", self._directory, "tests.campaigns.chaos.worker", *arguments
-        )
+        arguments = [self._proxy.endpoints, str(self._events)]
+        if role == INTERRUPTED:
+            module = "interrupts"
+            arguments += [self._slow_proxy.endpoints, style, seed, self._library]
+        else:
+            module = "worker"
+            arguments += [role, style, seed, self._planted]
+        name = f"{number}-{role}-{style}"
+        self._workers[slot] = Program(name, self._directory, f"tests.campaigns.chaos.{module}", *arguments)
 
     def _supervise(self) -> None:
         """Read new events, and restart the worker that a poison item has killed."""
@@ -210,7 +229,7 @@ class Campaign:
             "compaction": self._compact,
         }
         for name in self._rng.sample(list(faults), len(faults)):
-            await self._wait(self._rng.uniform(0.3, 3))
+            await self._wait(self._rng.uniform(0.3, 2))
             await faults[name]()
             self._history.faults[name] += 1
 
@@ -278,7 +297,8 @@ class Campaign:
         await self._signal(signal.SIGTERM, "idle")
         await self._take_dead_letters()
         await self._expire_receipts()
-        self._history.leftovers = await self._remaining(self._leftovers)
+        if not self._library:
+            self._history.leftovers = await self._remaining(self._leftovers)
 
     async def _signal(self, number: signal.Signals, state: str) -> None:
         for worker in self._workers.values():

@@ -14,6 +14,13 @@ from tests.campaigns.chaos.proxy import DROPPED, LATE
 
 ASYNC, BLOCKING = STYLES = ("async", "blocking")
 
+INTERRUPTED = "interrupted"
+THREADS, GEVENT = INTERRUPT_STYLES = ("threads", "gevent")
+"""The role and the styles of the workers whose calls are interrupted at random instants."""
+
+OVERFILLED = "exclusion: overfilled"
+"""How the violation begins if such a worker finds too many callers inside its semaphore."""
+
 EXCLUSIVE = ("lock", "shared", "nested", "leader", "cron")
 """Activities with one holder at a time: a plain lock, a reentrant lock that tasks share, a lock on the session of
 another lock, a leadership, and the runs of a cron job."""
@@ -81,6 +88,8 @@ class History:
         cron_runs: The scheduled time of each call of the cron handler.
         crashes: For each time that a poison item killed its worker, the other items that this worker held.
         leftovers: Keys and leases that remained after the workers had stopped working.
+        interrupts: The style and the activity of each interrupted call.
+        findings: Violations that the interrupted workers observed themselves.
         errors: Unexpected exceptions and exits of workers, and stalls.
         faults: How many of each kind were injected.
         rounds: Completed rounds of faults.
@@ -94,6 +103,8 @@ class History:
     cron_runs: list[str] = field(default_factory=list)
     crashes: list[list[str]] = field(default_factory=list)
     leftovers: list[str] = field(default_factory=list)
+    interrupts: list[str] = field(default_factory=list)
+    findings: list[str] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
     faults: Counter[str] = field(default_factory=Counter)
     rounds: int = 0
@@ -102,6 +113,7 @@ class History:
         """Return every violation, each as ``check: details``."""
         return [
             *self._exclusion(),
+            *self.findings,
             *self._items(),
             *self._handoffs(),
             *self._dead_letters(),
@@ -169,8 +181,10 @@ class History:
         done = Counter(name for write in self.writes for name in (write.activity, f"{write.activity}/{write.style}"))
         done.update({"put": len(self.put), "cron run": len(self.cron_runs), "poison crash": len(self.crashes)})
         done.update(self.faults)
+        done.update(f"interrupt under {interrupt.partition('/')[0]}" for interrupt in self.interrupts)
         least = dict.fromkeys((*WORK, "put", "cron run", *FAULTS), self.rounds)
         least |= dict.fromkeys((FILES, "poison crash"), self.rounds // 10)  # a batch of files takes several rounds
+        least |= {f"interrupt under {style}": self.rounds for style in INTERRUPT_STYLES}
         for name, count in least.items():
             if done[name] < max(1, count):
                 yield f"too little work: {name} {done[name]} times in {self.rounds} rounds"
@@ -181,6 +195,7 @@ class History:
             [
                 f"faults in {self.rounds} rounds: {_listed(self.faults)}, poison crash {len(self.crashes)}",
                 f"critical sections and acknowledged items: {_listed(subjects)}",
+                f"interrupts: {_listed(Counter(self.interrupts))}",
                 f"dead letters: {len(self.dead_letters)}, of which {len(self._healthy_dead_letters())} are no poison",
             ]
         )

@@ -12,6 +12,9 @@ from typing import Self
 CHUNK_BYTES = 65_536
 DROPPED, LATE = "dropped response", "late request"
 
+SLOW = "slow-packet"
+SLOW_SECONDS = 0.05
+
 LINGER_SECONDS = 1.0
 """The connection stays open this long after a late request, because etcd cancels the requests of a closed one."""
 
@@ -31,6 +34,8 @@ class Fault:
 
 class Proxy:
     """One port for each member, as an async context manager.
+
+    A request that contains :data:`SLOW` holds up its connection briefly, like a retransmitted packet.
 
     Attributes:
         endpoints: Where workers connect.
@@ -79,6 +84,8 @@ class Proxy:
                             responding.cancel()
                             await self._inject(self.armed.pop(pattern), data, client, server)
                             return
+                        if SLOW.encode() in data:
+                            await asyncio.sleep(SLOW_SECONDS)
                         server.write(data)
                 finally:
                     responding.cancel()

@@ -35,6 +35,7 @@ def history() -> History:
         rejected=["order-never-sent"],
         cron_runs=["03:00", "03:01"],
         crashes=[["a-0"], [], []],
+        interrupts=["threads/write", "gevent/write"],
         faults=Counter(FAULTS),
         rounds=1,
     )
@@ -53,6 +54,14 @@ def write(history: History, activity: str, *subjects_and_tokens: tuple[str, int]
 @pytest.mark.parametrize("published", [["handoff-async"], ["handoff-async", *["handoff-blocking"] * 2]])
 def test_a_missing_or_repeated_event(history: History, published: list[str]) -> None:
     assert failed_checks(replace(history, published=published)) == {"hand-off"}
+
+
+def test_a_finding_of_an_interrupted_worker(history: History) -> None:
+    assert failed_checks(replace(history, findings=["order: a write was overtaken"])) == {"order"}
+
+
+def test_a_style_without_interrupts(history: History) -> None:
+    assert failed_checks(replace(history, interrupts=["threads/write"])) == {"too little work"}
 
 
 def test_a_clean_history_passes(history: History) -> None:
