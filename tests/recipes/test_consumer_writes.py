@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
 from itertools import count
@@ -30,7 +31,7 @@ from recipes import (
 )
 from recipes._core.redelivery import is_store_full
 from recipes.pubsub.consumer_group import offsets
-from tests.released.checkout import FOURTH, server
+from tests.released.checkout import FOURTH, checkout, server
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
@@ -296,6 +297,40 @@ async def test_store_that_the_previous_release_left_full_drains(tmp_path: Path) 
             queue = Queue(kv, "mail", max_tries=1)
             async with running(queue, queue.run(fail_bad, concurrency=4)):
                 await eventually(lambda: has_counts(queue, dead=1))
+
+
+FAILING_WORKER = """
+import logging, sys
+from recipes.sync import Client, Queue
+
+def send(job):
+    if not kv.get("mail server").value:
+        raise ConnectionError("x" * 1000)
+
+logging.basicConfig(level=logging.INFO, handlers=[logging.FileHandler(sys.argv[2])])
+with Client(sys.argv[1]) as kv:
+    Queue(kv, "mail", max_tries=1000, retry_delay=1).run(send, concurrency=4)
+"""
+
+
+@pytest.mark.slow
+async def test_failing_workers_of_the_previous_release_leave_room(kv: Client, endpoint: str, tmp_path: Path) -> None:
+    queue, log = Queue(kv, "mail", max_tries=1000), tmp_path / "worker.log"
+    log.touch()
+    await kv.put("mail server", "")
+    await kv.put("ballast", bytes(QUOTA_BYTES * 8 // 10))
+    await until_rejected(lambda _: queue.put_many([""] * 50))
+    old = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", FAILING_WORKER, endpoint, log, cwd=checkout(FOURTH)
+    )
+    try:
+        await eventually(lambda: "space exceeded" in log.read_text())
+        await kv.put("mail server", "up")
+        async with Lock(kv, "checkout", timeout=SECONDS), running(queue, queue.run(fail_bad, concurrency=8)):
+            await eventually(lambda: has_counts(queue))
+    finally:
+        old.kill()
+        await old.wait()
 
 
 # -- topics -----------------------------------------------------------------------------------------------------------

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Iterator
 
 import pytest
 
-from recipes import Client, ClientError, Job, Put, Queue, Txn, Work
+from recipes import Client, ClientError, Job, Put, Queue, Topic, Txn, Work
 from recipes._core.metadata import HEADER_BYTES_MAX
 from tests.support.etcd import GenuineEtcd
 from tests.support.processes import NodeProcess, ServerProcess
@@ -70,6 +71,28 @@ async def test_a_queue_goes_on_once_there_is_room(small: str) -> None:
             assert last.text == "after"
             await last.ack()
             assert (await queue.stats()).claimed == 0
+
+
+async def test_failures_wait_for_room_and_lose_nothing(small: str, caplog: pytest.LogCaptureFixture) -> None:
+    async with Client(small, timeout=SECONDS) as kv:
+        queue, topic = Queue(kv, "orders"), Topic(kv, "orders")
+        await queue.put("bad")
+        await topic.publish("bad")
+        await topic.publish("good")
+        async with queue.consumer() as jobs, topic.consume("billing", shards=1) as group:
+            job, bad = await jobs.claim(timeout=SECONDS), await group.next(timeout=SECONDS)
+            await use_up_the_rest(kv)
+            with caplog.at_level(logging.INFO):
+                rejecting = asyncio.ensure_future(job.reject("invalid " * 20))
+                with pytest.raises(ClientError, match="space exceeded"):
+                    await bad.reject("invalid")
+                await eventually(lambda: "cannot be returned now" in caplog.text)
+            await make_room(kv)
+            await asyncio.wait_for(rejecting, SECONDS)
+            await (await group.next(timeout=SECONDS)).ack()
+            await eventually(group.dead_letters)
+            assert [letter.message.text for letter in await group.dead_letters()] == ["bad"]
+        assert [letter.text for letter in await queue.dead_letters()] == ["bad"]
 
 
 @pytest.mark.parametrize("kind", [Queue, Work])
