@@ -281,6 +281,9 @@ DISK_STORE_COPIES = 3
 DISK_SHORT_SHARE = 0.125
 """The log is trimmed early once less than this share of the capacity is free beyond the room for a snapshot."""
 
+DISK_SNAPSHOT_GROWTH_SHARE = 0.125
+"""The log leaves room for a snapshot that is this much larger, because the store grows until the snapshot starts."""
+
 DISK_MARGIN_BYTES = 1024 * 1024
 """Free space for a snapshot's header and marker. With less, a volume counts as full."""
 

@@ -77,11 +77,13 @@ class Volume(NamedTuple):
     Attributes:
         device: Equal for directories that share their free space.
         free_bytes: The space available to this process.
+        used_bytes: The space that all files on the volume take.
         files: The disk space of the requested files, by name.
     """
 
     device: int
     free_bytes: int
+    used_bytes: int
     files: dict[str, int]
 
     @property
@@ -316,7 +318,7 @@ class OsFileSystem:
                 with contextlib.suppress(FileNotFoundError):  # another thread renamed or deleted it
                     status = os.stat(join(directory, name))
                     files[name] = status.st_size if sys.platform == "win32" else 512 * status.st_blocks
-        return Volume(os.stat(directory).st_dev, free_bytes, files)
+        return Volume(os.stat(directory).st_dev, free_bytes, usage.used, files)
 
     def rename(self, source: str, target: str) -> None:
         os.replace(source, target)

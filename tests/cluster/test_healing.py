@@ -15,7 +15,7 @@ from kvserver.errors import Code, KvError
 from kvserver.node.core import leader_calls, log_records
 from kvserver.node.core.membership import promotion, removal
 from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse, ResizeRequest
-from kvserver.proto.rpc_pb2 import Member
+from kvserver.proto.rpc_pb2 import DeleteRangeRequest, Member
 from tests.node.cluster import running
 from tests.node.shell import Shell, Ticket
 from tests.node.test_guarded import Client, do, guard, told
@@ -27,7 +27,9 @@ class Tended:
     """Three members with a healer each; it is their clock too."""
 
     def __init__(self) -> None:
-        self.cluster, self.leader = running(cluster_version="3.7.0")
+        self.cluster, self.leader = running(
+            cluster_version="3.7.0+4", space_policy="auto", compacts_under_pressure=True
+        )
         self.follower, self.victim = self.cluster.followers()
         for one in self.cluster.members:
             named = Member(ID=one, name=f"m{one}").SerializeToString()
@@ -56,9 +58,9 @@ class Tended:
         self.cluster.see_through(ticket)
         return ticket.result
 
-    def join(self, applicant: Applicant) -> Shell:
+    def join(self, applicant: Applicant, **changes: object) -> Shell:
         assert self.apply(applicant) == b""
-        self.cluster.changes = {"name": applicant.name}
+        self.cluster.changes = {"name": applicant.name, **changes}
         shell = self.cluster.start(applicant.id)
         self.healers[applicant.id] = self._healer(shell)
         return shell
@@ -165,6 +167,18 @@ def test_a_spare_is_ready_again_if_the_cluster_does_not_grow(tended: Tended) -> 
     assert running.service.is_successor
     tended.wait(4)
     assert not running.service.is_successor
+
+
+def test_a_spare_that_is_too_small_replaces_no_voter(tended: Tended) -> None:
+    tended.leader.put(b"data", bytes(10_000))
+    tended.join(spare(4), space_policy="auto", quota_bytes=5000)
+    tended.cluster.isolate(tended.victim.member_id)
+    tended.wait(2 * REPLACE_AFTER_SECONDS)
+    assert tended.voters == {1, 2, 3}
+    assert "--quota-backend-bytes of member spare4 (4) is too small for the data" in tended.report().waiting[-1]
+    tended.leader.propose(DeleteRangeRequest(key=b"data"))
+    tended.wait(5)
+    assert tended.voters == {1, 2, 3, 4} - {tended.victim.member_id}
 
 
 def test_a_fourth_voter_is_told(tended: Tended) -> None:

@@ -68,8 +68,7 @@ def grow_until_rejected(shell: Shell, cluster: Cluster | None = None) -> int:
 
 def take_free_space(shell: Shell) -> None:
     """Act as another program that fills the disk."""
-    assert shell.fs.capacity_bytes is not None
-    shell.fs.capacity_bytes -= shell.fs.free_bytes()
+    shell.fs.foreign_bytes += shell.fs.free_bytes()
 
 
 def status(shell: Shell) -> pb.StatusResponse:
@@ -126,6 +125,24 @@ def test_log_leaves_room_for_a_slow_snapshot_and_its_marker_overtakes_the_blocke
     assert shell.after_crash().machine.store.hash_kv() == shell.machine.store.hash_kv()
 
 
+def test_log_leaves_the_room_that_a_snapshot_needs_once_a_foreign_file_is_gone() -> None:
+    shell = on_small_disk()
+    for number in range(24):
+        write(shell, item(number))
+    while shell.fs.free_bytes() > 5 * MIB:
+        write(shell, item(0))
+    shell.fs.foreign_bytes = 2 * MIB  # less than the next snapshot needs, and so is the rest
+    while not shell.engine.is_disk_full:
+        assert shell.now < 100
+        shell.put(b"item/00000", VALUE)  # bypasses admission, as the entries of another leader do
+        shell.propose(pb.CompactionRequest(revision=shell.machine.store.revision))
+        shell.ticks()
+    shell.fs.foreign_bytes = 0
+    shell.ticks(limits.DISK_SNAPSHOT_BACKOFF_TICKS + QUIET_TICKS)
+    for _ in range(40):
+        assert isinstance(write(shell, item(0)), bytes)
+
+
 def test_a_foreign_file_stops_growth_but_not_locks() -> None:
     shell = on_small_disk()
     write(shell, item(0))
@@ -133,9 +150,10 @@ def test_a_foreign_file_stops_growth_but_not_locks() -> None:
     shell.ticks(MEASURED_TICKS)
     assert isinstance(write(shell, put(b"new", 3 * VALUE)), errors.NoSpaceError)
     assert status(shell).errors[-1] == "the disk of member n (7) is full"
+    assert isinstance(write(shell, item(0)), errors.NoSpaceError)  # overwrites would use up the log
     assert isinstance(write(shell, pb.LeaseGrantRequest(ID=1, TTL=60)), bytes)
     assert isinstance(write(shell, pb.PutRequest(key=b"lock", lease=1)), bytes)
-    shell.fs.capacity_bytes = DISK_BYTES
+    shell.fs.foreign_bytes = 0
     shell.ticks(QUIET_TICKS + 2)
     assert alarms(shell) == []
     assert isinstance(write(shell, put(b"new", 3 * VALUE)), bytes)
@@ -156,7 +174,7 @@ def test_a_log_without_room_waits_and_resumes(policy: str, caplog: pytest.LogCap
     assert shell.value(b"large") is None
     if policy == "auto":
         assert isinstance(submit(shell, put(b"small")).result, errors.NoSpaceError)
-    shell.fs.capacity_bytes = DISK_BYTES
+    shell.fs.foreign_bytes = 0
     shell.ticks(QUIET_TICKS + MEASURED_TICKS)
     assert isinstance(blocked.result, bytes)
     assert shell.service.healthy(False, frozenset()) == (True, "")

@@ -532,7 +532,9 @@ class SimFileSystem:
         self.operations = 0
         """Operations so far, reads included: what faults and crashes count."""
         self.capacity_bytes: int | None = None
-        """The size of the volume, if it is limited. Lower it to act as another program that fills the disk."""
+        """The size of the volume, if it is limited."""
+        self.foreign_bytes = 0
+        """The part of it that other programs take."""
         self.generation = 0
         self.locks: set[str] = set()
         self.faults: list[tuple[int, Fault]] = []
@@ -648,14 +650,16 @@ class SimFileSystem:
         """Not counted as an operation. The volume is shared by all directories, and huge unless a test says not."""
         entries = self.disk.directory(directory).entries
         sizes = {name: len(self.disk.inodes[inode].content) for name, inode in entries.items()}
-        return Volume(0, self.free_bytes(), {name: size for name, size in sizes.items() if name.endswith(suffixes)})
+        files = {name: size for name, size in sizes.items() if name.endswith(suffixes)}
+        return Volume(0, self.free_bytes(), (self.capacity_bytes or 0) - self.free_bytes(), files)
 
     def free_bytes(self) -> int:
         """The capacity less the size of all files."""
         if self.capacity_bytes is None:
             return 1 << 50
         inodes = [inode for directory in self.disk.directories.values() for inode in directory.entries.values()]
-        return max(self.capacity_bytes - sum(len(self.disk.inodes[inode].content) for inode in inodes), 0)
+        used_bytes = self.foreign_bytes + sum(len(self.disk.inodes[inode].content) for inode in inodes)
+        return max(self.capacity_bytes - used_bytes, 0)
 
     def rename(self, source: str, target: str) -> None:
         self.step("rename", source)

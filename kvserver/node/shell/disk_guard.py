@@ -7,6 +7,9 @@ short, it also:
 1. deletes the fallback snapshot and the log before the newest one;
 2. saves a snapshot early, so that more of the log can be deleted;
 3. keeps the log from taking the room for that snapshot. Log writes then wait until the snapshot is saved.
+
+If other files have taken part of that room, the log still leaves the rest. Otherwise no snapshot would fit after they
+are gone, and the log could never be trimmed again.
 """
 
 from __future__ import annotations
@@ -49,6 +52,8 @@ class DiskGuard:
         self._idle_ticks = 0
         self._backoff_ticks = 0
         self._is_shared = False
+        self._foreign_bytes = 0
+        """The space that other files take on the data volume."""
         self._is_exhausted = False
         self._is_unreadable = False
         self._snapshot_index = 0
@@ -91,6 +96,7 @@ class DiskGuard:
         self._saved_bytes = sum(size for name, size in data.files.items() if name.endswith(TEMPORARY_SUFFIX))
         data_capacity = data.free_bytes + data.file_bytes + (wal.file_bytes if self._is_shared else 0)
         wal_capacity = data_capacity if self._is_shared else wal.free_bytes + wal.file_bytes
+        self._foreign_bytes = max(data.used_bytes + data.free_bytes - data_capacity, 0)
         snapshot_bytes = self._snapshot_bytes()
         has_room = data.free_bytes + self._saved_bytes >= snapshot_bytes
 
@@ -106,7 +112,8 @@ class DiskGuard:
         if data_is_short or wal_is_short or self._engine.is_log_blocked:
             self._drop_fallback()
             has_shrunk = data.file_bytes > 2 * snapshot_bytes
-            if has_room and self._may_snapshot() and (self._wal.segment_count > 1 or has_shrunk):
+            frees_space = self._has_new_state() and (self._wal.segment_count > 1 or has_shrunk)
+            if has_room and frees_space and not self._backoff_ticks:
                 self._snapshot_index = self._engine.machine.applied_index
                 self._engine.request_snapshot(self._early_snapshot_ended)
         elif min(data.free_bytes - snapshot_bytes, wal.free_bytes) > limits.DISK_AMPLE_BYTES:
@@ -129,9 +136,9 @@ class DiskGuard:
             log.info("the disk has room again")
         self._is_exhausted = is_exhausted
 
-    def _may_snapshot(self) -> bool:
-        has_news = self._engine.machine.applied_index > self._snapshot_index
-        return has_news and not self._backoff_ticks and not self._engine.is_snapshotting
+    def _has_new_state(self) -> bool:
+        """Return whether there is state that no early or unfinished snapshot covers."""
+        return self._engine.machine.applied_index > self._snapshot_index and not self._engine.is_snapshotting
 
     def _early_snapshot_ended(self, result: Result) -> None:
         if isinstance(result, KvError):  # the driver has logged it
@@ -148,9 +155,12 @@ class DiskGuard:
         """Return the space that a new log segment must leave. May run on the WAL thread, so it changes nothing."""
         if not self._is_shared:
             return 0
+        needed = max(self._snapshot_bytes(), self._saving_bytes)
+        wanted = int(needed * (1 + limits.DISK_SNAPSHOT_GROWTH_SHARE))
         if self._saving_bytes:
-            return max(self._saving_bytes - self._saved_bytes, 0)
-        # The log must not wait for a snapshot that will not be taken.
-        needed = self._snapshot_bytes()
-        will_snapshot = needed <= free_bytes and self._wal.segment_count > 1 and self._may_snapshot()
-        return needed if will_snapshot else 0
+            return max(wanted - self._saved_bytes, 0)
+        # The log must not wait for a snapshot that would free nothing, or that could never fit.
+        can_trim = self._wal.segment_count > 1 and self._has_new_state()
+        if not can_trim or free_bytes + self._foreign_bytes < needed:
+            return 0
+        return wanted if free_bytes >= needed else max(wanted - self._foreign_bytes, 0)

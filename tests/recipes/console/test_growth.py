@@ -21,6 +21,7 @@ from tests.recipes.inventory.test_backlogs import fill
 from tests.recipes.inventory.test_commands import kvctl
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess
+from tests.support.small_disk import fill_disk, small_disk
 from tests.support.waiting import eventually
 
 MANY = 20
@@ -191,3 +192,20 @@ async def test_a_default_kvserver_reports_pressure_and_an_alarm_that_clears() ->
         assert "defragment" not in text
         await kv.delete("large/", prefix=True)
         await overview(ann, "The store is full", has=False)
+
+
+@pytest.mark.asyncio
+@pytest.mark.processes
+async def test_a_small_disk_and_a_full_one_are_reported() -> None:
+    with small_disk(30_000_000) as disk:
+        server = NodeProcess(data_dir=disk / "data")
+        async with looking_at(server) as (kv, ann):
+            assert "holds only 10 MB of data" in await warnings(server.endpoint, "endpoint", "status")
+            fill_disk(disk / "foreign")
+            await overview(ann, "The disk of default is full")
+            assert f"the disk of {server.endpoint} is full" in await warnings(server.endpoint, "endpoint", "status")
+            with pytest.raises(ClientError, match="database space exceeded"):
+                await kv.put("large", bytes(500_000))
+            await overview(ann, "free disk space on default")
+            (disk / "foreign").unlink()
+            await overview(ann, "is full", has=False)

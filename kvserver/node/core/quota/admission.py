@@ -131,7 +131,7 @@ class Admission:
         alone = manager.usage(write.size, write.keys)
         together = manager.usage(write.size + in_flight, write.keys + self._in_flight_keys)
         ceiling = limits.OVERDRAFT_SHARE if manager.has_overdraft else 1.0
-        fits = alone.live <= (write.share or ceiling) and not manager.is_disk_full
+        fits = alone.live <= (write.share or ceiling) and manager.fits_log(write.size)
         total_max = min(ceiling, max(1.0, alone.live + limits.OVERDRAFT_HISTORY_SHARE))
         if fits and together.total > total_max and (manager.can_shrink or (in_flight and manager.is_auto)):
             if not self._is_overdue(write):

@@ -80,6 +80,8 @@ class ClusterBudget:
         self.own_disk_bytes = 0
         self.disk_bytes = inf
         """The disk limit in effect, as of the last :meth:`update`."""
+        self.is_disk_exhausted = False
+        """Whether the cluster depends on a disk that cannot hold the data."""
 
     @property
     def current(self) -> Budget:
@@ -90,6 +92,7 @@ class ClusterBudget:
     def update(self) -> None:
         """Recompute the disk limit in effect."""
         smallest = min(self._voters_disks().values(), default=inf)
+        self.is_disk_exhausted = self.is_exhausted(smallest)
         above_data = self.stored_bytes / limits.SPACE_GROWTH_SHARE + limits.DISK_RESERVE_BYTES_MIN
         # This floor never raises the limit, or reserve writes would push it up forever.
         self.disk_bytes = max(smallest, min(self.disk_bytes, above_data))
@@ -101,7 +104,7 @@ class ClusterBudget:
         size = store.size_bytes + len(self._machine.lessor) * limits.QUOTA_LEASE_BYTES
         return size - store.history_bytes if self._compacts else size
 
-    def is_exhausted(self, disk_bytes: int) -> bool:
+    def is_exhausted(self, disk_bytes: float) -> bool:
         """Return whether a disk limit is so far below the data that admitted writes cannot be the cause."""
         return disk_bytes < max(self.stored_bytes * limits.DISK_EXHAUSTED_SHARE, limits.DISK_RESERVE_BYTES_MIN)
 

@@ -135,6 +135,12 @@ class SpaceManager:
         live, total = map(max, zip(*self.usages(more_bytes, more_keys), strict=True))
         return Usage(live if self._compacts or self.is_removing else total, total)
 
+    def fits_log(self, size: int) -> bool:
+        """Return whether the log has room for a write. On an exhausted disk, what is left is kept for small ones."""
+        if self.is_disk_full:
+            return False
+        return size <= limits.RESERVE_SMALL_BYTES or not self.budgets.is_disk_exhausted
+
     def limit(self) -> Limit:
         """Return the limit that is closest to stopping writes."""
         if self.is_auto:
