@@ -90,6 +90,12 @@ def test_a_moved_founder_gives_up_an_id_that_may_not_be_its_own(changes: dict[st
     assert step_after_move(**changes) == RenewId()
 
 
+def test_the_copy_of_a_sole_founder_does_not_bootstrap_under_its_id() -> None:
+    promise = BootstrapProposal(7, (B,))
+    formation = Formation(MOVED, 1, Random(0), promise=promise)
+    assert formation.decide(["b"], {"b": formation.standing()}) == RenewId()
+
+
 def test_a_move_does_not_release_a_promise() -> None:
     waiting = step_after_move(a=MachineStatus(D))
     assert isinstance(waiting, Wait)

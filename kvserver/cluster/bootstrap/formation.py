@@ -282,13 +282,20 @@ class Formation:
         listed = {one.machine for address in addresses if (one := answers.get(address))}
         is_complete = all(map(answers.get, addresses)) and len(listed) >= self._size and own in listed
         if is_complete and not twins:
-            return None
+            return RenewId() if self._has_proposed_to_none_of(listed) else None
         if served and not twins:  # the cluster has formed without this founder, so it can join as a new member
             return RenewId()
         return Wait(
             f"{own} has moved since it promised a cluster, or is a clone; it continues when --join lists it and all "
             "machines of --join respond with their own IDs"
         )
+
+    def _has_proposed_to_none_of(self, machines: Iterable[Applicant]) -> bool:
+        """Return whether this machine is a proposer whose ID none of the other machines depends on."""
+        if self._promise is None:
+            return False
+        proposer, *others = _ids(self._promise.founders)
+        return proposer == self._machine.id and set(others).isdisjoint(_ids(machines))
 
     def _yields_to(self, twin: MachineStatus) -> bool:
         """Return whether another machine with this machine's ID keeps it. Of two that have moved, exactly one does."""

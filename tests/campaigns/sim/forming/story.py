@@ -364,7 +364,11 @@ class Story:
         return any(one.name not in self._listed and one.peer_urls[0] not in self.routes for one in founders)
 
     def _has_disk(self, member_id: int) -> bool:
-        return self.owners[member_id].id == member_id
+        box = self.owners[member_id]
+        promise = box.volume.promise
+        # A founder that has moved cannot be told from a clone, and so does not start, unless it is listed.
+        is_suspect = not box.raft and promise and promise.has_moved(box.volume.machine)
+        return box.id == member_id and not (is_suspect and box.address not in self._listed)
 
     def _is_whole(self, leader: Box, record: ClusterRecord) -> bool:
         """Return whether all machines have all that was acknowledged, and as many vote as can."""
