@@ -326,6 +326,9 @@ RESERVE_FAILURE_SHARE = 0.95
 OVERDRAFT_SHARE = 1.05
 """Sessions, locks, claims and writes that do not grow the store are admitted up to this share of the budget."""
 
+OVERDRAFT_LEASE_KEYS = 32
+"""Maximum keys of a lease that gets a new key in the overdraft, so that a few stuck workers cannot use it up."""
+
 OVERDRAFT_HISTORY_SHARE = 0.02
 """The share of the budget left to history when live data takes all of it, so that writes need not wait forever."""
 

@@ -6,6 +6,7 @@ from itertools import count
 
 import pytest
 
+from kvserver import limits
 from kvserver.proto import rpc_pb2 as pb
 from tests.node.shell import Shell, put, txn
 from tests.node.test_space import QUOTA, accepts, delete_op, member, put_op
@@ -65,6 +66,14 @@ def test_write_is_admitted_up_to_its_tier(
     assert accepts(shell, message) == (share <= highest_share)
     restarted = shell.after_crash(quota_bytes=1 << 30)  # the log decides, not the flags
     assert restarted.machine.store.hash_kv() == shell.machine.store.hash_kv()
+
+
+def test_worker_that_keeps_its_claims_leaves_the_overdraft_to_others() -> None:
+    shell, _ = claimed_on_a_full_store(1.0)
+    next(n for n in count() if not accepts(shell, txn(put_op(b"c/%d" % n, lease=SESSION), put_op(b"t/%d" % n))))
+    assert shell.machine.lessor.key_count(SESSION) == limits.OVERDRAFT_LEASE_KEYS
+    assert accepts(shell, pb.LeaseGrantRequest(ID=3, TTL=10))
+    assert accepts(shell, pb.PutRequest(key=b"lock", lease=3))
 
 
 def test_overdraft_is_bounded() -> None:

@@ -105,6 +105,10 @@ async def has_counts(queue: Queue, *, delayed: int = 0, dead: int = 0) -> bool:
     return (stats.ready, stats.claimed, stats.delayed, stats.dead) == (0, 0, delayed, dead)
 
 
+async def has_keys(kv: Client, prefix: str, keys: int) -> bool:
+    return (await kv.range(prefix, prefix=True, count_only=True)).count == keys
+
+
 async def fail_bad(job: Job) -> None:
     if job.text == "bad":
         raise ConnectionError(ERROR)
@@ -123,6 +127,15 @@ async def test_queue_claims_acknowledges_retries_and_dead_letters(kv: Client, fi
     letters = await queue.dead_letters()
     assert [letter.text for letter in letters] == ["bad"] * 3
     assert {"trace": "1"} in [letter.headers for letter in letters]
+
+
+@pytest.mark.parametrize("kind", [Queue, Work])
+async def test_more_slots_than_the_overdraft_admits_claims(kv: Client, kind: type[Queue | Work]) -> None:
+    queue, recipe = Queue(kv, "mail"), kind(kv, "mail", max_tries=1)
+    await queue.put_many(["bad"] * 40)
+    await fill_to(kv, 100)
+    async with running(recipe, recipe.run(fail_bad, concurrency=40)):
+        await eventually(lambda: has_counts(queue, dead=40))
 
 
 async def test_release_and_immediate_retry_keep_the_attempt_count(kv: Client, fill: Fill) -> None:
@@ -201,6 +214,18 @@ async def test_group_commits_and_postpones_dead_letters(
         await kv.delete("ballast/", prefix=True)
         await eventually(lambda: len(letters) == 12)
     assert handled == ["good"]
+
+
+async def test_member_takes_over_all_shards(kv: Client, fill: Fill) -> None:
+    topic, handled = Topic(kv, "orders"), []
+    async with topic.consume("billing"):
+        await eventually(lambda: has_keys(kv, "topics.groups/orders/billing/shards/", 8))
+    for number in range(40):
+        await topic.publish("x", key=str(number))
+    await fill()
+    group = topic.consume("billing")
+    async with running(group, group.run(handled.append)):
+        await eventually(lambda: len(handled) == 40)
 
 
 async def test_group_omits_attempt_counts_that_do_not_fit(kv: Client, fill: Fill) -> None:

@@ -570,7 +570,9 @@ class StateMachine:
         try:
             yield from reserve.check_slices(self.store, self.lessor, smallest(self.space.budgets.values()), operations)
             if tier > Tier.RESERVE:
-                yield from net_growth.check_slices(self.store, txn, operations, is_overdraft=tier is Tier.OVERDRAFT)
+                yield from net_growth.check_slices(
+                    self.store, self.lessor, txn, operations, is_overdraft=tier is Tier.OVERDRAFT
+                )
         except errors.NoSpaceError:
             self.reserve_rejections += 1
             raise

@@ -5,7 +5,9 @@ addition, and look at what a write adds permanently:
 
 - a txn that *ends a claim* must not grow the store. In the last part of the reserve an acknowledgement still may;
 - in the overdraft no write may grow the store, except for leased keys with their companions, updates under a guard,
-  and updates by a few bytes. So the overdraft is left to work that frees space, whatever has filled the budget.
+  and updates by a few bytes. So the overdraft is left to work that frees space, whatever has filled the budget;
+- in the overdraft a lease may hold only a few keys. A worker of 0.4.0 keeps the claim of each failure that is rejected,
+  and goes on claiming.
 
 A *guard* is a leased key whose create revision the txn compares: a lock, a claim or a shard's ownership. A txn ends a
 claim if it deletes its guard. The claim's companion was admitted on credit, so deleting it frees nothing, and keeping
@@ -16,11 +18,13 @@ These rules run on apply. Any change to them or to their limits needs a new entr
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Generator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 
 from kvserver import errors, limits
+from kvserver.lease import Lessor
 from kvserver.mvcc import Store
 from kvserver.mvcc.records import decode
 from kvserver.mvcc.txn import SLICE_OPERATIONS, Operation, Txn
@@ -37,12 +41,13 @@ _ACKNOWLEDGED_KEYS = 2
 
 
 def check_slices(
-    store: Store, txn: Txn | None, operations: Sequence[Operation], *, is_overdraft: bool
+    store: Store, lessor: Lessor, txn: Txn | None, operations: Sequence[Operation], *, is_overdraft: bool
 ) -> Generator[None, None, None]:
     """Check what a write adds permanently, one slice per step.
 
     Args:
         store: the store before the write; it must not change between steps.
+        lessor: the leases.
         txn: the txn, or None for a put.
         operations: the operations that the write would run.
         is_overdraft: whether live data would exceed the budget.
@@ -56,12 +61,17 @@ def check_slices(
     if not (ended or is_overdraft):
         return
     balance = _Balance({guard.lease for guard in guards.values()}, ended)
+    attached: Counter[int] = Counter()
     for number, request in enumerate(operations, 1):
         if number % SLICE_OPERATIONS == 0:
             yield
         if isinstance(request, PutRequest) and not request.ignore_value:
             current = store.get(request.key)
             balance.put(request, None if current is None else decode(current))
+            if is_overdraft and current is None and balance.is_claim(request):
+                attached[request.lease] += 1
+                if lessor.key_count(request.lease) + attached[request.lease] > limits.OVERDRAFT_LEASE_KEYS:
+                    raise errors.NoSpaceError
     yield from _subtract_deletes(store, deletes, balance)
     is_acknowledgement = balance.deleted_keys >= _ACKNOWLEDGED_KEYS
     if balance.grows and (is_overdraft or not is_acknowledgement):
@@ -87,6 +97,10 @@ class _Balance:
     def grows(self) -> bool:
         return self.added_bytes > 0 or self.added_keys > 0
 
+    def is_claim(self, request: PutRequest) -> bool:
+        """Return whether a new key is a lock or a claim, rather than a dead letter or a result that expires."""
+        return bool(request.lease) and (request.lease in self.sessions or not self.ended)
+
     def put(self, request: PutRequest, current: KeyValue | None) -> None:
         size = len(request.key) + len(request.value)
         if current is not None and current.create_revision not in self.ended:
@@ -94,8 +108,7 @@ class _Balance:
             is_guarded = bool(self.sessions) and size <= limits.RESERVE_SMALL_BYTES
             if self.ended or not (is_guarded or 0 < growth <= _COUNTER_BYTES):
                 self.added_bytes += growth
-        elif request.lease and (request.lease in self.sessions or not self.ended):
-            # A new lock or claim. Another lease in a txn that ends a claim is that of a dead letter or a result.
+        elif self.is_claim(request):
             self.added_bytes -= len(request.key) + COMPANION_VALUE_BYTES
             self.added_keys -= 1
         else:
