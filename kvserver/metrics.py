@@ -182,7 +182,7 @@ kvserver_space_rejections_total counter Writes that this member rejected for lac
 kvserver_restore_revision gauge The revision that the latest restore bumped the store to, or 0.
 kvserver_pressure_compaction_enabled gauge 1 if history is compacted when space is short.
 kvserver_pressure_compactions_total counter Compactions that this member caused because space was short.
-kvserver_memory_budget_bytes gauge Memory that the store may take on the smallest member; 0 if there is no limit.
+kvserver_memory_budget_bytes gauge Memory that the store may take on the smallest voter; 0 if there is no limit.
 kvserver_store_memory_bytes gauge Estimated memory of keys, history and leases.
 kvserver_response_budget_bytes gauge Memory that this member's responses in flight may take; 0 if there is no limit.
 kvserver_response_memory_bytes gauge Estimated memory of range responses, watch events and backups in flight.

@@ -245,13 +245,18 @@ class SpaceManager:
         if _differs(self._machine.space.disks.get(self._member_id, 0), limit):
             self._propose_once(log_records.DISK_LIMIT, log_records.encode_disk_limit(self._member_id, limit))
 
+    @property
+    def _is_learner(self) -> bool:
+        return self._member_id in self._machine.conf_state.learners
+
     def _publish_budget(self) -> None:
         published = self._machine.space.budgets.get(self._member_id)
         budget = self._own
         disk_bytes = self.budgets.own_disk_bytes
         is_disk_smaller = disk_bytes < budget.quota_bytes and not self.budgets.is_exhausted(disk_bytes)
-        if self.is_auto and is_disk_smaller and not knows_format_5(self._machine.membership.cluster_version):
-            # Members of the previous release know no disk limit, but respect it as a quota.
+        is_mixed = not knows_format_5(self._machine.membership.cluster_version)
+        if self.is_auto and is_mixed and is_disk_smaller and not self._is_learner:
+            # Members of the previous release know no disk limit, but respect it as a quota, even a learner's.
             if published is not None and not _differs(published.quota_bytes, disk_bytes):
                 disk_bytes = published.quota_bytes
             budget = budget._replace(quota_bytes=disk_bytes)
@@ -259,8 +264,7 @@ class SpaceManager:
             self._propose_once(log_records.SPACE_BUDGET, log_records.encode_budget(self._member_id, *budget))
 
     def _warn_if_too_small(self) -> None:
-        is_learner = self._member_id in self._machine.conf_state.learners
-        obstacle = self.promotion_obstacle(self._member_id) if is_learner else ""
+        obstacle = self.promotion_obstacle(self._member_id) if self._is_learner else ""
         if obstacle and obstacle != self._obstacle:
             log.warning("this member cannot become a voter: %s", obstacle)
         self._obstacle = obstacle
