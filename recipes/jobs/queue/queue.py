@@ -17,6 +17,7 @@ from recipes._base.serialization import Storable, to_value
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handler_runner import Stoppable
 from recipes._core.handoff import Handoff
+from recipes._core.live_scan import live_scan
 from recipes._core.redelivery import is_too_large
 from recipes._core.telemetry import Sending, destination_of
 from recipes.client.client import Client
@@ -423,7 +424,7 @@ class Queue:
             The number of items requeued.
         """
         count = 0
-        async for letter in self._client.scan(self._store.base + DEAD, timeout=timeout):
+        async for letter in live_scan(self._client, self._store.base + DEAD, timeout):
             priority, item_id = letter.key.split("/")[-2:]
             if ids and item_id not in ids:
                 continue

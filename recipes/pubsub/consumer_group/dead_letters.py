@@ -19,6 +19,7 @@ from typing import TypeVar
 
 from recipes._base.arguments import whole_number
 from recipes._core.expiry import Expiry
+from recipes._core.live_scan import live_scan
 from recipes._core.redelivery import is_too_large
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
@@ -145,7 +146,7 @@ class DeadLetters:
     async def revive(self, ids: Sequence[str], timeout: float | timedelta | None) -> int:
         """Requeue the dead letters with these ids, or all if ``ids`` is empty. Return how many were requeued."""
         count = 0
-        async for item in self._client.scan(self._letters, timeout=timeout):
+        async for item in live_scan(self._client, self._letters, timeout):
             if ids and item.key.removeprefix(self._letters).partition("/")[0] not in ids:
                 continue
             message = (await self._letter(item, timeout)).message
