@@ -80,8 +80,9 @@ test-chaos: $(VENV)/.dev ## the recipes' guarantees under faults: make test-chao
 
 BUDGET_MIB ?= 16
 
-test-storage-soak: $(VENV)/.dev ## three members write 50 times their budget unattended: make test-storage-soak BUDGET_MIB=8
+test-storage-soak: $(VENV)/.dev ## members write 50 times their budget, and recover from a full store or disk: make test-storage-soak BUDGET_MIB=8
 	$(BIN)/python -m tests.campaigns.storage_soak --budget-mib $(BUDGET_MIB)
+	$(BIN)/python -m tests.campaigns.storage_soak.recovery $(if $(SEED),--seed $(SEED))
 
 test-calls: $(VENV)/.dev ## each client library calls instances that are restarted and killed; takes 5 minutes
 	$(BIN)/python -m tests.campaigns.calls

@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 from recipes import AcquireTimeoutError, Client, ClientError, Get, Job, Lock, Put, Queue, Registry, Topic
-from recipes.errors import NO_SPACE_TEXT, SessionLostError, is_outage
+from recipes.errors import NO_SPACE_TEXT, SessionLostError, is_transient
 from tests.campaigns.storage_soak.record import Record
 
 VALUE_BYTES = (100, 100_000)
@@ -47,24 +47,27 @@ class Load:
         self.paused = False
         record.unread = {name: set() for name in self._read}
 
+    def coordination_loops(self) -> list[Coroutine[Any, Any, None]]:
+        """Return the loops that a full store must not reject."""
+        return [self._repeat("locks", self._lock), self._repeat("registrations", self._register)]
+
     def loops(self) -> list[Coroutine[Any, Any, None]]:
         """Return the loops of the well-behaved applications."""
         return [
-            self._repeat("locks", self._lock),
-            self._repeat("registrations", self._register),
+            *self.coordination_loops(),
             self._produce(ORDERS, lambda value: self._queues[ORDERS].put(value)),
             self._produce(NEWS, lambda value: self._topic.publish(value, id=checksum(value).hex()[:16])),
             self.work(ORDERS),
             self._subscribe(),
         ]
 
-    async def _attempt(self, name: str, step: Awaitable[object]) -> bool | None:
-        """Return True after a success, False if the store is full, None after an outage."""
+    async def attempt(self, name: str, step: Awaitable[object]) -> bool | None:
+        """Return True after a success, False if the store is full, None after an outage or an overload."""
         try:
             await step
         except (ClientError, SessionLostError, AcquireTimeoutError) as error:
             is_full = isinstance(error, ClientError) and NO_SPACE_TEXT in error.message
-            if isinstance(error, ClientError) and not is_full and not is_outage(error):
+            if isinstance(error, ClientError) and not is_transient(error):
                 raise
             self._record.counts[f"{name} {'rejected' if is_full else 'interrupted'}"] += 1
             await asyncio.sleep(PACE_SECONDS)
@@ -76,7 +79,7 @@ class Load:
 
     async def _repeat(self, name: str, step: Callable[[], Awaitable[None]]) -> None:
         while True:
-            if await self._attempt(name, step()) is False:
+            if await self.attempt(name, step()) is False:
                 self._record.errors.append(f"refused: one of the {name}, for lack of space")
             await asyncio.sleep(PACE_SECONDS)
 
@@ -106,7 +109,7 @@ class Load:
                 await asyncio.sleep(PACE_SECONDS)
                 continue
             value = self._rng.randbytes(self._rng.randint(*VALUE_BYTES))
-            while not await self._attempt(name, send(value)):
+            while not await self.attempt(name, send(value)):
                 pass
             self._acknowledged(name, value)
             self._record.written += len(value)
@@ -116,7 +119,7 @@ class Load:
         smallest, size = VALUE_BYTES
         while True:
             value = self._rng.randbytes(size)
-            outcome = await self._attempt(RUNAWAY, self._queues[RUNAWAY].put(value))
+            outcome = await self.attempt(RUNAWAY, self._queues[RUNAWAY].put(value))
             if outcome:
                 self._acknowledged(RUNAWAY, value)
             elif outcome is False:

@@ -1,0 +1,1 @@
+"""The recovery soak: each cause fills the store or the disk, goes away, and the cluster has to recover."""
