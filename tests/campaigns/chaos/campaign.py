@@ -51,6 +51,9 @@ WORKERS = [
 ]
 """Role and style. The worker of the files gets a random style at each start."""
 
+FEW_WORKERS = list(dict.fromkeys(WORKERS))
+"""One of each, for the short form, which spends much of its time starting processes."""
+
 PATTERNS = (
     PAYLOAD,
     PAYLOAD,
@@ -90,12 +93,21 @@ class Campaign:
         planted: The name of a bug for the workers, see :mod:`tests.campaigns.chaos.planted`.
         library: A directory with another release of the library, for the interrupted workers. The campaign then does
             not wait for leftovers to go.
+        workers: The role and the style of each worker.
     """
 
     def __init__(
-        self, directory: Path, seed: int, *, program: Sequence[str] = OURS, planted: str = "", library: str = ""
+        self,
+        directory: Path,
+        seed: int,
+        *,
+        program: Sequence[str] = OURS,
+        planted: str = "",
+        library: str = "",
+        workers: Sequence[tuple[str, str]] = WORKERS,
     ) -> None:
         self._library = library
+        self._slots = workers
         self._directory = directory
         self._seed = seed
         self._planted = planted
@@ -127,7 +139,7 @@ class Campaign:
     async def _run(self, seconds: float) -> None:
         async with self._kv, self._proxy, self._slow_proxy:
             try:
-                for slot in range(len(WORKERS)):
+                for slot in range(len(self._slots)):
                     self._start(slot)
                 await self._until(lambda: self._not_yet("ready"), "workers did not start")
                 await self._storm(seconds)
@@ -148,7 +160,7 @@ class Campaign:
     def _start(self, slot: int) -> None:
         number = next(self._starts)
         seed = f"{self._seed}-{number}"
-        role, style = WORKERS[slot]
+        role, style = self._slots[slot]
         style = style or Random(seed).choice(STYLES)
         arguments = [self._proxy.endpoints, str(self._events)]
         if role == INTERRUPTED:
@@ -252,13 +264,13 @@ class Campaign:
         self._history.put += items
 
     async def _kill_worker(self) -> None:
-        slot = self._rng.randrange(len(WORKERS))
+        slot = self._rng.randrange(len(self._slots))
         self._workers[slot].kill()
         self._start(slot)
 
     async def _pause_worker(self) -> None:
         """Stop a worker, usually beyond its TTL."""
-        worker = self._workers[self._rng.randrange(len(WORKERS))]
+        worker = self._workers[self._rng.randrange(len(self._slots))]
         worker.send(signal.SIGSTOP)
         await self._wait(TTL * self._rng.uniform(0.8, 1.6))
         worker.send(signal.SIGCONT)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns.chaos.campaign import Campaign
+from tests.campaigns.chaos.campaign import FEW_WORKERS, Campaign
 from tests.campaigns.chaos.planted import BUGS
 
 
@@ -14,7 +14,7 @@ from tests.campaigns.chaos.planted import BUGS
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_locks_queues_elections_and_cron_keep_their_guarantees_under_faults(tmp_path: Path) -> None:
-    history = Campaign(tmp_path, seed=1).run(seconds=0)
+    history = Campaign(tmp_path, seed=1, workers=FEW_WORKERS).run(seconds=0)
     assert not history.violations(), "\n".join([*history.violations()[:20], str(history), f"logs in {tmp_path}"])
 
 
