@@ -241,7 +241,7 @@ class Campaign:
             "compaction": self._compact,
         }
         for name in self._rng.sample(list(faults), len(faults)):
-            await self._wait(self._rng.uniform(0.3, 2))
+            await self._wait(self._rng.uniform(0.2, 1))
             await faults[name]()
             self._history.faults[name] += 1
 
