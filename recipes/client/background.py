@@ -22,7 +22,7 @@ from typing import ParamSpec, Protocol, TypeVar
 from weakref import WeakSet
 
 from recipes._base.loggers import get_logger
-from recipes.client.concurrency import forward_exit, is_gevent_patched, start_thread, uses_gevent
+from recipes.client.concurrency import forward_exit, is_gevent_patched, start_os_thread, start_thread, uses_gevent
 from recipes.client.forking import Origin, after_fork_in_child, is_fork_unnoticed, keep, notice_fork
 from recipes.client.resilient_loop import Resilient, ResilientLoop
 
@@ -51,7 +51,14 @@ class _NoIdleThreads(ThreadPoolExecutor):
 
     A child forked without Python's hooks would otherwise hang at exit, joining an idle thread of its parent. And
     the standard executor rejects jobs once the main thread has ended, although other threads may still use the recipes.
+
+    Args:
+        runs_greenlets: Whether the loop waits in gevent's hub. On any other loop, a greenlet would never resume.
     """
+
+    def __init__(self, *, runs_greenlets: bool) -> None:
+        super().__init__()
+        self._runs_greenlets = runs_greenlets
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()
@@ -63,7 +70,10 @@ class _NoIdleThreads(ThreadPoolExecutor):
                 except BaseException as error:
                     future.set_exception(error)
 
-        threading.Thread(target=work, name="recipes-blocking", daemon=False).start()
+        if self._runs_greenlets:
+            threading.Thread(target=work, name="recipes-blocking", daemon=False).start()
+        else:
+            start_os_thread(work, "recipes-blocking", daemon=False)
         return future
 
 
@@ -242,7 +252,7 @@ after_fork_in_child(_after_fork)
 
 
 def _serve(loop: Resilient) -> None:
-    loop.set_default_executor(_NoIdleThreads())
+    loop.set_default_executor(_NoIdleThreads(runs_greenlets=not isinstance(loop, ResilientLoop)))
     try:
         loop.run_until_stopped()
         for _ in range(CLEANUP_ROUNDS):

@@ -103,7 +103,17 @@ def start_thread(target: Callable[[], object], name: str) -> None:
 
         spawn_resumable(target, name)
     else:
-        thread = threading.Thread(target=target, name=name, daemon=True)
+        start_os_thread(target, name, daemon=True)
+
+
+def start_os_thread(target: Callable[[], object], name: str, *, daemon: bool) -> None:
+    """Start an OS thread, even if gevent has patched the process since the caller was set up for such threads."""
+    if is_gevent_patched():
+        from recipes.client.gevent_loops import start_native_thread
+
+        start_native_thread(target, ())
+    else:
+        thread = threading.Thread(target=target, name=name, daemon=daemon)
         Context().run(thread.start)  # since Python 3.14, threads may inherit the context
 
 

@@ -34,7 +34,7 @@ POLL_SECONDS = 1.0
 """How often a waiting greenlet checks for a wakeup whose sender was interrupted."""
 
 _NativeQueue = get_original("queue", "SimpleQueue")
-_start_native_thread = get_original("_thread", "start_new_thread")
+start_native_thread = get_original("_thread", "start_new_thread")
 
 _main_hub: Hub | None = None
 
@@ -62,7 +62,7 @@ def spawn(function: Callable[..., object], *args: object) -> None:
     Until the main thread has used the recipes, the function gets an OS thread instead.
     """
     if _main_hub is None:
-        _start_native_thread(function, args)
+        start_native_thread(function, args)
     else:
         _main_hub.loop.run_callback_threadsafe(gevent.spawn, function, *args)
 
@@ -187,7 +187,7 @@ class _OsThread(threading.Thread):
 
     def start(self) -> None:
         self._ended = GreenletLatch()
-        _start_native_thread(self._run_and_release, ())
+        start_native_thread(self._run_and_release, ())
 
     def _run_and_release(self) -> None:
         try:

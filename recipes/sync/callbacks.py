@@ -17,7 +17,7 @@ from functools import cache, partial
 
 from recipes._base.callables import perform_blocking
 from recipes._base.loggers import get_logger
-from recipes.client.concurrency import forward_exit, new_wakeups, start_thread
+from recipes.client.concurrency import forward_exit, is_gevent_patched, new_wakeups, start_os_thread, start_thread
 from recipes.client.forking import after_fork_in_child
 
 logger = get_logger(__name__)
@@ -56,6 +56,8 @@ class ListenerPool:
         self._lock = _thread.RLock()  # native: gevent's belongs to one OS thread, and an interrupt can leave it held
         self._waiting: deque[SerialExecutor] = deque()
         self._wakeups = new_wakeups()
+        # After a later patch, a greenlet that waited for native wakeups would block the whole process.
+        self._start_thread = start_thread if is_gevent_patched() else partial(start_os_thread, daemon=True)
         self._threads = 0
         self._free = 0  # idle threads minus waiting executors
 
@@ -69,7 +71,7 @@ class ListenerPool:
                 if self._free < 0 and self._threads < THREADS_MAX:
                     self._threads += 1
                     self._free += 1
-                    start_thread(partial(self._serve, []), "recipes-callbacks")
+                    self._start_thread(partial(self._serve, []), "recipes-callbacks")
                 self._waiting.append(executor)
                 self._wakeups.put(None)
             executor._calls.append(args)

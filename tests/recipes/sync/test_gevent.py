@@ -45,6 +45,55 @@ def test_patching_after_the_first_call_is_reported(node: EmbeddedNode, namespace
     assert done.stderr.count("gevent patched this process after a client had started") == 1, done.stderr
 
 
+USED_BEFORE_AND_AFTER_PATCHING = """
+import sys
+from recipes.client.background import post
+from recipes.sync import Client, Queue
+from recipes.sync.callbacks import SerialExecutor
+from tests.support.waiting import until
+
+def host_name():
+    port = sys.argv[1].rpartition(":")[2]
+    with Client(f"localhost:{port}", timeout=30) as kv:
+        kv.get(sys.argv[2])
+
+def handler():
+    with Client(sys.argv[1], namespace=sys.argv[2], timeout=30) as kv:
+        queue = Queue(kv, "mail")
+        queue.put("hello")
+        queue.run(lambda job: queue.stop())
+
+def listeners(count):
+    started = []
+    ended = []
+
+    def listen():
+        started.append(None)
+        until(lambda: len(started) == count)
+        ended.append(None)
+
+    for _ in range(count):
+        post(SerialExecutor(listen).submit, ())
+    until(lambda: len(ended) == count)
+
+handler()
+listeners(1)
+from gevent import monkey
+monkey.patch_all()
+listeners(3)
+host_name()
+handler()
+"""
+
+
+@pytest.mark.slow
+def test_lookups_listeners_and_handlers_work_after_a_late_patch(node: EmbeddedNode, namespace: str) -> None:
+    pytest.importorskip("gevent")
+    program = [sys.executable, "-c", USED_BEFORE_AND_AFTER_PATCHING, node.endpoint, namespace]
+    done = subprocess.run(program, capture_output=True, text=True, timeout=100)
+    assert done.returncode == 0, done.stderr
+
+
 def run_scenario(node: EmbeddedNode, namespace: str, scenario: str, *unpatched: str) -> None:
     pytest.importorskip("gevent")
     program = [sys.executable, Path(__file__).with_name("gevent_scenarios.py"), node.endpoint, namespace, scenario]
