@@ -7,6 +7,7 @@ import queue
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Self, TypeVar, Unpack, cast
 
@@ -14,6 +15,7 @@ from recipes._base.serialization import Storable
 from recipes._core.handoff import Handoff
 from recipes.client.background import background_loop
 from recipes.client.concurrency import in_gevent_hub, new_wakeups
+from recipes.client.forking import Origin
 from recipes.config.binding import Model
 from recipes.discovery.load_balancing import Ejection, Strategy
 from recipes.locks.lock import Lock
@@ -21,7 +23,8 @@ from recipes.locks.semaphore import Semaphore
 from recipes.service.base import BaseService, ConfigOptions
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.stop_signals import on_stop_signals
-from recipes.sync.bridge import Within, run, wrap
+from recipes.sync.bridge import Call, Within, finish, run, wrap
+from recipes.sync.with_statement import WithStatement, statement_in, watched
 
 if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
@@ -116,13 +119,22 @@ class Service(BaseService[str]):
     def start(self) -> None:
         """Start the service as :meth:`recipes.Service.start` does. It is stopped when the process exits."""
         self._start(consume=self._workers, register=True)
-        if self._runtime.announcer is not None:
-            self._runtime.announcer.intercept_sigterm(background_loop())
 
     def _start(self, *, consume: bool, register: bool) -> None:
-        run(self._runtime.start(consume=consume, register=register), lambda _: self._runtime.stop())
-        atexit.unregister(self.stop)  # inherited through a fork
-        atexit.register(self.stop)
+        starting = Call(self._runtime.start(consume=consume, register=register), lambda _: self._runtime.stop())
+        has_started = False
+        try:
+            starting.run()
+            has_started = True
+            atexit.unregister(self.stop)  # inherited through a fork
+            atexit.register(self.stop)
+            if register and self._runtime.announcer is not None:
+                self._runtime.announcer.intercept_sigterm(background_loop())
+        except BaseException:
+            starting.abandon()
+            if has_started:  # otherwise the hooks may belong to an earlier start
+                self._remove_hooks()
+            raise
 
     def drain(self) -> None:
         """Mark the instance as draining and wait for the change to propagate; see :meth:`recipes.Service.drain`."""
@@ -137,11 +149,14 @@ class Service(BaseService[str]):
             sys.modules["gevent"].spawn(self.stop)
             return
         try:
-            run(self._runtime.stop())
+            finish(self._runtime.stop())
         finally:
-            atexit.unregister(self.stop)
-            if self._runtime.announcer is not None:
-                self._runtime.announcer.restore_sigterm()
+            self._remove_hooks()
+
+    def _remove_hooks(self) -> None:
+        atexit.unregister(self.stop)
+        if self._runtime.announcer is not None:
+            self._runtime.announcer.restore_sigterm()
 
     def serve(self) -> None:
         """Run the handlers, even with ``workers=False``, until SIGTERM or SIGINT. It does not register.
@@ -160,11 +175,32 @@ class Service(BaseService[str]):
             self.stop()
 
     def __enter__(self) -> Self:
-        self.start()
+        statement = statement_in(sys._getframe().f_back, self)
+        has_started = False
+        try:
+            self.start()
+            has_started = True
+            if statement is not None:
+                statement.watch(partial(self._leave, statement), partial(self._on_exit_skipped, Origin()))
+        except BaseException:
+            if has_started:
+                self.stop()
+            raise
         return self
 
+    @watched
     def __exit__(self, *_: object) -> None:
         self.stop()
+
+    def _leave(self, statement: WithStatement, *_: object) -> None:
+        self.stop()
+        statement.unwatch()
+
+    def _on_exit_skipped(self, origin: Origin, _: object) -> None:
+        """Stop the service as an interrupted :meth:`stop` does."""
+        if not origin.is_parent and self._runtime.loop is not None:
+            Call(self._runtime.stop(), must_start=True).abandon()
+            self._remove_hooks()
 
     def _submit(self, enqueue: Coroutine[object, object, str]) -> str:
         return run(enqueue)

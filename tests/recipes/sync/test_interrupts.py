@@ -243,3 +243,39 @@ async def test_a_cancelled_task_frees_only_its_own_permit(node: EmbeddedNode, na
                 if not cancelling.hit:
                     break
         assert number > 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["with", "start"])
+def test_an_interrupt_leaves_no_service_running(node: EmbeddedNode, namespace: str, how: str) -> None:
+    def is_stopped() -> bool:
+        try:
+            task.enqueue()
+        except (RuntimeError, recipes.ClientError) as error:
+            return "is not running" in str(error)
+        return False
+
+    def start() -> None:
+        nonlocal has_returned
+        svc.start()
+        has_returned = True
+
+    with sync.Service("x", endpoints=node.endpoint, namespace=namespace):
+        pass
+    for point in each_point():
+        svc = sync.Service("x", endpoints=node.endpoint, namespace=namespace, workers=False)
+        task = svc.task(name="task")(lambda: None)
+        has_returned = False
+        is_interrupted = point.run(start if how == "start" else lambda: enter_and_leave(svc))  # noqa: B023
+        assert is_interrupted == bool(point.stack), point
+        if has_returned:
+            svc.stop()
+        until(is_stopped, point.__repr__)
+
+
+def test_entering_a_running_service_does_not_stop_it(node: EmbeddedNode, namespace: str) -> None:
+    svc = sync.Service("x", endpoints=node.endpoint, namespace=namespace)
+    with svc:
+        with pytest.raises(RuntimeError, match="already running"):
+            enter_and_leave(svc)
+        assert svc.client.get("a", timeout=30) is None
