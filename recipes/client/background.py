@@ -23,6 +23,7 @@ from weakref import WeakSet
 
 from recipes._base.loggers import get_logger
 from recipes.client.concurrency import forward_exit, is_gevent_patched, start_os_thread, start_thread, uses_gevent
+from recipes.client.cross_thread import run_blocking
 from recipes.client.forking import Origin, after_fork_in_child, is_fork_unnoticed, keep, notice_fork
 from recipes.client.resilient_loop import Resilient, ResilientLoop
 
@@ -302,9 +303,8 @@ def _stop() -> None:
     _exiting = True
     if _leases.started is None or _leases.started[0].is_closed() or is_fork_unnoticed():
         return
-    ending = asyncio.run_coroutine_threadsafe(_end_all(), _leases.started[0])
     try:
-        ending.result(STOP_SECONDS_MAX)
+        run_blocking(_end_all(), _leases.started[0], STOP_SECONDS_MAX)
     except TimeoutError:
         logger.warning("the cluster did not respond at process exit; held keys will expire with their leases")
     _background.stop()  # first: its cleanup may still wait for the lease loop

@@ -108,6 +108,8 @@ class GreenletLatch:
     """
 
     def __init__(self) -> None:
+        # Before a loop gets work that needs a hub too: two threads can deadlock in the imports of the first hub.
+        gevent.get_hub()
         self._signals: SimpleQueue[None] = _NativeQueue()
         self._waiting: tuple[Hub, Waiter] | None = None
         self._created_at = now()

@@ -26,6 +26,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.wire.errors import GrpcError
 from recipes._base.loggers import get_logger
 from recipes.client.background import close_at_exit, lease_loop
+from recipes.client.cross_thread import run_on_loop
 from recipes.client.lease_clock import LeaseClock, SessionState, now
 from recipes.client.retry import Retry, backoff_seconds
 from recipes.errors import ClientError, LeaseNotFoundError
@@ -137,7 +138,7 @@ class KeepaliveHub:
         if self._loop is asyncio.get_running_loop():
             await self._close()
         elif not self._loop.is_closed():
-            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._close(), self._loop))
+            await run_on_loop(self._close(), self._loop)
 
     def _call(self, function: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         try:

@@ -7,7 +7,7 @@ if the application's loop has stopped.
 
 from __future__ import annotations
 
-import threading
+import _thread
 from collections import defaultdict, deque
 from contextvars import Context
 from typing import NamedTuple
@@ -40,7 +40,7 @@ class SpareLeases:
 
     def __init__(self, hub: KeepaliveHub) -> None:
         self._hub = hub
-        self._lock = threading.Lock()
+        self._lock = _thread.RLock()  # native: gevent's may not wake a waiter on another OS thread
         self._by_ttl: defaultdict[int, deque[Spare]] = defaultdict(deque)
         self._sweeping = False
         self._closed = False

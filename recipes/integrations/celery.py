@@ -8,7 +8,6 @@ sent once, as after a restart of Celery's own scheduler.
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 import time
 from collections.abc import Coroutine
@@ -22,6 +21,7 @@ from recipes._base.arguments import plain_name
 from recipes._base.loggers import get_logger
 from recipes.client.background import background_loop
 from recipes.client.client import Client
+from recipes.client.cross_thread import run_blocking
 from recipes.client.server_clock import clock_of
 from recipes.client.txn import Delete, ModRevision, Put
 from recipes.client.types import KeyValue
@@ -194,4 +194,4 @@ def _parse(stored: KeyValue) -> _Record | None:
 
 
 def _run(call: Coroutine[Any, Any, T]) -> T:
-    return asyncio.run_coroutine_threadsafe(call, background_loop()).result()
+    return run_blocking(call, background_loop())

@@ -14,6 +14,7 @@ from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.background import background_loop, is_process_exiting
 from recipes.client.client import Client
+from recipes.client.cross_thread import run_on_loop
 from recipes.client.forking import keep, notice_fork, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.discovery.discovery import Discovery
@@ -115,7 +116,7 @@ class Resolver:
 
     async def _on_loop(self, work: Coroutine[Any, Any, T]) -> T:
         if self._is_blocking:
-            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, background_loop()))
+            return await run_on_loop(work, background_loop())
         return await work
 
     async def _open_once(self, host: str) -> Upstream:

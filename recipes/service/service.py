@@ -11,10 +11,12 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, cast
 from recipes._base.serialization import Storable
 from recipes._core.handoff import Handoff
 from recipes.client.client import Client
+from recipes.client.cross_thread import run_blocking
 from recipes.config.binding import Model
 from recipes.config.hot_config import HotConfig
 from recipes.discovery.discovery import Discovery
 from recipes.discovery.load_balancing import Ejection, Strategy
+from recipes.locks.fencing import Held
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
 from recipes.service.base import BaseService, ConfigOptions
@@ -196,7 +198,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         except RuntimeError:
             call.close()
             raise
-        return asyncio.run_coroutine_threadsafe(call, loop).result()
+        return run_blocking(call, loop)
 
     def _submit(self, enqueue: Coroutine[Any, Any, str]) -> Coroutine[Any, Any, str]:
         return enqueue
@@ -205,10 +207,29 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         return context
 
     def _hold_blocking(self, lock: Lock | Semaphore, body: Callable[[object], T]) -> T:
-        held = self.from_thread(lock.acquire(timeout=lock._timeout))
+        acquiring: asyncio.Task[Any] | None = None
+
+        async def acquire() -> Held:
+            nonlocal acquiring
+            acquiring = asyncio.current_task()
+            try:
+                return await lock.acquire(timeout=lock._timeout)
+            finally:
+                acquiring = None
+
+        async def release() -> None:
+            """Give up the wait or the lock, wherever the caller was interrupted. Idempotent."""
+            if acquiring is not None and acquiring.cancel():
+                await asyncio.wait({acquiring})
+            if lock.held is not None:
+                await lock.release()
+
         try:
+            held = self.from_thread(acquire())
             result = body(held)
             held.check()
+            self.from_thread(release())  # not in a finally, whose own first instructions may be interrupted
             return result
-        finally:
-            self.from_thread(lock.release())
+        except BaseException:
+            self.from_thread(release())
+            raise

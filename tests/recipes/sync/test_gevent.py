@@ -45,6 +45,24 @@ def test_patching_after_the_first_call_is_reported(node: EmbeddedNode, namespace
     assert done.stderr.count("gevent patched this process after a client had started") == 1, done.stderr
 
 
+FIRST_HUB = """
+from gevent import monkey
+monkey.patch_all()
+from gevent._hub_local import get_hub_if_exists
+from recipes.client.gevent_loops import GreenletLatch
+
+assert get_hub_if_exists() is None
+GreenletLatch()
+assert get_hub_if_exists() is not None
+"""
+
+
+def test_a_caller_has_its_hub_before_a_loop_can_race_it_for_the_first_one() -> None:
+    pytest.importorskip("gevent")
+    done = subprocess.run([sys.executable, "-c", FIRST_HUB], capture_output=True, text=True, timeout=100)
+    assert done.returncode == 0, done.stderr
+
+
 USED_BEFORE_AND_AFTER_PATCHING = """
 import sys
 from recipes.client.background import post

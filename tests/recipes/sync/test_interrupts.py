@@ -15,6 +15,7 @@ import pytest
 import recipes
 from recipes import sync
 from recipes.sync import Client
+from recipes.sync.bridge import run
 from recipes.testing import EmbeddedNode
 from tests.recipes.cancellation import CancelAt, Moment
 from tests.recipes.leases import in_use
@@ -279,3 +280,24 @@ def test_entering_a_running_service_does_not_stop_it(node: EmbeddedNode, namespa
         with pytest.raises(RuntimeError, match="already running"):
             enter_and_leave(svc)
         assert svc.client.get("a", timeout=30) is None
+
+
+@pytest.mark.slow
+def test_an_interrupted_plain_function_of_an_async_service_releases(
+    node: EmbeddedNode, namespace: str, kv: Client
+) -> None:
+    svc = recipes.Service("x", endpoints=node.endpoint, namespace=namespace, ttl=TTL)
+
+    @svc.locked("report", timeout=30)
+    def report() -> None:
+        pass
+
+    run(svc.start())
+    try:
+        report()
+        for point in each_point():
+            assert point.run(report) == bool(point.stack), point
+            report()
+            assert not leased(kv), point
+    finally:
+        run(svc.stop())

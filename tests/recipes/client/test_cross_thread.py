@@ -1,0 +1,54 @@
+"""Coroutines on another thread's loop."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import threading
+
+import pytest
+
+from recipes.client.background import background_loop
+from recipes.client.cross_thread import run_blocking, run_on_loop
+from tests.support.waiting import eventually
+
+
+async def fail(error: BaseException) -> None:
+    raise error
+
+
+def test_run_blocking_returns_the_result_or_raises_the_error() -> None:
+    assert run_blocking(asyncio.sleep(0, "done"), background_loop()) == "done"
+    with pytest.raises(KeyError):
+        run_blocking(fail(KeyError()), background_loop())
+    with pytest.raises(concurrent.futures.CancelledError):
+        run_blocking(fail(asyncio.CancelledError()), background_loop())
+
+
+def test_run_blocking_stops_waiting_at_the_timeout() -> None:
+    loop = background_loop()
+    finish = asyncio.Event()
+    with pytest.raises(TimeoutError):
+        run_blocking(finish.wait(), loop, 0.01)
+    loop.call_soon_threadsafe(finish.set)
+
+
+@pytest.mark.asyncio
+async def test_run_on_loop_passes_on_results_and_cancellation() -> None:
+    started = threading.Event()
+    ended = threading.Event()
+
+    async def wait_forever() -> None:
+        started.set()
+        try:
+            await asyncio.Future()
+        finally:
+            ended.set()
+
+    assert await run_on_loop(asyncio.sleep(0, "done"), background_loop()) == "done"
+    waiting = asyncio.create_task(run_on_loop(wait_forever(), background_loop()))
+    await eventually(started.is_set)
+    waiting.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await waiting
+    await eventually(ended.is_set)
