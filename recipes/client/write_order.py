@@ -13,10 +13,12 @@ import threading
 import time
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from kvserver.wire.client import UnaryFuture
 from recipes.errors import DeadlineExceededError
+
+if TYPE_CHECKING:  # importing a recipe must not load HTTP/2
+    from kvserver.wire.client import UnaryFuture
 
 _KEY_VALUE_SERVICE = b"/etcdserverpb.KV/"
 
@@ -96,6 +98,5 @@ class WriteOrder:
 
 def _outcome_of(write: asyncio.Future[Any]) -> asyncio.Future[Any]:
     """Return the future that receives a write's response, which is another one after a cancellation."""
-    if isinstance(write, UnaryFuture) and write.successor is not None:
-        return write.successor
-    return write
+    successor: UnaryFuture | None = getattr(write, "successor", None)
+    return write if successor is None else successor
