@@ -109,7 +109,8 @@ async def _connect(address: Address, credentials: Credentials) -> IOStream:
         await stream.connect(address.path)
     else:
         stream = await TCPClient().connect(address.host, address.port)
-        configure_tcp(stream.socket)
+        if not stream.closed():  # otherwise its first use reports why
+            configure_tcp(stream.socket)
     if not address.secure:
         return stream
     secure = credentials.connect(take_socket(stream), address.host or "localhost")
