@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Generator, Iterable
+from functools import partial
 from traceback import TracebackException
 
 from kvserver.system.textfile import readable
@@ -17,18 +19,24 @@ def format_traceback(error: BaseException) -> str:
     'ValueError: order-7\\nINFO paid'
     """
     summary = TracebackException.from_exception(error, compact=True)
-    _escape_notes(summary)
+    _escape_texts(summary)
     return "\n".join(_escape_part(part.removesuffix("\n")) for part in summary.format())
 
 
-def _escape_notes(summary: TracebackException) -> None:
-    """Escape the notes of a whole chain in advance, because ``format`` splits them into lines."""
+def _escape_texts(summary: TracebackException) -> None:
+    """Escape a whole chain in advance, because ``format`` splits notes and the texts in a group into lines."""
     waiting = [summary]
     while waiting:
         one = waiting.pop()
         if isinstance(one.__notes__, list):
             one.__notes__ = [readable(note) if isinstance(note, str) else note for note in one.__notes__]
+        one.format_exception_only = partial(_escaped_lines, one.format_exception_only)  # type: ignore[method-assign]
         waiting += [linked for linked in (one.__cause__, one.__context__, *(one.exceptions or ())) if linked]
+
+
+def _escaped_lines(format_lines: Callable[..., Iterable[str]], **options: object) -> Generator[str, None, None]:
+    for line in format_lines(**options):
+        yield readable(line.removesuffix("\n")) + "\n"
 
 
 def _escape_part(part: str) -> str:

@@ -86,7 +86,7 @@ def test_traceback_keeps_its_frames_and_escapes_error_texts(caplog, is_grouped):
         logger.exception("failed")
     (record,) = caplog.records
     lines = logging.Formatter().format(record).split("\n")
-    assert all(line.isprintable() and not line.startswith("INFO") for line in lines)
+    assert all(line.isprintable() and not line.lstrip(" |").startswith("INFO") for line in lines)
     assert lines[1:3] == [f"ValueError: {ESCAPED}", ESCAPED]
     assert any(line.endswith("raise error from cause") for line in lines)
     assert record.exc_info[1] is error
