@@ -8,6 +8,7 @@ a program of genuine etcd.
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Generator
 from pathlib import Path
@@ -18,13 +19,14 @@ SLOW_LIST = Path(__file__).with_name("slow_tests.txt")
 
 SLOW_PREFIXES = tuple(line for line in SLOW_LIST.read_text().splitlines() if line and not line.startswith("#"))
 
+_ETCD_VARIANT = re.compile(r"(^|-)(old etcd|etcd|GenuineEtcd)(-|$)")
+
 _FOREIGN_PROGRAMS = frozenset({"go", "chromedriver", "etcd", "etcdctl", "etcdutl"})
 
 
 def is_slow(item: pytest.Item) -> bool:
     """Return whether a test is marked ``slow``, is listed in ``slow_tests.txt``, or is a variant that runs on etcd."""
-    parameters = item.callspec.params.values() if hasattr(item, "callspec") else ()
-    is_etcd_variant = any(isinstance(value, str) and value == "etcd" for value in parameters)
+    is_etcd_variant = hasattr(item, "callspec") and _ETCD_VARIANT.search(item.callspec.id) is not None
     return (
         is_etcd_variant
         or "etcd" in getattr(item, "fixturenames", ())
