@@ -187,14 +187,16 @@ def group_key(groups: bytes, last: int) -> bytes:
     return groups + f"{last:016x}".encode()
 
 
-async def agree_on_size(client: Client, key: bytes, size: int, what: str, *, timeout: float | None = None) -> None:
-    """Store the size that all clients of a name must agree on, or compare it with the stored size.
+async def agree_on_size(
+    client: Client, key: bytes, size: int, what: str, extra: Sequence[Put] = (), *, timeout: float | None = None
+) -> None:
+    """Store the size that all clients of a name must agree on, along with ``extra``, or compare it with the stored one.
 
     Raises:
         SizeConflictError: a different size is stored.
     """
     result = await client.txn(
-        when=[Version(key) == 0], then=[Put(key, str(size))], otherwise=[Get(key)], timeout=timeout
+        when=[Version(key) == 0], then=[Put(key, str(size)), *extra], otherwise=[Get(key)], timeout=timeout
     )
     if not result.succeeded and (stored := result.range(0)[0].value) != str(size).encode():
         raise SizeConflictError(

@@ -24,12 +24,14 @@ import asyncio
 import random
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextvars import Context
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from itertools import groupby
 
 from kvserver.errors import Code
+from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.expiry import SharedLease
 from recipes._core.redelivery import fits
@@ -37,7 +39,7 @@ from recipes.client.client import Client
 from recipes.client.lease_clock import now
 from recipes.client.txn import Delete, Get, ModRevision, Put, Version
 from recipes.client.types import KeyValue
-from recipes.errors import NO_SPACE_TEXT, ClientError, OutcomeUnknownError, UnavailableError
+from recipes.errors import NO_SPACE_TEXT, ClientError, OutcomeUnknownError, UnavailableError, is_transient
 from recipes.pubsub.consumer_group.lost_messages import (
     count_lost,
     count_trimmed,
@@ -70,6 +72,10 @@ RELIEF_SECONDS = 1.0
 PREPARED_SECONDS = 10.0
 """Maximum time between two checks of a publisher that prepares messages, and so never learns of a rejection."""
 
+RECHECK_SECONDS_MIN = 1.0
+RECHECK_SECONDS_MAX = 30.0
+"""The backoff between background checks of a backlog that will exceed the limit for handled messages."""
+
 
 class Retention:
     """Enforces a topic's retention for one publisher.
@@ -92,6 +98,8 @@ class Retention:
         self._record_at = 0.0
         self._relieve_at = 0.0
         self._prepared_check_at = 0.0
+        self._recheck: asyncio.TimerHandle | None = None
+        self._rechecks: set[asyncio.Task[None]] = set()
         self._pending_floor = 0
         """A floor that could not be written because the store was full."""
 
@@ -167,6 +175,7 @@ class Retention:
         policy, deleted = self._policy, 0
         await self._settle_floor()
         if self.handled_limit is not None:
+            self._recheck_after(RECHECK_SECONDS_MIN, self.handled_limit)
             deleted += await self._trim_handled(0 if is_full else await self.handled_limit.messages_kept())
         if policy.keep_messages is not None:
             slack = 0 if is_full else max(0, policy.keep_messages // 10 - self._check_messages)
@@ -242,6 +251,33 @@ class Retention:
 
         reached = [max(max(shard.offset, shard.through) for shard in shards) for shards in groups]
         return await self.trim(keep=keep, through=min(reached, default=0), handled=handled)
+
+    def _recheck_after(self, seconds: float, limit: HandledLimit) -> None:
+        """Check again later. A backlog may be handled after the last publish, and would then keep the store full."""
+
+        def start() -> None:
+            if not self._client._core.channel.closed:
+                task = start_detached(self._trim_backlog(seconds, limit), name=f"recipes-trim {self._keys.name}")
+                self._rechecks.add(task)
+                task.add_done_callback(self._rechecks.discard, context=Context())
+
+        if self._recheck is not None:
+            self._recheck.cancel()
+        self._recheck = asyncio.get_running_loop().call_later(seconds, start, context=Context())
+
+    async def _trim_backlog(self, waited_seconds: float, limit: HandledLimit) -> None:
+        """Trim handled messages, and schedule another check while the topic has more than the limit keeps."""
+        deleted = 0
+        try:
+            keep = await limit.messages_kept()
+            deleted = await self._trim_handled(keep)
+            if (await self._client.range(self._keys.messages, prefix=True, count_only=True)).count <= keep:
+                return
+        except (ClientError, RuntimeError) as error:  # a RuntimeError means that the client is already closed
+            logger.debug("topic %s: its handled messages are not trimmed: %s", self._keys.name, error)
+            if not (isinstance(error, ClientError) and is_transient(error)):
+                return
+        self._recheck_after(RECHECK_SECONDS_MIN if deleted else min(2 * waited_seconds, RECHECK_SECONDS_MAX), limit)
 
     # trimming
 

@@ -228,6 +228,18 @@ async def test_member_takes_over_all_shards(kv: Client, fill: Fill) -> None:
         await eventually(lambda: len(handled) == 40)
 
 
+async def test_group_starts_for_the_first_time(kv: Client, fill: Fill) -> None:
+    topic, handled = Topic(kv, "orders"), []
+    for number in range(20):
+        await topic.publish("x", key=str(number))
+    await fill()
+    group = topic.consume("billing")
+    async with running(group, group.run(handled.append)):
+        await eventually(lambda: len(handled) == 20)
+        await eventually(lambda: has_keys(kv, "topics.groups/orders/billing/", 9))  # no temporary key is left
+    assert not any(item.lease_id for item in await kv.range("topics.groups/", prefix=True))
+
+
 async def test_group_omits_attempt_counts_that_do_not_fit(kv: Client, fill: Fill) -> None:
     topic = Topic(kv, "orders")
     for number in range(10):
@@ -421,6 +433,22 @@ async def test_service_declares_limits_and_shards(
         await call(svc.stop)
     assert [message.text for message in await Topic(kv, "events").messages()] == ["7", "8", "9"]
     assert await kv.get("topics.groups/events/shop/shards/0002") is None
+
+
+async def test_backlog_that_is_handled_after_the_last_publish_is_trimmed(
+    kv: Client, endpoint: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("recipes.pubsub.retention.RECHECK_SECONDS_MIN", 0.05)
+    topic, handled = Topic(kv, "events"), []
+    async with Service("shop", endpoints=endpoint) as svc:
+        published = await until_rejected(lambda _: svc.publish("events", bytes(10_000)))
+        group = topic.consume("billing", shards=2)
+        async with running(group, group.run(handled.append)):
+            await eventually(lambda: has_keys(kv, "topics/events/", 1))
+    assert len(handled) >= published - 1
+    assert "is new" not in caplog.text
+    async with topic.consume("late"):
+        assert "group late of topic events is new: messages up to offset" in caplog.text
 
 
 async def test_service_keeps_unhandled_messages_and_trims_past_a_pending_one(kv: Client, endpoint: str) -> None:

@@ -15,18 +15,20 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from types import MappingProxyType
 
 from recipes._base.loggers import get_logger
+from recipes._core.first_write import create_key
 from recipes._core.prefix_mirror import Mirror
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry
 from recipes.client.session import Session
 from recipes.client.txn import Compare, ModRevision, Put
+from recipes.client.types import TxnResult
 from recipes.errors import ClientError, SessionLostError
 from recipes.locks.election import Election, Leadership
 from recipes.primitives.keys import ASSIGNMENT, LEADER, MEMBERS
@@ -209,7 +211,12 @@ class Assignor:
             return True
         # The revision check keeps a delayed attempt from overwriting a newer assignment.
         seen = 0 if item is None else item.mod_revision
-        result = await self._client.txn(when=[guard, ModRevision(key) == seen], then=[Put(key, after.encode())])
+        record = after.encode()
+
+        def commit(extra: Sequence[Put] = ()) -> Awaitable[TxnResult]:
+            return self._client.txn(when=[guard, ModRevision(key) == seen], then=[Put(key, record), *extra])
+
+        result = await (commit() if seen else create_key(self._client, key, len(record), commit))
         if result:
             logger.info("group %r: generation %d for %d members", self._name, after.generation, len(members))
         return result.succeeded

@@ -33,6 +33,7 @@ from recipes._base.arguments import TimeLimit, duration, plain_name, unique_owne
 from recipes._base.callables import check_function
 from recipes._base.lifecycle import Condition, Openable, start_detached, undone_by
 from recipes._base.loggers import get_logger
+from recipes._core.first_write import create_key
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
@@ -359,9 +360,11 @@ class Partitioner(Openable):
         """Open a session and register this member."""
         session = self._session = Session(self._client, ttl=self._ttl)
         await session.open()
-        await agree_on_size(
-            self._client, to_bytes(self._base + COUNT), self.partitions, f"group {self.name!r} of partitions"
+        key = self._base + COUNT
+        agree = partial(
+            agree_on_size, self._client, to_bytes(key), self.partitions, f"group {self.name!r} of partitions"
         )
+        await create_key(self._client, key, len(str(self.partitions)), agree)
         # The put is idempotent, so it is safe to retry after an unknown outcome.
         result = await self._client.put(f"{self._base}{MEMBERS}{self.member}", "", lease=session)
         self._joined_at = result.revision

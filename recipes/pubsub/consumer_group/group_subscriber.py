@@ -22,7 +22,7 @@ import asyncio
 import logging
 import sys
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
 from datetime import timedelta
 from functools import partial
@@ -35,6 +35,7 @@ from recipes._base.lifecycle import Condition, Openable, start_detached, undone_
 from recipes._base.loggers import get_logger
 from recipes._core.crash_isolation import POLL_SECONDS, is_isolating, worker_loop
 from recipes._core.deletion import delete_unless_in_use
+from recipes._core.first_write import create_key
 from recipes._core.handler_runner import Stoppable, handle
 from recipes._core.telemetry import Attempt
 from recipes.client.cancellation import closing, opening
@@ -42,6 +43,7 @@ from recipes.client.client import Client
 from recipes.client.forking import Origin
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, Put
+from recipes.client.types import TxnResult
 from recipes.errors import ClientError, RecipeError
 from recipes.jobs.queue.dead_letter_hook import DeadLetterHook
 from recipes.jobs.queue.keys import hook_base
@@ -550,12 +552,25 @@ class GroupSubscriber(Openable):
     async def _find_begin(self) -> int:
         """Return the offset after which the group starts, storing it first if the group is new."""
         begin = self._base + BEGIN
-        result = await self._client.txn(
-            when=[CreateRevision(begin) == 0],
-            then=[Put(begin, "oldest" if self._replay else "new")],
-            otherwise=[Get(begin)],
-        )
+        value = "oldest" if self._replay else "new"
+
+        def commit(extra: Sequence[Put]) -> Awaitable[TxnResult]:
+            return self._client.txn(
+                when=[CreateRevision(begin) == 0],
+                then=[Get(self._keys.floor), Put(begin, value), *extra],
+                otherwise=[Get(begin)],
+            )
+
+        result = await create_key(self._client, begin, len(value), commit)
         if result.succeeded:
+            if self._replay and (floor := self._keys.gone(result.range(0).first, ())):
+                logger.warning(
+                    "group %s of topic %s is new: messages up to offset %d were trimmed before its first start",
+                    self.group,
+                    self._keys.name,
+                    floor,
+                    extra=self._fields,
+                )
             return 0 if self._replay else result.revision
         first = result.range(0).first
         return 0 if first is None or first.text == "oldest" else first.create_revision

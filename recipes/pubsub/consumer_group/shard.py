@@ -24,6 +24,7 @@ from recipes._base.lifecycle import Condition, start_detached
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import to_value
 from recipes._core.crash_isolation import POLL_SECONDS, Suspect
+from recipes._core.first_write import create_key
 from recipes._core.redelivery import SHORT_ERROR_CHARS, is_store_full, is_too_large, retry_seconds
 from recipes.client.background_cleanup import CUT_OFF
 from recipes.client.cancellation import closing
@@ -562,7 +563,10 @@ class Shard:
         while True:
             self.partition.check()
             try:
-                result = await letters.write(self._letters, commit)
+                if self._stored_at or self._letters:
+                    result = await letters.write(self._letters, commit)
+                else:
+                    result = await create_key(self._client, self._key, len(record), commit)
             except ClientError as error:
                 if self._letters and is_too_large(error):
                     for dead in self._pending:
