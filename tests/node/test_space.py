@@ -357,6 +357,20 @@ def test_a_small_learner_neither_limits_the_cluster_nor_is_promoted_until_the_da
     assert leader.engine.space.budget.quota_bytes == QUOTA // 4
 
 
+@pytest.mark.parametrize(("version", "is_admitted"), [("3.7.0+4", False), ("3.7.0+5", True)])
+def test_a_small_learner_does_not_lower_a_leases_share_of_the_reserve(version: str, is_admitted: bool) -> None:
+    cluster, leader = running(3, **{**AUTO, "cluster_version": version, "quota_bytes": 4 * MIB})
+    cluster.tick(2)
+    cluster.see_through(request(leader, addition(Member(4, ("http://127.0.0.1:4",), is_learner=True))))
+    restart_with(cluster, cluster.start(4), quota_bytes=QUOTA)
+    assert accepts(leader, pb.LeaseGrantRequest(ID=1, TTL=600), cluster.settle)
+    leader.service.request_bytes_max = MIB
+    for size in (100_000, 5000):
+        next(n for n in range(1000) if not accepts(leader, put(b"%d/%d" % (size, n), bytes(size)), cluster.settle))
+    claims = txn(*(put_op(b"claim/%d" % number, VALUE, lease=1) for number in range(20)))
+    assert accepts(leader, claims, cluster.settle) == is_admitted
+
+
 def test_an_equal_learner_is_promoted_on_a_full_store() -> None:
     cluster, leader, _ = with_learner()
     fill(leader, cluster.settle)

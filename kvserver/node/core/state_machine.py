@@ -568,7 +568,7 @@ class StateMachine:
 
     def _check_reserve(self, tier: Tier, txn: Txn | None, operations: list[Operation]) -> Generator[None, None, None]:
         try:
-            yield from reserve.check_slices(self.store, self.lessor, smallest(self.space.budgets.values()), operations)
+            yield from reserve.check_slices(self.store, self.lessor, self._reserve_budget(), operations)
             if tier > Tier.RESERVE:
                 yield from net_growth.check_slices(
                     self.store, self.lessor, txn, operations, is_overdraft=tier is Tier.OVERDRAFT
@@ -576,6 +576,14 @@ class StateMachine:
         except errors.NoSpaceError:
             self.reserve_rejections += 1
             raise
+
+    def _reserve_budget(self) -> Budget:
+        """Return the smallest published budget. Learners count only before data format 5, as they do in 0.4.0."""
+        budgets = self.space.budgets
+        if not knows_format_5(self.membership.cluster_version):
+            return smallest(budgets.values())
+        learners = {member.member_id for member in self.membership.members() if member.is_learner}
+        return smallest(budget for member_id, budget in budgets.items() if member_id not in learners)
 
     def _apply_space_budget(self, data: bytes, request: object) -> Result:
         member_id, *sizes = log_records.decode_budget(data)
