@@ -22,8 +22,10 @@ from tests.docs.guides.reader import DOCS, Reader, blocks, sections
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 long = pytest.mark.skipif(not os.environ.get("GUIDES_ALL"), reason="make test-guides")
 
-NOT_RUN = {"run-on-kubernetes"}
-"""It pushes the image to a registry."""
+NOT_RUN = {
+    "run-on-kubernetes",  # it pushes the image to a registry
+    "upgrade-a-cluster#roles-that-are-too-wide",  # tests/released/test_roles.py runs it on a role of 0.4.0
+}
 
 
 def test_no_commands_are_left_out() -> None:
