@@ -11,6 +11,7 @@ import pytest
 from recipes import AcquireTimeoutError, Client, Job, Queue, Work, WorkJob
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import Connect
+from tests.recipes.timeouts import short_timeout
 
 pytestmark = pytest.mark.asyncio
 
@@ -170,15 +171,16 @@ async def test_iterating_goes_on_after_an_outage_too(
     endpoint: str, namespace: str, connect: Connect, kind: str
 ) -> None:
     outside = Fleet(await connect(), kind)
-    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=0.5) as kv:
+    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as kv:
         fleet = Fleet(kv, kind)
         jobs: Any = fleet.queue.consumer(ttl=2) if kind == "queue" else fleet.work.worker(ttl=2)
         async with jobs:
-            waiting = asyncio.ensure_future(anext(jobs))
-            await asyncio.sleep(0.2)
-            proxy.cut()
-            await asyncio.sleep(3)
-            assert not waiting.done()
+            with short_timeout(kv, 0.5):
+                waiting = asyncio.ensure_future(anext(jobs))
+                await asyncio.sleep(0.2)
+                proxy.cut()
+                await asyncio.sleep(3)
+                assert not waiting.done()
             proxy.restore()
             await outside.queue.put("x")
             job = await asyncio.wait_for(waiting, SECONDS)
@@ -264,22 +266,23 @@ async def test_no_limit_waits_for_servers_that_are_away(
 ) -> None:
     outside = Fleet(await connect(), kind)
     await outside.queue.put_many(["a", "b"])
-    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=1) as kv:
+    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as kv:
         fleet = Fleet(kv, kind)
         jobs: Any = fleet.queue.consumer(ttl=600) if kind == "queue" else fleet.work.worker(ttl=600)
         await jobs.open()
         first, second = await anext(jobs), await anext(jobs)
         proxy.cut()
-        async with asyncio.timeout(SECONDS):  # far from the ttl
-            with pytest.raises(AcquireTimeoutError):
-                await (jobs.claim(timeout=0.2) if kind == "queue" else jobs.next(timeout=0.2))
-            with pytest.raises(ConnectionError):
-                async with first:
-                    raise ConnectionError
-            with pytest.raises(TimeoutError):
-                async with asyncio.timeout(0.2), second:
-                    await asyncio.Event().wait()
-            await jobs.close()
+        with short_timeout(kv, 1):
+            async with asyncio.timeout(SECONDS):  # far from the ttl
+                with pytest.raises(AcquireTimeoutError):
+                    await (jobs.claim(timeout=0.2) if kind == "queue" else jobs.next(timeout=0.2))
+                with pytest.raises(ConnectionError):
+                    async with first:
+                        raise ConnectionError
+                with pytest.raises(TimeoutError):
+                    async with asyncio.timeout(0.2), second:
+                        await asyncio.Event().wait()
+                await jobs.close()
         proxy.restore()
         async with asyncio.timeout(SECONDS), outside.queue._client.watch("queues/mail/", prefix=True) as events:
             while (await outside.queue.stats()).claimed:

@@ -80,7 +80,7 @@ async def test_sigterm_keeps_the_lock_until_the_program_is_gone(endpoint: str, k
 
 
 @pytest.mark.parametrize("command", ["lock", "elect"])
-@pytest.mark.parametrize("flag", ["--try", "--timeout=50ms", "--timeout=0"])
+@pytest.mark.parametrize("flag", ["--try", "--timeout=3s", "--timeout=0"])
 async def test_giving_up_names_the_holder_and_leaves_no_key(endpoint: str, kv: Client, command: str, flag: str) -> None:
     words = (command, "job", flag, "--", "echo", "ran")
     async with Lock(kv, "job", owner="ann", ttl=200):

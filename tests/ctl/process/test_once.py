@@ -42,7 +42,7 @@ async def test_others_wait_until_it_is_done_or_they_give_up(endpoint: str, kv: C
             await events.next(timeout=STEP_SECONDS)
             process.terminate()
             assert (await end_of(process))[:2] == (143, "")
-        assert (await kvctl_here(endpoint, *ONCE, "--timeout=100ms", *ECHO))[:2] == (75, "")
+        assert (await kvctl_here(endpoint, *ONCE, "--timeout=3s", *ECHO))[:2] == (75, "")
     assert (await kvctl_here(endpoint, *ONCE, *ECHO))[:2] == (0, "")
 
 

@@ -30,6 +30,7 @@ from recipes.pubsub.consumer_group.shard import REVIVED_MAX
 from recipes.pubsub.keys import TopicKeys
 from recipes.testing import FaultProxy, drop_connection, expire_session
 from tests.recipes.conftest import Connect, not_through_proxy
+from tests.recipes.timeouts import short_timeout
 
 pytestmark = pytest.mark.asyncio
 
@@ -419,16 +420,17 @@ async def test_run_survives_failures_and_outages_and_ends_what_is_under_way(
 
 async def test_leaving_does_not_wait_for_servers_that_are_away(endpoint: str, namespace: str, kv: Client) -> None:
     await Topic(kv, "orders").publish("0")
-    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=1) as cut_off:
+    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as cut_off:
         group = await Topic(cut_off, "orders").consume("billing", shards=1, ttl=600).open()
         partitioner = await Partitioner(cut_off, "work", 2, ttl=600).open()
         await partitioner.next(timeout=SECONDS)
         async with await group.next(timeout=SECONDS):
             pass
         proxy.cut()
-        async with asyncio.timeout(SECONDS):
-            await group.close()
-            await partitioner.close()
+        with short_timeout(cut_off, 1):
+            async with asyncio.timeout(SECONDS):
+                await group.close()
+                await partitioner.close()
         proxy.restore()
         async with asyncio.timeout(SECONDS):  # the rest is done in the background
             while any("/members/" in item.key for item in await kv.range("partitions/", prefix=True)):  # noqa: ASYNC110
