@@ -34,7 +34,7 @@ OLD_ETCD_TESTS := tests/recipes/client/test_listing.py \
 
 # TESTS_ETCD saves the build of the newest etcd, here and in test-quick.
 test: $(VENV)/.dev ## the main test suite, on real kvserver nodes; under five minutes on two cores
-	TESTS_ETCD=3.5.1 $(PYTEST) --suite=main
+	TESTS_ETCD=3.5.1 $(PYTEST) -n 4 --suite=main
 
 test-slow: test-old-etcd ## all other tests: on genuine etcd, with earlier releases, in a browser, and short campaigns
 	$(PYTEST) --suite=slow
