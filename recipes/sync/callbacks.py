@@ -13,6 +13,7 @@ from __future__ import annotations
 import _thread
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, partial
 
 from recipes._base.callables import perform_blocking
@@ -81,6 +82,9 @@ class ListenerPool:
 
         Python handles no signal between two statements that call nothing, so an executor is always in one place.
         """
+        # Since Python 3.14, an interrupt just after a with statement has acquired the lock leaves it held.
+        with suppress(RuntimeError):  # this thread does not hold it
+            self._lock.release()
         self._wakeups.put(None)  # an interrupt may have cost one
         while True:
             if not serving:
