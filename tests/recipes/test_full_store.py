@@ -10,6 +10,7 @@ import pytest
 
 from recipes import Client, ClientError, Job, Put, Queue, Topic, Txn, Work
 from recipes._core.metadata import HEADER_BYTES_MAX
+from recipes.jobs.queue.job import PARK_SECONDS
 from tests.support.etcd import GenuineEtcd
 from tests.support.processes import NodeProcess, ServerProcess
 from tests.support.waiting import eventually
@@ -71,6 +72,25 @@ async def test_a_queue_goes_on_once_there_is_room(small: str) -> None:
             assert last.text == "after"
             await last.ack()
             assert (await queue.stats()).claimed == 0
+
+
+async def test_job_is_not_parked_if_room_appears_during_its_rejection(small: str, monkeypatch) -> None:
+    grant_lease = Client.grant_lease
+
+    async def grant_after_making_room(kv, ttl, **options):
+        if ttl == PARK_SECONDS:
+            await make_room(kv)
+        return await grant_lease(kv, ttl, **options)
+
+    async with Client(small, timeout=SECONDS) as kv:
+        queue = Queue(kv, "orders")
+        await queue.put("bad")
+        async with queue.consumer() as jobs:
+            job = await jobs.claim(timeout=SECONDS)
+            await use_up_the_rest(kv)
+            monkeypatch.setattr(Client, "grant_lease", grant_after_making_room)
+            await job.reject("invalid")
+        assert [letter.text for letter in await queue.dead_letters()] == ["bad"]
 
 
 async def test_failures_wait_for_room_and_lose_nothing(small: str, caplog: pytest.LogCaptureFixture) -> None:

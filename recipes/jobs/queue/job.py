@@ -383,8 +383,7 @@ class Job(Held):
             except ClientError as error:
                 if delay == 0 and not is_store_full(error):
                     raise
-                seconds = PARK_SECONDS if delay is None else max(1, math.ceil(delay))
-                if await self._park(tries, seconds, error):
+                if await self._park(tries, delay, error):
                     return
                 await attempts.backoff(error)
 
@@ -451,8 +450,9 @@ class Job(Held):
             await self._commit(move)
             await self._end([])
 
-    async def _park(self, tries: Tries, seconds: int, cause: ClientError) -> bool:
+    async def _park(self, tries: Tries, delay: float | None, cause: ClientError) -> bool:
         """Keep the item claimed for some time. Return False if the store is too full for that, and it is still held."""
+        seconds = PARK_SECONDS if delay is None else max(1, math.ceil(delay))
         record = Put(self._store.tries_key(self.id), (_bare(tries) if is_store_full(cause) else tries).encode())
         try:
             lease = await self._client.grant_lease(seconds)
@@ -464,6 +464,15 @@ class Job(Held):
             )
             await self._end([record])
             return True
+        if is_store_full(cause):  # the grant may have succeeded because there is room again
+            try:
+                await self._requeue_as_space_allows(tries, delay)
+            except OutcomeUnknownError:
+                raise
+            except ClientError as error:
+                cause = error
+            else:
+                return True  # the unused lease expires
         logger.warning(
             "%s could not be requeued and stays claimed for %d s: %s",
             self._what,
