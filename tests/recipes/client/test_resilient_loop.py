@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import sys
+import threading
+import time
 from collections.abc import Iterator
 from unittest.mock import Mock, patch
 
@@ -32,7 +34,15 @@ def test_wakeup_ignores_a_full_buffer(loop: ResilientLoop) -> None:
 
 
 def test_timers_ignore_an_exhausted_mock_of_the_clock(loop: ResilientLoop) -> None:
-    with patch("time.monotonic", side_effect=[]) as clock:
+    clock = Mock(side_effect=[])
+    real = time.monotonic
+    thread = threading.get_ident()
+
+    def monotonic() -> float:
+        """Spare the other threads of this process, such as an embedded node that other tests share."""
+        return clock() if threading.get_ident() == thread else real()
+
+    with patch("time.monotonic", monotonic):
         loop.call_later(0.001, loop.stop)
         loop.run_forever()
     clock.assert_not_called()
