@@ -1,0 +1,101 @@
+"""The state of a service, and the steps that all kinds of declarations share."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from datetime import timedelta
+from typing import (
+    Any,
+)
+
+from recipes._base.arguments import duration, plain_name
+from recipes.client.client import Client, client_for
+from recipes.client.settings import ChannelConfig
+from recipes.pubsub.topic import Topic
+from recipes.service.handler_invocation import invoker
+from recipes.service.handler_signature import HandlerSignature, Invoke
+from recipes.service.runtime import Runtime
+from recipes.service.task import Task
+
+KEEP_DEAD_LETTERS = timedelta(days=14)
+"""How long a service keeps dead letters by default."""
+
+
+class ServiceCore:
+    """What each class in :mod:`recipes.service.declarations` builds on."""
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        endpoints: str | Sequence[str] | None = None,
+        namespace: str = "",
+        workers: bool = True,
+        ttl: int | timedelta = 10,
+        drain: float | timedelta = 30.0,
+    ) -> None:
+        self.name = plain_name("service", name)
+        self._workers = workers
+        self._ttl = ttl
+        self._drain = duration("drain", drain, zero=True)
+        self._namespace = namespace
+        self._endpoints = endpoints if endpoints is None or isinstance(endpoints, str) else ",".join(endpoints)
+        self._channel_config: ChannelConfig | None = None  # set by kvctl serve
+        self._runtime = Runtime(self.name, self._connect)
+        self._tasks: dict[str, Task[Any, Any, Any]] = {}
+        self._subscriptions: list[tuple[str, str]] = []
+        self._group_overrides: Mapping[str, Any] = {}  # set by the test harness
+        self._cron_jobs: dict[Callable[..., object], tuple[str, Invoke]] = {}
+        self._topics: dict[str, Callable[[], Topic]] = {}
+        self._declared_shards: dict[str, int] = {}
+        self._http_clients: Any = None
+
+    def _connect(self) -> Client:
+        """Return a new client."""
+        if self._channel_config is not None:
+            return client_for(self._channel_config, self._namespace)
+        environ = dict(os.environ)
+        if self._endpoints is not None:
+            environ["KVCTL_ENDPOINTS"] = self._endpoints
+        return Client.from_env(environ, namespace=self._namespace)
+
+    # What differs between the async and the blocking service.
+
+    def _expose(self, context: object) -> object:
+        """Return a job, lock or leadership as handlers see it."""
+        raise NotImplementedError
+
+    def _check_handler(self, signature: HandlerSignature) -> None:
+        """Raise if this service cannot run such a function."""
+
+    def _dead_letter_hook(self, function: Callable[[Any], object] | None) -> Callable[[object], Awaitable[None]] | None:
+        """Return an ``on_dead_letter`` function that runs as handlers do."""
+        if function is None:
+            return None
+        signature = HandlerSignature(function, "on_dead_letter")
+        try:
+            signature.public.bind(None)
+        except TypeError:
+            raise TypeError(f"on_dead_letter={function!r}: declare one parameter for the dead letter") from None
+        invoke = self._invoker(function, signature)
+
+        async def hook(letter: object) -> None:
+            await invoke(None, lambda: signature.public.bind(letter).arguments)
+
+        return hook
+
+    def _name_of(self, function: Callable[..., object], signature: HandlerSignature, name: str | None) -> str:
+        if name is not None:
+            return name
+        if not getattr(function, "__name__", "").isidentifier():
+            raise ValueError(f"{signature.label}: the function has no stable name; give name=")
+        return f"{self.name}.{function.__name__}"
+
+    def _invoker(self, function: Callable[..., Any], signature: HandlerSignature) -> Invoke:
+        """Return how to call a handler: an async function on the loop, a plain one on a thread."""
+        self._check_handler(signature)
+        return invoker(function, signature, self._runtime, self._expose)
+
+    def __repr__(self) -> str:
+        return f"Service({self.name!r})"

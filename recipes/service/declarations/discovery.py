@@ -1,0 +1,109 @@
+"""``svc.register``, ``svc.discover`` and the HTTP clients that call other services."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import timedelta
+from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from typing import (
+    Any,
+    cast,
+)
+
+from recipes._base.arguments import duration, whole_number
+from recipes.discovery.discovery import Discovery
+from recipes.discovery.health_check import Check
+from recipes.discovery.load_balancing import Ejection, Strategy
+from recipes.discovery.own_address import LOOPBACK, PORT_MAX, join_host_port
+from recipes.discovery.shared_registration import SharedRegistration
+from recipes.service.announcer import Announcer
+from recipes.service.core import ServiceCore
+from recipes.service.handler_signature import HandlerSignature
+from recipes.service.runtime import ReopenableView
+
+
+class DiscoveryDeclarations(ServiceCore):
+    """Declares the service's registration and its views of other services."""
+
+    def register(
+        self,
+        *,
+        port: int | None = None,
+        address: str | None = None,
+        check: Check | str | None = "tcp",
+        drain: float | timedelta = 5.0,
+        metadata: Mapping[str, str] | None = None,
+        tags: Iterable[str] = (),
+        weight: float = 1.0,
+        version: str = "",
+    ) -> None:
+        """Register this process as an instance of the service while it runs.
+
+        The worker processes of one server share one record. At SIGTERM the instance is marked as draining, and the
+        server gets the signal ``drain`` seconds later.
+
+        Args:
+            port: The port to register, with the address from which this machine reaches the cluster.
+            address: ``HOST:PORT`` to register instead; or only the host, together with ``port``.
+            check: The instance is listed only while this passes: ``"tcp"`` (its port accepts connections), a URL that
+                responds with 2xx, a function that returns a bool, or None for no check.
+            drain: Seconds that callers get to stop choosing the instance before its port closes.
+            metadata: Key-value labels.
+            tags: Tags that callers can filter by.
+            weight: The instance's share of the calls.
+            version: The version of its software.
+        """
+        self._runtime.check_not_running("register")
+        if self._runtime.announcer is not None:
+            raise ValueError(f"service {self.name!r} is already registered; use Registry.register for a second port")
+        if port is not None:
+            whole_number("port", port, most=PORT_MAX)
+            if address and (address.count(":") == 1 or "]:" in address or "/" in address):
+                raise ValueError(f"address={address!r}: together with port=, give only the host")
+            address = address and join_host_port(address.strip("[]"), port)
+        elif not address:
+            raise ValueError('register() needs port=8000 or address="10.0.0.5:8000"')
+        if callable(check):
+            signature = HandlerSignature(check, "register")
+            check = cast(Check, partial(self._invoker(check, signature), None, dict))
+        create = partial(
+            SharedRegistration.of,
+            self.name,
+            ttl=self._ttl,
+            check=check,
+            metadata=metadata,
+            tags=tuple(tags),
+            weight=weight,
+            version=version,
+        )
+        create(self._runtime.client, address or f"{LOOPBACK}:{port}").discard()  # validates the arguments now
+        self._runtime.announcer = Announcer(create, address or "", port or 0, duration("drain", drain, zero=True))
+
+    def _discover(
+        self,
+        service: str,
+        strategy: Strategy | None,
+        tags: Iterable[str],
+        ejection: Ejection | None,
+        cache: str | Path | None,
+    ) -> Discovery:
+        self._runtime.check_not_running("discover")
+        view = Discovery.__new__(Discovery)
+        options: dict[str, Any] = {"strategy": strategy, "tags": tuple(tags), "ejection": ejection, "cache": cache}
+        initialize = partial(Discovery.__init__, view, self._runtime.client, service, wait=False, **options)
+        initialize()
+        self._runtime.resources.append(ReopenableView(view, initialize, "_listeners"))
+        return view
+
+    def _http_client(self, library: str, client: object, services: Iterable[object], options: dict[str, Any]) -> Any:
+        """Create a client with :mod:`recipes.integrations`, which is an optional layer above and is loaded by name."""
+        if library == "httpx" and find_spec("httpx") is None and find_spec("httpx2") is not None:
+            library = "httpx2"
+        if self._http_clients is None:
+            self._http_clients = import_module("recipes.integrations.service_clients").ServiceClients(
+                self._runtime, client
+            )
+        return self._http_clients.create(library, services, options)

@@ -1,0 +1,51 @@
+"""``@svc.leader``: a function that runs on the elected instance."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import (
+    TypeVar,
+)
+
+from recipes._base.arguments import plain_name
+from recipes.locks.election import Election
+from recipes.service.core import ServiceCore
+from recipes.service.handler_invocation import without_arguments
+from recipes.service.handler_signature import HandlerSignature
+
+F = TypeVar("F", bound=Callable[..., object])
+
+
+class LeaderDeclarations(ServiceCore):
+    """Declares leaders."""
+
+    def leader(self, name: str) -> Callable[[F], F]:
+        """Run the decorated function on one instance at a time; see :meth:`recipes.Election.run`.
+
+        An async function is cancelled when the leadership is lost or the service stops. A plain function cannot be
+        cancelled: it must take a ``Leadership`` parameter and return once ``leadership.revoked`` is set.
+
+        Args:
+            name: What is led. The election's name is ``leaders/SERVICE/NAME``.
+        """
+        if not isinstance(name, str):
+            raise TypeError('@leader takes a name: write @svc.leader("reconciler")')
+        election = f"leaders/{self.name}/{plain_name('leader', name)}"
+
+        def decorate(function: F) -> F:
+            signature = HandlerSignature(function, "leader")
+            signature.check_no_arguments()
+            handler = without_arguments(self._invoker(function, signature))
+            if not signature.is_async and signature.context is None:
+                raise TypeError(
+                    f"{signature.label}: a plain function cannot be cancelled; add a parameter 'leadership: "
+                    "Leadership' and return once leadership.revoked is set"
+                )
+            self._runtime.add_handler_loop(
+                f"leader {name!r}",
+                lambda: Election(self._runtime.client, election, ttl=self._ttl).run(handler),
+                "give one of them another name",
+            )
+            return function
+
+        return decorate

@@ -1,0 +1,106 @@
+"""``@svc.locked``: a function that runs under a distributed lock."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from datetime import timedelta
+from functools import wraps
+from typing import (
+    Any,
+    Concatenate,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    cast,
+    overload,
+)
+
+from recipes._base.arguments import whole_number
+from recipes.locks.lock import Lock
+from recipes.locks.semaphore import Semaphore
+from recipes.service.core import ServiceCore
+from recipes.service.handler_signature import HandlerSignature
+from recipes.service.lock_name import LockNameTemplate
+from recipes.service.task import C
+
+P = ParamSpec("P")
+R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., object])
+
+
+class LockedDecorator(Protocol):
+    """The type of ``svc.locked(...)``: callers do not pass a leading ``HeldLock`` parameter."""
+
+    @overload
+    def __call__(self, function: Callable[Concatenate[C, P], R], /) -> Callable[P, R]: ...
+
+    @overload
+    def __call__(self, function: F, /) -> F: ...
+
+
+class LockDeclarations(ServiceCore):
+    """Declares locked functions."""
+
+    def _hold_blocking(self, lock: Lock | Semaphore, body: Callable[[object], R]) -> R:
+        """Call ``body(held)`` on the calling thread while holding a lock."""
+        raise NotImplementedError
+
+    def locked(self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1) -> LockedDecorator:
+        """Run the decorated function under a distributed lock.
+
+        A parameter annotated with ``HeldLock`` receives the lock, for its guard and fencing token; put it first. If the
+        lock is lost, an async function is cancelled, and either kind of call raises ``SessionLostError``.
+
+        Args:
+            name: The lock's name, with placeholders for the function's parameters, such as ``"orders/{id}"``.
+            timeout: Seconds to wait for the lock before raising ``AcquireTimeoutError``. Defaults to no limit.
+            limit: How many calls may run concurrently in the cluster. Above 1 the lock is a semaphore.
+        """
+        if not isinstance(name, str) or not name:
+            raise TypeError('@locked takes a lock name: write @svc.locked("orders/{order_id}")')
+
+        def create(lock_name: str) -> Lock | Semaphore:
+            if whole_number("limit", limit) == 1:
+                return Lock(self._runtime.client, lock_name, ttl=self._ttl, timeout=timeout)
+            return Semaphore(self._runtime.client, lock_name, limit, ttl=self._ttl, timeout=timeout)
+
+        def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
+            signature = HandlerSignature(function, "locked")
+            self._check_handler(signature)
+            template = LockNameTemplate(name, signature)
+            create(name)  # validates the arguments now
+
+            def prepare(*args: object, **kwargs: object) -> tuple[Lock | Semaphore, Callable[[object], Any]]:
+                self._runtime.running_loop(f"lock {name!r}")
+                given = signature.public.bind(*args, **kwargs)
+                values = dict(given.arguments)
+                given.apply_defaults()
+
+                def body(held: object) -> object:
+                    if signature.context is None:  # unchanged: a wrapper may look for a keyword
+                        return function(*args, **kwargs)
+                    bound = signature.bind(held, values)
+                    return function(*bound.args, **bound.kwargs)
+
+                return create(template.fill(given.arguments)), body
+
+            async def call_async(*args: object, **kwargs: object) -> object:
+                lock, body = prepare(*args, **kwargs)
+                async with cast("AbstractAsyncContextManager[object]", lock) as held:
+                    return await body(held)
+
+            def call_blocking(*args: object, **kwargs: object) -> object:
+                lock, body = prepare(*args, **kwargs)
+                result = self._hold_blocking(lock, body)
+                if inspect.iscoroutine(result):
+                    result.close()
+                    raise TypeError(f"{signature.label}: its coroutine would run unlocked; wrap it with an async def")
+                return result
+
+            wrapper = wraps(function)(call_async if signature.is_async else call_blocking)
+            wrapper.__signature__ = signature.public  # type: ignore[attr-defined]
+            return wrapper
+
+        return cast(LockedDecorator, decorate)

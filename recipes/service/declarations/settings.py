@@ -1,0 +1,46 @@
+"""``svc.config``: hot-reloaded settings."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import (
+    Any,
+    Literal,
+    TypedDict,
+)
+
+from recipes.config.binding import Model
+from recipes.config.document import DocumentFormat
+from recipes.config.hot_config import HotConfig
+from recipes.service.core import ServiceCore
+from recipes.service.runtime import ReopenableView
+
+
+class ConfigOptions(TypedDict, total=False):
+    """The arguments of :class:`~recipes.HotConfig` that ``svc.config`` passes on."""
+
+    format: DocumentFormat | None
+    tree: bool
+    cache: str | Path | None
+    labels: Mapping[str, str] | None
+    instance: str | None
+    debounce: float | timedelta
+    debounce_max: float | timedelta
+    resync: float | timedelta
+    store_schema: bool
+    on_deleted: Literal["default", "keep"]
+
+
+class SettingsDeclarations(ServiceCore):
+    """Declares settings."""
+
+    def _config(self, key: str, model: type[Model], options: Mapping[str, Any]) -> HotConfig[Model]:
+        self._runtime.check_not_running("config")
+        config = HotConfig.__new__(HotConfig)
+        initialize = partial(HotConfig.__init__, config, self._runtime.client, key, model=model, wait=False, **options)
+        initialize()
+        self._runtime.resources.append(ReopenableView(config, initialize, "_callbacks", "_invalid_callbacks"))
+        return config

@@ -1,0 +1,146 @@
+"""``svc.topic``, ``@svc.subscribe`` and publishing."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from datetime import timedelta
+from functools import partial
+from typing import (
+    Any,
+    TypeVar,
+)
+
+from recipes._base.arguments import whole_number
+from recipes._base.callables import Handler
+from recipes._base.serialization import Storable, to_value
+from recipes._core.handoff import Handoff
+from recipes.client.client import Client
+from recipes.pubsub.consumer_group.dead_letters import DeadLetter
+from recipes.pubsub.consumer_group.group_subscriber import GroupSubscriber
+from recipes.pubsub.topic import SHARDS, Topic
+from recipes.service.core import KEEP_DEAD_LETTERS, ServiceCore
+from recipes.service.default_topic import DEFAULT_MESSAGES, DefaultTopic
+from recipes.service.handler_signature import HandlerSignature
+from recipes.service.subscription import MessageHandler
+
+F = TypeVar("F", bound=Callable[..., object])
+
+
+class SubscriptionDeclarations(ServiceCore):
+    """Declares topics and subscriptions."""
+
+    def topic(
+        self,
+        name: str,
+        *,
+        keep_bytes: int | None = None,
+        keep_messages: int | None = DEFAULT_MESSAGES,
+        keep_seconds: float | timedelta | None = None,
+        shards: int = SHARDS,
+    ) -> None:
+        """Declare a topic's limits and its number of shards, before the service starts.
+
+        Publishers enforce the limits, so declare the same ones in every service that publishes to the topic. A limit
+        deletes messages even if a consumer group has not handled them; they are counted as the group's lost messages.
+
+        If no limit is declared, the topic keeps 100,000 messages. Those that every consumer group has handled are then
+        kept only up to 16 MiB or 5% of the server's quota, whichever is less, and not at all on a full store.
+
+        Args:
+            name: The topic's name.
+            keep_bytes: Keep the newest messages up to this total payload size. None for no limit.
+            keep_messages: Keep this many of the newest messages. None for no limit.
+            keep_seconds: Keep each message for this long. None for no limit.
+            shards: The number of shards of this service's consumer groups, which limits how many processes handle
+                messages. Must be the same for all members of a group.
+        """
+        self._runtime.check_not_running("topic")
+        if name in self._declared_shards:
+            raise ValueError(f"topic {name!r} is already declared: pass all its options to one svc.topic call")
+        whole_number("shards", shards)
+        create: Callable[[Client], Topic] = partial(DefaultTopic, name=name)
+        if keep_messages is not DEFAULT_MESSAGES or keep_bytes is not None or keep_seconds is not None:
+            create = partial(
+                Topic, name=name, keep_bytes=keep_bytes, keep_messages=keep_messages, keep_seconds=keep_seconds
+            )
+        self._topics[name] = self._runtime.per_connection(create)  # validates the arguments now
+        self._declared_shards[name] = shards
+
+    def subscribe(
+        self,
+        topic: str,
+        *,
+        group: str | None = None,
+        max_tries: int = 5,
+        retry_delay: float | timedelta = 1.0,
+        concurrency: int = 1,
+        timeout: float | timedelta | None = None,
+        keep: float | timedelta | None = KEEP_DEAD_LETTERS,
+        replay: bool = True,
+        on_dead_letter: Callable[[DeadLetter], object] | None = None,
+    ) -> Callable[[F], F]:
+        """Handle a topic's messages with the decorated function: each one on one instance, at least once.
+
+        The annotation of its parameter decides how messages are parsed: a model, ``str``, ``bytes`` or ``Message``.
+        Invalid messages are dead-lettered without retries. A parameter annotated with ``Delivery`` receives that.
+
+        Args:
+            topic: The topic's name.
+            group: The consumer group. Defaults to the service's name.
+            max_tries: Attempts before a message is dead-lettered.
+            retry_delay: Seconds before the first retry; each further delay is four times as long.
+            concurrency: How many messages are handled concurrently in each process. Those with one key stay in order.
+            timeout: Seconds after which an attempt fails. Defaults to no limit.
+            keep: How long dead letters are kept; None keeps them forever.
+            replay: Whether a new group starts at the oldest retained message instead of the next one.
+            on_dead_letter: Called at least once with each ``DeadLetter``.
+        """
+        if not isinstance(topic, str):
+            raise TypeError('@subscribe takes a topic: write @svc.subscribe("order-events")')
+        group = self.name if group is None else group
+
+        def decorate(function: F) -> F:
+            signature = HandlerSignature(function, "subscribe")
+            messages = MessageHandler(signature, self._invoker(function, signature))
+            handler = Handler(messages.handle, timeout)
+            whole_number("concurrency", concurrency)
+            options: dict[str, Any] = {"max_tries": max_tries, "retry_delay": retry_delay, "keep": keep}
+
+            def join() -> GroupSubscriber:
+                chosen: dict[str, Any] = {"replay": replay, "ttl": self._ttl, **options, **self._group_overrides}
+                shards = self._declared_shards.get(topic, SHARDS)
+                return Topic(self._runtime.client, topic).consume(group, shards=shards, **chosen)
+
+            def run() -> Awaitable[None]:
+                member = join()
+                return member._run_deliveries(handler, concurrency, self._drain, member._hook(hook, timeout))
+
+            hook = self._dead_letter_hook(on_dead_letter)
+            join()  # validates the arguments now
+            self._runtime.add_handler_loop(
+                f"subscription to {topic!r} in group {group!r}",
+                run,
+                "the two would split the messages, so give one of them another group=",
+            )
+            self._subscriptions.append((topic, group))
+            return function
+
+        return decorate
+
+    def _publish(
+        self, topic: str, value: Storable, key: str | None, id: str | None, headers: Mapping[str, str] | None
+    ) -> Coroutine[Any, Any, int]:
+        return self._topic(topic).publish(to_value(value), key=key, id=id, headers={} if headers is None else headers)
+
+    def _prepare_publish(
+        self, topic: str, value: Storable, key: str | None, id: str | None, headers: Mapping[str, str] | None
+    ) -> Coroutine[Any, Any, Handoff]:
+        return self._topic(topic).prepare_publish(
+            to_value(value), key=key, id=id, headers={} if headers is None else headers
+        )
+
+    def _topic(self, topic: str) -> Topic:
+        self._runtime.running_loop(f"publish to {topic!r}")
+        if topic not in self._topics:
+            self._topics[topic] = self._runtime.per_connection(partial(DefaultTopic, name=topic))
+        return self._topics[topic]()

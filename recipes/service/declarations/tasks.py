@@ -1,0 +1,128 @@
+"""``@svc.task``: a queue and the loop that consumes it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine
+from datetime import timedelta
+from functools import partial
+from typing import (
+    Any,
+    Concatenate,
+    Generic,
+    ParamSpec,
+    TypeVar,
+    overload,
+)
+
+from recipes._base.arguments import whole_number
+from recipes._base.callables import Handler
+from recipes.jobs.queue.job import QueueItem
+from recipes.jobs.queue.queue import Queue
+from recipes.jobs.queue.worker_loop import PREFETCH_MAX
+from recipes.service.core import KEEP_DEAD_LETTERS, ServiceCore
+from recipes.service.handler_signature import HandlerSignature
+from recipes.service.task import C, Enqueued, Task, TaskDecorator
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class TaskDeclarations(ServiceCore, Generic[Enqueued]):
+    """Declares background tasks."""
+
+    def _submit(self, enqueue: Coroutine[Any, Any, str]) -> Enqueued:
+        raise NotImplementedError
+
+    @overload
+    def task(
+        self, function: Callable[Concatenate[C, P], R], /
+    ) -> Task[P, Callable[Concatenate[C, P], R], Enqueued]: ...
+
+    @overload
+    def task(self, function: Callable[P, R], /) -> Task[P, Callable[P, R], Enqueued]: ...
+
+    @overload
+    def task(
+        self,
+        /,
+        *,
+        name: str | None = None,
+        max_tries: int = 5,
+        retry_delay: float | timedelta = 5.0,
+        concurrency: int = 1,
+        prefetch: int = 0,
+        timeout: float | timedelta | None = None,
+        keep: float | timedelta | None = KEEP_DEAD_LETTERS,
+        max_items: int | None = None,
+        on_dead_letter: Callable[[QueueItem], object] | None = None,
+    ) -> TaskDecorator[Enqueued]: ...
+
+    def task(
+        self,
+        function: Callable[..., object] | None = None,
+        /,
+        *,
+        name: str | None = None,
+        max_tries: int = 5,
+        retry_delay: float | timedelta = 5.0,
+        concurrency: int = 1,
+        prefetch: int = 0,
+        timeout: float | timedelta | None = None,
+        keep: float | timedelta | None = KEEP_DEAD_LETTERS,
+        max_items: int | None = None,
+        on_dead_letter: Callable[[QueueItem], object] | None = None,
+    ) -> object:
+        """Declare a background task: ``send_receipt.enqueue(7)`` runs it on some instance, at least once.
+
+        Arguments are validated by their annotations at ``enqueue`` and again in the worker. A parameter annotated with
+        ``Job`` receives the job; put it first.
+
+        Args:
+            function: The function, when the decorator is used without parentheses.
+            name: The queue's name. Defaults to ``SERVICE.FUNCTION``, so set it before you rename the function.
+            max_tries: Attempts before a call is dead-lettered.
+            retry_delay: Seconds before the first retry; each further delay is four times as long.
+            concurrency: How many calls run concurrently in each process.
+            prefetch: How many more calls each process claims in advance; see ``Queue.run``.
+            timeout: Seconds after which an attempt fails. Defaults to no limit.
+            keep: How long dead letters are kept; None keeps them forever.
+            max_items: ``enqueue`` raises ``QueueFullError`` above this many unfinished calls. Defaults to no limit.
+            on_dead_letter: Called at least once with each dead-lettered call, as a ``QueueItem``.
+        """
+        if isinstance(function, str):
+            raise TypeError(f"@task takes the queue's name as a keyword: write @svc.task(name={function!r})")
+
+        def decorate(function: Callable[..., object]) -> Task[Any, Any, Enqueued]:
+            signature = HandlerSignature(function, "task")
+            task_name = self._name_of(function, signature, name)
+            create = partial(
+                Queue, name=task_name, max_tries=max_tries, retry_delay=retry_delay, keep=keep, max_items=max_items
+            )
+            queue = self._runtime.per_connection(create)
+            whole_number("concurrency", concurrency)
+            whole_number("prefetch", prefetch, least=0, most=PREFETCH_MAX)
+            Handler(function, timeout)  # validates the timeout now
+            hook = self._dead_letter_hook(on_dead_letter)
+
+            def running_queue() -> Queue:
+                self._runtime.running_loop(f"enqueue {task_name!r}")
+                return queue()
+
+            def run() -> Awaitable[None]:
+                return queue().run(
+                    task._handle,
+                    concurrency=concurrency,
+                    prefetch=prefetch,
+                    ttl=self._ttl,
+                    drain=self._drain,
+                    timeout=timeout,
+                    on_dead_letter=hook,
+                )
+
+            invoke = self._invoker(function, signature)
+            task: Task[Any, Any, Enqueued] = Task(function, signature, running_queue, invoke, self._submit, task_name)
+            self._runtime.add_handler_loop(f"task {task_name!r}", run, "give one of them another name=")
+            self._tasks[task_name] = task
+            return task
+
+        return decorate if function is None else decorate(function)
