@@ -42,7 +42,7 @@ class ServiceCore:
         self._namespace = namespace
         self._endpoints = endpoints if endpoints is None or isinstance(endpoints, str) else ",".join(endpoints)
         self._channel_config: ChannelConfig | None = None  # set by kvctl serve
-        self._runtime = Runtime(self.name, self._connect)
+        self._runtime = Runtime(self.name, self._connect, ttl)
         self._tasks: dict[str, Task[Any, Any, Any]] = {}
         self._subscriptions: list[tuple[str, str]] = []
         self._group_overrides: Mapping[str, Any] = {}  # set by the test harness

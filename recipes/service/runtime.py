@@ -12,17 +12,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager
+from datetime import timedelta
 from typing import NoReturn, Protocol, TypeVar
 
 from recipes._base.callables import perform
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
+from recipes._core.dispatcher import Dispatcher
+from recipes._core.host import STANDALONE, Host
 from recipes._core.owner import current_caller
+from recipes._core.session_source import SharedSession
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.client.retry import Retry
 from recipes.service.announcer import Announcer
+from recipes.service.worker_record import WorkerRecord
 
 logger = get_logger(__name__)
 
@@ -48,11 +53,15 @@ class Runtime:
         handler_loops: By a unique description, a function that handles work until it is cancelled.
         resources: Opened before the handlers start, and closed after they finish.
         announcer: The service's registration, if it has one.
+        host: The session and the slots that the handlers share while the service runs.
         loop: The event loop while the service is open.
     """
 
-    def __init__(self, name: str, connect: Callable[[], Client]) -> None:
+    def __init__(self, name: str, connect: Callable[[], Client], ttl: int | timedelta) -> None:
         self._name = name
+        self._ttl = ttl
+        self.host = STANDALONE
+        self._record: WorkerRecord | None = None
         self.connect = connect
         self.handler_loops: dict[str, Callable[[], Awaitable[None]]] = {}
         self.resources: list[Resource] = []
@@ -68,7 +77,9 @@ class Runtime:
 
     def after_fork(self) -> None:
         """Leave the handler loops to the parent."""
-        keep(self._tasks)
+        keep((self._tasks, self.host, self._record))
+        self.host = STANDALONE
+        self._record = None
         self._tasks, self._in_handlers = {}, set()
         self._is_started = self._consumes = False
         self._transition = asyncio.Lock()
@@ -147,8 +158,27 @@ class Runtime:
             self.loop = asyncio.get_running_loop()
             if register and self.announcer is not None:
                 self.announcer.start(self.client)
+            if consume:
+                self._create_host()
             self._consumes = consume
             self._start_handler_loops()
+
+    def _create_host(self) -> None:
+        """Create what the handlers share. The lease is granted when the first of them needs it."""
+        session = SharedSession(self.client, self._ttl)
+        self.host = Host(session, Dispatcher())
+        self._record = WorkerRecord(self.client, self._name, session, self._describe_handlers)
+
+    def _describe_handlers(self) -> list[dict[str, object]]:
+        return [{"name": description} for description in sorted(self.handler_loops)]
+
+    async def _close_host(self) -> None:
+        record, self._record = self._record, None
+        host, self.host = self.host, STANDALONE
+        if record is not None:
+            await record.close()
+        if host.shared_session is not None:
+            await host.shared_session.close()
 
     async def _open(self) -> None:
         client, fresh = self.client, self.connect()
@@ -178,6 +208,8 @@ class Runtime:
         for description, run in list(self.handler_loops.items()):
             if self._consumes and description not in self._tasks:
                 self._tasks[description] = start_detached(self._supervise(description, run), name=description)
+        if self._consumes and self._tasks and self._record is not None:
+            self._record.start()
 
     async def _supervise(self, description: str, run: Callable[[], Awaitable[None]]) -> NoReturn:
         retry = Retry(logger, description, max_backoff=RESTART_SECONDS_MAX)
@@ -202,12 +234,15 @@ class Runtime:
         """Stop the service. Idempotent; a cancellation cuts the draining short, and the rest is still released."""
         async with self._transition, AsyncExitStack() as steps:
             steps.push_async_callback(self._close)
+            steps.push_async_callback(self._close_host)
             steps.push_async_callback(_wait_for_all, self._cancel_handler_loops())
             if self.announcer is not None:
                 await self.announcer.stop()
 
     def _cancel_handler_loops(self) -> list[asyncio.Task[None]]:
         self._consumes = False
+        if self._record is not None:
+            self._record.mark_draining()
         tasks, self._tasks = list(self._tasks.values()), {}
         for task in tasks:
             task.cancel()  # each recipe then waits for its running handlers

@@ -1,0 +1,143 @@
+"""The record that says which process runs a service's handlers. Nothing depends on it but tools.
+
+The record is a JSON object of constant size: ``host``, ``pid``, ``version`` (of this library), ``started`` (Unix time),
+``pools``, ``state`` (``running`` or ``draining``) and ``handlers``, the digest of the list of handlers. That list is
+stored once, however many processes refer to it. The record is attached to the shared session, and is written only when
+it changes or the session is replaced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import socket
+import time
+from collections.abc import Callable, Mapping, Sequence
+
+import orjson
+
+from kvserver import __version__
+from kvserver.errors import Code
+from recipes._base.arguments import unique_owner
+from recipes._base.lifecycle import first_of, start_detached
+from recipes._base.loggers import get_logger
+from recipes._core.session_source import SessionSource
+from recipes.client.client import Client
+from recipes.client.retry import Retry
+from recipes.client.session import Session
+from recipes.client.txn import Delete, Operation, Put, Version
+from recipes.errors import ClientError, LeaseNotFoundError
+from recipes.service.keys import handler_list_key, processes_prefix
+
+logger = get_logger(__name__)
+
+DIGEST_BYTES = 8
+
+DEFAULT_POOL = "default"
+
+RETRY_SECONDS_MAX = 30.0
+"""The longest backoff. On a full store every process of a fleet retries this write."""
+
+
+class WorkerRecord:
+    """Keeps one process's record up to date, in the background.
+
+    Args:
+        client: The service's client.
+        service: The service's name.
+        sessions: The shared session. Its end deletes the record.
+        handlers: Returns a description of each handler that the process runs.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        service: str,
+        sessions: SessionSource,
+        handlers: Callable[[], Sequence[Mapping[str, object]]],
+    ) -> None:
+        self._client = client
+        self._service = service
+        self._sessions = sessions
+        self._handlers = handlers
+        self._process = unique_owner()
+        self._started = int(time.time())
+        self._state = "running"
+        self._keys: set[str] = set()  # where the record may be; it moves when a handler is declared late
+        self._changed = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Write the record, or write it again because the handlers have changed."""
+        self._changed.set()
+        if self._task is None:
+            self._task = start_detached(self._maintain(), name="recipes-worker-record")
+
+    def mark_draining(self) -> None:
+        """Record that the process takes no more work."""
+        self._state = "draining"
+        self._changed.set()
+
+    async def close(self) -> None:
+        """Stop updating the record."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait({self._task})
+
+    async def _maintain(self) -> None:
+        retry = Retry(logger, f"service {self._service}: the worker record", max_backoff=RETRY_SECONDS_MAX)
+        while True:
+            self._changed.clear()
+            try:
+                session = await self._sessions.live()
+                await self._write(session)
+            except ClientError as error:
+                if error.code == Code.PERMISSION_DENIED:  # roles granted by earlier releases lack these prefixes
+                    logger.warning(
+                        "service %s: this process is not listed as a worker, but its handlers run; to list it, run "
+                        "`kvctl role grant-recipe ROLE service %s`",
+                        self._service,
+                        self._service,
+                    )
+                    return
+                await retry.backoff(error)
+                continue
+            retry.reset()
+            await first_of(self._changed.wait(), session.lost.wait())
+
+    async def _write(self, session: Session) -> None:
+        handlers = orjson.dumps(self._handlers(), option=orjson.OPT_SORT_KEYS)
+        digest = hashlib.blake2b(handlers, digest_size=DIGEST_BYTES).hexdigest()
+        key = processes_prefix(self._service, digest) + self._process
+        list_key = handler_list_key(self._service, digest)
+        self._keys.add(key)
+        write: list[Operation] = [Put(key, self._encode(digest), lease=session)]
+        write += [Delete(previous) for previous in self._keys - {key}]
+        try:
+            if not await self._client.txn(when=[Version(list_key) > 0], then=write):
+                await self._client.txn(then=[Put(list_key, handlers), *write])
+                await self._delete_unused_lists()
+        except LeaseNotFoundError:
+            session.probe()
+            raise
+        self._keys = {key}
+
+    def _encode(self, digest: str) -> bytes:
+        record = {
+            "host": socket.gethostname(),
+            "pid": os.getpid(),
+            "version": __version__,
+            "started": self._started,
+            "pools": [DEFAULT_POOL],
+            "state": self._state,
+            "handlers": digest,
+        }
+        return orjson.dumps(record)
+
+    async def _delete_unused_lists(self) -> None:
+        """Delete the lists of earlier deploys. Only the process that adds a list does this."""
+        lists = handler_list_key(self._service)
+        for stored in await self._client.range(lists, prefix=True, keys_only=True):
+            records = processes_prefix(self._service, stored.key.removeprefix(lists))
+            await self._client.txn(when=[Version(records, prefix=True) == 0], then=[Delete(stored.raw_key)])
