@@ -15,7 +15,7 @@ from tests.bench import pages
 from tests.bench.load import LoadError
 from tests.bench.servers import BenchServer
 from tests.bench.test_pages import FACTS
-from tests.bench.workloads import latency, on_redis, programs, rates, reads, tables
+from tests.bench.workloads import contention, latency, on_redis, programs, rates, reads, tables
 
 
 @pytest.fixture
@@ -49,16 +49,22 @@ def test_a_missing_server_is_named_with_how_to_get_it(tmp_path: Path, monkeypatc
     assert "conda-forge redis-server" in on_redis.missing()[-1]
 
 
-def test_a_run_without_etcd_yields_only_the_ratios() -> None:
+def test_a_run_without_a_cluster_yields_only_the_ratios() -> None:
     figures = {
         rates.QUEUE_10.name: {"kvserver-1": [1000], "redis": [2000]},
         rates.QUEUE_PREFETCH.name: {"kvserver-1": [3000]},
         rates.PUT.name: {"kvserver-1": [2000]},
         latency.WAKE_UP: {"kvserver-1": [3]},
+        rates.LOCKS.name: {"kvserver-1": [6000], "etcd-1": [5000]},
+        contention.ONE_LOCK: {"kvserver-1": [270], "redis": [300]},
+        contention.P99_WAIT: {"kvserver-1": [70], "redis": [700]},
     }
     (ratios,) = tables.tables([{"workloads": figures}]).values()
     assert "`prefetch=64` | 3,000 | Dramatiq | 2,000 | 1.50 |" in ratios
     assert "defaults | 1,000 | Dramatiq | 2,000 | 0.50 |" in ratios
+    assert "a lock each | 6,000 | the same on etcd | 5,000 | 1.20 |" in ratios
+    assert "held 2 ms | 270 | redis-py | 300 | 0.90 |" in ratios
+    assert "p99 wait (ms; lower is better) | 70 | redis-py | 700 | 0.10 |" in ratios
     assert ratios.endswith("| 3.00 | put, 1 task | 0.50 | 6.0 |")
 
 

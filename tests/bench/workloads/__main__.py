@@ -1,6 +1,6 @@
 """``python -m tests.bench.workloads``, ``make bench-recipes``: runs each row on a fresh server.
 
-By default it measures what the table of ratios needs, on one member and Redis. ``--all`` measures every table.
+By default it measures what the table of ratios needs, on one member, etcd and Redis. ``--all`` measures every table.
 """
 
 from __future__ import annotations
@@ -20,16 +20,18 @@ from recipes.errors import ClientError
 from tests.bench import report
 from tests.bench.__main__ import FAILURES
 from tests.bench.servers import BenchCluster, use_etcd
-from tests.bench.workloads import latency, on_redis, programs, rates, reads
-from tests.bench.workloads.tables import COLUMNS, OURS_1, RATIO_ROWS, REDIS, Column, Figures, tables
+from tests.bench.workloads import contention, latency, on_redis, programs, rates, reads
+from tests.bench.workloads.tables import COLUMNS, ETCD_1, ETCD_ROWS, OURS_1, RATIO_ROWS, REDIS, Column, Figures, tables
 from tests.support.etcd import newest
 
 RATES = {rate.name: rate for rate in (*rates.OPERATIONS, *rates.QUEUES)}
-ROWS = (*RATES, latency.WAKE_UP, "reads a revision ago")
+ROWS = (*RATES, contention.ONE_LOCK, latency.WAKE_UP, "reads a revision ago")
 
 
 def measure(name: str, column: Column, directory: Path, seconds: float) -> dict[str, float]:
     """Return the figures of one measurement by row. The result is empty if the column has no such row."""
+    if name == contention.ONE_LOCK:
+        return _measure_contention(column, directory, max(seconds, contention.SECONDS_MIN))
     rate = RATES.get(name)
     if column == REDIS:
         if rate is None or rate.on_redis is None:
@@ -43,6 +45,14 @@ def measure(name: str, column: Column, directory: Path, seconds: float) -> dict[
             return latency.measure(server.endpoint) if name == latency.WAKE_UP else reads.measure(server)
         programs.fill_queue(server.endpoint, rate.backlog)
         return {rate.name: rates.measure(rate, rate.program, server.endpoint, seconds)}
+
+
+def _measure_contention(column: Column, directory: Path, seconds: float) -> dict[str, float]:
+    if column == REDIS:
+        with on_redis.RedisProcess(data_dir=directory) as redis:
+            return contention.measure(contention.redis_locks, redis.endpoint, seconds)
+    with closing(BenchCluster(column.kind, directory, column.members)) as server:
+        return contention.measure(contention.recipe_locks, server.endpoint, seconds)
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -71,7 +81,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error("--only matches none of the rows:\n" + "\n".join(ROWS))
     if not options.dir.is_dir() or report.file_system(options.dir) == "tmpfs":
         parser.error(f"--dir={options.dir}: choose a directory on a disk; on a tmpfs a sync costs nothing")
-    columns = list(COLUMNS) if options.all else [OURS_1, REDIS]
+    columns = list(COLUMNS) if options.all else [OURS_1, ETCD_1, REDIS]
     if options.on:
         columns = [column for column in COLUMNS if column.name in options.on]
     if REDIS in columns and (missing := on_redis.missing()):
@@ -85,6 +95,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     run = {"environment": facts, "rounds": options.rounds, "seconds": options.seconds, "workloads": figures}
     code = 0
     for _, name, column in product(range(options.rounds), rows, columns):
+        if column == ETCD_1 and name not in ETCD_ROWS and not (options.all or options.on):
+            continue
         try:
             with tempfile.TemporaryDirectory(prefix="bench-", dir=options.dir) as directory:
                 found = measure(name, column, Path(directory), options.seconds)

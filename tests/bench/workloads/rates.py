@@ -108,8 +108,10 @@ def _run(program: Program, endpoint: str, tally: str) -> None:
         os._exit(1)  # its other threads would keep it alive, and the row would count
 
 
-def measure(rate: Rate, program: Program, endpoint: str, seconds: float) -> float:
-    """Return the operations per second of a row's processes. The server must already have the backlog.
+def measure(
+    rate: Rate, program: Program, endpoint: str, seconds: float, clock: Callable[[], float] = time.monotonic
+) -> float:
+    """Return the operations of a row's processes per second of ``clock``. The server must already have the backlog.
 
     Raises:
         LoadError: a process ended, none did anything, or the backlog was too small.
@@ -132,7 +134,7 @@ def measure(rate: Rate, program: Program, endpoint: str, seconds: float) -> floa
             while (done := os.path.getsize(tally.name)) < enough and (left := end - time.monotonic()) > 0:
                 if wait(ends, min(left, POLL_SECONDS)):
                     raise LoadError("a client process ended")
-            return done, time.monotonic()
+            return done, clock()
 
         if not watch(START_SECONDS_MAX, 1)[0]:
             raise LoadError(f"nothing was done in {START_SECONDS_MAX:.0f} s")

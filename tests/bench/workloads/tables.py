@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from tests.bench.markdown import machine, number, table
 from tests.bench.workloads import rates
+from tests.bench.workloads.contention import ONE_LOCK, P99_WAIT
 from tests.bench.workloads.latency import WAKE_UP
 from tests.bench.workloads.reads import READS
 
@@ -39,11 +40,20 @@ RATIOS = (
     (rates.QUEUE_THREADS, "Dramatiq", rates.QUEUE_THREADS, REDIS),
     (rates.QUEUE_PUTS, rates.PUTS.name, rates.PUTS, OURS_1),
     (rates.LOCK, "redis-py", rates.LOCK, REDIS),
+    (rates.LOCKS, "the same on etcd", rates.LOCKS, ETCD_1),
     (rates.GET, "redis-py", rates.GET, REDIS),
 )
 """A row on one member, then the label, row and column of its baseline."""
 
-RATIO_ROWS = {WAKE_UP, rates.PUT.name, *(rate.name for ours, _, theirs, _ in RATIOS for rate in (ours, theirs))}
+RATIO_ROWS = {
+    WAKE_UP,
+    ONE_LOCK,
+    rates.PUT.name,
+    *(rate.name for ours, _, theirs, _ in RATIOS for rate in (ours, theirs)),
+}
+ETCD_ROWS = {theirs.name for _, _, theirs, column in RATIOS if column == ETCD_1}
+"""The rows that the table of ratios needs from etcd."""
+
 SCALING = {
     "queue, 10 workers against 1": (rates.QUEUE_10, rates.QUEUE_1),
     "queue, 100 workers against 10": (rates.QUEUE_100, rates.QUEUE_10),
@@ -76,6 +86,9 @@ def _ratios(figures: Figures) -> str:
     for rate, baseline, other, column in RATIOS:
         ours, theirs = _median(figures, rate.name, OURS_1), _median(figures, other.name, column)
         lines.append([rate.name, number(ours), baseline, number(theirs), number(_ratio(ours, theirs), 2)])
+    for row, label in ((ONE_LOCK, ONE_LOCK), (P99_WAIT, f"{P99_WAIT} (ms; lower is better)")):
+        ours, theirs = _median(figures, row, OURS_1), _median(figures, row, REDIS)
+        lines.append([label, number(ours), "redis-py", number(theirs), number(_ratio(ours, theirs), 2)])
     ours, theirs = _median(figures, WAKE_UP, OURS_1), _ratio(1000, _median(figures, rates.PUT.name, OURS_1))
     in_puts = number(_ratio(ours, theirs), 1)
     lines.append([f"{WAKE_UP} (ms; lower is better)", number(ours, 2), rates.PUT.name, number(theirs, 2), in_puts])
@@ -93,15 +106,15 @@ def _scaling(figures: Figures) -> str:
 def tables(runs: Sequence[dict[str, Any]], *, every: bool = False) -> dict[str, str]:
     """Return the tables by the name of their marker in the pages. A later run overrides the figures of an earlier one.
 
-    Without figures for etcd, only the ratios are returned, unless ``every`` is set.
+    Without figures for a cluster, only the ratios are returned, unless ``every`` is set.
     """
     figures: Figures = {}
     for run in runs:
         for row, columns in run["workloads"].items():
             figures.setdefault(row, {}).update(columns)
-    if not every and not any(ETCD_1.name in columns for columns in figures.values()):
+    if not every and not any(ETCD_3.name in columns for columns in figures.values()):
         return {"recipe-ratios": _ratios(figures)}
-    operations = _rows(figures, "ops/s", (rate.name for rate in rates.OPERATIONS))
+    operations = _rows(figures, "ops/s", (*(rate.name for rate in rates.OPERATIONS), ONE_LOCK))
     queues = _rows(figures, "items/s", (rate.name for rate in rates.QUEUES))
     return {
         "recipe-machine": machine(*runs),
