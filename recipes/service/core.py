@@ -13,6 +13,7 @@ from recipes._base.arguments import duration, plain_name
 from recipes.client.client import Client, client_for
 from recipes.client.settings import ChannelConfig
 from recipes.pubsub.topic import Topic
+from recipes.service.connection import Connection
 from recipes.service.handler_invocation import invoker
 from recipes.service.handler_signature import HandlerSignature, Invoke
 from recipes.service.runtime import Runtime
@@ -42,7 +43,7 @@ class ServiceCore:
         self._namespace = namespace
         self._endpoints = endpoints if endpoints is None or isinstance(endpoints, str) else ",".join(endpoints)
         self._channel_config: ChannelConfig | None = None  # set by kvctl serve
-        self._runtime = Runtime(self.name, self._connect, ttl)
+        self._runtime = Runtime(self.name, Connection(self._connect), ttl)
         self._tasks: dict[str, Task[Any, Any, Any]] = {}
         self._subscriptions: list[tuple[str, str]] = []
         self._group_overrides: Mapping[str, Any] = {}  # set by the test harness

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager
 from datetime import timedelta
-from typing import NoReturn, Protocol, TypeVar
+from typing import NoReturn, Protocol
 
 from recipes._base.callables import perform
 from recipes._base.lifecycle import start_detached
@@ -27,11 +27,10 @@ from recipes.client.forking import keep, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.client.retry import Retry
 from recipes.service.announcer import Announcer
+from recipes.service.connection import Connection
 from recipes.service.worker_record import WorkerRecord
 
 logger = get_logger(__name__)
-
-T = TypeVar("T")
 
 RESTART_SECONDS_MAX = 30.0
 """The longest backoff before a failed handler loop is restarted. A loop that ran this long resets the backoff."""
@@ -49,7 +48,7 @@ class Runtime:
     """The running side of a service.
 
     Attributes:
-        connect: Returns a new client from the current settings; called at each start.
+        connection: The connection to the cluster.
         handler_loops: By a unique description, a function that handles work until it is cancelled.
         resources: Opened before the handlers start, and closed after they finish.
         announcer: The service's registration, if it has one.
@@ -57,17 +56,16 @@ class Runtime:
         loop: The event loop while the service is open.
     """
 
-    def __init__(self, name: str, connect: Callable[[], Client], ttl: int | timedelta) -> None:
+    def __init__(self, name: str, connection: Connection, ttl: int | timedelta) -> None:
         self._name = name
         self._ttl = ttl
         self.host = STANDALONE
         self._record: WorkerRecord | None = None
-        self.connect = connect
+        self.connection = connection
         self.handler_loops: dict[str, Callable[[], Awaitable[None]]] = {}
         self.resources: list[Resource] = []
         self.announcer: Announcer | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
-        self._client: Client | None = None
         self._opened = AsyncExitStack()
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._is_started = self._consumes = False
@@ -86,22 +84,8 @@ class Runtime:
 
     @property
     def client(self) -> Client:
-        """The service's client. The object stays the same across restarts, so recipes built on it stay valid."""
-        if self._client is None:
-            self._client = self.connect()
-        return self._client
-
-    def per_connection(self, create: Callable[[Client], T]) -> Callable[[], T]:
-        """Return a getter for a recipe that is created now, and again whenever a start has replaced the connection."""
-        core, recipe = self.client._core, create(self.client)
-
-        def current() -> T:
-            nonlocal core, recipe
-            if core is not self.client._core:
-                recipe, core = create(self.client), self.client._core
-            return recipe
-
-        return current
+        """The service's client."""
+        return self.connection.client
 
     def running_loop(self, action: str) -> asyncio.AbstractEventLoop:
         """Return the event loop, or raise ``RuntimeError`` if the service is not open."""
@@ -181,11 +165,8 @@ class Runtime:
             await host.shared_session.close()
 
     async def _open(self) -> None:
-        client, fresh = self.client, self.connect()
-        if client._core.channel.closed or client._core.config != fresh._core.config:
-            await client.close()
-            vars(client).update(vars(fresh))
-        self._opened.push_async_callback(client.close)
+        await self.connection.attach()
+        self._opened.push_async_callback(self.connection.detach)
 
         async def open_resource(resource: Resource) -> None:
             await resource.open()

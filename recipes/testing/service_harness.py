@@ -54,7 +54,8 @@ class ServiceHarness:
         self._client = self._runtime.client
         run(self._client.close())
         vars(self._client).update(vars(connect()))
-        cleanup.enter_context(patch.multiple(self._runtime, connect=connect, announcer=None))
+        cleanup.enter_context(patch.object(self._runtime.connection, "connect", connect))
+        cleanup.enter_context(patch.object(self._runtime, "announcer", None))
         cleanup.enter_context(patch.object(service, "_workers", workers))
         # With replay, a group also gets what the test published before the group first ran.
         cleanup.enter_context(patch.object(service, "_group_overrides", {"retry_delay": 0, "replay": True}))

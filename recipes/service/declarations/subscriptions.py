@@ -63,7 +63,7 @@ class SubscriptionDeclarations(ServiceCore):
             create = partial(
                 Topic, name=name, keep_bytes=keep_bytes, keep_messages=keep_messages, keep_seconds=keep_seconds
             )
-        self._topics[name] = self._runtime.per_connection(create)  # validates the arguments now
+        self._topics[name] = self._runtime.connection.per_connection(create)  # validates the arguments now
         self._declared_shards[name] = shards
 
     def subscribe(
@@ -142,5 +142,5 @@ class SubscriptionDeclarations(ServiceCore):
     def _topic(self, topic: str) -> Topic:
         self._runtime.running_loop(f"publish to {topic!r}")
         if topic not in self._topics:
-            self._topics[topic] = self._runtime.per_connection(partial(DefaultTopic, name=topic))
+            self._topics[topic] = self._runtime.connection.per_connection(partial(DefaultTopic, name=topic))
         return self._topics[topic]()

@@ -98,7 +98,7 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
             create = partial(
                 Queue, name=task_name, max_tries=max_tries, retry_delay=retry_delay, keep=keep, max_items=max_items
             )
-            queue = self._runtime.per_connection(create)
+            queue = self._runtime.connection.per_connection(create)
             whole_number("concurrency", concurrency)
             whole_number("prefetch", prefetch, least=0, most=PREFETCH_MAX)
             Handler(function, timeout)  # validates the timeout now
