@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
+from importlib import import_module
 from typing import (
     Any,
 )
@@ -17,7 +18,7 @@ from recipes.service.connection import Connection
 from recipes.service.handler_invocation import invoker
 from recipes.service.handler_signature import HandlerSignature, Invoke
 from recipes.service.runtime import Runtime
-from recipes.service.task import Task
+from recipes.service.startup_report import report_start
 
 KEEP_DEAD_LETTERS = timedelta(days=14)
 """How long a service keeps dead letters by default."""
@@ -35,8 +36,10 @@ class ServiceCore:
         workers: bool = True,
         ttl: int | timedelta = 10,
         drain: float | timedelta = 30.0,
+        include: Iterable[str] = (),
     ) -> None:
         self.name = plain_name("service", name)
+        self._include = _module_names(include)
         self._workers = workers
         self._ttl = ttl
         self._drain = duration("drain", drain, zero=True)
@@ -44,10 +47,7 @@ class ServiceCore:
         self._endpoints = endpoints if endpoints is None or isinstance(endpoints, str) else ",".join(endpoints)
         self._channel_config: ChannelConfig | None = None  # set by kvctl serve
         self._runtime = Runtime(self.name, Connection(self._connect), ttl)
-        self._tasks: dict[str, Task[Any, Any, Any]] = {}
-        self._subscriptions: list[tuple[str, str]] = []
         self._group_overrides: Mapping[str, Any] = {}  # set by the test harness
-        self._cron_jobs: dict[Callable[..., object], tuple[str, Invoke]] = {}
         self._topics: dict[str, Callable[[], Topic]] = {}
         self._declared_shards: dict[str, int] = {}
         self._http_clients: Any = None
@@ -62,6 +62,20 @@ class ServiceCore:
         return Client.from_env(environ, namespace=self._namespace)
 
     # What differs between the async and the blocking service.
+
+    def _import_included(self) -> None:
+        """Import the modules of ``include``. Not on the background loop, which must never wait for an import lock."""
+        for module in self._include:
+            try:
+                import_module(module)
+            except ImportError as error:
+                error.add_note(f"service {self.name!r} lists {module!r} in include=")
+                raise
+
+    def _resolve_declarations(self, *, consume: bool, serving: bool) -> None:
+        """Complete and log the list of handlers. Each start calls this first, on its caller's thread."""
+        self._import_included()
+        report_start(self.name, self._runtime.declarations, consume=consume, serving=serving)
 
     def _expose(self, context: object) -> object:
         """Return a job, lock or leadership as handlers see it."""
@@ -100,3 +114,11 @@ class ServiceCore:
 
     def __repr__(self) -> str:
         return f"Service({self.name!r})"
+
+
+def _module_names(include: Iterable[str]) -> tuple[str, ...]:
+    if isinstance(include, Iterable) and not isinstance(include, str):
+        names = tuple(include)
+        if all(isinstance(name, str) and name and not name.startswith(".") for name in names):
+            return names
+    raise TypeError(f'include={include!r}: expected a list of absolute module names, such as ["shop.tasks"]')

@@ -28,6 +28,8 @@ from recipes.client.lease_clock import now
 from recipes.client.retry import Retry
 from recipes.service.announcer import Announcer
 from recipes.service.connection import Connection
+from recipes.service.declaration_record import Declaration, Declarations
+from recipes.service.startup_report import report_late
 from recipes.service.worker_record import WorkerRecord
 
 logger = get_logger(__name__)
@@ -49,7 +51,7 @@ class Runtime:
 
     Attributes:
         connection: The connection to the cluster.
-        handler_loops: By a unique description, a function that handles work until it is cancelled.
+        declarations: The tasks, subscriptions, cron jobs and leaders.
         resources: Opened before the handlers start, and closed after they finish.
         announcer: The service's registration, if it has one.
         host: The session and the slots that the handlers share while the service runs.
@@ -62,7 +64,7 @@ class Runtime:
         self.host = STANDALONE
         self._record: WorkerRecord | None = None
         self.connection = connection
-        self.handler_loops: dict[str, Callable[[], Awaitable[None]]] = {}
+        self.declarations = Declarations(name)
         self.resources: list[Resource] = []
         self.announcer: Announcer | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
@@ -96,12 +98,11 @@ class Runtime:
             )
         return self.loop
 
-    def add_handler_loop(self, description: str, run: Callable[[], Awaitable[None]], fix: str) -> None:
-        """Declare a handler loop. On a running service it starts now: Django imports views after the start."""
-        if description in self.handler_loops:
-            raise ValueError(f"service {self._name!r} already has the {description}; {fix}")
-        self.handler_loops[description] = run
+    def declare(self, declaration: Declaration) -> None:
+        """Add a handler. On a running service it starts now: Django imports views after the start."""
+        self.declarations.add(declaration)
         if self._consumes and self.loop is not None:
+            report_late(self._name, declaration)
             self.loop.call_soon_threadsafe(self._start_handler_loops)
 
     def check_not_running(self, declaration: str) -> None:
@@ -186,9 +187,12 @@ class Runtime:
             self._opened.push_async_callback(resource.close)
 
     def _start_handler_loops(self) -> None:
-        for description, run in list(self.handler_loops.items()):
+        for declaration in self.declarations:
+            description = declaration.description
             if self._consumes and description not in self._tasks:
-                self._tasks[description] = start_detached(self._supervise(description, run), name=description)
+                self._tasks[description] = start_detached(
+                    self._supervise(description, declaration.run), name=description
+                )
         if self._consumes and self._tasks and self._record is not None:
             self._record.start()
 

@@ -44,6 +44,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
             publishes, and ``kvctl serve`` runs the handlers.
         ttl: Seconds after which other instances take over when this process dies.
         drain: Seconds that running handlers get to finish at shutdown.
+        include: Modules that declare handlers, such as ``["shop.tasks"]``. They are imported when the service starts.
 
     ::
 
@@ -140,6 +141,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
             RuntimeError: It is already running.
             ClientError: Settings without a default could not be read.
         """
+        self._resolve_declarations(consume=self._workers, serving=False)
         await self._runtime.start(consume=self._workers, register=True)
         if self._runtime.announcer is not None:
             self._runtime.announcer.intercept_sigterm(asyncio.get_running_loop())
@@ -162,6 +164,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
 
     async def serve(self) -> None:
         """Run the handlers, even with ``workers=False``, until SIGTERM or SIGINT. It does not register."""
+        self._resolve_declarations(consume=True, serving=True)
         stopped, loop = asyncio.Event(), asyncio.get_running_loop()
         try:
             with on_stop_signals(lambda: loop.call_soon_threadsafe(stopped.set)):

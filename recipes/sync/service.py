@@ -121,6 +121,7 @@ class Service(BaseService[str]):
         self._start(consume=self._workers, register=True)
 
     def _start(self, *, consume: bool, register: bool) -> None:
+        self._resolve_declarations(consume=consume, serving=not register)
         starting = Call(self._runtime.start(consume=consume, register=register), lambda _: self._runtime.stop())
         has_started = False
         try:

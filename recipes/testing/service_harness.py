@@ -119,15 +119,16 @@ class ServiceHarness:
     # Everything below runs on the service's event loop.
 
     async def _fire(self, job: Callable[..., object], at: datetime | None) -> None:
-        if job not in self._service._cron_jobs:
+        declared = [one for one in self._runtime.declarations.of_kind("cron") if one.is_wrapped_by(job)]
+        if not declared:
             raise ValueError(f"{job!r} is not a cron job of {self._service!r}: pass the @svc.cron function")
-        name, invoke = self._service._cron_jobs[job]
+        name, invoke = declared[-1].name, declared[-1].invoke
         async with Lock(self._client, f"harness/{name}") as held:  # supplies a real guard and fencing token
             await invoke(Fire(name, (at or datetime.now(UTC)).astimezone(UTC), held.fencing_token, held.guard()), dict)
 
     async def _run_until_idle(self, allow_dead_letters: bool, timeout: float | timedelta) -> None:
-        declared = {} if self._runtime._consumes else self._runtime.handler_loops
-        loops = [loop() for name, loop in declared.items() if name.startswith(("task ", "subscription "))]
+        declared = [] if self._runtime._consumes else self._runtime.declarations.of_kind("task", "subscription")
+        loops = [one.run() for one in declared]
         await first_of(self._wait_until_idle(timeout), *loops)
         if not allow_dead_letters and (letters := await self._dead_letters()):
             lines = ["dead letters (pass allow_dead_letters=True if the test expects them):", *map(repr, letters)]
@@ -139,7 +140,8 @@ class ServiceHarness:
             while True:
                 revision = await self._revision()
                 ready, delayed = await self._items(READY), await self._items(DELAYED)
-                topics = [topic for topic, group in self._service._subscriptions if await self._lags(topic, group)]
+                subscriptions = self._runtime.declarations.of_kind("subscription")
+                topics = [one.name for one in subscriptions if await self._lags(one.name, one.group)]
                 busy[:] = [*topics, *(name for name, _ in ready + delayed)] or busy
                 # Work may have moved between the reads, unless nothing was written meanwhile.
                 if not ready and not topics and await self._revision() == revision:
@@ -153,7 +155,8 @@ class ServiceHarness:
 
     async def _queues(self) -> list[str]:
         hooks = await self._client.range(QUEUES + HOOK_QUEUE, prefix=True, keys_only=True)
-        return [*self._service._tasks, *sorted({item.key.split("/")[1] for item in hooks})]
+        tasks = [one.name for one in self._runtime.declarations.of_kind("task")]
+        return [*tasks, *sorted({item.key.split("/")[1] for item in hooks})]
 
     async def _items(self, segment: str) -> list[tuple[str, str]]:
         """Return the queue and the position of each queue's first item in a segment. Running items count."""
@@ -187,6 +190,6 @@ class ServiceHarness:
         letters: list[QueueItem | DeadLetter] = []
         for name in await self._queues():
             letters += await Queue(self._client, name).dead_letters()
-        for topic, group in self._service._subscriptions:
-            letters += await Topic(self._client, topic).consume(group).dead_letters()
+        for one in self._runtime.declarations.of_kind("subscription"):
+            letters += await Topic(self._client, one.name).consume(one.group).dead_letters()
         return letters

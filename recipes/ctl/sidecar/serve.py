@@ -23,8 +23,9 @@ def run(invocation: Invocation) -> None:
     if not module or not name or module.startswith("."):
         raise bad_args("serve takes a module and the Service in it: kvctl serve shop.orders:svc")
     service = _load(module, name)
-    if not service._runtime.handler_loops:
-        raise bad_args(f"{module}:{name} has no handlers; import the modules that declare them in {module}")
+    service._import_included()
+    if not service._runtime.declarations:
+        raise bad_args(f"{module}:{name} has no handlers; list the modules that declare them in include=[...]")
     if service._runtime.loop is not None:
         raise bad_args(f"importing {module} starts the service; name a module that only declares it")
     invocation.read_environment(allow_shadowing=True)

@@ -13,6 +13,7 @@ from typing import (
 from recipes._base.callables import Handler
 from recipes.jobs.cron.cron import Cron, check_overlap
 from recipes.service.core import ServiceCore
+from recipes.service.declaration_record import Declaration
 from recipes.service.handler_invocation import without_arguments
 from recipes.service.handler_signature import HandlerSignature
 
@@ -63,8 +64,18 @@ class CronDeclarations(ServiceCore):
                 async with create(self._runtime.client) as job:
                     await job.run(without_arguments(invoke), overlap=overlap, timeout=timeout, drain=self._drain)
 
-            self._runtime.add_handler_loop(f"cron job {job_name!r}", run, "give one of them another name=")
-            self._cron_jobs[function] = job_name, invoke
+            self._runtime.declare(
+                Declaration(
+                    kind="cron",
+                    name=job_name,
+                    schedule=schedule,
+                    zone=zone,
+                    function=function,
+                    invoke=invoke,
+                    run=run,
+                    concurrency=None if overlap == "allow" else 1,
+                )
+            )
             return function
 
         return decorate

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import (
     TypeVar,
 )
@@ -10,6 +10,7 @@ from typing import (
 from recipes._base.arguments import plain_name
 from recipes.locks.election import Election
 from recipes.service.core import ServiceCore
+from recipes.service.declaration_record import Declaration
 from recipes.service.handler_invocation import without_arguments
 from recipes.service.handler_signature import HandlerSignature
 
@@ -35,17 +36,18 @@ class LeaderDeclarations(ServiceCore):
         def decorate(function: F) -> F:
             signature = HandlerSignature(function, "leader")
             signature.check_no_arguments()
-            handler = without_arguments(self._invoker(function, signature))
+            invoke = self._invoker(function, signature)
+            handler = without_arguments(invoke)
             if not signature.is_async and signature.context is None:
                 raise TypeError(
                     f"{signature.label}: a plain function cannot be cancelled; add a parameter 'leadership: "
                     "Leadership' and return once leadership.revoked is set"
                 )
-            self._runtime.add_handler_loop(
-                f"leader {name!r}",
-                lambda: Election(self._runtime.client, election, ttl=self._ttl).run(handler),
-                "give one of them another name",
-            )
+
+            def run() -> Awaitable[None]:
+                return Election(self._runtime.client, election, ttl=self._ttl).run(handler)
+
+            self._runtime.declare(Declaration(kind="leader", name=election, function=function, invoke=invoke, run=run))
             return function
 
         return decorate

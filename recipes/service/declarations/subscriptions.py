@@ -19,6 +19,7 @@ from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.group_subscriber import GroupSubscriber
 from recipes.pubsub.topic import SHARDS, Topic
 from recipes.service.core import KEEP_DEAD_LETTERS, ServiceCore
+from recipes.service.declaration_record import Declaration
 from recipes.service.default_topic import DEFAULT_MESSAGES, DefaultTopic
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.subscription import MessageHandler
@@ -101,7 +102,8 @@ class SubscriptionDeclarations(ServiceCore):
 
         def decorate(function: F) -> F:
             signature = HandlerSignature(function, "subscribe")
-            messages = MessageHandler(signature, self._invoker(function, signature))
+            invoke = self._invoker(function, signature)
+            messages = MessageHandler(signature, invoke)
             handler = Handler(messages.handle, timeout)
             whole_number("concurrency", concurrency)
             options: dict[str, Any] = {"max_tries": max_tries, "retry_delay": retry_delay, "keep": keep}
@@ -117,12 +119,17 @@ class SubscriptionDeclarations(ServiceCore):
 
             hook = self._dead_letter_hook(on_dead_letter)
             join()  # validates the arguments now
-            self._runtime.add_handler_loop(
-                f"subscription to {topic!r} in group {group!r}",
-                run,
-                "the two would split the messages, so give one of them another group=",
+            self._runtime.declare(
+                Declaration(
+                    kind="subscription",
+                    name=topic,
+                    group=group,
+                    function=function,
+                    invoke=invoke,
+                    run=run,
+                    concurrency=concurrency,
+                )
             )
-            self._subscriptions.append((topic, group))
             return function
 
         return decorate

@@ -20,6 +20,7 @@ from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.queue import Queue
 from recipes.jobs.queue.worker_loop import PREFETCH_MAX
 from recipes.service.core import KEEP_DEAD_LETTERS, ServiceCore
+from recipes.service.declaration_record import Declaration
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.task import C, Enqueued, Task, TaskDecorator
 
@@ -121,8 +122,11 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
 
             invoke = self._invoker(function, signature)
             task: Task[Any, Any, Enqueued] = Task(function, signature, running_queue, invoke, self._submit, task_name)
-            self._runtime.add_handler_loop(f"task {task_name!r}", run, "give one of them another name=")
-            self._tasks[task_name] = task
+            self._runtime.declare(
+                Declaration(
+                    kind="task", name=task_name, function=function, invoke=invoke, run=run, concurrency=concurrency
+                )
+            )
             return task
 
         return decorate if function is None else decorate(function)

@@ -1,0 +1,57 @@
+"""What a starting service logs about its handlers: which ones run, and which mistakes only show now."""
+
+from __future__ import annotations
+
+import sys
+
+from recipes._base.loggers import get_logger
+from recipes.service.declaration_record import Declaration, Declarations
+
+logger = get_logger(__name__)
+
+
+def report_start(service: str, declarations: Declarations, *, consume: bool, serving: bool) -> None:
+    """Log the handlers that this process is about to run.
+
+    Args:
+        service: The service's name.
+        declarations: Its handlers.
+        consume: Whether the process runs handlers.
+        serving: Whether it does nothing else.
+    """
+    if not consume:
+        logger.info("service %s runs no handlers in this process (workers=False)", service)
+    elif declarations:
+        logger.info("service %s runs: %s", service, ", ".join(one.description for one in declarations))
+    elif serving or _django_views_are_pending():
+        logger.warning(
+            "service %s starts without handlers: list the modules that declare them in Service(include=[...]), or "
+            "pass workers=False if it has none",
+            service,
+        )
+    else:  # common for a service that only registers, locks or reads settings
+        logger.info("service %s has no handlers", service)
+
+
+def report_late(service: str, declaration: Declaration) -> None:
+    """Log a handler that was declared while the process was already running the others."""
+    module = declaration.site.imported_module
+    if module is None:
+        logger.info("service %s also runs: %s", service, declaration.description)
+        return
+    logger.warning(
+        "service %s: the %s was declared after the start and did not run until now; import %s before the start, or "
+        "list it in Service(include=[...])",
+        service,
+        declaration.description,
+        module,
+    )
+
+
+def _django_views_are_pending() -> bool:
+    """Return whether Django will import the views, and whatever they import, only at the first request."""
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    if settings is None or not settings.configured:
+        return False
+    urls = getattr(settings, "ROOT_URLCONF", None)
+    return isinstance(urls, str) and urls not in sys.modules
