@@ -56,6 +56,17 @@ class Declaration:
             return f"subscription to {self.name!r} in group {self.group!r}"
         return f"{'cron job' if self.kind == 'cron' else self.kind} {self.name!r}"
 
+    def describe(self) -> dict[str, object]:
+        """Return what tools can know about the handler, as JSON. An interval is given in seconds."""
+        fields: dict[str, object] = {"kind": self.kind, "name": self.name, "concurrency": self.concurrency}
+        if self.kind == "subscription":
+            fields["group"] = self.group
+        if self.kind == "cron":
+            schedule = self.schedule
+            fields["schedule"] = int(schedule.total_seconds()) if isinstance(schedule, timedelta) else schedule
+            fields["zone"] = str(self.zone)
+        return fields
+
     def is_wrapped_by(self, outer: object) -> bool:
         """Return whether ``outer`` is the function, or the result of applying further decorators to it."""
         # Equality, because each access to a bound method creates a new object.
@@ -85,6 +96,10 @@ class Declarations:
     def of_kind(self, *kinds: Kind) -> list[Declaration]:
         """Return the records of the given kinds."""
         return [declaration for declaration in self if declaration.kind in kinds]
+
+    def describe(self) -> list[dict[str, object]]:
+        """Return the list of handlers for the worker record. It does not depend on the order of imports."""
+        return [one.describe() for one in sorted(self, key=lambda one: one.description)]
 
     def __iter__(self) -> Iterator[Declaration]:
         return iter(list(self._records.values()))  # a copy: another thread may be importing a module

@@ -152,10 +152,7 @@ class Runtime:
         """Create what the handlers share. The lease is granted when the first of them needs it."""
         session = SharedSession(self.client, self._ttl)
         self.host = Host(session, Dispatcher())
-        self._record = WorkerRecord(self.client, self._name, session, self._describe_handlers)
-
-    def _describe_handlers(self) -> list[dict[str, object]]:
-        return [{"name": description} for description in sorted(self.handler_loops)]
+        self._record = WorkerRecord(self.client, self._name, session, self.declarations.describe)
 
     async def _close_host(self) -> None:
         record, self._record = self._record, None
