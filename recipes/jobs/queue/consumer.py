@@ -18,13 +18,13 @@ from typing import Self
 from recipes._base.arguments import TimeLimit, default_owner
 from recipes._base.lifecycle import Openable, undone_by
 from recipes._base.loggers import get_logger
-from recipes.client.cancellation import closing, opening
+from recipes._core.session_source import PrivateSession, SessionSource
+from recipes.client.cancellation import opening
 from recipes.client.client import Client
 from recipes.client.forking import Origin
 from recipes.client.idempotent_writes import shielded
-from recipes.client.lease_clock import SessionState
 from recipes.client.retry import Retry
-from recipes.client.session import Session, check_ttl
+from recipes.client.session import Session
 from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError
 from recipes.jobs.queue.claims import Claimed, Claimer
 from recipes.jobs.queue.idle_consumers import IdleConsumers
@@ -62,16 +62,15 @@ class Consumer(Openable):
         ttl: int | timedelta,
         owner: str | None,
         kind: type[Job] | None = None,
+        sessions: SessionSource | None = None,
     ) -> None:
         self._queue = queue
         self._store = queue._store
         self._kind = Job if kind is None else kind
         self._client = client
-        self._ttl = check_ttl(ttl)
         self._owner = default_owner() if owner is None else owner
-        self._session = Session(client, ttl=self._ttl)
+        self._sessions = PrivateSession(client, ttl) if sessions is None else sessions
         self._line = IdleConsumers(queue, self._owner)
-        self._opening = asyncio.Lock()
         self._origin: Origin | None = None
         self._closed = False
         self._spare: Claimer | None = None  # reused, to keep its contention estimate
@@ -134,18 +133,12 @@ class Consumer(Openable):
                 await backoff.wait_out(error)
 
     async def _live_session(self) -> Session:
-        async with self._opening:
-            if self._closed:
-                raise RuntimeError("the consumer is closed: create a new one")
-            if self._origin is None:
-                self._origin = Origin()
-            self._origin.check(f"the consumer of queue {self._store.name!r}")
-            if self._session.state is SessionState.LOST:
-                await self._session.close()
-                session = Session(self._client, ttl=self._ttl)
-                await session.open()
-                self._session = session
-            return self._session
+        if self._closed:
+            raise RuntimeError("the consumer is closed: create a new one")
+        if self._origin is None:
+            self._origin = Origin()
+        self._origin.check(f"the consumer of queue {self._store.name!r}")
+        return await self._sessions.live()
 
     # claiming
 
@@ -249,12 +242,7 @@ class Consumer(Openable):
         """
         self._closed = True
         if self._origin is not None and not self._origin.is_parent:
-            await closing(self._client, self._close())
-
-    async def _close(self) -> None:
-        await self._session.close()
-        async with self._opening:  # a new session may have been opening
-            await self._session.close()
+            await self._sessions.close()
 
     def __repr__(self) -> str:
         return f"Consumer({self._store.name!r}, {self._owner!r})"

@@ -15,6 +15,7 @@ from typing import Generic, TypeVar, cast
 from recipes._base.arguments import in_seconds
 from recipes._base.callables import Handler, check_function
 from recipes._base.lifecycle import first_of
+from recipes._core.host import STANDALONE, Host
 from recipes._core.telemetry import HasHeaders, continuing
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
@@ -67,10 +68,17 @@ class DeadLetterHook(Generic[L]):
         return Put(self._store.ready_key(0, revision, secrets.token_hex(ID_BYTES)), key)
 
     async def run_beside(
-        self, work: Callable[[], Awaitable[None]], *, concurrency: int, ttl: int | timedelta, drain: float
+        self,
+        work: Callable[[], Awaitable[None]],
+        *,
+        concurrency: int,
+        ttl: int | timedelta,
+        drain: float,
+        host: Host = STANDALONE,
     ) -> None:
         """Run ``work`` and the pending calls, until either fails or the caller is cancelled."""
-        calls = Consumer(self, self._store.client, ttl=ttl, owner=None)
+        client = self._store.client
+        calls = Consumer(self, client, ttl=ttl, owner=None, sessions=host.session(client, ttl, *self._store.in_use))
         try:
             await first_of(work(), WorkerLoop([calls], self._handle, concurrency).run(drain))
         finally:

@@ -17,6 +17,7 @@ from recipes._base.serialization import Storable, to_value
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handler_runner import Stoppable
 from recipes._core.handoff import Handoff
+from recipes._core.host import STANDALONE, Host
 from recipes._core.live_scan import live_scan
 from recipes._core.redelivery import is_too_large
 from recipes._core.telemetry import Sending, destination_of
@@ -315,6 +316,34 @@ class Queue:
 
             await queue.run(send, concurrency=10)
         """
+        await self._run_on(
+            STANDALONE,
+            handler,
+            concurrency=concurrency,
+            prefetch=prefetch,
+            retry_delay=retry_delay,
+            ttl=ttl,
+            owner=owner,
+            drain=drain,
+            timeout=timeout,
+            on_dead_letter=on_dead_letter,
+        )
+
+    async def _run_on(
+        self,
+        host: Host,
+        handler: Callable[[Job], Awaitable[None] | None],
+        *,
+        concurrency: int,
+        prefetch: int,
+        retry_delay: float | timedelta | None = None,
+        ttl: int | timedelta,
+        owner: str | None = None,
+        drain: float | timedelta,
+        timeout: float | timedelta | None,
+        on_dead_letter: Callable[[QueueItem], Awaitable[None] | None] | None,
+    ) -> None:
+        """Like :meth:`run`, with the session and the slots of ``host``. The entry point for a service."""
         checked = Handler(handler, timeout)
         whole_number("concurrency", concurrency)
         whole_number("prefetch", prefetch, least=0, most=PREFETCH_MAX)
@@ -323,11 +352,12 @@ class Queue:
         if retry_delay is not None or hook is not None:
             retry_delay = self._store.retry_delay if retry_delay is None else retry_delay
             queue = Queue(self._client, self.name, max_tries=self.max_tries, retry_delay=retry_delay, keep=self._keep)
-        jobs = queue.consumer(ttl=ttl, owner=owner)
+        sessions = host.session(self._client, ttl, *self._store.in_use)
+        jobs = Consumer(queue, self._client, ttl=ttl, owner=owner, sessions=sessions)
         loop = partial(WorkerLoop([jobs], checked, concurrency, prefetch=prefetch).run, drain_seconds)
         if hook is not None:
             queue._store.hook_call = hook.call
-            loop = partial(hook.run_beside, loop, concurrency=concurrency, ttl=ttl, drain=drain_seconds)
+            loop = partial(hook.run_beside, loop, concurrency=concurrency, ttl=ttl, drain=drain_seconds, host=host)
         try:
             await self._runs.run(loop())
         finally:

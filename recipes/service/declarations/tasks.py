@@ -110,7 +110,8 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
                 return queue()
 
             def run() -> Awaitable[None]:
-                return queue().run(
+                return queue()._run_on(
+                    self._runtime.host,
                     task._handle,
                     concurrency=concurrency,
                     prefetch=prefetch,

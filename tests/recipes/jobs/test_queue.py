@@ -368,7 +368,7 @@ async def test_cancelled_at_every_await_of_claim(kv: Client, connect: Connect, m
         for task in putting:
             task.cancel()
             await asyncio.wait({task})
-        assert set(await kv.leases()) - base == {jobs._session.lease_id}
+        assert set(await kv.leases()) - base == {(await jobs._live_session()).lease_id}
 
 
 @pytest.mark.parametrize("waits", [False, True])
@@ -378,7 +378,7 @@ async def test_the_session_expires_at_every_await_of_claim(kv: Client, connect: 
     async with Queue(kv, "mail", max_tries=100).consumer(ttl=60) as jobs:
 
         async def expire() -> None:
-            await expire_session(jobs._session)
+            await expire_session(await jobs._live_session())
 
         async def put_when_waited_for() -> str:
             if waits:
