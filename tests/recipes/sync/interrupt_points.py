@@ -64,7 +64,12 @@ class Point:
 
 
 def each_point(handler: Callable[[], object] = _interrupt, stride: int = 1) -> Iterator[Point]:
-    """Yield points until the action that the caller runs with one has ended before reaching it."""
+    """Yield points until the action that the caller runs with one has ended before reaching it.
+
+    The first run is not interrupted. It does the lazy imports, which would otherwise shift the later points by an
+    amount that depends on the tests before.
+    """
+    yield Point(0, handler)
     for number in itertools.count(1, stride):
         point = Point(number, handler)
         yield point

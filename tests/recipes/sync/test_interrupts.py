@@ -150,7 +150,7 @@ def test_an_interrupt_neither_loses_nor_acknowledges_a_job(kv: Client) -> None:
         for point in each_point():
             handled, claimed = [], None
             point.run(handle)
-            if claimed is not None and "__enter__" in point.stack:
+            if claimed is not None and {"__get__", "__enter__"} & set(point.stack):
                 with suppress(sync.NotHeldError):  # the interrupt may have come before the block had begun
                     claimed.release()
             until(lambda: not any("/claims/" in key for key in leased(kv)), point.__repr__)
