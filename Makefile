@@ -140,6 +140,9 @@ $(VENV)/.bench: $(VENV)/.dev
 bench-recipes: $(VENV)/.bench ## locks and queues on one member, compared with redis-py and Dramatiq; takes 4 minutes
 	$(BIN)/python -m tests.bench.workloads --json bench-recipes.json
 
+bench-fleet: $(VENV)/.dev ## what 200 and 1,000 idle services cost one member, and how they recover; takes 5 minutes
+	$(BIN)/python -m tests.bench.fleet
+
 bench-tasks: $(VENV)/.dev ## the cost of a Service task over a bare queue item
 	$(BIN)/python -m tests.bench.tasks
 
@@ -152,7 +155,7 @@ bench-transport: $(VENV)/.dev ## what discovery adds to an httpx call; fails abo
 bench-flags: $(VENV)/.dev ## the cost of a feature flag check
 	$(BIN)/python -m tests.bench.flags
 
-bench: bench-tasks bench-flags bench-recipes bench-dns ## those, and recipes and server compared with etcd on this machine; takes 45 minutes
+bench: bench-tasks bench-flags bench-recipes bench-fleet bench-dns ## those, and recipes and server compared with etcd on this machine; takes 45 minutes
 	$(BIN)/python -m tests.bench.workloads --all --rounds 3 --json bench-recipes-all.json
 	$(BIN)/python -m tests.bench --json bench-1.json
 	$(BIN)/python -m tests.bench --members 3 --json bench-3.json

@@ -1,0 +1,1 @@
+"""A fleet of idle services on one member: what it costs, and how quickly it starts and recovers."""

@@ -1,0 +1,80 @@
+"""A process that runs many instances of one service. It uses only the API of 0.4.0, so either release can run it.
+
+It reads commands from its input: ``declare COUNT``, ``start`` and ``replace``. It prints a line for each event.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from collections.abc import Awaitable, Callable
+
+from recipes import Service
+
+SERVICE = "fleet"
+TASKS = [f"{SERVICE}.task{number}" for number in range(30)]
+CRON_JOBS = [f"{SERVICE}.job{number}" for number in range(10)]
+TOPICS = [f"topic{number}" for number in range(5)]
+
+LEAP_DAY = "0 3 29 2 *"
+
+
+def report(event: str) -> None:
+    print(event, flush=True)
+
+
+def task_handler(is_doomed: bool) -> Callable[..., Awaitable[None]]:
+    async def handle(probe: str, hold: bool = False) -> None:
+        if hold and is_doomed:
+            report(f"holding {probe}")
+            await asyncio.Future()
+        report(f"task {probe}")
+
+    return handle
+
+
+def declare(endpoint: str, is_doomed: bool) -> Service:
+    """Return an instance with default settings. Each declaration gets a function of its own."""
+    service = Service(SERVICE, endpoints=endpoint)
+    for name in TASKS:
+        service.task(name=name)(task_handler(is_doomed))
+    for name in CRON_JOBS:
+
+        @service.cron(LEAP_DAY, name=name)
+        async def run() -> None:
+            report("cron")
+
+    for name in TOPICS:
+
+        @service.subscribe(name)
+        async def handle(probe: str) -> None:
+            report(f"message {probe}")
+
+    @service.leader("reconciler")
+    async def lead() -> None:
+        report("leader")
+        await asyncio.Future()
+
+    return service
+
+
+async def main(endpoint: str, is_doomed: bool) -> None:
+    declared: list[Service] = []
+    while words := (await asyncio.to_thread(sys.stdin.readline)).split():
+        match words:
+            case ["declare", count]:
+                declared = [declare(endpoint, is_doomed) for _ in range(int(count))]
+            case ["start"]:
+                for service in declared:
+                    await service.start()
+            case ["replace"]:
+                await declared.pop(0).stop()
+                declared.append(declare(endpoint, is_doomed))
+                await declared[-1].start()
+        report(f"done {words[0]}")
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.ERROR)  # every instance warns of the outage that the benchmark causes
+    asyncio.run(main(sys.argv[1], sys.argv[2] == "doomed"))

@@ -1,0 +1,89 @@
+"""Starts the processes of a fleet, sends them commands, and collects their events."""
+
+from __future__ import annotations
+
+import os
+import queue
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterable
+from pathlib import Path
+
+PROGRAM = Path(__file__).with_name("instances.py")
+
+WAIT_SECONDS_MAX = 600.0
+
+
+class Fleet:
+    """The processes. The first one runs a tenth of the instances, and starts first, so that it gets every role.
+
+    Args:
+        endpoint: The server.
+        size: The number of instances.
+        processes: The number of processes.
+        library: The directory of an earlier release to run; defaults to this one.
+    """
+
+    def __init__(self, endpoint: str, size: int, processes: int, library: Path | None) -> None:
+        environment = dict(os.environ)
+        if library is not None:
+            environment["PYTHONPATH"] = str(library)
+        doomed = max(1, size // 10)
+        others = processes - 1
+        self.sizes = [doomed, *(len(range(number, size - doomed, others)) for number in range(others))]
+        self._events: queue.SimpleQueue[tuple[str, float]] = queue.SimpleQueue()
+        self._times: dict[str, list[float]] = {}
+        self._readers: list[threading.Thread] = []
+        self.processes: list[subprocess.Popen[str]] = []
+        for number in range(processes):
+            command = [sys.executable, "-P", str(PROGRAM), endpoint, "survivor" if number else "doomed"]
+            process = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1, env=environment
+            )
+            self.processes.append(process)
+            self._readers.append(threading.Thread(target=self._read, args=(process,)))
+            self._readers[-1].start()
+
+    def _read(self, process: subprocess.Popen[str]) -> None:
+        assert process.stdout is not None
+        for line in process.stdout:
+            self._events.put((line.strip(), time.monotonic()))
+
+    def command(self, commands: dict[int, str]) -> None:
+        """Send a command to each of some processes, by number, and wait until all are done."""
+        for number, command in commands.items():
+            print(command, file=self.processes[number].stdin)
+        self.wait_for(f"done {command.split()[0]}" for command in commands.values())
+
+    def wait_for(self, events: Iterable[str]) -> float:
+        """Wait for events, consume them, and return the monotonic time of the last."""
+        last = 0.0
+        for event, count in Counter(events).items():
+            times = self._times.setdefault(event, [])
+            while len(times) < count:
+                try:
+                    received, at = self._events.get(timeout=WAIT_SECONDS_MAX)
+                except queue.Empty:
+                    raise TimeoutError(f"no process reported {event!r}") from None
+                self._times.setdefault(received, []).append(at)
+            last = max(last, times[count - 1])
+            del times[:count]
+        return last
+
+    def forget(self) -> None:
+        """Discard the events so far."""
+        while not self._events.empty():
+            self._events.get()
+        self._times.clear()
+
+    def close(self) -> None:
+        """Kill the processes."""
+        for process in self.processes:
+            process.kill()
+        for process, reader in zip(self.processes, self._readers, strict=True):
+            reader.join()
+            with process:  # closes the pipes
+                process.wait()
