@@ -176,4 +176,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-recipes bench-tasks bench-flags bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-recipes bench-fleet bench-tasks bench-flags bench-dns bench-transport bench sim proto proxies faces

@@ -17,6 +17,7 @@ from recipes.jobs.queue.keys import HOOK_QUEUE, QUEUES, hook_base, queue_base
 from recipes.jobs.work.keys import POOLS, inboxes_range, results_prefix
 from recipes.primitives.keys import GROUPS, PARTITIONS, RATE_LIMITS, partitioner_base
 from recipes.pubsub.keys import TopicKeys
+from recipes.service.keys import HANDLER_LISTS, PROCESSES
 
 READ: Access = "read"
 ALL: Access = "readwrite"
@@ -53,7 +54,7 @@ RECIPES: dict[str, tuple[tuple[Access, str], ...]] = {
         (ALL, _TOPIC.receipts),
         (ALL, QUEUES + HOOK_QUEUE + _TOPIC.partitioner("")),
     ),
-    "service": ((ALL, SERVICES + "{}/"), (ALL, WORKERS + "{}/")),
+    "service": tuple((ALL, root + "{}/") for root in (SERVICES, WORKERS, PROCESSES, HANDLER_LISTS)),
     "discovery": ((READ, SERVICES + "{}/"),),
     "group": ((ALL, GROUPS + "{}/"),),
     "partitioner": ((ALL, partitioner_base("{}")),),

@@ -1,21 +1,32 @@
 """Key layout of a service's runtime. :mod:`recipes.service.worker_record` describes the values.
 
 - ``services.processes/<service>/<digest>/<process>``: leased; the worker record of one process;
-- ``services.handlers/<service>/<digest>``: a list of handlers, shared by all processes that run the same ones.
+- ``services.handlers/<service>/<digest>.json``: a list of handlers, shared by all processes that run the same ones.
 """
 
 from __future__ import annotations
 
 PROCESSES = "services.processes/"
 HANDLER_LISTS = "services.handlers/"
+_LIST_SUFFIX = ".json"
 
-RUNTIME_PATTERNS = {PROCESSES: r"/(?P<processes>[0-9a-f]+/[^/]+)", HANDLER_LISTS: r"/(?P<handlers>[0-9a-f]+)"}
-"""By root: matches what follows ``<root><service>``."""
+RUNTIME_BOOKKEEPING = rf"{HANDLER_LISTS}[^/]+/"
+"""Matches the keys that a deploy replaces."""
 
 
-def handler_list_key(service: str, digest: str = "") -> str:
-    """Return the key of a list of handlers; without a digest, the prefix of all lists of the service."""
-    return f"{HANDLER_LISTS}{service}/{digest}"
+def handler_lists_prefix(service: str) -> str:
+    """Return the prefix of a service's lists of handlers."""
+    return f"{HANDLER_LISTS}{service}/"
+
+
+def handler_list_key(service: str, digest: str) -> str:
+    """Return the key of a list of handlers. Without its suffix, tools would take it for a lock's key."""
+    return f"{handler_lists_prefix(service)}{digest}{_LIST_SUFFIX}"
+
+
+def digest_in(list_key: str) -> str:
+    """Return the digest in the key of a list of handlers."""
+    return list_key.rpartition("/")[2].removesuffix(_LIST_SUFFIX)
 
 
 def processes_prefix(service: str, digest: str) -> str:

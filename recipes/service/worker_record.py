@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
+import shlex
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -24,17 +25,21 @@ from recipes._base.lifecycle import first_of, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.session_source import SessionSource
 from recipes.client.client import Client
+from recipes.client.key_ranges import to_text
 from recipes.client.retry import Retry
 from recipes.client.session import Session
-from recipes.client.txn import Delete, Operation, Put, Version
+from recipes.client.txn import Delete, Operation, Put, Txn, Version
 from recipes.errors import ClientError, LeaseNotFoundError
-from recipes.service.keys import handler_list_key, processes_prefix
+from recipes.service.keys import digest_in, handler_list_key, handler_lists_prefix, processes_prefix
 
 logger = get_logger(__name__)
 
 DIGEST_BYTES = 8
 
 DEFAULT_POOL = "default"
+
+CLEANED_LISTS_MAX = 50
+"""How many lists of earlier deploys a new list can replace in its txn."""
 
 RETRY_SECONDS_MAX = 30.0
 """The longest backoff. On a full store every process of a fleet retries this write."""
@@ -94,12 +99,7 @@ class WorkerRecord:
                 await self._write(session)
             except ClientError as error:
                 if error.code == Code.PERMISSION_DENIED:  # roles granted by earlier releases lack these prefixes
-                    logger.warning(
-                        "service %s: this process is not listed as a worker, but its handlers run; to list it, run "
-                        "`kvctl role grant-recipe ROLE service %s`",
-                        self._service,
-                        self._service,
-                    )
+                    self._warn_denied()
                     return
                 await retry.backoff(error)
                 continue
@@ -116,8 +116,7 @@ class WorkerRecord:
         write += [Delete(previous) for previous in self._keys - {key}]
         try:
             if not await self._client.txn(when=[Version(list_key) > 0], then=write):
-                await self._client.txn(then=[Put(list_key, handlers), *write])
-                await self._delete_unused_lists()
+                await self._client.txn(then=[Put(list_key, handlers), *write, *await self._cleanup(list_key)])
         except LeaseNotFoundError:
             session.probe()
             raise
@@ -135,9 +134,22 @@ class WorkerRecord:
         }
         return orjson.dumps(record)
 
-    async def _delete_unused_lists(self) -> None:
-        """Delete the lists of earlier deploys. Only the process that adds a list does this."""
-        lists = handler_list_key(self._service)
-        for stored in await self._client.range(lists, prefix=True, keys_only=True):
-            records = processes_prefix(self._service, stored.key.removeprefix(lists))
-            await self._client.txn(when=[Version(records, prefix=True) == 0], then=[Delete(stored.raw_key)])
+    async def _cleanup(self, own_list: str) -> list[Txn]:
+        """Return operations that delete the other lists, unless a record refers to them."""
+        lists = handler_lists_prefix(self._service)
+        deletes = []
+        for stored in await self._client.range(lists, prefix=True, keys_only=True, limit=CLEANED_LISTS_MAX):
+            if stored.key != own_list:
+                records = processes_prefix(self._service, digest_in(stored.key))
+                deletes.append(Txn(when=[Version(records, prefix=True) == 0], then=[Delete(stored.raw_key)]))
+        return deletes
+
+    def _warn_denied(self) -> None:
+        grant = ["kvctl", "role", "grant-recipe", "ROLE", "service", self._service]
+        if self._client.namespace:
+            grant += ["--namespace", to_text(self._client.namespace)]
+        logger.warning(
+            "service %s: this process is not listed as a worker, but its handlers run; to list it, run `%s`",
+            self._service,
+            shlex.join(grant),
+        )

@@ -14,6 +14,7 @@ from recipes.jobs.cron.keys import CRON_BOOKKEEPING
 from recipes.jobs.queue.keys import CLAIMS, QUEUE_BOOKKEEPING, QUEUE_ITEM_PATTERN
 from recipes.primitives.keys import PARTITIONER_BOOKKEEPING
 from recipes.pubsub.keys import TOPIC_BOOKKEEPING
+from recipes.service.keys import RUNTIME_BOOKKEEPING
 
 _CLAIM = re.compile(f"[./]{CLAIMS}".encode())
 """Matches claims on queue items and cron runs."""
@@ -21,8 +22,8 @@ _CLAIM = re.compile(f"[./]{CLAIMS}".encode())
 _QUEUE_ITEM = re.compile(QUEUE_ITEM_PATTERN.encode())
 
 _BOOKKEEPING = re.compile(
-    f"(?<![a-zA-Z0-9])(?:{QUEUE_BOOKKEEPING}|{PARTITIONER_BOOKKEEPING}|{TOPIC_BOOKKEEPING}|{CRON_BOOKKEEPING})"
-    f"|{HISTORY}".encode()
+    f"(?<![a-zA-Z0-9])(?:{QUEUE_BOOKKEEPING}|{PARTITIONER_BOOKKEEPING}|{TOPIC_BOOKKEEPING}|{CRON_BOOKKEEPING}"
+    f"|{RUNTIME_BOOKKEEPING})|{HISTORY}".encode()
 )
 
 

@@ -1,0 +1,114 @@
+"""The worker record of a running service, and the list of handlers that it refers to."""
+
+import asyncio
+import json
+import os
+
+import pytest
+
+from kvserver import __version__
+from recipes import Client, Service
+from recipes.inventory.key_classifier import role_of
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.asyncio
+
+
+@pytest.fixture
+def make(kv, endpoint, namespace, monkeypatch):
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
+
+    def make(*tasks: str, **options) -> Service:
+        svc = Service("shop", endpoints=endpoint, namespace=namespace, ttl=60, **options)
+        for name in tasks:
+            declare(svc, name)
+        return svc
+
+    return make
+
+
+def declare(svc: Service, name: str) -> None:
+    @svc.task(name=name)
+    async def handle() -> None: ...
+
+
+async def records(kv: Client, count: int) -> list:
+    async def are_written() -> bool:
+        return len(await kv.range("services.processes/", prefix=True)) == count
+
+    await eventually(are_written)
+    return list(await kv.range("services.processes/", prefix=True))
+
+
+async def lists(kv: Client) -> list[list[str]]:
+    stored = await kv.range("services.handlers/", prefix=True)
+    return sorted([handler["name"] for handler in json.loads(item.value)] for item in stored)
+
+
+async def test_processes_with_the_same_handlers_share_one_list(make, kv: Client):
+    async with make("a", "b"), make("b", "a"):
+        first, second = await records(kv, 2)
+        record = json.loads(first.value)
+        assert (record["pid"], record["version"], record["state"]) == (os.getpid(), __version__, "running")
+        assert await lists(kv) == [["a", "b"]]
+        stored = await kv.get(f"services.handlers/shop/{record['handlers']}.json")
+        assert [role_of(item.key) for item in (first, second, stored)] == [None] * 3
+    assert not await kv.range("services.processes/", prefix=True)
+
+
+async def test_a_deploy_deletes_only_lists_that_no_process_uses(make, kv: Client):
+    async with make("oldest"):
+        await records(kv, 1)
+    async with make("old"):
+        await records(kv, 1)
+        async with make("new"):
+            await records(kv, 2)
+            assert await lists(kv) == [["new"], ["old"]]
+
+
+async def test_a_late_declaration_moves_the_record(make, kv: Client):
+    async with make("a") as svc:
+        await records(kv, 1)
+        declare(svc, "b")
+
+        async def is_listed() -> bool:
+            return ["a", "b"] in await lists(kv)
+
+        await eventually(is_listed)
+        assert len(await kv.range("services.processes/", prefix=True)) == 1
+
+
+async def test_the_record_returns_after_a_lost_session(make, kv: Client):
+    async with make("a"):
+        (before,) = await records(kv, 1)
+        await kv.revoke_lease(before.lease_id)
+        (after,) = await records(kv, 1)
+        assert after.lease_id != before.lease_id
+        assert after.value == before.value
+
+
+async def test_the_record_says_draining_while_handlers_finish(make, kv: Client):
+    svc, started, finish = make(), asyncio.Event(), asyncio.Event()
+
+    @svc.task
+    async def slow() -> None:
+        started.set()
+        await finish.wait()
+
+    async def is_draining() -> bool:
+        (record,) = await records(kv, 1)
+        return json.loads(record.value)["state"] == "draining"
+
+    async with svc:
+        await slow.enqueue()
+        await started.wait()
+        stopping = asyncio.create_task(svc.stop())
+        await eventually(is_draining)
+        finish.set()
+        await stopping
+
+
+async def test_a_process_without_workers_has_no_record(make, kv: Client):
+    async with make("a", workers=False), make("b"):
+        await records(kv, 1)
+        assert await lists(kv) == [["b"]]
