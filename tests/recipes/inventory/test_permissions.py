@@ -17,10 +17,12 @@ from pydantic import BaseModel
 from examples import consumergroup
 from kvserver.errors import Code
 from recipes import Cache, Client, ConfigStore, Cron, Fire, HotConfig, Queue, RateLimiter, Registry, Topic, Work
+from recipes._core.session_source import PrivateSession
 from recipes.client.auth import Permission
 from recipes.ctl.cli import main as kvctl
 from recipes.errors import ClientError
 from recipes.inventory import permissions
+from recipes.service.worker_record import WorkerRecord
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
@@ -198,6 +200,15 @@ async def use_service(kv: Client, root: Client) -> None:
         await registration.update(status="draining")
 
 
+async def use_worker_record(kv: Client, root: Client) -> None:
+    session = PrivateSession(kv, 60)
+    record = WorkerRecord(kv, "payments", session, list)
+    record.start()
+    await eventually(lambda: root.range("services.processes/payments/", prefix=True))
+    await record.close()
+    await session.close()
+
+
 async def use_discovery(kv: Client, root: Client) -> None:
     async with Registry(root).register("payments", "10.0.0.1:80"), Registry(kv).discover("payments") as payments:
         await payments.wait_for(lambda view: len(view.available) == 1)
@@ -242,6 +253,7 @@ async def use_ratelimiter(kv: Client, root: Client) -> None:
         ("cron", "job", "", use_cron),
         ("work", "pool", "", use_work),
         ("service", "payments", "", use_service),
+        ("service", "payments", "", use_worker_record),
         ("discovery", "payments", "", use_discovery),
         ("cache", "colours", "", use_cache),
         ("config", "config/app", "", use_config),
