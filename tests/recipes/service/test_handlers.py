@@ -361,7 +361,7 @@ async def test_a_handler_loop_that_fails_is_logged_and_restarted(make, monkeypat
         monkeypatch.setattr(Queue, "_run_on", run)
         raise error
 
-    monkeypatch.setattr(Queue, "run", fail_once)
+    monkeypatch.setattr(Queue, "_run_on", fail_once)
 
     @svc.task
     async def work():
