@@ -1,12 +1,16 @@
 """Assigns partitions to the members of a group. The leader computes and stores the assignment.
 
-Every member campaigns for leadership. The leader watches the membership and rebalances when a member joins or leaves.
-It stores an :class:`Assignment` as JSON: ``{"generation": 3, "members": {"ada": [0, 1], ...}}``. The write is guarded
-by the leadership, so a leader that was paused and replaced cannot overwrite its successor's assignment.
+Every member is a candidate in the leader's queue. The leader watches the membership and rebalances when a member joins
+or leaves. It stores an :class:`Assignment` as JSON: ``{"generation": 3, "members": {"ada": [0, 1], ...}}``. The write
+is guarded by the candidacy, so a leader that was paused and replaced cannot overwrite its successor's assignment.
 
-A leader with a blocked event loop keeps its lease, and a dead leader keeps it until the TTL. So the other members check
-the assignment after a delay, and correct it if necessary. They write only if no member has joined since they read the
-list; a member that left meanwhile triggers another check.
+A leader with a blocked event loop keeps its lease, and a dead leader keeps it until the TTL. So the next two candidates
+are standbys: they check the assignment after a delay, and correct it if necessary. They write only if they have seen
+every join; a member that left meanwhile triggers another check.
+
+The cost of a join does not depend on the size of the group. All other candidates watch only their nearest
+predecessors, and the assignment omits members without partitions, so it changes only when a partition moves. Members
+of 0.4.0 and earlier are all standbys, and add the omitted members to the record. That is harmless, and is not undone.
 
 Joining, leaving and handover belong in :mod:`recipes.primitives.partitioner.partitioner`.
 """
@@ -16,27 +20,32 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from types import MappingProxyType
 
+from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
 from recipes._core.first_write import create_key
 from recipes._core.prefix_mirror import Mirror
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry
-from recipes.client.session import Session
 from recipes.client.txn import Compare, ModRevision, Put
 from recipes.client.types import TxnResult
-from recipes.errors import ClientError, SessionLostError
-from recipes.locks.election import Election, Leadership
+from recipes.errors import ClientError, CompactedError
+from recipes.locks.contender import Contender
+from recipes.locks.keys import queue_prefix
+from recipes.locks.wait_rules import newest
 from recipes.primitives.keys import ASSIGNMENT, LEADER, MEMBERS
 
 logger = get_logger("recipes.partitioner.dealer")
 
 FALLBACK_SECONDS = 2.0
-"""How long other members wait for the leader to rebalance before they do so themselves."""
+"""How long the standbys wait for the leader to rebalance before they do so themselves."""
+
+STANDBYS = 2
+"""How many candidates after the leader watch the membership. Each one costs every member a watch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +54,7 @@ class Assignment:
 
     Attributes:
         generation: Increases with each rebalance.
-        members: The sorted partitions of each member, including members that have none.
+        members: The sorted partitions of each member. Members without partitions may be omitted.
     """
 
     generation: int = 0
@@ -79,11 +88,12 @@ def rebalance(before: Assignment, members: Iterable[str], partitions: int) -> As
     """Assign partitions evenly, moving as few as possible (sticky assignment).
 
     Partition counts differ by at most one. A member with at most its share keeps all its partitions; a member with more
-    keeps the lowest. Returns ``before`` itself if nothing changes.
+    keeps the lowest. Members without partitions are omitted. Returns ``before`` itself if no partition moves and all
+    members that it names are alive.
 
     Args:
         before: The current assignment.
-        members: The live members.
+        members: The live members. If there are more members than partitions, the first ones are preferred.
         partitions: The number of partitions.
 
     >>> two = rebalance(Assignment(), ["ada", "bob"], 5)
@@ -93,9 +103,11 @@ def rebalance(before: Assignment, members: Iterable[str], partitions: int) -> As
     {'ada': (0, 1), 'bob': (3, 4), 'cy': (2,)}
     """
     # Members with the most partitions come first, so that the larger shares cause no moves.
-    names = sorted(set(members), key=lambda member: (-len(before.members.get(member, ())), member))
+    names = sorted(dict.fromkeys(members), key=lambda member: -len(before.members.get(member, ())))
     if not names:
         return before
+    names_departed = not before.members.keys() <= set(names)
+    names = names[:partitions]
     share, larger = divmod(partitions, len(names))
     taken: set[int] = set()
     kept: dict[str, list[int]] = {}
@@ -109,13 +121,15 @@ def rebalance(before: Assignment, members: Iterable[str], partitions: int) -> As
         size = share + (place < larger)
         kept[member] += [next(free) for _ in range(size - len(kept[member]))]
     assigned = {member: tuple(sorted(kept[member])) for member in sorted(kept)}
-    if assigned == dict(before.members):
+    owners = {member: numbers for member, numbers in before.members.items() if numbers}
+    # A member of 0.4.0 learns that its key was deleted only from an assignment that omits it.
+    if assigned == owners and not names_departed:
         return before
     return Assignment(before.generation + 1, MappingProxyType(assigned))
 
 
 class Assignor:
-    """Campaigns for leadership on behalf of one member, and rebalances while it leads.
+    """Rebalances on behalf of one member, while that member is the leader or a standby.
 
     Args:
         client: The client.
@@ -141,62 +155,78 @@ class Assignor:
         self._partitions = partitions
         self._settle = settle
         self._on_failed = on_failed
+        self._changed = asyncio.Event()
 
-    async def lead(self, session: Session, member: str) -> None:
-        """Lead whenever elected, as long as the session lives."""
-        election = Election(self._client, self._base + LEADER, session=session)
-        while True:
-            leadership = await election.campaign(member)
-            try:
-                await self._on_changes(self._settle, partial(self._rebalance_as_leader, leadership))
-            except SessionLostError:  # if the session is alive, only the leader key was deleted
-                session.check()
-            finally:
-                await leadership.resign()
+    def request_rebalance(self) -> None:
+        """Check the assignment although the membership has not changed."""
+        self._changed.set()
 
-    async def run_fallback(self, member: str) -> None:
-        """Rebalance whenever the leader has not done so in time."""
-        await self._on_changes(self._settle + FALLBACK_SECONDS, partial(self._rebalance_as_fallback, member))
-
-    async def _rebalance_as_leader(self, leadership: Leadership, members: list[str]) -> None:
-        while not await self._rebalance(members, leadership.guard()):
-            leadership.check()
-
-    async def _rebalance_as_fallback(self, member: str, _: list[str]) -> None:
-        prefix = self._base + MEMBERS
-        while True:
-            found = await self._client.range(prefix, prefix=True, keys_only=True)
-            members = [item.key.removeprefix(prefix) for item in found]
-            none_joined = ModRevision(prefix, prefix=True) < found.revision + 1
-            if member not in members or await self._rebalance(members, none_joined):
-                return
-
-    async def _on_changes(self, delay: float, act: Callable[[list[str]], Awaitable[None]]) -> None:
-        """Call ``act(members)`` ``delay`` seconds after startup and after each membership change."""
-        changed = asyncio.Event()
-        prefix = to_bytes(self._base + MEMBERS)
-        cut = len(self._client.namespace) + len(prefix)
+    async def run(self, candidate: Contender) -> None:
+        """Wait in the leader's queue, then stand by, then lead, until cancelled."""
+        await self._wait_for_place(candidate, STANDBYS)
         members = Mirror(
-            self._client, prefix, on_change=lambda _: changed.set(), on_failed=self._on_failed, resumes=False
+            self._client,
+            to_bytes(self._base + MEMBERS),
+            on_change=lambda _: self._changed.set(),
+            on_failed=self._on_failed,
+            resumes=False,
         )
-        retry = Retry(logger, f"group {self._name!r}")
         try:
-            while True:
-                try:
-                    if not members.revision:
-                        await members.start()
-                    await changed.wait()
-                    await asyncio.sleep(delay)
-                    changed.clear()
-                    await act([key[cut:].decode() for key in members.state])
-                    retry.reset()
-                except ClientError as error:
-                    changed.set()
-                    await retry.after(error)
+            await self._retry().call(members.start)
+            standby = self._rebalance_on_changes(candidate, members, is_leader=False)
+            await first_of(standby, self._wait_for_place(candidate, 0))
+            await self._rebalance_on_changes(candidate, members, is_leader=True)
         finally:
             await members.close()
 
-    async def _rebalance(self, members: list[str], guard: Compare) -> bool:
+    def _retry(self) -> Retry:
+        return Retry(logger, f"group {self._name!r}")
+
+    async def _wait_for_place(self, candidate: Contender, place: int) -> None:
+        """Wait until at most ``place`` candidates precede this one.
+
+        That cannot happen while the ``place + 1`` nearest predecessors remain, so only they are watched. This needs no
+        polling: a standby that misses the leader's deletion still rebalances.
+        """
+        nearest = newest(queue_prefix(self._base + LEADER), candidate.token - 1, place + 1)
+        while True:
+            found = await self._retry().call(lambda: self._client.txn(then=[nearest]))
+            ahead = [item.raw_key for item in found.range(0) if item.lease_id]
+            if len(ahead) <= place:
+                return
+            await first_of(*(self._wait_for_deletion(key, found.revision) for key in ahead))
+
+    async def _wait_for_deletion(self, key: bytes, revision: int) -> None:
+        with suppress(CompactedError):  # the caller reads the queue again
+            async with self._client.watch(key, puts=False, start_revision=revision + 1) as deletions:
+                await deletions.next()
+
+    async def _rebalance_on_changes(self, candidate: Contender, members: Mirror, *, is_leader: bool) -> None:
+        """Rebalance after a delay, initially and after each membership change."""
+        while True:
+            await asyncio.sleep(self._settle if is_leader else self._settle + FALLBACK_SECONDS)
+            retry = self._retry()
+            while True:
+                self._changed.clear()
+                guards = [candidate.guard()]
+                if not is_leader:
+                    guards.append(ModRevision(self._base + MEMBERS, prefix=True) < members.revision + 1)
+                try:
+                    if await self._rebalance(self._newest_first(members), guards):
+                        break
+                except ClientError as error:
+                    await retry.after(error)
+                else:
+                    await retry.backoff()
+            await self._changed.wait()
+
+    def _newest_first(self, members: Mirror) -> list[str]:
+        """Return the members' names. A rolling deploy that hands partitions to the newest moves each only once."""
+        cut = len(self._client.namespace) + len(to_bytes(self._base + MEMBERS))
+        keys = sorted(members.state.values(), key=lambda item: item.create_revision, reverse=True)
+        return [item.key[cut:].decode() for item in keys]
+
+    async def _rebalance(self, members: list[str], guards: Sequence[Compare]) -> bool:
         """Store a new assignment if one is needed. Return False if a txn condition failed."""
         key = self._base + ASSIGNMENT
         item = await self._client.get(key)
@@ -214,7 +244,7 @@ class Assignor:
         record = after.encode()
 
         def commit(extra: Sequence[Put] = ()) -> Awaitable[TxnResult]:
-            return self._client.txn(when=[guard, ModRevision(key) == seen], then=[Put(key, record), *extra])
+            return self._client.txn(when=[*guards, ModRevision(key) == seen], then=[Put(key, record), *extra])
 
         result = await (commit() if seen else create_key(self._client, key, len(record), commit))
         if result:

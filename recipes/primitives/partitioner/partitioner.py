@@ -5,7 +5,7 @@ Keys, under ``partitions/<name>/``:
 - ``members/<member>``: a live member, leased;
 - ``leader/..``: the leader election (:mod:`recipes.locks.election`); the leader rebalances;
 - ``assignment``: the desired owners and the generation (:mod:`recipes.primitives.partitioner.assignor`), written by the
-  leader, or by another member if the leader is unresponsive;
+  leader, or by one of the next two candidates if the leader is unresponsive;
 - ``claims/<number>/..``: the actual owner, as a lock queue (:mod:`recipes.locks.contender`), leased;
 - ``count``: the agreed number of partitions.
 
@@ -33,26 +33,29 @@ from recipes._base.arguments import TimeLimit, duration, plain_name, unique_owne
 from recipes._base.callables import check_function
 from recipes._base.lifecycle import Condition, Openable, start_detached, undone_by
 from recipes._base.loggers import get_logger
-from recipes._core.first_write import create_key
+from recipes._core.host import Host
 from recipes._core.prefix_mirror import Change, Mirror
+from recipes._core.session_source import PrivateSession, SessionSource
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.forking import Origin
 from recipes.client.idempotent_writes import shielded
 from recipes.client.key_ranges import to_bytes
+from recipes.client.lease_clock import SessionState
 from recipes.client.retry import BACKOFF_SECONDS_MAX, Retry
 from recipes.client.session import LostEvent, Session
 from recipes.errors import (
     ClientError,
     RecipeError,
+    SessionLostError,
     SizeConflictError,
 )
 from recipes.locks.contender import Contender
 from recipes.locks.fencing import Held
 from recipes.locks.lock_loss import LossScope
-from recipes.locks.wait_rules import agree_on_size
-from recipes.primitives.keys import ASSIGNMENT, COUNT, MEMBERS, PARTITION_CLAIMS, partitioner_base
+from recipes.primitives.keys import ASSIGNMENT, PARTITION_CLAIMS, partitioner_base
 from recipes.primitives.partitioner.assignor import Assignment, Assignor
+from recipes.primitives.partitioner.membership import Membership
 from recipes.primitives.partitioner.tasks import work_on_all
 
 logger = get_logger("recipes.partitioner")
@@ -158,10 +161,12 @@ class Partitioner(Openable):
         self.member = unique_owner(None if owner is None else plain_name("owner", owner))
         self._client = client
         self._base = partitioner_base(name)
-        self._ttl = ttl
         settle = duration("settle", settle, zero=True)
         self._assignor = Assignor(client, name, self._base, partitions, settle, self._fail)
-        self._session = Session(client, ttl=ttl)
+        self._membership = Membership(client, name, self.member, partitions)
+        self._ttl = ttl
+        self._sessions = self._new_sessions()
+        self._session = Session(client, ttl=ttl)  # counts as lost until the member has joined
         self._mirror = Mirror(
             client,
             to_bytes(self._base + ASSIGNMENT),
@@ -171,13 +176,11 @@ class Partitioner(Openable):
             resumes=False,
         )
         self._assignment = Assignment()
-        self._joined_at = 0
         self._claiming: dict[int, asyncio.Task[None]] = {}
         self._owned: dict[int, Partition] = {}
         self._new: deque[Partition] = deque()
         self._dropping: set[asyncio.Task[bool]] = set()
         self._condition = Condition()
-        self._missing = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._closing = False
         self._stopped = False
@@ -279,22 +282,20 @@ class Partitioner(Openable):
         for change in changes:
             if change.new is None:
                 self._assignment = Assignment()
-                self._missing.set()  # the whole group may have been deleted
+                self._assignor.request_rebalance()
                 continue
             try:
                 self._assignment = Assignment.decode(change.new.value)
             except ValueError as error:
                 logger.error("group %r: %s; delete %sassignment", self.name, error, self._base)
                 return
-            if change.revision > self._joined_at and self.member not in self._assignment.members:
-                self._missing.set()
         self._reconcile()
 
     def _reconcile(self) -> None:
         """Claim the partitions assigned to this member, and revoke the others."""
-        if self._closing or self._stopped or self._joined_at == 0:
+        if self._closing or self._stopped or self._session.state is SessionState.LOST:
             return
-        wanted = self._assignment.of(self.member)
+        wanted = self._wanted()
         for number, task in list(self._claiming.items()):
             if number not in wanted:
                 task.cancel()
@@ -305,6 +306,9 @@ class Partitioner(Openable):
             task = start_detached(self._claim(number, self._session))
             self._claiming[number] = task
             task.add_done_callback(partial(self._claimed, number))
+
+    def _wanted(self) -> frozenset[int]:
+        return self._assignment.of(self.member)
 
     def _revoke(self, partition: Partition) -> None:
         partition.revoked.set()
@@ -357,80 +361,57 @@ class Partitioner(Openable):
     # membership
 
     async def _join(self) -> None:
-        """Open a session and register this member."""
-        session = self._session = Session(self._client, ttl=self._ttl)
-        await session.open()
-        key = self._base + COUNT
-        agree = partial(
-            agree_on_size, self._client, to_bytes(key), self.partitions, f"group {self.name!r} of partitions"
-        )
-        await create_key(self._client, key, len(str(self.partitions)), agree)
-        # The put is idempotent, so it is safe to retry after an unknown outcome.
-        result = await self._client.put(f"{self._base}{MEMBERS}{self.member}", "", lease=session)
-        self._joined_at = result.revision
-        self._missing.clear()
+        """Register this member, on a new session if the previous one is lost."""
+        session = await self._sessions.live()
+        await self._membership.register(session)
+        if session is self._session:
+            logger.warning("group %r: another client deleted this member's key", self.name)
+        else:
+            await self._stop_claiming()
+            self._session = session
 
     async def _keep(self) -> None:
-        """Stay in the group, rejoining after each lost session."""
+        """Stay in the group, rejoining whenever the session is lost or another client deletes this member's keys."""
         retry = Retry(logger, f"group {self.name!r}")
-        while True:
-            try:
-                if self._session.lost.is_set():
-                    await self._join()
-                    self._reconcile()
-                retry.reset()
-                await self._live(self._session)
-            except SizeConflictError as error:
-                self._fail(error)
-                return
-            except (RecipeError, OSError) as error:
-                logger.info("group %r: %s; joining again", self.name, error)
-            except Exception as error:
-                self._fail(error)
-                return
-            finally:
-                await self._leave()
-            await retry.backoff()
-
-    async def _live(self, session: Session) -> None:
-        """Campaign for leadership until the session is lost or this member's key is deleted."""
-        loop = asyncio.get_running_loop()
-        tasks = [
-            loop.create_task(self._assignor.lead(session, self.member)),
-            loop.create_task(self._assignor.run_fallback(self.member)),
-            loop.create_task(session.lost.wait()),
-            loop.create_task(self._removed()),
-        ]
+        is_registered = True
         try:
-            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            for task in done:
-                task.result()
+            while True:
+                try:
+                    if not is_registered:
+                        await self._join()
+                        self._reconcile()
+                    retry.reset()
+                    await self._membership.serve(self._assignor, self._session)
+                except SizeConflictError:
+                    raise
+                except (RecipeError, OSError) as error:
+                    logger.info("group %r: %s; joining again", self.name, error)
+                is_registered = False
+                await retry.backoff()
+        except Exception as error:
+            self._fail(error)
+            await self._leave()
         finally:
-            for task in tasks:
-                task.cancel()
-            await shielded(_all(tasks))
+            await self._membership.deregister()
 
-    async def _removed(self) -> None:
-        """Return once this member's key is deleted. Checked whenever an assignment omits the member."""
-        key = f"{self._base}{MEMBERS}{self.member}"
-        while True:
-            await self._missing.wait()
-            self._missing.clear()
-            if await Retry(logger, f"group {self.name!r}").call(lambda: self._client.get(key)) is None:
-                logger.warning("group %r: another client deleted this member's key", self.name)
-                return
-
-    async def _leave(self) -> None:
-        """Close the session, which notifies partition holders and then deletes all keys of this member."""
-        self._joined_at = 0
+    async def _stop_claiming(self) -> None:
+        """Give up the pending claims, and the partitions that the application has not received."""
         claiming = list(self._claiming.values())
         for task in claiming:
             task.cancel()
-        await self._session.close()
-        for partition in list(self._new):  # lost before they were delivered
-            self._drop(partition)
-        self._new.clear()
+        while self._new:
+            self._drop(self._new.popleft())
         await shielded(_all([*claiming, *self._dropping]))
+
+    async def _leave(self) -> None:
+        """Notify the partitions' holders, and then delete all keys of this member."""
+        self._session = Session(self._client, ttl=self._ttl)  # not open, so that nothing more is claimed
+        await self._sessions.close()  # a private lease takes all keys with it; a shared one does not
+        self._new.clear()
+        for partition in list(self._owned.values()):
+            partition.lost.set()
+            self._drop(partition)
+        await asyncio.gather(self._stop_claiming(), self._membership.deregister())
 
     # lifecycle
 
@@ -461,10 +442,11 @@ class Partitioner(Openable):
                 try:
                     await self._join()
                     break
+                except SessionLostError:
+                    await retry.backoff()
                 except ClientError as error:
                     if not patient:
                         raise
-                    await self._session.close()
                     await retry.after(error)
             await self._mirror.start()
         except BaseException:
@@ -472,8 +454,12 @@ class Partitioner(Openable):
             raise
 
     async def _undo_open(self) -> None:
-        await self._session.close()
         await self._mirror.close()
+        await closing(self._client, self._leave())
+        self._sessions = self._new_sessions()  # open() may be called again
+
+    def _new_sessions(self) -> SessionSource:
+        return PrivateSession(self._client, self._ttl)
 
     async def close(self) -> None:
         """Leave the group. Partitions still in use are lost, and other members take over immediately. Idempotent.
@@ -491,12 +477,36 @@ class Partitioner(Openable):
     async def _close(self) -> None:
         if self._task is not None:
             self._task.cancel()
-            await asyncio.wait({self._task})
-        await self._leave()  # the task may not have started
         await self._mirror.close()
+        await self._leave()
+        if self._task is not None:
+            await asyncio.wait({self._task})
 
     def __repr__(self) -> str:
         return f"Partitioner({self.name!r}, member={self.member!r}, owned={list(self.owned)})"
+
+
+class HostedPartitioner(Partitioner):
+    """A member whose session comes from a host, and that can withdraw before it is closed. For consumer groups."""
+
+    def __init__(self, host: Host, client: Client, name: str, partitions: int, *, ttl: int | timedelta) -> None:
+        self._host = host
+        self._is_withdrawn = False
+        super().__init__(client, name, partitions, ttl=ttl)
+
+    def _new_sessions(self) -> SessionSource:
+        # No prefixes: the member deletes its keys by name, which costs the same in a group of any size.
+        return self._host.session(self._client, self._ttl)
+
+    def withdraw(self) -> None:
+        """Leave the group, but keep each owned partition, revoked, until it is released."""
+        self._is_withdrawn = True
+        if self._task is not None:
+            self._task.cancel()
+        self._reconcile()
+
+    def _wanted(self) -> frozenset[int]:
+        return frozenset() if self._is_withdrawn else super()._wanted()
 
 
 async def _all(tasks: Sequence[asyncio.Task[object]]) -> None:

@@ -23,9 +23,9 @@ import logging
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
 from contextvars import Context
 from datetime import timedelta
-from functools import partial
 from types import TracebackType
 from typing import Self
 
@@ -35,8 +35,10 @@ from recipes._base.lifecycle import Condition, Openable, start_detached, undone_
 from recipes._base.loggers import get_logger
 from recipes._core.crash_isolation import POLL_SECONDS, is_isolating, worker_loop
 from recipes._core.deletion import delete_unless_in_use
+from recipes._core.dispatcher import Lane
 from recipes._core.first_write import create_key
-from recipes._core.handler_runner import Stoppable, handle
+from recipes._core.handler_runner import Stoppable, drain_jobs, handle_one
+from recipes._core.host import STANDALONE
 from recipes._core.telemetry import Attempt
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
@@ -48,7 +50,7 @@ from recipes.errors import ClientError, RecipeError
 from recipes.jobs.queue.dead_letter_hook import DeadLetterHook
 from recipes.jobs.queue.keys import hook_base
 from recipes.primitives.keys import MEMBERS
-from recipes.primitives.partitioner.partitioner import Partition, Partitioner
+from recipes.primitives.partitioner.partitioner import HostedPartitioner, Partition
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter, DeadLetters
 from recipes.pubsub.consumer_group.shard import Shard, ShardSettings
 from recipes.pubsub.keys import BEGIN, TopicKeys
@@ -218,6 +220,8 @@ class GroupSubscriber(Openable):
                     await charge(message.json())
     """
 
+    _host = STANDALONE
+
     def __init__(
         self,
         client: Client,
@@ -253,6 +257,9 @@ class GroupSubscriber(Openable):
         self._runs = Stoppable()
         self._drains: list[float] = []
         """The drain period of each ``run`` in progress."""
+        self._consumers = 0
+        """The number of ``run`` calls that are not draining."""
+        self._is_withdrawn = False
         self._joining = asyncio.Lock()
         self._opened_by_run = False
         self._turn = asyncio.Lock()
@@ -265,8 +272,9 @@ class GroupSubscriber(Openable):
         self._origin: Origin | None = None
         self._closed = False
 
-    def _new_partitioner(self) -> Partitioner:
-        return Partitioner(self._client, self._keys.partitioner(self.group), self._shards, ttl=self._ttl)
+    def _new_partitioner(self) -> HostedPartitioner:
+        name = self._keys.partitioner(self.group)
+        return HostedPartitioner(self._host, self._client, name, self._shards, ttl=self._ttl)
 
     @undone_by(lambda _, delivery: delivery.release())
     async def next(self, *, timeout: float | timedelta | None = None) -> Delivery:
@@ -288,22 +296,31 @@ class GroupSubscriber(Openable):
 
     @undone_by(lambda _, delivery: delivery.release())
     async def __anext__(self) -> Delivery:
-        while True:
-            if self._closed:
-                raise StopAsyncIteration
-            if self._origin is not None:
-                self._origin.check(f"the subscription of group {self.group!r}")
-            self._taking = True  # set before checking for suspects: see recipes._core.crash_isolation
-            delivery = self._take_suspect() if self._is_worker and is_isolating() else self._take()
-            self._taking = False
-            if delivery is not None:
-                return delivery
-            if self._task is None:
-                raise RuntimeError("the subscription is not open: enter it as a context manager first")
-            if self._task.done():
-                self._task.result()
-                raise StopAsyncIteration
+        while (delivery := self._next_if_ready()) is None:
             await self._condition.wait()
+        return delivery
+
+    def _next_if_ready(self) -> Delivery | None:
+        """Return the next delivery, or None if the caller must wait.
+
+        Raises:
+            StopAsyncIteration: the subscription was closed.
+        """
+        if self._closed:
+            raise StopAsyncIteration
+        if self._origin is not None:
+            self._origin.check(f"the subscription of group {self.group!r}")
+        self._taking = True  # set before checking for suspects: see recipes._core.crash_isolation
+        delivery = self._take_suspect() if self._is_worker and is_isolating() else self._take()
+        self._taking = False
+        if delivery is not None:
+            return delivery
+        if self._task is None:
+            raise RuntimeError("the subscription is not open: enter it as a context manager first")
+        if self._task.done():
+            self._task.result()
+            raise StopAsyncIteration
+        return None
 
     @property
     def _is_worker(self) -> bool:
@@ -377,7 +394,8 @@ class GroupSubscriber(Openable):
         If the handler raises, the traceback is logged and the message is retried later; only messages with the same key
         wait for it. Requests are retried while the cluster is unreachable, including at startup. On shutdown the member
         stops taking messages and waits for running handlers. This method joins and leaves the group unless the
-        subscription is already open, and can be called again after it returns.
+        subscription is already open; on shutdown, each shard then moves to another member as soon as its handlers have
+        finished. It can be called again after it returns.
 
         Args:
             handler: Processes one message. The message is acknowledged when the handler returns.
@@ -428,33 +446,71 @@ class GroupSubscriber(Openable):
         if self._closed and not self._opened_by_run:
             raise RuntimeError(f"{self!r} was closed: open it again, or create a new one with Topic.consume")
 
-        def handle_message(delivery: Delivery) -> Awaitable[None]:
-            task, handlers = asyncio.current_task(), delivery._shard.handlers
-            assert task is not None, "a handler runs in a task"
-            handlers.add(task)
-            task.add_done_callback(handlers.discard)
-            return work(delivery)
+        lane = self._host.lane(whole_number("concurrency", concurrency))
+        after_run = AsyncExitStack()  # outside the part that stop() cancels
 
-        async def open_and_handle() -> None:
+        async def consume() -> None:
+            while self._is_withdrawn:  # an earlier run is draining, and then leaves the group
+                await self._condition.wait()
+            self._drains.append(seconds)
+            after_run.push_async_callback(self._end_run, seconds)
+            await self._consume(work, lane, seconds)
+
+        async with after_run:
+            if hook is None:
+                await self._runs.run(consume())
+            else:
+                self._letters.hook_call = hook.call
+                both = hook.run_beside(consume, concurrency=concurrency, ttl=self._ttl, drain=seconds, host=self._host)
+                await self._runs.run(both)
+
+    async def _consume(self, work: Callable[[Delivery], Awaitable[None]], lane: Lane, drain: float) -> None:
+        """Join the group if necessary, and start a handler for each delivery. In the end, wait for the handlers."""
+        running: dict[asyncio.Task[None], Delivery] = {}
+
+        def finished(task: asyncio.Task[None]) -> None:
+            running.pop(task)._shard.handlers.discard(task)
+            lane.release()
+
+        self._consumers += 1
+        try:
             async with self._joining:
                 if self._task is None or self._closed:
                     self._opened_by_run = True
                     await self._open_when_possible()
-            await handle(self, handle_message, concurrency=concurrency, drain=seconds)
-
-        loop = open_and_handle
-        if hook is not None:
-            whole_number("concurrency", concurrency)
-            self._letters.hook_call = hook.call
-            loop = partial(hook.run_beside, loop, concurrency=concurrency, ttl=self._ttl, drain=seconds)
-        self._drains.append(seconds)
-        try:
-            await self._runs.run(loop())
+            while (delivery := await self._next_with_slot(lane)) is not None:
+                task = asyncio.create_task(handle_one(delivery, work), name="recipes-job")
+                running[task] = delivery
+                delivery._shard.handlers.add(task)
+                task.add_done_callback(finished)
         finally:
-            self._drains.remove(seconds)
-            if self._opened_by_run and not self._drains:
-                async with self._joining:
-                    await self._leave()
+            self._consumers -= 1
+            if self._opened_by_run and not self._consumers:
+                self._is_withdrawn = True
+                self._partitioner.withdraw()
+            await drain_jobs(running, drain)
+
+    async def _next_with_slot(self, lane: Lane) -> Delivery | None:
+        """Wait for a slot and a delivery, or return None once closed. An idle member holds no slot."""
+        while True:
+            await lane.acquire()
+            delivery = None
+            try:
+                delivery = self._next_if_ready()
+            except StopAsyncIteration:
+                return None
+            finally:
+                if delivery is None:
+                    lane.release()
+            if delivery is not None:
+                return delivery
+            await self._condition.wait()
+
+    async def _end_run(self, drain: float) -> None:
+        self._drains.remove(drain)
+        if self._opened_by_run and not self._drains:
+            async with self._joining:
+                await self._leave()
 
     def stop(self) -> None:
         """Stop every :meth:`run` call gracefully: take no new messages and wait for running handlers.
@@ -576,6 +632,8 @@ class GroupSubscriber(Openable):
         return 0 if first is None or first.text == "oldest" else first.create_revision
 
     def _hand_over_seconds(self) -> float:
+        if self._is_withdrawn:
+            return sys.maxsize  # the draining run cancels its own handlers
         return max(self._drains, default=DRAIN_SECONDS)
 
     async def _run(self) -> None:
@@ -632,6 +690,7 @@ class GroupSubscriber(Openable):
 
     async def _leave(self) -> None:
         self._closed = True
+        self._is_withdrawn = False
         if self._origin is not None and self._origin.is_parent:
             return  # all resources belong to the parent
         self._ready.clear()
@@ -639,7 +698,7 @@ class GroupSubscriber(Openable):
         await closing(self._client, self._close(self._working, self._task, self._partitioner))
 
     @staticmethod
-    async def _close(shards: set[Shard], task: asyncio.Task[None] | None, partitioner: Partitioner) -> None:
+    async def _close(shards: set[Shard], task: asyncio.Task[None] | None, partitioner: HostedPartitioner) -> None:
         """Leave the group. This may continue in the background while the subscription is reopened."""
         await asyncio.gather(*(shard.close() for shard in shards if shard.is_working))
         if task is not None:

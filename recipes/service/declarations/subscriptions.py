@@ -10,13 +10,14 @@ from typing import (
     TypeVar,
 )
 
-from recipes._base.arguments import whole_number
+from recipes._base.arguments import plain_name, whole_number
 from recipes._base.callables import Handler
 from recipes._base.serialization import Storable, to_value
 from recipes._core.handoff import Handoff
 from recipes.client.client import Client
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
-from recipes.pubsub.consumer_group.group_subscriber import GroupSubscriber
+from recipes.pubsub.consumer_group.hosted_subscriber import HostedSubscriber
+from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import SHARDS, Topic
 from recipes.service.core import KEEP_DEAD_LETTERS, ServiceCore
 from recipes.service.declaration_record import Declaration
@@ -108,14 +109,16 @@ class SubscriptionDeclarations(ServiceCore):
             whole_number("concurrency", concurrency)
             options: dict[str, Any] = {"max_tries": max_tries, "retry_delay": retry_delay, "keep": keep}
 
-            def join() -> GroupSubscriber:
+            def join() -> HostedSubscriber:
                 chosen: dict[str, Any] = {"replay": replay, "ttl": self._ttl, **options, **self._group_overrides}
                 shards = self._declared_shards.get(topic, SHARDS)
-                return Topic(self._runtime.client, topic).consume(group, shards=shards, **chosen)
+                keys = TopicKeys(plain_name("topic", topic))
+                return HostedSubscriber(self._runtime.host, self._runtime.client, keys, group, shards=shards, **chosen)
 
             def run() -> Awaitable[None]:
-                member = join()
-                return member._run_deliveries(handler, concurrency, self._drain, member._hook(hook, timeout))
+                return join().run_deliveries(
+                    handler, concurrency=concurrency, drain=self._drain, on_dead_letter=hook, hook_timeout=timeout
+                )
 
             hook = self._dead_letter_hook(on_dead_letter)
             join()  # validates the arguments now

@@ -41,8 +41,9 @@ def test_dealing_is_even_whole_and_moves_the_least(steps: list[set[str]], partit
     for number, members in enumerate(steps):
         count = last if number == len(steps) - 1 else partitions
         after = rebalance(before, members, count)
-        sizes = [len(after.members[name]) for name in members]
-        assert set(after.members) == members
+        sizes = [len(after.of(name)) for name in members]
+        assert set(after.members) <= members
+        assert all(after.members.values())
         assert sorted(sum(after.members.values(), ())) == list(range(count))
         assert max(sizes) - min(sizes) <= 1
         # No even dealing keeps more: the largest shares go to those who have the most.
@@ -129,9 +130,12 @@ async def test_a_member_whose_key_was_deleted_joins_again(kv: Client, connect: C
     async with member(kv, 2) as first, member(await connect(), 2) as second:
         running = [asyncio.ensure_future(each.run(until_revoked)) for each in (first, second)]
         await eventually(lambda: len(first.owned) == len(second.owned) == 1)
-        generation = first.generation
-        await kv.delete(f"partitions/{NAME}/members/{second.member}")
-        await eventually(lambda: first.generation > generation + 1 and len(first.owned) == len(second.owned) == 1)
+        key = f"partitions/{NAME}/members/{second.member}"
+        async with kv.watch(key, deletes=False) as writes:
+            await writes.started()
+            await kv.delete(key)
+            await writes.next(SECONDS)
+        await eventually(lambda: len(first.owned) == len(second.owned) == 1)
         await stop(*running)
 
 

@@ -186,7 +186,8 @@ class GroupSubscriber(Openable):
         If the handler raises, the traceback is logged and the message is retried later; only messages with the same key
         wait for it. Requests are retried while the cluster is unreachable, including at startup. On shutdown the member
         stops taking messages and waits for running handlers. This method joins and leaves the group unless the
-        subscription is already open, and can be called again after it returns.
+        subscription is already open; on shutdown, each shard then moves to another member as soon as its handlers have
+        finished. It can be called again after it returns.
 
         Args:
             handler: Processes one message. The message is acknowledged when the handler returns.

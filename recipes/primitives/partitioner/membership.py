@@ -1,0 +1,121 @@
+"""A member's two leased keys: ``members/<member>``, and its candidacy in the leader's queue.
+
+The lease may outlive the member, because a service shares it among all its handlers. A member key that stayed behind
+would be assigned partitions that are never claimed. So the key is written only while the candidacy exists, and is
+deleted after the candidacy: a write whose response was lost cannot be applied late.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from recipes._base.lifecycle import first_of
+from recipes._core.first_write import create_key
+from recipes._core.leased_key import LeasedKey
+from recipes.client.client import Client
+from recipes.client.idempotent_writes import shielded
+from recipes.client.key_ranges import to_bytes
+from recipes.client.lease_clock import SessionState
+from recipes.client.session import Attempts, Session
+from recipes.client.txn import Compare, Get, Put
+from recipes.errors import ClientError, SessionLostError
+from recipes.locks.contender import Contender
+from recipes.locks.wait_rules import agree_on_size
+from recipes.primitives.keys import COUNT, LEADER, MEMBERS, partitioner_base
+from recipes.primitives.partitioner.assignor import Assignor
+
+
+class _MemberKey(LeasedKey):
+    """The key that tells the assignor that a member is alive."""
+
+    def __init__(self, client: Client, key: str, session: Session) -> None:
+        super().__init__(client, b"", session, "")
+        self.key = to_bytes(key)
+
+    async def write(self, guard: Compare) -> None:
+        """Write the key if ``guard`` holds, and watch for its deletion."""
+        result = await self._client.txn(when=[guard], then=[Put(self.key, "", lease=self._session), Get(self.key)])
+        if not result:
+            raise SessionLostError(f"{self.key.decode()} was not written: the member's candidacy was deleted")
+        self.token = result.range(1)[0].create_revision
+        self._follow(result.revision)
+
+    async def remove(self) -> None:
+        """Delete the key, retrying for as long as the session lives."""
+        self.stop_following()
+        attempts = Attempts(self._session, self.key, on=lambda error: isinstance(error, ClientError))
+        while self._session.state is not SessionState.LOST and not self._client._core.channel.closed:
+            try:
+                await self._client.delete(self.key, timeout=attempts.timeout)
+            except ClientError as error:
+                await attempts.after(error)
+            else:
+                return
+
+
+class Membership:
+    """Registers one member in a group, again after each loss.
+
+    Args:
+        client: The client.
+        name: The group's name.
+        member: The member's name.
+        partitions: The number of partitions.
+    """
+
+    def __init__(self, client: Client, name: str, member: str, partitions: int) -> None:
+        self._client = client
+        self._name = name
+        self._base = partitioner_base(name)
+        self._member = member
+        self._partitions = partitions
+        self._candidate: Contender | None = None
+        self._key: _MemberKey | None = None
+        self._deleted = asyncio.Event()
+
+    async def register(self, session: Session) -> None:
+        """Write the member's keys. Call :meth:`deregister` in the end, also if this fails.
+
+        Raises:
+            SizeConflictError: the group has a different number of partitions.
+            SessionLostError: the session was lost.
+            ClientError: the server rejected a request, or is unreachable.
+        """
+        await self._resign()
+        await self._agree_on_count()
+        self._deleted.clear()
+        self._candidate = Contender(self._client, self._base + LEADER, session, self._member)
+        self._candidate.on_deleted(self._deleted.set)
+        await self._candidate.enter(self._client._core.config.timeout_seconds)
+        self._key = _MemberKey(self._client, f"{self._base}{MEMBERS}{self._member}", session)
+        self._key.on_deleted(self._deleted.set)
+        await self._key.write(self._candidate.guard())
+
+    async def _agree_on_count(self) -> None:
+        key = self._base + COUNT
+        what = f"group {self._name!r} of partitions"
+        agree = partial(agree_on_size, self._client, to_bytes(key), self._partitions, what)
+        await create_key(self._client, key, len(str(self._partitions)), agree)
+
+    async def serve(self, assignor: Assignor, session: Session) -> None:
+        """Take this member's turn as an assignor. Return when the session is lost or one of the keys is deleted."""
+        assert self._candidate is not None, "the member is registered"
+        await first_of(assignor.run(self._candidate), session.lost.wait(), self._deleted.wait())
+
+    async def deregister(self) -> None:
+        """Delete the member's keys. Idempotent, and shielded from cancellation."""
+        await shielded(self._deregister())
+
+    async def _deregister(self) -> None:
+        await self._resign()
+        if self._key is not None:
+            await self._key.remove()
+            self._key = None
+
+    async def _resign(self) -> None:
+        if self._key is not None:
+            self._key.stop_following()
+        if self._candidate is not None:
+            await self._candidate.abandon(end_session=False)
+            self._candidate = None
