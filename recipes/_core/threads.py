@@ -64,15 +64,15 @@ class _CallOwner(threading.Thread):
             del stand_ins[thread]
 
 
-async def call_on_thread(function: Callable[..., T], *args: object) -> T:
+async def call_on_thread(function: Callable[..., T], *args: object, deadline: asyncio.Future[None] | None = None) -> T:
     """Call a blocking function on a thread of its own, and return its result.
 
     A thread cannot be cancelled. On cancellation the recipes wait for the function to return; it should check ``lost``
-    or ``revoked`` on its argument. Only a handler with a timeout is abandoned. A handler is not notified when its drain
-    period ends, so its outcome still counts in that case.
+    or ``revoked`` on its argument. A handler is not notified when its drain period ends, so its outcome still counts in
+    that case. The thread is abandoned only at the handler's timeout, or if it is cancelled and ``deadline`` is done.
     """
     loop = asyncio.get_running_loop()
-    done = asyncio.Event()
+    done: asyncio.Future[None] = loop.create_future()
     results: list[T] = []
     errors: list[BaseException] = []
     origin = called_by.get()
@@ -88,40 +88,60 @@ async def call_on_thread(function: Callable[..., T], *args: object) -> T:
             forward_exit(error)
         return not errors
 
+    def set_done() -> None:
+        if not done.done():  # ended() is repeated after an interrupt
+            done.set_result(None)
+
     def ended() -> None:
         try:
-            loop.call_soon_threadsafe(done.set)
+            loop.call_soon_threadsafe(set_done)
         except RuntimeError:
             if not loop.is_closed():
                 raise  # from a signal handler
             logger.debug("%r returned after the event loop was closed", function)
 
     run_on_thread(body, ended)
-    cancelled: asyncio.CancelledError | None = None
-    reminder: asyncio.TimerHandle | None = None
-    while not done.is_set():
-        try:
-            await done.wait()
-        except asyncio.CancelledError as error:
-            if DRAINED in error.args and (task := asyncio.current_task()) is not None:
-                task.uncancel()
-                logger.warning("%r runs on a thread, which cannot be cancelled: waiting for its outcome", function)
-                continue
-            cancelled = error
-            if ABANDONED in error.args:
-                logger.warning("abandoning %r; its thread keeps running until the function returns", function)
-                break
-            reminder = reminder or loop.call_later(REMIND_SECONDS, logger.warning, _STILL_RUNNING, function)
-    if reminder is not None:
-        reminder.cancel()
-    if cancelled is not None:
-        raise cancelled
+    await _wait_for_thread(function, done, deadline)
     if errors:
         if isinstance(errors[0], Exception):
             raise errors[0]
         # Re-raising an exit here would stop the loop and lose everything that the process holds.
         raise RuntimeError(f"{function!r} raised {errors[0]!r}, which ends a thread, not the program") from errors[0]
     return results[0]
+
+
+async def _wait_for_thread(function: object, done: asyncio.Future[None], deadline: asyncio.Future[None] | None) -> None:
+    """Wait for ``done``, even if cancelled. Raise the cancellation unless the thread's outcome counts."""
+    try:
+        await asyncio.wait([done])
+        return
+    except asyncio.CancelledError as error:
+        cancellations = [error]
+    is_drained = DRAINED in cancellations[0].args
+    if is_drained and deadline is None:
+        logger.warning("%r runs on a thread, which cannot be cancelled: waiting for its outcome", function)
+    ends = [done] if deadline is None else [done, deadline]
+    reminder = asyncio.get_running_loop().call_later(REMIND_SECONDS, logger.warning, _STILL_RUNNING, function)
+    if is_drained:  # the recipe has logged that it is late
+        reminder.cancel()
+    try:
+        while not done.done():
+            if ABANDONED in cancellations[-1].args or (deadline is not None and deadline.done()):
+                logger.warning("abandoning %r; its thread keeps running until the function returns", function)
+                raise cancellations[-1]
+            try:
+                await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            except asyncio.CancelledError as error:
+                cancellations.append(error)
+    finally:
+        reminder.cancel()
+    task = asyncio.current_task()
+    assert task is not None, "a coroutine runs in a task"
+    others = [error for error in cancellations if DRAINED not in error.args]
+    for _ in range(len(cancellations) - len(others)):
+        task.uncancel()
+    if others:
+        raise others[-1]
 
 
 def run_on_thread(function: Callable[[], bool], ended: Callable[[], None]) -> None:

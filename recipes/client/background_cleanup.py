@@ -52,6 +52,11 @@ class BackgroundTasks:
         if not task.cancelled() and (error := task.exception()) is not None:
             logger.warning("background task %s failed: %r", task.get_name(), error)
 
+    async def wait(self) -> None:
+        """Wait until no cleanup is in progress, including any that the current tasks start."""
+        while at_work := {task for task in self._tasks.difference(self._idle) if not task.done()}:
+            await asyncio.wait(at_work)
+
     async def close(self) -> None:
         """Give the tasks a short grace period, then cancel them."""
         if at_work := self._tasks.difference(self._idle):

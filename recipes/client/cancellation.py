@@ -120,6 +120,16 @@ async def closing(client: Client, work: Coroutine[Any, Any, T], *, seconds: floa
     return None
 
 
+async def wait_for_cleanup(client: Client) -> bool:
+    """Wait up to the client's timeout for the cleanup that continues in the background; return whether it ended."""
+    try:
+        async with asyncio.timeout(client._core.config.timeout_seconds):
+            await client._core.unfinished.wait()
+    except TimeoutError:
+        return False
+    return True
+
+
 async def _leave(client: Client, task: asyncio.Task[Any]) -> None:
     """Wait briefly for a task, then hand it to the client. A second cancellation hands it over immediately."""
     try:

@@ -46,7 +46,7 @@ class ServiceCore:
         self._namespace = namespace
         self._endpoints = endpoints if endpoints is None or isinstance(endpoints, str) else ",".join(endpoints)
         self._channel_config: ChannelConfig | None = None  # set by kvctl serve
-        self._runtime = Runtime(self.name, Connection(self._connect), ttl)
+        self._runtime = Runtime(self.name, Connection(self._connect), ttl, self._drain)
         self._group_overrides: Mapping[str, Any] = {}  # set by the test harness
         self._topics: dict[str, Callable[[], Topic]] = {}
         self._declared_shards: dict[str, int] = {}

@@ -13,6 +13,7 @@ from itertools import islice, takewhile
 from pathlib import Path
 
 TCP_LISTEN = "0A"
+UNIX_LISTEN = "00010000"
 
 
 class GunicornMaster:
@@ -22,7 +23,7 @@ class GunicornMaster:
         self._pid = os.getppid()
         self._listeners: set[str] = set()
         if "gunicorn.arbiter" in sys.modules:
-            self._listeners = _tcp_listeners() & _open_files(os.getpid()) & _open_files(self._pid)
+            self._listeners = (_tcp_listeners() | _unix_listeners()) & _open_files(os.getpid()) & _open_files(self._pid)
 
     def is_listening(self) -> bool:
         """Return whether the master still holds the server's sockets, so that new workers will serve them."""
@@ -45,3 +46,9 @@ def _tcp_listeners() -> set[str]:
             rows = map(str.split, islice(lines, 1, None))  # listeners come first; a busy server has many other rows
             found.update(f"socket:[{row[9]}]" for row in takewhile(lambda row: row[3] == TCP_LISTEN, rows))
     return found
+
+
+def _unix_listeners() -> set[str]:
+    with suppress(OSError), open("/proc/net/unix", errors="replace") as lines:  # a row ends with an arbitrary path
+        return {f"socket:[{row[6]}]" for row in map(str.split, lines) if len(row) > 6 and row[3] == UNIX_LISTEN}
+    return set()

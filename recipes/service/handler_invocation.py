@@ -40,7 +40,10 @@ def invoker(
         with runtime.handling():
             if signature.is_async:
                 return await call(context, values)
-            result = await call_on_thread(call_with_fresh_connections, context, values, not on_background_thread())
+            defers = not on_background_thread()
+            result = await call_on_thread(
+                call_with_fresh_connections, context, values, defers, deadline=runtime.deadline
+            )
             return await result.coroutine if isinstance(result, _Deferred) else result
 
     return invoke

@@ -1,7 +1,8 @@
-"""Starting and stopping what a service has declared. Everything here runs on the service's event loop.
+"""The work of a service: starting and stopping what it has declared. The async and the blocking class share it.
 
-Start: connect, open the resources (settings, discovery views), register, start one task per handler loop.
-Stop: take no more work, drain the registration and remove it, let running handlers finish, close the rest.
+Start: connect, open the resources (settings, discovery views), register, start the handler loops.
+Stop: the steps of :mod:`recipes.service.shutdown`. What was opened is then closed in reverse order: the shared session,
+the resources, the client. The coroutines run on the service's event loop.
 
 A forked child inherits an open service that runs nothing: it can enqueue, lock and read settings. Starting the service
 there adds the child's own handler loops and registration.
@@ -10,32 +11,27 @@ there adds the child's own handler loops and registration.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, contextmanager
+from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import NoReturn, Protocol
+from typing import Protocol
 
-from recipes._base.callables import perform
-from recipes._base.lifecycle import start_detached
-from recipes._base.loggers import get_logger
-from recipes._core.dispatcher import Dispatcher
+from recipes._base.lifecycle import result_of
 from recipes._core.host import STANDALONE, Host
 from recipes._core.owner import current_caller
-from recipes._core.session_source import SharedSession
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
-from recipes.client.lease_clock import now
-from recipes.client.retry import Retry
-from recipes.service.announcer import Announcer
+from recipes.service.announcer import Announcer, Cause
+from recipes.service.application_server import has_reloader
 from recipes.service.connection import Connection
 from recipes.service.declaration_record import Declaration, Declarations
-from recipes.service.startup_report import report_late
-from recipes.service.worker_record import WorkerRecord
+from recipes.service.handler_loops import HandlerLoops
+from recipes.service.shutdown import coordinator, in_handler
+from recipes.service.startup_report import report_late, report_shutdown_limits
 
-logger = get_logger(__name__)
-
-RESTART_SECONDS_MAX = 30.0
-"""The longest backoff before a failed handler loop is restarted. A loop that ran this long resets the backoff."""
+CANCELLED_STOP_SECONDS = 3.0
+"""How long a cancelled ``stop()`` still waits for the release, which then continues in the background."""
 
 
 class Resource(Protocol):
@@ -46,6 +42,19 @@ class Resource(Protocol):
     async def close(self) -> None: ...
 
 
+@dataclass
+class _Run:
+    """The state between one start and the end of its stop, in this process."""
+
+    is_active: bool = False
+    is_draining: bool = False
+    announcer: Announcer | None = None
+    loops: HandlerLoops | None = None
+    stopping: asyncio.Task[None] | None = None
+    starting: asyncio.Lock = field(default_factory=asyncio.Lock)  # a stop waits for it
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+
 class Runtime:
     """The running side of a service.
 
@@ -54,35 +63,48 @@ class Runtime:
         declarations: The tasks, subscriptions, cron jobs and leaders.
         resources: Opened before the handlers start, and closed after they finish.
         announcer: The service's registration, if it has one.
-        host: The session and the slots that the handlers share while the service runs.
         loop: The event loop while the service is open.
     """
 
-    def __init__(self, name: str, connection: Connection, ttl: int | timedelta) -> None:
+    def __init__(self, name: str, connection: Connection, ttl: int | timedelta, drain: float) -> None:
         self._name = name
         self._ttl = ttl
-        self.host = STANDALONE
-        self._record: WorkerRecord | None = None
+        self._drain = drain
         self.connection = connection
         self.declarations = Declarations(name)
         self.resources: list[Resource] = []
         self.announcer: Announcer | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
         self._opened = AsyncExitStack()
-        self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._is_started = self._consumes = False
-        self._transition = asyncio.Lock()  # held while it starts or stops
         self._in_handlers: set[object] = set()
+        self._run = _Run()
         register_after_fork(self)
 
     def after_fork(self) -> None:
         """Leave the handler loops to the parent."""
-        keep((self._tasks, self.host, self._record))
-        self.host = STANDALONE
-        self._record = None
-        self._tasks, self._in_handlers = {}, set()
-        self._is_started = self._consumes = False
-        self._transition = asyncio.Lock()
+        keep(self._run)
+        self._run = _Run()
+        self._in_handlers = set()
+
+    @property
+    def host(self) -> Host:
+        """The session and the slots that the handlers share while the service runs."""
+        return STANDALONE if self._run.loops is None else self._run.loops.host
+
+    @property
+    def is_claiming(self) -> bool:
+        """Whether the service takes new work."""
+        return self._run.loops is not None and self._run.loops.is_claiming
+
+    @property
+    def deadline(self) -> asyncio.Future[None] | None:
+        """Done once the drain period of the running handlers is over."""
+        return None if self._run.loops is None else self._run.loops.deadline
+
+    @property
+    def drain_delay(self) -> float:
+        """The seconds between marking the instance as draining and closing its port."""
+        return 0.0 if self._run.announcer is None else self._run.announcer.delay
 
     @property
     def client(self) -> Client:
@@ -101,9 +123,10 @@ class Runtime:
     def declare(self, declaration: Declaration) -> None:
         """Add a handler. On a running service it starts now: Django imports views after the start."""
         self.declarations.add(declaration)
-        if self._consumes and self.loop is not None:
+        loops = self._run.loops
+        if loops is not None and loops.is_claiming and self.loop is not None:
             report_late(self._name, declaration)
-            self.loop.call_soon_threadsafe(self._start_handler_loops)
+            self.loop.call_soon_threadsafe(loops.start)
 
     def check_not_running(self, declaration: str) -> None:
         """Raise ``RuntimeError`` for a declaration that comes too late to take effect."""
@@ -114,9 +137,12 @@ class Runtime:
     def handling(self) -> Iterator[None]:
         """Mark the current task or thread as running a handler."""
         self._in_handlers.add(caller := current_caller())
+        was_in_handler = in_handler.get()
         try:
+            in_handler.set(True)
             yield
         finally:
+            in_handler.set(was_in_handler)
             self._in_handlers.discard(caller)
 
     def check_not_in_handler(self) -> None:
@@ -127,40 +153,40 @@ class Runtime:
                 "another task or thread"
             )
 
+    def prepare(self, *, consume: bool, register: bool) -> None:
+        """Do the part of the start that belongs on the caller's thread. Call ``coordinator.uninstall()`` to undo it."""
+        if self._run.is_active:
+            return
+        coordinator.install()
+        delay = 0.0
+        if register and self.announcer is not None:
+            self.announcer.skips_delay = has_reloader()
+            delay = self.announcer.delay
+        report_shutdown_limits(self._name, has_handlers=consume and bool(self.declarations), drain_delay=delay)
+
     async def start(self, *, consume: bool, register: bool) -> None:
         """Start the service; after a failure nothing stays open."""
-        if self._is_started:
+        if self._run.is_active:
             raise RuntimeError(f"service {self._name!r} is already running: start it once per process")
-        self._is_started = True
-        self._transition = asyncio.Lock()  # the previous one may belong to another loop
-        async with self._transition:
+        run = _Run(is_active=True)
+        self._run = run
+        coordinator.join(self)
+        async with run.starting:
             try:
                 if self.loop is None:
                     await self._open()
             except BaseException:
-                await self._close()
+                await self._close(run)
                 raise
             self.loop = asyncio.get_running_loop()
+            if run.is_draining:
+                return
             if register and self.announcer is not None:
-                self.announcer.start(self.client)
+                run.announcer = self.announcer
+                run.announcer.start(self.client)
             if consume:
-                self._create_host()
-            self._consumes = consume
-            self._start_handler_loops()
-
-    def _create_host(self) -> None:
-        """Create what the handlers share. The lease is granted when the first of them needs it."""
-        session = SharedSession(self.client, self._ttl)
-        self.host = Host(session, Dispatcher())
-        self._record = WorkerRecord(self.client, self._name, session, self.declarations.describe)
-
-    async def _close_host(self) -> None:
-        record, self._record = self._record, None
-        host, self.host = self.host, STANDALONE
-        if record is not None:
-            await record.close()
-        if host.shared_session is not None:
-            await host.shared_session.close()
+                run.loops = HandlerLoops(self._name, self.client, self.declarations, self._ttl, self._drain)
+                run.loops.start()
 
     async def _open(self) -> None:
         await self.connection.attach()
@@ -183,63 +209,75 @@ class Runtime:
         if self.loop is not None:
             self._opened.push_async_callback(resource.close)
 
-    def _start_handler_loops(self) -> None:
-        for declaration in self.declarations:
-            description = declaration.description
-            if self._consumes and description not in self._tasks:
-                self._tasks[description] = start_detached(
-                    self._supervise(description, declaration.run), name=description
-                )
-        if self._consumes and self._tasks and self._record is not None:
-            self._record.start()
+    async def drain(self, cause: Cause = "call") -> None:
+        """Stop claiming work, and wait for the drain delay. A cancellation does not interrupt the draining."""
+        run = self._run
+        run.is_draining = True
+        if run.loops is not None:
+            run.loops.drain()
+        if run.announcer is not None:
+            await asyncio.wait({run.announcer.drain(cause)})
 
-    async def _supervise(self, description: str, run: Callable[[], Awaitable[None]]) -> NoReturn:
-        retry = Retry(logger, description, max_backoff=RESTART_SECONDS_MAX)
-        while True:
-            began = now()
-            try:
-                await perform(run)
-            except Exception:
-                logger.exception("service %s: the %s failed; restarting it", self._name, description)
-            if not self._consumes:  # an error during shutdown replaced the cancellation
-                raise asyncio.CancelledError
-            if now() - began > RESTART_SECONDS_MAX:
-                retry.reset()
-            await retry.backoff()
+    async def finish(self) -> None:
+        """Drain, deregister, and wait for running handlers."""
+        run = self._run
+        await self.drain("stop")
+        if run.announcer is not None:
+            await result_of(run.announcer.stop())
+        if run.loops is not None:
+            await result_of(run.loops.drain())
 
-    async def drain(self) -> None:
-        """Drain the registration, if there is one. A cancellation does not interrupt the draining."""
-        if self.announcer is not None:
-            await asyncio.wait({self.announcer.drain()})
+    async def hurry(self) -> None:
+        """End the drain delay and the drain period now."""
+        run = self._run
+        run.is_draining = True
+        if run.loops is not None:
+            run.loops.hurry()
+        if run.announcer is not None:
+            run.announcer.drain("stop").cancel()
 
     async def stop(self) -> None:
-        """Stop the service. Idempotent; a cancellation cuts the draining short, and the rest is still released."""
-        async with self._transition, AsyncExitStack() as steps:
-            steps.push_async_callback(self._close)
-            steps.push_async_callback(self._close_host)
-            steps.push_async_callback(_wait_for_all, self._cancel_handler_loops())
-            if self.announcer is not None:
-                await self.announcer.stop()
+        """Stop the service. Idempotent; a cancellation ends the waiting, and everything is still released."""
+        run = self._run
+        if not run.is_active and self.loop is None:
+            return
+        if run.stopping is None or run.stopping.done():
+            # A task of its own: recipes cut their cleanup short in a task that has been cancelled, as by Ctrl-C.
+            run.stopping = asyncio.create_task(self._stop(run), name="recipes-stop")
+        try:
+            await result_of(run.stopping)
+        except asyncio.CancelledError:
+            if run is self._run:
+                await self.hurry()
+            await asyncio.wait({run.stopping}, timeout=CANCELLED_STOP_SECONDS)
+            raise
 
-    def _cancel_handler_loops(self) -> list[asyncio.Task[None]]:
-        self._consumes = False
-        if self._record is not None:
-            self._record.mark_draining()
-        tasks, self._tasks = list(self._tasks.values()), {}
-        for task in tasks:
-            task.cancel()  # each recipe then waits for its running handlers
-        return tasks
+    async def _stop(self, run: _Run) -> None:
+        run.is_draining = True
+        async with run.starting, AsyncExitStack() as steps:
+            if run is not self._run:  # its start failed, and it has been started again
+                return
+            steps.push_async_callback(self._close, run)
+            if run.loops is not None:
+                steps.push_async_callback(run.loops.close)
+            await self.finish()
 
-    async def _close(self) -> None:
+    async def _close(self, run: _Run) -> None:
         self.loop = None
         try:
             await self._opened.aclose()
         finally:
-            self._is_started = False
+            self._run = _Run()
+            coordinator.leave(self)
+            run.ended.set()
 
+    async def wait_until_stopped(self) -> None:
+        """Wait until a signal or another caller has stopped the service."""
+        if self._run.is_active:
+            await self._run.ended.wait()
 
-async def _wait_for_all(tasks: list[asyncio.Task[None]]) -> None:
-    await asyncio.gather(*tasks, return_exceptions=True)  # all end cancelled; cancelling this cancels them again
+    def __repr__(self) -> str:
+        return f"Service({self._name!r})"
 
 
 class ReopenableView:

@@ -20,7 +20,7 @@ from recipes.locks.fencing import Held
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
 from recipes.service.base import BaseService, ConfigOptions
-from recipes.service.stop_signals import on_stop_signals
+from recipes.service.shutdown import coordinator
 
 if TYPE_CHECKING:
     import httpx
@@ -141,15 +141,21 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
             RuntimeError: It is already running.
             ClientError: Settings without a default could not be read.
         """
-        self._resolve_declarations(consume=self._workers, serving=False)
-        await self._runtime.start(consume=self._workers, register=True)
-        if self._runtime.announcer is not None:
-            self._runtime.announcer.intercept_sigterm(asyncio.get_running_loop())
+        await self._start(consume=self._workers, register=True)
+
+    async def _start(self, *, consume: bool, register: bool) -> None:
+        self._resolve_declarations(consume=consume, serving=not register)
+        try:
+            self._runtime.prepare(consume=consume, register=register)
+            await self._runtime.start(consume=consume, register=register)
+        except BaseException:
+            coordinator.uninstall()
+            raise
 
     async def drain(self) -> None:
-        """Mark the instance as draining and wait for the change to propagate, after which the port can be closed.
+        """Take no more work, mark the instance as draining, and wait until its port can be closed.
 
-        Under uvicorn and gunicorn this happens at SIGTERM. Call it yourself if your program handles that signal.
+        This happens at SIGTERM. Call it yourself if your program replaces that signal's handler after the start.
         """
         await self._runtime.drain()
 
@@ -159,19 +165,19 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         try:
             await self._runtime.stop()
         finally:
-            if self._runtime.announcer is not None:
-                self._runtime.announcer.restore_sigterm()
+            coordinator.uninstall()
 
     async def serve(self) -> None:
-        """Run the handlers, even with ``workers=False``, until SIGTERM or SIGINT. It does not register."""
-        self._resolve_declarations(consume=True, serving=True)
-        stopped, loop = asyncio.Event(), asyncio.get_running_loop()
-        try:
-            with on_stop_signals(lambda: loop.call_soon_threadsafe(stopped.set)):
-                await self._runtime.start(consume=True, register=False)
-                await stopped.wait()
-        finally:
-            await self.stop()
+        """Run the handlers, even with ``workers=False``, until SIGTERM, SIGINT or :meth:`stop`.
+
+        It does not register.
+        """
+        with coordinator.serving(self._runtime):
+            await self._start(consume=True, register=False)
+            try:
+                await self._runtime.wait_until_stopped()
+            finally:
+                await self.stop()
 
     @asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncIterator[None]:

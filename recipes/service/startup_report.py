@@ -5,7 +5,9 @@ from __future__ import annotations
 import sys
 
 from recipes._base.loggers import get_logger
+from recipes.service.application_server import request_limit_option
 from recipes.service.declaration_record import Declaration, Declarations
+from recipes.service.shutdown import coordinator
 
 logger = get_logger(__name__)
 
@@ -55,3 +57,26 @@ def _django_views_are_pending() -> bool:
         return False
     urls = getattr(settings, "ROOT_URLCONF", None)
     return isinstance(urls, str) and urls not in sys.modules
+
+
+def report_shutdown_limits(service: str, *, has_handlers: bool, drain_delay: float) -> None:
+    """Warn if this process cannot shut down as documented. Call it on the thread that starts the service."""
+    if has_handlers and coordinator.dies_at_sigterm():
+        logger.warning(
+            "service %s: SIGTERM will kill running handlers, because only the main thread can handle signals: start "
+            "the service there, or install a SIGTERM handler that exits or calls stop()",
+            service,
+        )
+    elif drain_delay and not coordinator.holds_sigterm():
+        logger.warning(
+            "service %s: SIGTERM cannot be delayed here, so the port may close before the instance has drained: "
+            "start the service on the main thread or in the lifespan, or call drain() before closing the port",
+            service,
+        )
+    if has_handlers and (option := request_limit_option()) is not None:
+        logger.warning(
+            "service %s: with %s, a worker that reaches the limit serves no requests until its running handlers have "
+            "finished: pass workers=False, and run the handlers with 'kvctl serve'",
+            service,
+            option,
+        )

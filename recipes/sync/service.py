@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import atexit
-import queue
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Self, TypeVar, Unpack, cast
 
 from recipes._base.serialization import Storable
 from recipes._core.handoff import Handoff
-from recipes.client.background import background_loop
-from recipes.client.concurrency import in_gevent_hub, new_wakeups
+from recipes.client.concurrency import in_gevent_hub
 from recipes.client.forking import Origin
 from recipes.config.binding import Model
 from recipes.discovery.load_balancing import Ejection, Strategy
@@ -22,7 +18,7 @@ from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
 from recipes.service.base import BaseService, ConfigOptions
 from recipes.service.handler_signature import HandlerSignature
-from recipes.service.stop_signals import on_stop_signals
+from recipes.service.shutdown import coordinator
 from recipes.sync.bridge import Call, Within, finish, run, wrap
 from recipes.sync.with_statement import WithStatement, statement_in, watched
 
@@ -37,9 +33,6 @@ if TYPE_CHECKING:
     from recipes.sync.discovery.discovery import Discovery
 
 T = TypeVar("T")
-
-SIGNAL_POLL_SECONDS = 0.5
-"""How often ``serve`` wakes up: on Windows a signal does not interrupt a wait."""
 
 
 class Service(BaseService[str]):
@@ -123,22 +116,16 @@ class Service(BaseService[str]):
     def _start(self, *, consume: bool, register: bool) -> None:
         self._resolve_declarations(consume=consume, serving=not register)
         starting = Call(self._runtime.start(consume=consume, register=register), lambda _: self._runtime.stop())
-        has_started = False
         try:
+            self._runtime.prepare(consume=consume, register=register)
             starting.run()
-            has_started = True
-            atexit.unregister(self.stop)  # inherited through a fork
-            atexit.register(self.stop)
-            if register and self._runtime.announcer is not None:
-                self._runtime.announcer.intercept_sigterm(background_loop())
         except BaseException:
             starting.abandon()
-            if has_started:  # otherwise the hooks may belong to an earlier start
-                self._remove_hooks()
+            coordinator.uninstall()
             raise
 
     def drain(self) -> None:
-        """Mark the instance as draining and wait for the change to propagate; see :meth:`recipes.Service.drain`."""
+        """Take no more work, and mark the instance as draining; see :meth:`recipes.Service.drain`."""
         run(self._runtime.drain())
 
     def stop(self) -> None:
@@ -152,28 +139,19 @@ class Service(BaseService[str]):
         try:
             finish(self._runtime.stop())
         finally:
-            self._remove_hooks()
-
-    def _remove_hooks(self) -> None:
-        atexit.unregister(self.stop)
-        if self._runtime.announcer is not None:
-            self._runtime.announcer.restore_sigterm()
+            coordinator.uninstall()
 
     def serve(self) -> None:
-        """Run the handlers, even with ``workers=False``, until SIGTERM or SIGINT. It does not register.
+        """Run the handlers, even with ``workers=False``, until SIGTERM, SIGINT or :meth:`stop`.
 
-        This is all that a Django management command needs in its ``handle``.
+        It does not register. This is all that a Django management command needs in its ``handle``.
         """
-        signals = new_wakeups()  # safe in a signal handler, unlike threading.Event
-        try:
-            with on_stop_signals(lambda: signals.put(None)):
-                self._start(consume=True, register=False)
-                while True:
-                    with suppress(queue.Empty):
-                        signals.get(timeout=SIGNAL_POLL_SECONDS)
-                        break
-        finally:
-            self.stop()
+        with coordinator.serving(self._runtime):
+            self._start(consume=True, register=False)
+            try:
+                run(self._runtime.wait_until_stopped())
+            finally:
+                self.stop()
 
     def __enter__(self) -> Self:
         statement = statement_in(sys._getframe().f_back, self)
@@ -201,7 +179,7 @@ class Service(BaseService[str]):
         """Stop the service as an interrupted :meth:`stop` does."""
         if not origin.is_parent and self._runtime.loop is not None:
             Call(self._runtime.stop(), must_start=True).abandon()
-            self._remove_hooks()
+            coordinator.uninstall()
 
     def _submit(self, enqueue: Coroutine[object, object, str]) -> str:
         return run(enqueue)

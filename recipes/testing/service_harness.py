@@ -127,7 +127,7 @@ class ServiceHarness:
             await invoke(Fire(name, (at or datetime.now(UTC)).astimezone(UTC), held.fencing_token, held.guard()), dict)
 
     async def _run_until_idle(self, allow_dead_letters: bool, timeout: float | timedelta) -> None:
-        declared = [] if self._runtime._consumes else self._runtime.declarations.of_kind("task", "subscription")
+        declared = [] if self._runtime.is_claiming else self._runtime.declarations.of_kind("task", "subscription")
         loops = [one.run() for one in declared]
         await first_of(self._wait_until_idle(timeout), *loops)
         if not allow_dead_letters and (letters := await self._dead_letters()):

@@ -38,7 +38,7 @@ async def test_work_waits_for_the_test_and_then_skips_delays_and_backoff(kv_serv
         await ship.options(delay=86400).enqueue(3)
         await ship.enqueue(1)
         await ship.options(delay=60).enqueue(2)
-        assert not svc._runtime._tasks
+        assert not svc._runtime.is_claiming
         await harness.arun_until_idle()
         assert log == [(1, 1), (2, 1), [2], [2], (1, 2), [1], (3, 1), [3], (4, 1), [4]]
         log.clear()

@@ -1,0 +1,131 @@
+"""The handler loops of a started service, with the session, the dispatcher and the worker record that they share."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import timedelta
+from typing import NoReturn
+
+from recipes._base.callables import perform
+from recipes._base.lifecycle import first_of, start_detached
+from recipes._base.loggers import get_logger
+from recipes._core.dispatcher import Dispatcher
+from recipes._core.host import Host
+from recipes._core.session_source import SharedSession
+from recipes.client.cancellation import past_deadline, wait_for_cleanup
+from recipes.client.client import Client
+from recipes.client.lease_clock import now
+from recipes.client.retry import Retry
+from recipes.service.declaration_record import Declaration, Declarations
+from recipes.service.worker_record import WorkerRecord
+
+logger = get_logger(__name__)
+
+RESTART_SECONDS_MAX = 30.0
+"""The longest backoff before a failed handler loop is restarted. A loop that ran this long resets the backoff."""
+
+UNWIND_SECONDS = 5.0
+"""How long the handlers that were cancelled at the end of the drain period get to clean up and return their jobs."""
+
+CANCEL_ROUNDS = 3
+"""How often a loop is cancelled before it is left behind. Each cancellation ends one of its waits."""
+
+CANCEL_ROUND_SECONDS = 0.5
+
+
+class HandlerLoops:
+    """Runs one task per declaration, from a start to the next stop. The lease is granted when the first needs it.
+
+    Attributes:
+        host: What the loops share.
+        deadline: Done once the drain period is over. From then on, a cancelled handler's thread is abandoned.
+    """
+
+    def __init__(
+        self, name: str, client: Client, declarations: Declarations, ttl: int | timedelta, drain: float
+    ) -> None:
+        self._name = name
+        self._client = client
+        self._declarations = declarations
+        self._drain = drain
+        self._session = SharedSession(client, ttl)
+        self.host = Host(self._session, Dispatcher())
+        self.deadline: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._record = WorkerRecord(client, name, self._session, declarations.describe)
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._draining: asyncio.Task[None] | None = None
+        self._hurried = asyncio.Event()
+
+    @property
+    def is_claiming(self) -> bool:
+        """Whether the loops take new work."""
+        return self._draining is None
+
+    def start(self) -> None:
+        """Start the loops that do not run yet."""
+        if not self.is_claiming:
+            return
+        for declaration in self._declarations:
+            if (description := declaration.description) not in self._tasks:
+                self._tasks[description] = start_detached(self._supervise(declaration), name=description)
+        if self._tasks:
+            self._record.start()
+
+    async def _supervise(self, declaration: Declaration) -> NoReturn:
+        retry = Retry(logger, declaration.description, max_backoff=RESTART_SECONDS_MAX)
+        while True:
+            began = now()
+            try:
+                await perform(declaration.run)
+            except Exception:
+                logger.exception("service %s: the %s failed; restarting it", self._name, declaration.description)
+            if not self.is_claiming:  # an error during shutdown replaced the cancellation
+                raise asyncio.CancelledError
+            if now() - began > RESTART_SECONDS_MAX:
+                retry.reset()
+            await retry.backoff()
+
+    def drain(self) -> asyncio.Task[None]:
+        """Stop claiming and begin the drain period, unless it has begun. Return the task that waits for handlers."""
+        if self._draining is None:
+            self._record.mark_draining()
+            for task in self._tasks.values():
+                task.cancel()  # each recipe waits for its running handlers, and cancels them after the drain period
+            self._draining = start_detached(self._wait_for_handlers(), name="recipes-drain-handlers")
+        return self._draining
+
+    def hurry(self) -> None:
+        """End the drain period now."""
+        self.drain()
+        self._hurried.set()
+
+    async def _wait_for_handlers(self) -> None:
+        try:
+            await first_of(self._wait_for_loops(self._drain), self._hurried.wait())
+        finally:
+            self.deadline.set_result(None)
+        await first_of(self._wait_for_loops(UNWIND_SECONDS), self._hurried.wait())
+        for _ in range(CANCEL_ROUNDS):
+            for task in self._tasks.values():
+                task.cancel()
+            await self._wait_for_loops(CANCEL_ROUND_SECONDS)
+        for description, task in self._tasks.items():
+            if not task.done():
+                logger.warning("service %s: the %s ignores cancellation; stopping without it", self._name, description)
+
+    async def _wait_for_loops(self, seconds: float) -> None:
+        if self._tasks:
+            await asyncio.wait(self._tasks.values(), timeout=seconds)
+
+    async def close(self) -> None:
+        """Release whatever the loops still hold."""
+        # A cancelled recipe leaves slow cleanup, such as committing offsets, to the background. That needs the session.
+        cleanup = asyncio.ensure_future(wait_for_cleanup(self._client))
+        is_clean = False
+        try:
+            await first_of(cleanup, self._hurried.wait())
+            is_clean = not cleanup.cancelled() and cleanup.result()
+        finally:
+            await self._record.close()
+            with past_deadline(not is_clean):  # do not wait twice for an unreachable cluster
+                await self._session.close()

@@ -1,0 +1,342 @@
+"""The process's shutdown coordinator: one for all services, async and blocking, and reset after a fork.
+
+The order is the same whatever ends the process:
+
+1. Every service stops claiming work and is marked as draining.
+2. After the drain delay of the registrations, the signal is passed on. Servers close their port as soon as they see it.
+3. Running handlers finish, for up to ``drain`` seconds since step 1.
+4. Everything is released.
+
+Who takes steps 3 and 4 depends on the program. If it handles the signal, they happen in its ``stop()``, or else at
+exit: step 3 while thread pools still accept work, and step 4 in ``atexit``. If the signal would kill the process, it is
+held back until after step 4. If ``serve()`` is waiting for it, that returns instead.
+
+A second signal ends the waiting, and a third is passed on immediately.
+
+The coordinator has no thread and takes no lock, because it runs in signal handlers. It posts each step to the services'
+event loops, and the last service to complete the step posts the next.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import os
+import signal
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import Context, ContextVar
+from dataclasses import dataclass
+from functools import partial
+from queue import Empty
+from types import FrameType
+from typing import Protocol
+
+from recipes._base.callables import run_in_background
+from recipes._base.lifecycle import start_detached
+from recipes._base.loggers import get_logger
+from recipes.client.concurrency import new_wakeups
+from recipes.client.forking import after_fork_in_child, keep, notice_fork
+from recipes.client.lease_clock import now
+from recipes.service.announcer import Cause
+from recipes.service.application_server import is_worker_process
+from recipes.service.stop_signals import STOP_SIGNALS, Interception, is_out_of_reach, restore_defaults
+
+logger = get_logger(__name__)
+
+DUPLICATE_SECONDS = 1.0
+"""A SIGTERM this soon after the first signal is the same request: wrappers forward what the process group also gets."""
+
+POLL_SECONDS = 0.5
+"""How often a blocked main thread wakes up: on Windows a signal does not interrupt a wait."""
+
+in_handler: ContextVar[bool] = ContextVar("recipes_in_handler", default=False)
+"""Whether the current task or thread runs a service's handler."""
+
+
+class Participant(Protocol):
+    """A started service. Each step includes the earlier ones, is idempotent, and runs on the service's loop."""
+
+    @property
+    def drain_delay(self) -> float:
+        """The seconds for which SIGTERM should be held back."""
+        ...
+
+    async def drain(self, cause: Cause) -> None:
+        """Stop claiming work, and wait for the drain delay."""
+
+    async def finish(self) -> None:
+        """Wait for running handlers."""
+
+    async def stop(self) -> None:
+        """Release everything."""
+
+    async def hurry(self) -> None:
+        """End the waits of the other steps."""
+
+
+Step = Callable[[Participant], Awaitable[None]]
+
+
+@dataclass
+class _Request:
+    """The first stop signal, and what has become of it."""
+
+    cause: Cause
+    received_at: float
+    repeats: int = 0
+    due: Interception | None = None  # has been resent, in order to be passed on
+
+
+class Coordinator:
+    """Shuts down the services of this process."""
+
+    def __init__(self) -> None:
+        self._participants: dict[Participant, asyncio.AbstractEventLoop] = {}
+        self._serving: set[Participant] = set()
+        self._interceptions: dict[int, Interception] = {}
+        self._request: _Request | None = None
+        self._has_exit_hooks = False
+
+    # Called on a service's loop
+
+    def join(self, participant: Participant) -> None:
+        """Add a service that is starting. During a shutdown it is drained immediately."""
+        is_shutting_down = self._request is not None and bool(self._reachable())
+        self._participants[participant] = asyncio.get_running_loop()
+        if not is_shutting_down:
+            self._request = None
+        elif participant in self._serving:
+            self._post([participant], lambda each: each.stop())
+        else:
+            self._post([participant], lambda each: each.drain("stop"))
+
+    def leave(self, participant: Participant) -> None:
+        """Remove a service that has stopped."""
+        self._participants.pop(participant, None)
+
+    # Called on the thread that starts or stops a service
+
+    def install(self) -> None:
+        """Install the exit hooks and, on the main thread, the signal handlers. Idempotent."""
+        notice_fork()
+        if not self._has_exit_hooks:
+            self._add_exit_hooks()
+            self._has_exit_hooks = True
+        with suppress(ValueError):  # not the main thread; see holds_sigterm()
+            self._intercept(is_serving=False)
+
+    @contextmanager
+    def serving(self, participant: Participant) -> Iterator[None]:
+        """Make the stop signals stop this service, rather than kill or interrupt the program, during the block."""
+        notice_fork()
+        try:
+            with suppress(ValueError):  # not the main thread, which therefore still needs the signal
+                self._intercept(is_serving=True)
+                self._serving.add(participant)
+            yield
+        finally:
+            self._serving.discard(participant)
+            self.uninstall()
+
+    def _intercept(self, *, is_serving: bool) -> None:
+        for number in STOP_SIGNALS:
+            current = self._interceptions.get(number)
+            if current is not None and current.is_installed:
+                continue
+            interception = Interception(number, self._on_signal)
+            # KeyboardInterrupt reaches stop() by itself, and a program that catches it keeps its services.
+            raises_interrupt = number == signal.SIGINT and not interception.is_handled
+            if not is_serving and (raises_interrupt or is_out_of_reach(number)):
+                continue
+            interception.install()
+            self._interceptions[number] = interception
+            if current is not None:
+                current.remove()
+
+    def holds_sigterm(self) -> bool:
+        """Return whether SIGTERM reaches the coordinator before the program."""
+        interception = self._interceptions.get(signal.SIGTERM)
+        try:
+            return interception is not None and interception.is_installed and interception.can_hold
+        except ValueError:  # only the main thread can check an event loop's handler, and it has installed this one
+            return True
+
+    def dies_at_sigterm(self) -> bool:
+        """Return whether SIGTERM would kill the process without any shutdown."""
+        return signal.getsignal(signal.SIGTERM) is signal.SIG_DFL and not is_out_of_reach(signal.SIGTERM)
+
+    def uninstall(self) -> None:
+        """Restore the signal handlers that no service needs. Off the main thread they stay, and pass signals on."""
+        for number, interception in list(self._interceptions.items()):
+            if number == signal.SIGINT:
+                is_needed = bool(self._participants if interception.is_handled else self._serving)
+            else:  # after a signal, its duplicate may still arrive, or it may not have been passed on yet
+                is_needed = bool(self._participants) or self._request is not None
+            if not is_needed:
+                with suppress(ValueError):
+                    interception.remove()
+                    self._interceptions.pop(number, None)
+
+    # Signals
+
+    def _on_signal(self, interception: Interception, frame: FrameType | None) -> None:
+        notice_fork()
+        request = self._request
+        if request is not None and request.due is interception:
+            request.due = None
+            interception.pass_on(frame)
+        elif request is not None and self._is_duplicate(request, interception.number):
+            return
+        elif not self._reachable():
+            interception.pass_on(frame)
+        elif request is None:
+            self._begin(interception, frame)
+        else:
+            request.repeats += 1
+            self._post(self._reachable(), lambda each: each.hurry())
+            if interception.is_handled or request.repeats > 1:
+                interception.pass_on(frame)
+
+    def _is_duplicate(self, request: _Request, number: int) -> bool:
+        if number == signal.SIGINT:
+            return False
+        # A master forwards the signal whenever it gets to it, and gunicorn repeats it every second during a reload.
+        is_from_master = is_worker_process() and bool(self._participants)
+        return is_from_master or now() - request.received_at < DUPLICATE_SECONDS
+
+    def _begin(self, interception: Interception, frame: FrameType | None) -> None:
+        request = _Request("sigint" if interception.number == signal.SIGINT else "sigterm", now())
+        self._request = request
+        everyone = self._reachable()
+        serving = [each for each in everyone if each in self._serving]
+        is_fatal = interception.is_fatal and not serving
+        has_delay = request.cause == "sigterm" and any(each.drain_delay for each in everyone)
+        is_delayed = interception.is_handled and has_delay and interception.can_hold
+
+        def resend() -> None:
+            request.due = interception
+            interception.resend()
+
+        def drained() -> None:
+            if is_delayed and not request.repeats:  # a second signal was passed on immediately
+                resend()
+            if is_fatal or serving:
+                self._post(everyone, lambda each: each.finish(), finished)
+
+        def finished() -> None:  # only now, since the handlers of one service may use another
+            self._post(serving or everyone, lambda each: each.stop(), resend if is_fatal else None)
+
+        self._post(everyone, lambda each: each.drain(request.cause), drained)
+        if interception.is_handled and not is_delayed:
+            interception.pass_on(frame)
+
+    # Exit
+
+    def _add_exit_hooks(self) -> None:
+        # Hooks run in reverse order, so those that shut the executors down must be registered first.
+        import concurrent.futures.process
+        import multiprocessing.util
+
+        pools = (concurrent.futures.thread._threads_queues, concurrent.futures.process._threads_wakeups)
+
+        def before_threads_end() -> None:
+            others = set(threading.enumerate()).difference([threading.current_thread()], *pools)
+            program_continues = self._request is None and not all(thread.daemon for thread in others)
+            if not program_continues:
+                self._block_on(lambda each: each.finish())
+
+        with suppress(RuntimeError):  # the main thread has ended already
+            threading._register_atexit(before_threads_end)  # type: ignore[attr-defined]
+        atexit.register(self._at_exit)
+        if multiprocessing.parent_process() is not None:  # it may skip atexit, and stops the library's loops earlier
+            multiprocessing.util.Finalize(None, self._at_exit, exitpriority=100)
+
+    def _at_exit(self) -> None:
+        try:
+            self._block_on(lambda each: each.finish())
+        finally:
+            self._block_on(lambda each: each.stop())
+
+    def _block_on(self, step: Step) -> None:
+        notice_fork()
+        if not (everyone := self._reachable()):
+            return None
+        done = new_wakeups()
+        try:
+            self._post(everyone, step, partial(done.put, None))
+            while self._reachable():
+                with suppress(Empty):
+                    return done.get(timeout=POLL_SECONDS)
+        except (KeyboardInterrupt, SystemExit):  # from a signal handler; the process is exiting anyway
+            self._post(everyone, lambda each: each.hurry())
+
+    # Steps
+
+    def _reachable(self) -> list[Participant]:
+        """Return the services whose loop can run a step."""
+        return [each for each, loop in self._participants.copy().items() if loop.is_running()]
+
+    def _post(self, participants: list[Participant], step: Step, then: Callable[[], None] | None = None) -> None:
+        """Run a step of some services concurrently, and then call ``then`` once, on any thread."""
+        tickets = [True] + [False] * len(participants)  # pop() is atomic, so exactly one caller gets the last
+
+        def complete(_: object = None) -> None:
+            if tickets.pop() and then is not None:
+                then()
+
+        async def run(participant: Participant) -> None:
+            try:
+                await step(participant)
+            except Exception:
+                logger.exception("the shutdown of %r failed", participant)
+
+        def start(participant: Participant) -> None:
+            run_in_background(start_detached(run(participant), name="recipes-shutdown")).add_done_callback(complete)
+
+        for participant in participants:
+            loop = self._participants.get(participant)
+            if loop is not None and loop.is_running():
+                loop.call_soon_threadsafe(start, participant, context=Context())
+            else:
+                complete()
+        complete()
+
+    # Fork
+
+    def after_fork(self) -> None:
+        """Leave the services to the parent, and give the child its signal handlers back."""
+        keep((self._participants, self._interceptions))
+        interceptions = self._interceptions
+        self._participants = {}
+        self._serving = set()
+        self._interceptions = {}
+        self._request = None
+        self._has_exit_hooks = False  # multiprocessing clears them
+        with suppress(ValueError):  # a fork without Python's hooks, noticed on another thread
+            for interception in interceptions.values():
+                interception.after_fork()
+            if in_handler.get():  # the server's handlers would make it ignore terminate() too
+                restore_defaults()
+
+
+coordinator = Coordinator()
+after_fork_in_child(coordinator.after_fork)
+
+_forking = threading.local()
+
+
+def _block_signals() -> None:
+    """Keep a signal that is sent right after a fork pending until the child has its handlers. Python would drop it."""
+    if in_handler.get():
+        _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+
+
+def _unblock_signals() -> None:
+    if (mask := vars(_forking).pop("mask", None)) is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_unblock_signals)
