@@ -12,6 +12,7 @@ import asyncio
 import concurrent.futures
 import inspect
 import signal
+import sys
 import traceback
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
@@ -236,3 +237,12 @@ def comes_from_signal(error: BaseException) -> bool:
         frame.f_code in installed or any(value is interrupted for value in frame.f_locals.values())
         for (interrupted, _), (frame, _) in pairwise(traceback.walk_tb(error.__traceback__))
     )
+
+
+def mark_coroutine_function(function: F) -> F:
+    """Make a plain function that returns a coroutine count as a coroutine function."""
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(function)
+    else:
+        function._is_coroutine = asyncio.coroutines._is_coroutine  # type: ignore[attr-defined]
+    return function

@@ -96,6 +96,13 @@ class Mirror(WatchSink):
         self._end = b"" if single else prefix_end(self._key)
         self._on_change = on_change
         self._on_failed = on_failed
+        self._resumes = resumes
+        self._reported_as = reported_as
+        self.reset()
+        register_after_fork(self)
+
+    def reset(self) -> None:
+        """Forget the state of a closed mirror, so that it can be started again."""
         self._subscription: Subscription | None = None
         self._relisting: asyncio.Task[None] | None = None
         self._rechecking: asyncio.Task[None] | None = None
@@ -107,9 +114,11 @@ class Mirror(WatchSink):
         self.state: State = {}
         self.revision = 0
         self.relists = 0
-        self._resumes = resumes
-        self._reported_as = reported_as
-        register_after_fork(self)
+
+    @property
+    def closed(self) -> bool:
+        """Whether the mirror was closed."""
+        return self._closed
 
     def after_fork(self) -> None:
         """Schedule a resync in a forked child; the inherited watch belongs to the parent."""

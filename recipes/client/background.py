@@ -25,15 +25,13 @@ from recipes._base.loggers import get_logger
 from recipes.client.concurrency import forward_exit, is_gevent_patched, start_os_thread, start_thread, uses_gevent
 from recipes.client.cross_thread import run_blocking
 from recipes.client.forking import Origin, after_fork_in_child, is_fork_unnoticed, keep, notice_fork
+from recipes.client.loop_shutdown import CLEANUP_ROUNDS, close_bound
 from recipes.client.resilient_loop import Resilient, ResilientLoop
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 logger = get_logger(__name__)
-
-CLEANUP_ROUNDS = 5
-"""How many times remaining tasks are cancelled at process exit."""
 
 STOP_SECONDS_MAX = 2.0
 """How long process exit waits for cleanup."""
@@ -264,6 +262,7 @@ def _serve(loop: Resilient) -> None:
             for task in tasks:
                 task.cancel()
             loop.run_until_complete(asyncio.wait(tasks))
+        loop.run_until_complete(close_bound())
     finally:
         loop.close()
 

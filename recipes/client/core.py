@@ -6,13 +6,15 @@ import asyncio
 import random
 import warnings
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import NoReturn, Protocol
 
-from recipes.client.background_cleanup import BackgroundTasks
+from recipes.client.background_cleanup import CLOSE_SECONDS_MAX, BackgroundTasks
 from recipes.client.channel import Channel
 from recipes.client.forking import keep, notice_fork, register_after_fork
 from recipes.client.keepalive import KeepaliveHub, background_hub
 from recipes.client.lease_reuse import SpareLeases
+from recipes.client.loop_shutdown import close_with_loop
 from recipes.client.rpc import Rpc
 from recipes.client.settings import ChannelConfig
 from recipes.client.watch import WatchHub
@@ -22,9 +24,14 @@ CANCELLED_SECONDS = 0.3
 
 
 class Core:
-    """State shared by a client and its namespaced views."""
+    """State shared by a client and its namespaced views.
 
-    def __init__(self, config: ChannelConfig, rng: random.Random) -> None:
+    Args:
+        closes_with_loop: Whether the library closes it when its event loop shuts down. Otherwise the application must.
+    """
+
+    def __init__(self, config: ChannelConfig, rng: random.Random, *, closes_with_loop: bool = False) -> None:
+        self._closes_with_loop = closes_with_loop
         self.config = config
         self.rng = rng
         self.channel = Channel(config, rng=rng)
@@ -35,6 +42,13 @@ class Core:
         self._thread_keepalives: KeepaliveHub | None = None
         self._spare_leases: SpareLeases | None = None
         register_after_fork(self)
+        if closes_with_loop:
+            close_with_loop(self)
+
+    @property
+    def open_on(self) -> asyncio.AbstractEventLoop | None:
+        """The loop on which it must be closed, or None if there is nothing to close."""
+        return self.channel.open_on
 
     def after_fork(self) -> None:
         """Reset in a forked child; the channel and the watch hub reset themselves."""
@@ -68,6 +82,19 @@ class Core:
         if self._spare_leases is None:
             self._spare_leases = SpareLeases(self.keepalives(own_thread=True))
         return self._spare_leases
+
+    async def settle(self) -> None:
+        """Wait briefly for background cleanup, and release what is only kept for reuse. Nothing in use is affected."""
+        with suppress(TimeoutError):  # the cleanup continues
+            async with asyncio.timeout(CLOSE_SECONDS_MAX):
+                await self.unfinished.wait()
+        if self._spare_leases is not None:
+            self._spare_leases.revoke()
+        await self.watches.end_idle_stream()
+
+    def close_soon(self) -> None:
+        """Close in the background. Safe on any thread."""
+        _close_on(self.open_on, [self])
 
     async def close(self) -> None:
         """Close the connections and all watches. Sessions that are still open are left to expire.
@@ -110,18 +137,16 @@ class Core:
         loop = None if channel is None else channel.open_on
         if channel is None or loop is None:
             return
-        names = ", ".join(map(str, self.config.endpoints))
-        warnings.warn(
-            f"unclosed Client({names!r}): use it as a context manager, or close() it",
-            ResourceWarning,
-            stacklevel=1,
-            source=self,
-        )
+        if not self._closes_with_loop:
+            names = ", ".join(map(str, self.config.endpoints))
+            warnings.warn(
+                f"unclosed Client({names!r}): use it as a context manager, or close() it",
+                ResourceWarning,
+                stacklevel=1,
+                source=self,
+            )
         hubs = [hub for hub in (self._loop_keepalives, self._thread_keepalives) if hub is not None]
-        try:
-            loop.call_soon_threadsafe(_close_soon, [*hubs, self.watches, channel])
-        except RuntimeError:
-            pass  # the loop is closed, and its sockets with it
+        _close_on(loop, [*hubs, self.watches, channel])
 
 
 class _Closable(Protocol):
@@ -131,8 +156,14 @@ class _Closable(Protocol):
 _closing: set[asyncio.Task[None]] = set()
 
 
+def _close_on(loop: asyncio.AbstractEventLoop | None, things: Sequence[_Closable]) -> None:
+    if loop is not None:
+        with suppress(RuntimeError):  # the loop is closed, and its sockets with it
+            loop.call_soon_threadsafe(_close_soon, things)
+
+
 def _close_soon(things: Sequence[_Closable]) -> None:
-    """Close the resources of a garbage-collected client."""
+    """Close the resources of a client that was dropped."""
 
     async def close() -> None:
         for thing in things:

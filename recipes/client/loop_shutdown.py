@@ -3,6 +3,8 @@
 ``asyncio.run`` cancels every task once. A task started during that cleanup, to release or resync something, stays
 pending and is logged with a traceback after the program's own error. ``asyncio.run`` then closes asynchronous
 generators, which is the only shutdown notification a loop provides, so one generator serves as the hook.
+
+The same hook closes the connections that the library opened on its own (:func:`close_with_loop`).
 """
 
 from __future__ import annotations
@@ -11,15 +13,42 @@ import asyncio
 import sys
 from collections.abc import AsyncGenerator
 from contextlib import suppress
-from weakref import WeakValueDictionary
+from typing import Protocol
+from weakref import WeakValueDictionary, ref
 
-from recipes.client.background import CLEANUP_ROUNDS
 from recipes.client.background_cleanup import CUT_OFF
+
+CLEANUP_ROUNDS = 5
+"""How many times remaining tasks are cancelled when a loop shuts down."""
 
 ROUND_SECONDS_MAX = 0.2
 """How long cancelled tasks may take to finish before they are cancelled again."""
 
 _sweepers: WeakValueDictionary[asyncio.AbstractEventLoop, AsyncGenerator[None]] = WeakValueDictionary()
+
+
+class LoopBound(Protocol):
+    """Something that binds itself to the first event loop that uses it."""
+
+    @property
+    def open_on(self) -> asyncio.AbstractEventLoop | None: ...
+
+    async def close(self) -> None: ...
+
+
+_closed_with_loop: set[ref[LoopBound]] = set()  # not a WeakSet, which other threads must not change during iteration
+
+
+def close_with_loop(thing: LoopBound) -> None:
+    """Close ``thing`` when the loop that it is open on shuts down. Keeps only a weak reference."""
+    _closed_with_loop.add(ref(thing, _closed_with_loop.discard))
+
+
+async def close_bound() -> None:
+    """Close what was passed to :func:`close_with_loop` and is open on the running loop."""
+    loop = asyncio.get_running_loop()
+    things = [reference() for reference in list(_closed_with_loop)]
+    await asyncio.gather(*(thing.close() for thing in things if thing is not None and thing.open_on is loop))
 
 
 def sweep_at_end(loop: asyncio.AbstractEventLoop) -> object:
@@ -50,6 +79,7 @@ async def _sweep() -> None:
     # Other generators are being closed concurrently, and may need the client to release their resources.
     if closing := [task for task in asyncio.all_tasks() - {this} if type(task.get_coro()) is type(this.get_coro())]:
         await asyncio.wait(closing)
+    await close_bound()
     for _ in range(CLEANUP_ROUNDS):
         tasks = list(filter(_is_ours, asyncio.all_tasks()))
         if not tasks:

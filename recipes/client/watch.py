@@ -225,6 +225,23 @@ class WatchHub:
         if not self._was_interrupted:  # otherwise the listing may come from a replaced store
             self._store.saw(revision, newest)
 
+    async def end_idle_stream(self) -> None:
+        """End the stream if no watch uses it. The next watch opens another."""
+        task = self._task
+        if task is not None and not self._subscriptions:
+            task.cancel()
+            task.add_done_callback(self._resume_if_needed)
+            await asyncio.wait({task})
+
+    def _resume_if_needed(self, _: object) -> None:
+        """Serve the watches that were added while the idle stream was ending."""
+        if self._subscriptions and not self._closed:
+            self._ensure_running()
+
+    def _ensure_running(self) -> None:
+        if self._task is None or self._task.done():  # it may have been cancelled before it began
+            self._task = start_detached(self._run(), name="recipes-watch")
+
     async def close(self) -> None:
         """Close the stream and all watches."""
         self._closed = True
@@ -245,8 +262,8 @@ class WatchHub:
     def _attach(self, subscription: Subscription) -> None:
         if self._stream is not None:
             self._send_create(self._stream, subscription)
-        elif self._task is None or self._task.done():  # it may have been cancelled before it began
-            self._task = start_detached(self._run(), name="recipes-watch")
+        else:
+            self._ensure_running()
 
     def _send_create(self, stream: ClientStream, subscription: Subscription) -> None:
         if self._one_at_a_time and self._creating:

@@ -47,6 +47,10 @@ class Callbacks(Generic[Model]):
         self._changes.append((old, new))
         self._changed.set()
 
+    def drop_changes(self) -> None:
+        """Discard the changes that were still queued when the callbacks were closed."""
+        self._changes.clear()
+
     def start(self) -> None:
         """Start the task that runs the callbacks."""
         self._task = start_detached(self._run())

@@ -81,37 +81,20 @@ class Reloader(Openable, Generic[Model]):
             raise ValueError(f'on_deleted={on_deleted!r}: must be "default" or "keep"')
         self._wait_for_cluster = wait
         self._keeps = on_deleted == "keep"
-        self._was_stored = False  # distinguishes a deleted configuration from one that never existed
         self._debounce = duration("debounce", debounce, zero=True)
         self._debounce_max = duration("debounce_max", debounce_max)
         self._resync = duration("resync", resync)
         self._format = format
         self._binding = binding
         self.store = store
-        self.refused = 0
-        self.last_error: ConfigInvalidError | None = None
-        self.unknown_fields: dict[str, str] = {}
         self._key = key = store.key
         self._default = None if default is None else binding.with_flag_paths(default)
         self._labels = labels
         self._instance = instance
-        self._reports = Reports(client, key, self._instance, binding.shared_schema() if store_schema else None)
+        self._shared_schema = binding.shared_schema() if store_schema else None
         self._rng = random.Random()
-        self._current: Model | None = None
-        self._version = 0
-        self._is_staged = False
-        self._applied: LoadedConfig[Model] | None = None
-        self._is_outdated = False  # the mirrors have changed since they were last read
-        self._applying: asyncio.Task[None] | None = None
-        self._rejected_rollout = 0
-        self._started_offline = False
         self._callbacks: Callbacks[Model] = Callbacks(key)
         self._invalid_callbacks: list[Callable[[ConfigInvalidError], object]] = []
-        self._condition = Condition()
-        self._burst_since: float | None = None
-        self._timer: asyncio.TimerHandle | None = None
-        self._tasks: list[asyncio.Task[None]] = []
-        self._catching_up: asyncio.Task[None] | None = None
         prefix = to_bytes(f"{key}/" if format is None else key)
         staged = to_bytes(key + STAGED)
         self._prefix = client.namespace + prefix
@@ -129,7 +112,32 @@ class Reloader(Openable, Generic[Model]):
         self._release = Mirror(
             client, staged, on_change=self._on_rollout_change, on_failed=self._on_mirror_failed, single=True
         )
+        self._reset()
         register_after_fork(self)
+
+    def _reset(self) -> None:
+        """Forget what was loaded. The callbacks stay."""
+        self._mirror.reset()
+        self._release.reset()
+        self._callbacks.drop_changes()
+        self._was_stored = False  # distinguishes a deleted configuration from one that never existed
+        self.refused = 0
+        self.last_error: ConfigInvalidError | None = None
+        self.unknown_fields: dict[str, str] = {}
+        self._reports = Reports(self._client, self._key, self._instance, self._shared_schema)
+        self._current: Model | None = None
+        self._version = 0
+        self._is_staged = False
+        self._applied: LoadedConfig[Model] | None = None
+        self._is_outdated = False  # the mirrors have changed since they were last read
+        self._applying: asyncio.Task[None] | None = None
+        self._rejected_rollout = 0
+        self._started_offline = False
+        self._condition = Condition()
+        self._burst_since: float | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+        self._catching_up: asyncio.Task[None] | None = None
 
     def after_fork(self) -> None:
         """Resume in a forked child. The mirrors restart on their own; the parent's tasks are dropped."""
@@ -401,12 +409,14 @@ class Reloader(Openable, Generic[Model]):
     # lifecycle
 
     async def open(self) -> Self:
-        """Load the configuration and start watching for changes.
+        """Load the configuration and start watching for changes. A closed configuration can be opened again.
 
         Raises:
             ConfigInvalidError: No valid configuration is stored or cached, and there is no default.
             ClientError: The initial read failed, and there is no cache or default.
         """
+        if self._mirror.closed:
+            self._reset()
         cached = None if self._cache is None else self._cache.load()
         if cached is None and not self._wait_for_cluster and self._default is not None:
             cached = Snapshot({}, 0.0)

@@ -92,25 +92,31 @@ class Discovery(Openable):
         self._format = format if format is not None else Native()
         prefix = to_bytes(self._format.prefix(service))
         self.service = service
-        self.invalid_records = 0
         self._strategy = strategy if strategy is not None else RoundRobin()
         self._tags = frozenset(tags)
         self._ejection = ejection
-        self._outliers = Outliers(ejection) if ejection is not None else None
         self._cache = FileCache(cache, client.namespace + prefix) if cache is not None else None
         self._wait = wait
         self._cut = len(client.namespace) + len(prefix)
-        self._instances: dict[str, Instance] = {}
-        self._ready: tuple[Instance, ...] | None = None
-        self._tagged: dict[frozenset[str], tuple[Instance, ...]] = {}
         self._outstanding: dict[str, int] = {}
         self._lock = _thread.RLock()  # native: an interrupt can leave gevent's held
         self._listeners: list[Listener] = []
-        self._condition = Condition()
         self._mirror = Mirror(
             client, prefix, on_change=self._changed, on_failed=self._failed, reported_as=("discovery", service)
         )
+        self._reset()
         register_after_fork(self)
+
+    def _reset(self) -> None:
+        """Forget what the view has learned. The listeners stay."""
+        with self._lock:
+            self._mirror.reset()
+            self.invalid_records = 0
+            self._outliers = Outliers(self._ejection) if self._ejection is not None else None
+            self._instances: dict[str, Instance] = {}
+            self._ready: tuple[Instance, ...] | None = None
+            self._tagged: dict[frozenset[str], tuple[Instance, ...]] = {}
+            self._condition = Condition()
 
     def after_fork(self) -> None:
         """Reset the in-flight counts, which belong to the parent. The view resumes updating automatically."""
@@ -340,11 +346,13 @@ class Discovery(Openable):
     # lifecycle
 
     async def open(self) -> Self:
-        """List the instances and start watching for changes.
+        """List the instances and start watching for changes. A closed view can be opened again.
 
         Raises:
             ClientError: The initial read failed and there is no cache.
         """
+        if self._mirror.closed:
+            self._reset()
         known = None if self._cache is None else self._cache.load()
         if known is None and not self._wait:
             known = Snapshot({}, 0.0)

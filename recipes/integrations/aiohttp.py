@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from functools import partial
 
 from recipes._core.telemetry import inject_context
-from recipes.integrations.extras import requires_extra
-from recipes.integrations.resolver import AnyClient, Listed, Resolver
-from recipes.integrations.upstream import (
+from recipes.routing.extras import requires_extra
+from recipes.routing.resolver import AnyClient, Listed, Resolver
+from recipes.routing.upstream import (
     FAILURE_STATUSES,
     IDEMPOTENT_METHODS,
     PROXY_CREDENTIALS_HEADER,

@@ -26,8 +26,8 @@ from recipes.client.server_clock import clock_of
 from recipes.client.txn import Delete, ModRevision, Put
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError, is_transient
-from recipes.integrations.extras import requires_extra
 from recipes.jobs.cron.keys import BEAT_ENTRIES
+from recipes.routing.extras import requires_extra
 
 with requires_extra("celery"):
     from celery import beat, schedules

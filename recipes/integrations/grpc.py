@@ -20,9 +20,9 @@ from recipes._base.instance import Instance
 from recipes.client.forking import keep, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.discovery.call_failures import GRPC_FAILURES
-from recipes.integrations.extras import requires_extra
-from recipes.integrations.resolver import AnyClient, Listed, Resolver
-from recipes.integrations.upstream import Call, Upstream
+from recipes.routing.extras import requires_extra
+from recipes.routing.resolver import AnyClient, Listed, Resolver
+from recipes.routing.upstream import Call, Upstream
 
 with requires_extra("grpc"):
     import grpc

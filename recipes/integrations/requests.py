@@ -10,9 +10,9 @@ from urllib.parse import urlsplit
 from recipes._core.telemetry import inject_context
 from recipes.client.forking import keep, register_after_fork
 from recipes.discovery.own_address import join_host_port
-from recipes.integrations.extras import requires_extra
-from recipes.integrations.resolver import AnyClient, Listed, Resolver
-from recipes.integrations.upstream import (
+from recipes.routing.extras import requires_extra
+from recipes.routing.resolver import AnyClient, Listed, Resolver
+from recipes.routing.upstream import (
     FAILURE_STATUSES,
     IDEMPOTENT_METHODS,
     PROXY_CREDENTIALS_HEADER,

@@ -1,11 +1,29 @@
-"""A service's connection to the cluster."""
+"""A service's connection to the cluster. It is independent of the service's work and of its shutdown.
+
+It opens at the first use, from any thread, event loop or forked child, and ends with its loop or with the process
+(:mod:`recipes.client.multi_loop`). Stopping the service leaves it open, because a request on another thread may be
+enqueueing or holding a lock at that moment.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TypeVar
+import asyncio
+import os
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, TypeVar
+from weakref import WeakKeyDictionary
 
+from recipes._base.environment import PREFIXES
+from recipes.client.background import background_loop, on_background_thread
 from recipes.client.client import Client
+from recipes.client.cross_thread import run_on_loop
+from recipes.client.environment import config_of
+from recipes.client.forking import register_after_fork
+from recipes.client.multi_loop import CorePerLoop, MultiLoopClient
+from recipes.client.settings import ChannelConfig
+
+if TYPE_CHECKING:
+    from recipes.client.core import Core
 
 T = TypeVar("T")
 
@@ -13,40 +31,82 @@ T = TypeVar("T")
 class Connection:
     """Owns the client of a service.
 
+    Args:
+        endpoints: The cluster's members, or None for those in the environment.
+        namespace: A prefix for every key.
+        blocking: Whether the service is the blocking one.
+
     Attributes:
-        connect: Returns a new client from the current settings.
+        endpoints: As given.
+        client: The client. It is always the same object, so recipes that were built on it stay valid.
+        service_loop: The event loop on which the service runs in this process, if it does.
     """
 
-    def __init__(self, connect: Callable[[], Client]) -> None:
-        self.connect = connect
-        self._client: Client | None = None
+    def __init__(self, endpoints: str | None, namespace: str, *, blocking: bool) -> None:
+        self.endpoints = endpoints
+        self._override: ChannelConfig | None = None
+        self._parsed: tuple[dict[str, str], ChannelConfig] | None = None
+        self.service_loop: asyncio.AbstractEventLoop | None = None
+        self._cores = CorePerLoop(self._settings, blocking=blocking)
+        self.client: Client = MultiLoopClient(self._cores, namespace)
+        register_after_fork(self)
 
-    @property
-    def client(self) -> Client:
-        """The service's client. The object stays the same across restarts, so recipes built on it stay valid."""
-        if self._client is None:
-            self._client = self.connect()
-        return self._client
+    def after_fork(self) -> None:
+        """Forget the service's loop, which runs only in the parent."""
+        self.service_loop = None
+
+    def _settings(self) -> ChannelConfig:
+        if self._override is not None:
+            return self._override
+        variables = {name: os.environ.get(name, "") for name in os.environ if name.startswith(PREFIXES)}
+        if self.endpoints is not None:
+            variables["KVCTL_ENDPOINTS"] = self.endpoints
+        # Parsing again would create another TLS context, which would count as a change.
+        if self._parsed is None or self._parsed[0] != variables:
+            self._parsed = variables, config_of(variables, None)
+        return self._parsed[1]
+
+    def override(self, config: ChannelConfig | None) -> None:
+        """Reconnect with these settings instead of the service's own. None goes back to those."""
+        self._override = config
+        self._cores.reset()
 
     def per_connection(self, create: Callable[[Client], T]) -> Callable[[], T]:
-        """Return a getter for a recipe that is created now, and again whenever a start has replaced the connection."""
-        core, recipe = self.client._core, create(self.client)
+        """Return a getter for a recipe that keeps state about its cluster or loop: each connection gets its own."""
+        create(self.client)  # validates the arguments now
+        recipes: WeakKeyDictionary[Core, T] = WeakKeyDictionary()
 
         def current() -> T:
-            nonlocal core, recipe
-            if core is not self.client._core:
-                recipe, core = create(self.client), self.client._core
-            return recipe
+            core = self._cores.current()
+            if core not in recipes:
+                recipes[core] = create(self.client)
+            return recipes[core]
 
         return current
 
-    async def attach(self) -> None:
-        """Prepare the client for a service that starts on the running loop."""
-        client, fresh = self.client, self.connect()
-        if client._core.channel.closed or client._core.config != fresh._core.config:
-            await client.close()
-            vars(client).update(vars(fresh))
+    async def send(self, write: Callable[[], Awaitable[T]]) -> T:
+        """Run an enqueue or a publish: on the service's loop if the caller is there, otherwise on the background loop.
+
+        Other loops may live for a single call, as with ``async_to_sync``. Each would connect, log in and be granted its
+        own leases, and would end before it had trimmed the topic.
+        """
+        if asyncio.get_running_loop() is self.service_loop or on_background_thread():
+            return await write()
+
+        async def in_background() -> T:
+            return await write()
+
+        return await run_on_loop(in_background(), background_loop())
+
+    def reconfigure(self) -> None:
+        """Apply settings that have changed since the first use. Views that are open on the old connection end."""
+        self._cores.reconfigure()
+
+    def attach(self) -> None:
+        """Note that the service has started on the running loop."""
+        self.service_loop = asyncio.get_running_loop()
 
     async def detach(self) -> None:
-        """Close the connections of a service that has stopped."""
-        await self.client.close()
+        """Note that the service has stopped, and let its cleanup finish."""
+        self.service_loop = None
+        await self._cores.current().settle()

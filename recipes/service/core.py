@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from importlib import import_module
 from typing import (
     Any,
+    ClassVar,
 )
 
 from recipes._base.arguments import duration, plain_name
-from recipes.client.client import Client, client_for
-from recipes.client.settings import ChannelConfig
 from recipes.pubsub.topic import Topic
 from recipes.service.connection import Connection
 from recipes.service.handler_invocation import invoker
 from recipes.service.handler_signature import HandlerSignature, Invoke
+from recipes.service.http_clients import HttpClients
 from recipes.service.runtime import Runtime
 from recipes.service.startup_report import report_start
 
@@ -26,6 +25,8 @@ KEEP_DEAD_LETTERS = timedelta(days=14)
 
 class ServiceCore:
     """What each class in :mod:`recipes.service.declarations` builds on."""
+
+    _is_blocking: ClassVar[bool]
 
     def __init__(
         self,
@@ -43,23 +44,13 @@ class ServiceCore:
         self._workers = workers
         self._ttl = ttl
         self._drain = duration("drain", drain, zero=True)
-        self._namespace = namespace
-        self._endpoints = endpoints if endpoints is None or isinstance(endpoints, str) else ",".join(endpoints)
-        self._channel_config: ChannelConfig | None = None  # set by kvctl serve
-        self._runtime = Runtime(self.name, Connection(self._connect), ttl, self._drain)
+        members = endpoints if endpoints is None or isinstance(endpoints, str) else ",".join(endpoints)
+        self._connection = Connection(members, namespace, blocking=self._is_blocking)
+        self._runtime = Runtime(self.name, self._connection, ttl, self._drain)
         self._group_overrides: Mapping[str, Any] = {}  # set by the test harness
         self._topics: dict[str, Callable[[], Topic]] = {}
         self._declared_shards: dict[str, int] = {}
-        self._http_clients: Any = None
-
-    def _connect(self) -> Client:
-        """Return a new client."""
-        if self._channel_config is not None:
-            return client_for(self._channel_config, self._namespace)
-        environ = dict(os.environ)
-        if self._endpoints is not None:
-            environ["KVCTL_ENDPOINTS"] = self._endpoints
-        return Client.from_env(environ, namespace=self._namespace)
+        self._http_clients: HttpClients | None = None
 
     # What differs between the async and the blocking service.
 

@@ -11,7 +11,7 @@ there adds the child's own handler loops and registration.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -179,6 +179,7 @@ class Runtime:
                 await self._close(run)
                 raise
             self.loop = asyncio.get_running_loop()
+            self.connection.attach()
             if run.is_draining:
                 return
             if register and self.announcer is not None:
@@ -189,7 +190,7 @@ class Runtime:
                 run.loops.start()
 
     async def _open(self) -> None:
-        await self.connection.attach()
+        self.connection.reconfigure()
         self._opened.push_async_callback(self.connection.detach)
 
         async def open_resource(resource: Resource) -> None:
@@ -278,31 +279,3 @@ class Runtime:
 
     def __repr__(self) -> str:
         return f"Service({self._name!r})"
-
-
-class ReopenableView:
-    """Makes a ``HotConfig`` or ``Discovery`` a :class:`Resource`, although each can be opened only once.
-
-    The application holds on to the object, so it is initialized again in place at each start.
-
-    Args:
-        view: The object.
-        initialize: Runs its constructor on it.
-        callbacks: The attributes that hold the application's callbacks, which are preserved.
-    """
-
-    def __init__(self, view: Resource, initialize: Callable[[], None], *callbacks: str) -> None:
-        self._view = view
-        self._initialize = initialize
-        self._callbacks = callbacks
-
-    async def open(self) -> None:
-        """Reset the view and open it."""
-        preserved = {name: getattr(self._view, name) for name in self._callbacks}
-        self._initialize()
-        vars(self._view).update(preserved)
-        await self._view.open()
-
-    async def close(self) -> None:
-        """Close the view."""
-        await self._view.close()

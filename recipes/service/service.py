@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, cast
 
 from recipes._base.serialization import Storable
 from recipes._core.handoff import Handoff
+from recipes.client.background import background_loop
 from recipes.client.client import Client
 from recipes.client.cross_thread import run_blocking
 from recipes.config.binding import Model
@@ -21,12 +22,15 @@ from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
 from recipes.service.base import BaseService, ConfigOptions
 from recipes.service.shutdown import coordinator
+from recipes.service.task import AsyncTask
 
 if TYPE_CHECKING:
     import httpx
     import httpx2
 
 T = TypeVar("T")
+
+WOULD_BLOCK = "this call would block the service's event loop: use an async def, and await it"
 
 
 class Service(BaseService[Coroutine[Any, Any, str]]):
@@ -59,9 +63,12 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         async def nightly_report() -> None: ...
     """
 
+    _is_blocking = False
+    _task_class = AsyncTask
+
     @property
     def client(self) -> Client:
-        """The underlying client, for txns and for the recipes themselves."""
+        """The underlying client, for txns and for the recipes themselves. It works on any event loop."""
         return self._runtime.client
 
     def config(
@@ -160,7 +167,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         await self._runtime.drain()
 
     async def stop(self) -> None:
-        """Drain and deregister, let running handlers finish, and close the client. It can be started again."""
+        """Drain and deregister, and let running handlers finish. It can be started again."""
         self._runtime.check_not_in_handler()
         try:
             await self._runtime.stop()
@@ -197,17 +204,20 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
 
         ``svc.from_thread(send_receipt.enqueue(7))``
 
+        If the service is not running in this process, the coroutine runs on a temporary loop.
+
         Raises:
-            RuntimeError: The service is not running, or this is the loop's own thread.
+            RuntimeError: It would block the loop that has to run the coroutine.
         """
-        try:
-            loop = self._runtime.running_loop("call it from a thread")
-            if asyncio._get_running_loop() is loop:
-                raise RuntimeError("this call would block the service's event loop: use an async def, and await it")
-        except RuntimeError:
+        loop = self._connection.service_loop
+        caller = asyncio._get_running_loop()
+        if caller is not None and loop in (caller, None):
             call.close()
-            raise
-        return run_blocking(call, loop)
+            raise RuntimeError(WOULD_BLOCK)
+        if loop is not None:
+            return run_blocking(call, loop)
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # leaves the thread's current loop alone
+            return runner.run(call)
 
     def _submit(self, enqueue: Coroutine[Any, Any, str]) -> Coroutine[Any, Any, str]:
         return enqueue
@@ -216,6 +226,10 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         return context
 
     def _hold_blocking(self, lock: Lock | Semaphore, body: Callable[[object], T]) -> T:
+        caller = asyncio._get_running_loop()
+        if caller is not None and caller is self._connection.service_loop:
+            raise RuntimeError(WOULD_BLOCK)
+        loop = background_loop()  # the service's loop may be missing, or end while the lock is held
         acquiring: asyncio.Task[Any] | None = None
 
         async def acquire() -> Held:
@@ -234,11 +248,11 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
                 await lock.release()
 
         try:
-            held = self.from_thread(acquire())
+            held = run_blocking(acquire(), loop)
             result = body(held)
             held.check()
-            self.from_thread(release())  # not in a finally, whose own first instructions may be interrupted
+            run_blocking(release(), loop)  # not in a finally, whose own first instructions may be interrupted
             return result
         except BaseException:
-            self.from_thread(release())
+            run_blocking(release(), loop)
             raise

@@ -7,7 +7,7 @@ are not stored: the worker applies its own. ``bytes`` are stored as base64.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from copy import copy
 from datetime import timedelta
 from functools import partial, update_wrapper
@@ -25,6 +25,7 @@ from typing import (
     overload,
 )
 
+from recipes._base.callables import mark_coroutine_function
 from recipes._base.serialization import validation_summary, write_verified
 from recipes._core.handoff import Handoff
 from recipes.jobs.queue.job import Job
@@ -112,16 +113,14 @@ class Task(Generic[P, F, Enqueued]):
         self,
         function: F,
         signature: HandlerSignature,
-        queue: Callable[[], Queue],
         invoke: Invoke,
-        submit: Callable[[Coroutine[Any, Any, Any]], Enqueued],
+        submit: Callable[[Callable[[Queue], Awaitable[Any]]], Enqueued],
         name: str,
     ) -> None:
         update_wrapper(self, function, updated=())  # type: ignore[arg-type]
         self.name = name
         self.function = function
         self._arguments = TaskArguments(signature)
-        self._queue = queue
         self._invoke = invoke
         self._submit = submit
         self._options: dict[str, Any] = {"headers": {}}  # so that a custom id does not omit the time
@@ -136,10 +135,10 @@ class Task(Generic[P, F, Enqueued]):
         Raises:
             TypeError: The arguments do not match the signature.
             ValueError: An argument does not match its annotation.
-            RuntimeError: The service is not running.
             OutcomeUnknownError: The call may have been queued. Repeat it with ``options(id=error.id)``.
         """
-        return self._submit(self._queue().put(self._arguments.encode(args, kwargs), **self._options))
+        item = self._arguments.encode(args, kwargs)
+        return self._submit(lambda queue: queue.put(item, **self._options))
 
     @overload
     def prepare(self: Task[P, F, str], /, *args: P.args, **kwargs: P.kwargs) -> Handoff: ...
@@ -154,7 +153,8 @@ class Task(Generic[P, F, Enqueued]):
 
         Await it in an async service. See :meth:`recipes.Queue.prepare_put`.
         """
-        return self._submit(self._queue().prepare_put(self._arguments.encode(args, kwargs), **self._options))
+        item = self._arguments.encode(args, kwargs)
+        return self._submit(lambda queue: queue.prepare_put(item, **self._options))
 
     def options(
         self,
@@ -186,6 +186,24 @@ class Task(Generic[P, F, Enqueued]):
 
     def __repr__(self) -> str:
         return f"Task({self.name!r})"
+
+
+class AsyncTask(Task[P, F, Coroutine[Any, Any, str]]):
+    """A task of an async service.
+
+    Frameworks decide by inspection whether to await a callback, and FastAPI would call an unmarked ``enqueue`` on a
+    thread and drop its coroutine. The methods are not ``async def``, so that the call captures its arguments.
+    """
+
+    @mark_coroutine_function
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, str]:
+        """Queue a call; see :meth:`Task.enqueue`."""
+        return super().enqueue(*args, **kwargs)
+
+    @mark_coroutine_function
+    def prepare(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Return an operation that queues the call; see :meth:`Task.prepare`."""
+        return super().prepare(*args, **kwargs)
 
 
 class TaskDecorator(Protocol[Enqueued]):

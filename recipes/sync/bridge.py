@@ -38,23 +38,23 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeAlias, 
 from recipes._base.arguments import in_seconds
 from recipes._base.callables import call_inline, check_plain
 from recipes._base.loggers import get_logger
+from recipes._base.wrapper import Wrapper
 from recipes._core.owner import blocking_caller, caller
 from recipes._core.telemetry import Attempt
 from recipes._core.threads import call_on_thread
 from recipes.client.background import background_loop, is_process_exiting, on_background_thread, post
 from recipes.client.calling_thread import Repair, on_calling_thread
 from recipes.client.cancellation import past_deadline
+from recipes.client.client import Client
 from recipes.client.concurrency import Latch, new_latch
 from recipes.client.forking import Origin, notice_fork
 from recipes.client.lease_clock import now
+from recipes.client.multi_loop import MultiLoopClient
 from recipes.client.write_order import BlockingCall, blocking_call
 from recipes.errors import RecipeError
 from recipes.sync.callbacks import SerialExecutor
 from recipes.sync.proxy_table import PROXIED
 from recipes.sync.with_statement import WithStatement, statement_in, watched
-
-if TYPE_CHECKING:
-    from recipes.client.client import Client
 
 logger = get_logger(__name__)
 
@@ -77,10 +77,8 @@ Undo: TypeAlias = Callable[[T], Awaitable[object]]
 """Gives back a result that never reached the caller."""
 
 
-class BlockingProxy:
+class BlockingProxy(Wrapper):
     """A blocking wrapper around an asynchronous object. Proxies of the same object compare equal."""
-
-    _inner: object
 
     def __init__(self) -> None:
         raise TypeError(f"{type(self).__name__} objects are returned by the recipes and cannot be created directly")
@@ -143,6 +141,8 @@ _proxies: dict[type, type[BlockingProxy] | None] = {}
 
 
 def _find_proxy(kind: type) -> type[BlockingProxy] | None:
+    if kind is MultiLoopClient:  # a service's client has the interface of any other
+        kind = Client
     if f"{kind.__module__}.{kind.__qualname__}" not in PROXIED:
         return None
     module = import_module("recipes.sync" + kind.__module__.removeprefix("recipes"))

@@ -54,6 +54,8 @@ class Service(BaseService[str]):
         svc.start()    # in wsgi.py; or `with svc:`, or `kvctl serve billing:svc`
     """
 
+    _is_blocking = True
+
     @property
     def client(self) -> Client:
         """The underlying client, for txns and for the recipes themselves."""
@@ -129,7 +131,7 @@ class Service(BaseService[str]):
         run(self._runtime.drain())
 
     def stop(self) -> None:
-        """Drain and deregister, let running handlers finish, and close the client. It can be started again."""
+        """Drain and deregister, and let running handlers finish. It can be started again."""
         self._runtime.check_not_in_handler()
         if self._runtime.loop is None:
             return

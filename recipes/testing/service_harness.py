@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 from recipes._base.arguments import TimeLimit
 from recipes._base.lifecycle import first_of
-from recipes.client.client import Client
+from recipes.client.settings import ChannelConfig
 from recipes.client.txn import CreateRevision, Delete, Put
 from recipes.jobs.cron.cron import Fire
 from recipes.jobs.queue.job import QueueItem
@@ -27,7 +27,6 @@ from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService
-from recipes.sync.bridge import run
 
 T = TypeVar("T")
 
@@ -47,14 +46,10 @@ class ServiceHarness:
         if self._runtime.loop is not None:
             raise RuntimeError(f"{service!r} is already running: start it after kv_service(svc), not at import")
 
-        def connect() -> Client:
-            return Client(endpoint, namespace=service._namespace, timeout=30)
-
-        # The client is replaced in place, and the old one closed: the application may hold it or recipes built on it.
-        self._client = self._runtime.client
-        run(self._client.close())
-        vars(self._client).update(vars(connect()))
-        cleanup.enter_context(patch.object(self._runtime.connection, "connect", connect))
+        connection = self._runtime.connection
+        connection.override(ChannelConfig.parse(endpoint, timeout=30))
+        cleanup.callback(connection.override, None)
+        self._client = connection.client
         cleanup.enter_context(patch.object(self._runtime, "announcer", None))
         cleanup.enter_context(patch.object(service, "_workers", workers))
         # With replay, a group also gets what the test published before the group first ran.

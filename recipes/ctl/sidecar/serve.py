@@ -29,7 +29,8 @@ def run(invocation: Invocation) -> None:
     if service._runtime.loop is not None:
         raise bad_args(f"importing {module} starts the service; name a module that only declares it")
     invocation.read_environment(allow_shadowing=True)
-    service._channel_config = invocation.settings().channel_config(split_endpoints(service._endpoints or ""))
+    connection = service._connection
+    connection.override(invocation.settings().channel_config(split_endpoints(connection.endpoints or "")))
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     try:
         if isinstance(service, Service):

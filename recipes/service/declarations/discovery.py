@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from functools import partial
-from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import (
@@ -19,10 +18,11 @@ from recipes.discovery.health_check import Check
 from recipes.discovery.load_balancing import Ejection, Strategy
 from recipes.discovery.own_address import LOOPBACK, PORT_MAX, join_host_port
 from recipes.discovery.shared_registration import SharedRegistration
+from recipes.routing.resolver import AnyClient, Listed
 from recipes.service.announcer import Announcer
 from recipes.service.core import ServiceCore
 from recipes.service.handler_signature import HandlerSignature
-from recipes.service.runtime import ReopenableView
+from recipes.service.http_clients import HttpClients
 
 
 class DiscoveryDeclarations(ServiceCore):
@@ -91,19 +91,14 @@ class DiscoveryDeclarations(ServiceCore):
         cache: str | Path | None,
     ) -> Discovery:
         self._runtime.check_not_running("discover")
-        view = Discovery.__new__(Discovery)
-        options: dict[str, Any] = {"strategy": strategy, "tags": tuple(tags), "ejection": ejection, "cache": cache}
-        initialize = partial(Discovery.__init__, view, self._runtime.client, service, wait=False, **options)
-        initialize()
-        self._runtime.resources.append(ReopenableView(view, initialize, "_listeners"))
+        client = self._runtime.client
+        view = Discovery(client, service, strategy=strategy, tags=tags, ejection=ejection, cache=cache, wait=False)
+        self._runtime.resources.append(view)
         return view
 
-    def _http_client(self, library: str, client: object, services: Iterable[object], options: dict[str, Any]) -> Any:
-        """Create a client with :mod:`recipes.integrations`, which is an optional layer above and is loaded by name."""
+    def _http_client(self, library: str, client: AnyClient, services: Iterable[Listed], options: dict[str, Any]) -> Any:
         if library == "httpx" and find_spec("httpx") is None and find_spec("httpx2") is not None:
             library = "httpx2"
         if self._http_clients is None:
-            self._http_clients = import_module("recipes.integrations.service_clients").ServiceClients(
-                self._runtime, client
-            )
+            self._http_clients = HttpClients(self._runtime, client)
         return self._http_clients.create(library, services, options)

@@ -73,7 +73,6 @@ class LockDeclarations(ServiceCore):
             create(name)  # validates the arguments now
 
             def prepare(*args: object, **kwargs: object) -> tuple[Lock | Semaphore, Callable[[object], Any]]:
-                self._runtime.running_loop(f"lock {name!r}")
                 given = signature.public.bind(*args, **kwargs)
                 values = dict(given.arguments)
                 given.apply_defaults()

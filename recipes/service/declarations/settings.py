@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import timedelta
-from functools import partial
 from pathlib import Path
 from typing import (
     Any,
@@ -16,7 +15,6 @@ from recipes.config.binding import Model
 from recipes.config.document import DocumentFormat
 from recipes.config.hot_config import HotConfig
 from recipes.service.core import ServiceCore
-from recipes.service.runtime import ReopenableView
 
 
 class ConfigOptions(TypedDict, total=False):
@@ -39,8 +37,6 @@ class SettingsDeclarations(ServiceCore):
 
     def _config(self, key: str, model: type[Model], options: Mapping[str, Any]) -> HotConfig[Model]:
         self._runtime.check_not_running("config")
-        config = HotConfig.__new__(HotConfig)
-        initialize = partial(HotConfig.__init__, config, self._runtime.client, key, model=model, wait=False, **options)
-        initialize()
-        self._runtime.resources.append(ReopenableView(config, initialize, "_callbacks", "_invalid_callbacks"))
+        config = HotConfig(self._runtime.client, key, model=model, wait=False, **options)
+        self._runtime.resources.append(config)
         return config

@@ -65,7 +65,7 @@ class SubscriptionDeclarations(ServiceCore):
             create = partial(
                 Topic, name=name, keep_bytes=keep_bytes, keep_messages=keep_messages, keep_seconds=keep_seconds
             )
-        self._topics[name] = self._runtime.connection.per_connection(create)  # validates the arguments now
+        self._topics[name] = self._connection.per_connection(create)  # validates the arguments now
         self._declared_shards[name] = shards
 
     def subscribe(
@@ -140,17 +140,20 @@ class SubscriptionDeclarations(ServiceCore):
     def _publish(
         self, topic: str, value: Storable, key: str | None, id: str | None, headers: Mapping[str, str] | None
     ) -> Coroutine[Any, Any, int]:
-        return self._topic(topic).publish(to_value(value), key=key, id=id, headers={} if headers is None else headers)
+        payload = to_value(value)
+        headers = {} if headers is None else headers
+        return self._connection.send(lambda: self._topic(topic).publish(payload, key=key, id=id, headers=headers))
 
     def _prepare_publish(
         self, topic: str, value: Storable, key: str | None, id: str | None, headers: Mapping[str, str] | None
     ) -> Coroutine[Any, Any, Handoff]:
-        return self._topic(topic).prepare_publish(
-            to_value(value), key=key, id=id, headers={} if headers is None else headers
+        payload = to_value(value)
+        headers = {} if headers is None else headers
+        return self._connection.send(
+            lambda: self._topic(topic).prepare_publish(payload, key=key, id=id, headers=headers)
         )
 
     def _topic(self, topic: str) -> Topic:
-        self._runtime.running_loop(f"publish to {topic!r}")
         if topic not in self._topics:
-            self._topics[topic] = self._runtime.connection.per_connection(partial(DefaultTopic, name=topic))
+            self._topics[topic] = self._connection.per_connection(partial(DefaultTopic, name=topic))
         return self._topics[topic]()

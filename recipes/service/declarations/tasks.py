@@ -31,6 +31,8 @@ R = TypeVar("R")
 class TaskDeclarations(ServiceCore, Generic[Enqueued]):
     """Declares background tasks."""
 
+    _task_class: type[Task[Any, Any, Any]] = Task
+
     def _submit(self, enqueue: Coroutine[Any, Any, str]) -> Enqueued:
         raise NotImplementedError
 
@@ -99,15 +101,14 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
             create = partial(
                 Queue, name=task_name, max_tries=max_tries, retry_delay=retry_delay, keep=keep, max_items=max_items
             )
-            queue = self._runtime.connection.per_connection(create)
+            queue = self._connection.per_connection(create)
             whole_number("concurrency", concurrency)
             whole_number("prefetch", prefetch, least=0, most=PREFETCH_MAX)
             Handler(function, timeout)  # validates the timeout now
             hook = self._dead_letter_hook(on_dead_letter)
 
-            def running_queue() -> Queue:
-                self._runtime.running_loop(f"enqueue {task_name!r}")
-                return queue()
+            def submit(write: Callable[[Queue], Awaitable[Any]]) -> Enqueued:
+                return self._submit(self._connection.send(lambda: write(queue())))
 
             def run() -> Awaitable[None]:
                 return queue()._run_on(
@@ -122,7 +123,7 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
                 )
 
             invoke = self._invoker(function, signature)
-            task: Task[Any, Any, Enqueued] = Task(function, signature, running_queue, invoke, self._submit, task_name)
+            task: Task[Any, Any, Enqueued] = self._task_class(function, signature, invoke, submit, task_name)
             self._runtime.declare(
                 Declaration(
                     kind="task", name=task_name, function=function, invoke=invoke, run=run, concurrency=concurrency

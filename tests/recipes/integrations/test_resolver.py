@@ -16,8 +16,8 @@ import pytest
 from recipes import Client, ClientError, Ejection, Instance, NoInstanceError, Registry, Service, sync
 from recipes.integrations.httpx import Transport
 from recipes.integrations.requests import Adapter
-from recipes.integrations.resolver import REOPEN_SECONDS, UNKNOWN_HOSTS_MAX, Resolver
-from recipes.integrations.upstream import Call, RetryBudget
+from recipes.routing.resolver import REOPEN_SECONDS, UNKNOWN_HOSTS_MAX, Resolver
+from recipes.routing.upstream import Call, RetryBudget
 from recipes.testing import EmbeddedNode
 from tests.recipes.integrations.backends import Backend
 from tests.recipes.integrations.conftest import register
@@ -148,7 +148,7 @@ def test_an_async_service_s_client_outlives_restarts_and_event_loops(
         assert asyncio.run(run()) == instance.address
 
 
-def test_a_plain_integration_follows_a_restarted_service_s_client(
+def test_a_plain_integration_follows_a_service_s_client_that_reconnects(
     node: EmbeddedNode, namespace: str, cluster: sync.Client, backend: Start
 ) -> None:
     svc = sync.Service("orders", endpoints=node.endpoint, namespace=namespace)
@@ -157,6 +157,7 @@ def test_a_plain_integration_follows_a_restarted_service_s_client(
             register(cluster, instance.address)
             with svc:
                 assert http.get("http://payments/").text == instance.address
+            svc.client.close()
 
 
 @pytest.mark.processes

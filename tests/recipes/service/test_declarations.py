@@ -106,11 +106,8 @@ def test_a_blocking_service_rejects_async_handlers():
         recipes.sync.Service("orders").task(handler)
 
 
-def test_use_before_the_start_names_the_fix(svc):
+def test_reading_settings_before_the_start_names_the_fix(svc):
     settings = svc.config("config/shop", Order, default=Order(1))
-    for use in (lambda: svc.task(pay).enqueue(7), svc.locked("a")(nothing)):
-        with pytest.raises(RuntimeError, match=r"service 'orders' is not running; call start\(\)"):
-            use()
     with pytest.raises(RuntimeError, match="start its Service"):
         _ = settings.current
 

@@ -249,10 +249,9 @@ async def test_a_handler_cannot_stop_its_own_service(make):
 async def test_a_stop_during_the_start_leaves_nothing_running(make):
     svc = make()
     svc.config("config/shop", Order, default=Order(0))
-    task = svc.task(name="work")(lambda: None)
+    svc.task(name="work")(lambda: None)
     await asyncio.gather(svc.start(), svc.stop())
-    with pytest.raises(RuntimeError, match="is not running"):
-        task.enqueue()
+    assert svc._runtime.loop is None
 
 
 async def test_of_several_instances_one_leads_and_one_runs_each_cron_time(make, kv: Client):
@@ -401,8 +400,7 @@ async def test_settings_without_a_default_fail_the_start_and_leave_nothing_runni
         proxy.cut()
         svc = Service("orders", endpoints=proxy.endpoint)
         svc.config("config/shop", Order)
-        task = svc.task(name="work")(lambda: None)
+        svc.task(name="work")(lambda: None)
         with pytest.raises((UnavailableError, TimeoutError)):
             await svc.start()
-        with pytest.raises(RuntimeError, match="is not running"):
-            task.enqueue()
+        assert svc._runtime.loop is None

@@ -12,7 +12,7 @@ import pytest
 from recipes._core import telemetry
 from recipes.client import direct
 from recipes.client.keepalive import KeepaliveHub
-from recipes.integrations.upstream import Call
+from recipes.routing.upstream import Call
 from tests.support.platforms import needs_signals
 
 pytestmark = needs_signals

@@ -8,12 +8,13 @@ from importlib import import_module
 from typing import Any
 from weakref import WeakSet
 
-from recipes.integrations.httpx_transports import CONNECTION_OPTIONS
-from recipes.integrations.resolver import AnyClient, Listed, Resolver
+from recipes.routing.extras import requires_extra
+from recipes.routing.httpx_transports import CONNECTION_OPTIONS, transport_class
+from recipes.routing.resolver import AnyClient, Listed, Resolver
 from recipes.service.runtime import Runtime
 
 
-class ServiceClients(Resolver):
+class HttpClients(Resolver):
     """A resolver that is one of a service's resources. Stopping the service closes its views and connections."""
 
     def __init__(self, runtime: Runtime, client: AnyClient) -> None:
@@ -24,14 +25,12 @@ class ServiceClients(Resolver):
 
     def create(self, library: str, services: Iterable[Listed], options: dict[str, Any]) -> Any:
         """Return a client of ``httpx`` or ``httpx2``."""
-        module = import_module(f"recipes.integrations.{library}")
+        with requires_extra(library):
+            module = import_module(library)
         connection = {name: options.pop(name) for name in CONNECTION_OPTIONS & options.keys()}
-        kind = module.Transport if self._is_blocking else module.AsyncTransport
-        transport = kind(self, services=services, **connection)
+        transport = transport_class(module, blocking=self._is_blocking)(self, services=services, **connection)
         self._transports.add(transport)
-        return (kind._library.Client if self._is_blocking else kind._library.AsyncClient)(
-            transport=transport, **options
-        )
+        return (module.Client if self._is_blocking else module.AsyncClient)(transport=transport, **options)
 
     def _may_be_service(self, host: str) -> bool:
         return super()._may_be_service(host) and bool(self._runtime.running_loop(f"call {host!r}"))

@@ -11,8 +11,8 @@ from typing import Any, ClassVar, Self
 from recipes._base.instance import Instance
 from recipes._core.telemetry import inject_context
 from recipes.client.forking import keep, register_after_fork
-from recipes.integrations.resolver import AnyClient, Listed, Resolver
-from recipes.integrations.upstream import (
+from recipes.routing.resolver import AnyClient, Listed, Resolver
+from recipes.routing.upstream import (
     FAILURE_STATUSES,
     IDEMPOTENT_METHODS,
     PROXY_CREDENTIALS_HEADER,
@@ -213,6 +213,13 @@ class AsyncioTransport(_BaseTransport):
             await pools.aclose()
         if self._owns_resolver:
             await self._resolver.close()
+
+
+@cache
+def transport_class(library: ModuleType, *, blocking: bool) -> type[Any]:
+    """Return the transport for a library that is chosen at run time."""
+    bases = (BlockingTransport, library.BaseTransport) if blocking else (AsyncioTransport, library.AsyncBaseTransport)
+    return type(bases[0].__name__, bases, {"_library": library})
 
 
 class _CountedStream:

@@ -12,27 +12,27 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
-from recipes.client.background import background_loop, is_process_exiting
+from recipes._base.wrapper import Blocking, Wrapper
+from recipes.client.background import background_loop, is_process_exiting, on_background_thread
 from recipes.client.client import Client
-from recipes.client.cross_thread import run_on_loop
+from recipes.client.cross_thread import run_blocking, run_on_loop
 from recipes.client.forking import keep, notice_fork, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.discovery.discovery import Discovery
 from recipes.discovery.load_balancing import Ejection
 from recipes.errors import ClientError
 from recipes.formats import Native
-from recipes.integrations.upstream import Upstream
-from recipes.sync.bridge import BlockingProxy, run
+from recipes.routing.upstream import Upstream
 
 if TYPE_CHECKING:
-    from recipes import sync
+    from recipes.client.core import Core
 
-logger = get_logger(__name__)
+logger = get_logger("recipes.integrations.resolver")
 
 T = TypeVar("T")
 
-AnyClient: TypeAlias = "Client | sync.Client"
-Listed: TypeAlias = "str | Discovery | sync.Discovery"
+AnyClient: TypeAlias = Client | Blocking[Client]
+Listed: TypeAlias = str | Discovery | Blocking[Discovery]
 """A service's name, or an open view with its own strategy, tags, ejection policy or cache."""
 
 UNKNOWN_HOSTS_MAX = 32
@@ -52,13 +52,13 @@ class Resolver:
     """
 
     def __init__(self, client: AnyClient, services: Iterable[Listed] = (), *, blocking: bool = False) -> None:
-        self._is_blocking = isinstance(client, BlockingProxy)
-        self._client = cast(Client, _unwrap(client))
+        self._is_blocking = isinstance(client, Wrapper)
+        self._client = cast(Client, Wrapper.unwrap(client))
         if not isinstance(self._client, Client):
             raise TypeError(f"client={client!r}: pass a Client, such as svc.client")
         if blocking and not self._is_blocking:
             raise TypeError("a blocking integration needs a blocking client: import Client from recipes.sync")
-        self._core = self._client._core
+        self._core: Core | None = None  # on which the views were opened
         self._names: dict[str, str] = {}  # by host, which is lowercase in URLs
         self._given: dict[str, Upstream] = {}  # the application opens and closes these views
         self._opened: dict[str, Upstream] = {}
@@ -75,7 +75,7 @@ class Resolver:
         """List further services."""
         if isinstance(services, str):
             raise TypeError(f"services={services!r}: pass a list of names")
-        for service in map(_unwrap, services):
+        for service in map(Wrapper.unwrap, services):
             if isinstance(service, Discovery):
                 self._given[service.service.lower()] = Upstream(service, is_listed=True)
             elif isinstance(service, str):
@@ -97,14 +97,15 @@ class Resolver:
         """Like :meth:`resolve`. It blocks only the first time that it sees a host."""
         upstream = self._find(host)
         if upstream is None and self._may_be_service(host):
-            return run(self._open_once(host))
+            return _block_on(self._open_once(host))
         return upstream
 
     def _find(self, host: str) -> Upstream | None:
         if host in self._given:
             return self._given[host]
-        if self._core is not self._client._core:  # the client of a restarted Service: its views have ended
-            self._opened, self._core = {}, self._client._core
+        if self._core is not None and self._core.channel.closed:  # a Service's client connects again, its views do not
+            self._opened = {}
+            self._core = None
         upstream = self._opened.get(host)
         if upstream is None or (upstream.error is not None and now() - upstream.created > REOPEN_SECONDS):
             notice_fork()  # reading a view does this too
@@ -136,6 +137,7 @@ class Resolver:
             error = rejection
             if host not in self._opened:
                 logger.warning("service %s: cannot read its instances: %s", view.service, error)
+        self._core = self._client._core
         upstream = self._opened[host] = Upstream(view, is_listed=host in self._names, error=error)
         unknown = [name for name, each in self._opened.items() if not each.is_service]
         for dropped in [self._opened.pop(name) for name in unknown[:-UNKNOWN_HOSTS_MAX]]:
@@ -149,7 +151,7 @@ class Resolver:
     def close_blocking(self) -> None:
         """Like :meth:`close`."""
         if (self._opened or self._opening) and not is_process_exiting():
-            run(self._close())
+            _block_on(self._close())
 
     async def _close(self) -> None:
         while self._opening:  # not cancelled, since callers wait for them; each takes two seconds at most
@@ -159,5 +161,10 @@ class Resolver:
             await upstream.view.close()
 
 
-def _unwrap(value: object) -> object:
-    return value._inner if isinstance(value, BlockingProxy) else value
+def _block_on(work: Coroutine[Any, Any, T]) -> T:
+    if on_background_thread():
+        work.close()
+        raise RuntimeError(
+            "this call would deadlock: a condition or strategy runs on the recipes' event loop and cannot call them"
+        )
+    return run_blocking(work, background_loop())
