@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Sequence
 from functools import partialmethod
-from typing import Any, Self
+from typing import Any, Self, cast
 
 from google.protobuf import descriptor_pool
 
@@ -20,6 +20,7 @@ from recipes._base.instance import Instance
 from recipes.client.forking import keep, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.discovery.call_failures import GRPC_FAILURES
+from recipes.discovery.discovery import Discovery
 from recipes.routing.extras import requires_extra
 from recipes.routing.resolver import AnyClient, Listed, Resolver
 from recipes.routing.upstream import Call, Upstream
@@ -57,7 +58,7 @@ class _Pool:
         if isinstance(idempotent, str):
             raise TypeError(f"idempotent={idempotent!r}: pass a list of method names")
         self._resolver = Resolver(client, [service], blocking=self._api is grpc)
-        self._service = service if isinstance(service, str) else service.service
+        self._service = service if isinstance(service, str) else cast(Discovery, service).service
         self._idempotent = frozenset(idempotent)
         self._credentials = credentials
         defaults = {

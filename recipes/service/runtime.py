@@ -2,7 +2,7 @@
 
 Start: connect, open the resources (settings, discovery views), register, start the handler loops.
 Stop: the steps of :mod:`recipes.service.shutdown`. What was opened is then closed in reverse order: the shared session,
-the resources, the client. The coroutines run on the service's event loop.
+then the resources. The connection stays open. The coroutines run on the service's event loop.
 
 A forked child inherits an open service that runs nothing: it can enqueue, lock and read settings. Starting the service
 there adds the child's own handler loops and registration.

@@ -112,7 +112,7 @@ def _of_blocking_client(_: object, endpoints: list[str], **options: Any) -> None
     )
 
 
-def _of_library_client(_: object, config: ChannelConfig, *__: object) -> None:
+def _of_library_client(_: object, config: ChannelConfig, *__: object, **___: object) -> None:
     raise Connecting(
         config.tls,
         endpoints=[(str(endpoint), config.tls_for(endpoint) is not None) for endpoint in config.endpoints],

@@ -76,11 +76,6 @@ class Discovery(Openable):
         return self._inner.service
 
     @property
-    def invalid_records(self) -> int:
-        """The number of records that could not be decoded."""
-        return self._inner.invalid_records
-
-    @property
     def instances(self) -> tuple[Instance, ...]:
         """All known instances regardless of status, sorted by ID."""
         return call(lambda: self._inner.instances)
@@ -171,7 +166,7 @@ class Discovery(Openable):
         return listener
 
     def open(self) -> Self:
-        """List the instances and start watching for changes.
+        """List the instances and start watching for changes. A closed view can be opened again.
 
         Raises:
             ClientError: The initial read failed and there is no cache.

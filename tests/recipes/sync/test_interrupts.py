@@ -250,11 +250,7 @@ async def test_a_cancelled_task_frees_only_its_own_permit(node: EmbeddedNode, na
 @pytest.mark.parametrize("how", ["with", "start"])
 def test_an_interrupt_leaves_no_service_running(node: EmbeddedNode, namespace: str, how: str) -> None:
     def is_stopped() -> bool:
-        try:
-            task.enqueue()
-        except (RuntimeError, recipes.ClientError) as error:
-            return "is not running" in str(error)
-        return False
+        return svc._runtime.loop is None
 
     def start() -> None:
         nonlocal has_returned
@@ -265,7 +261,7 @@ def test_an_interrupt_leaves_no_service_running(node: EmbeddedNode, namespace: s
         pass
     for point in each_point():
         svc = sync.Service("x", endpoints=node.endpoint, namespace=namespace, workers=False)
-        task = svc.task(name="task")(lambda: None)
+        svc.task(name="task")(lambda: None)
         has_returned = False
         is_interrupted = point.run(start if how == "start" else lambda: enter_and_leave(svc))  # noqa: B023
         assert is_interrupted == bool(point.stack), point
