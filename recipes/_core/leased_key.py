@@ -16,6 +16,7 @@ from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import Attempts, Session
 from recipes.client.txn import Compare
+from recipes.client.types import TrackedLeaseId
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import (
     ClientError,
@@ -60,6 +61,8 @@ class LeasedKey:
         self.key = prefix + f"{self._lease_id:x}-{os.urandom(UNIQUE_BYTES).hex()}".encode()
         self.token = 0
         self.deleted = False
+        if isinstance(self._lease_id, TrackedLeaseId):
+            self._lease_id.attach(self._full_key)
 
     @property
     def _full_key(self) -> bytes:

@@ -1,21 +1,40 @@
-"""Where a long-running recipe gets its session: a lease of its own, or the one that a service's handlers share."""
+"""Where a long-running recipe gets its session: a lease of its own, or the one that a service's handlers share.
+
+Each handler of a service gets a share of the lease (:mod:`recipes._core.session_share`), which it can close without
+harming the others. Its next share starts only when the keys of the previous one are deleted.
+
+Servers renew a lease, and attach keys to it, only for a user who may write all of its keys. So a permission that is
+revoked for one handler makes the lease useless to all, and the offending key cannot be deleted either. The other
+handlers' keys then move to a new lease, and the old one expires.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import math
 from datetime import timedelta
+from functools import partial
 from typing import Protocol
 
+from kvserver.errors import Code
+from kvserver.proto.rpc_pb2 import DeleteRangeRequest, LeaseTimeToLiveRequest, RequestOp
+from recipes._base.lifecycle import Condition, result_of, start_detached
+from recipes._base.loggers import get_logger
+from recipes._core.session_share import SessionShare, write_leased
 from recipes.client.cancellation import closing
 from recipes.client.client import Client
-from recipes.client.lease_clock import SessionState
+from recipes.client.lease_clock import SessionState, now
 from recipes.client.session import Attempts, Session
-from recipes.client.txn import Delete, Lease
-from recipes.errors import ClientError
+from recipes.errors import ClientError, LeaseNotFoundError
+
+logger = get_logger("recipes.session")
+
+RECOVERY_SECONDS = 5.0
+"""For this long after a lease was replaced, a denied request may have been sent with the old one."""
 
 
 class SessionSource(Protocol):
-    """Provides a live session. Its user never closes that session, only the source."""
+    """Provides a live session. Closing that session deletes only this user's keys, and the next one starts empty."""
 
     async def live(self) -> Session:
         """Return the current session, or open a new one if it is lost.
@@ -24,6 +43,9 @@ class SessionSource(Protocol):
             ClientError: The lease could not be granted.
             RuntimeError: The source is closed.
         """
+
+    async def recover(self, error: ClientError) -> bool:
+        """Return whether to retry after a permanent error, because another user of the lease may have caused it."""
 
     async def close(self) -> None:
         """Release every key that this user holds. Idempotent, and completes even if cancelled."""
@@ -45,8 +67,15 @@ class PrivateSession:
                 raise RuntimeError("the session is closed")
             if self.current.state is SessionState.LOST:
                 await self.current.close()
-                self.current = await Session(self.client, ttl=self.current.ttl).open()
+                self.current = await self._open()
             return self.current
+
+    async def _open(self) -> Session:
+        return await Session(self.client, ttl=self.current.ttl).open()
+
+    async def recover(self, error: ClientError) -> bool:
+        """Return False: the lease has no other user."""
+        return False
 
     async def close(self) -> None:
         """Revoke the lease."""
@@ -62,41 +91,151 @@ class PrivateSession:
 class SharedSession(PrivateSession):
     """The one lease of a service."""
 
+    def __init__(self, client: Client, ttl: int | timedelta) -> None:
+        super().__init__(client, ttl)
+        self._shares: set[SessionShare] = set()  # a closed one stays until its keys are deleted
+        self._released = Condition()
+        self._check: asyncio.Task[None] | None = None
+        self._replaced_at = -math.inf
+
     def share(self, *prefixes: str) -> SessionSource:
-        """Return a source for one user, all of whose keys are under ``prefixes``."""
-        return _Share(self, prefixes)
+        """Return a source for one user, whose leased keys are under ``prefixes``."""
+        return _ShareSource(self, prefixes)
+
+    async def open_share(self, prefixes: tuple[str, ...]) -> SessionShare:
+        """Return a new share, once the deletion of earlier keys under these prefixes cannot hit its keys."""
+        while True:
+            lease = await self.live()
+            if not any(share.is_closed and set(share.prefixes).intersection(prefixes) for share in self._shares):
+                break
+            await self._released.wait()
+        share = SessionShare(lease, prefixes, self._release)
+        self._shares.add(share)
+        return share
+
+    async def _open(self) -> Session:
+        lease = await super()._open()
+        lease.add_listener(self._lease_changed)
+        return lease
+
+    # deleting a share's keys
+
+    async def _release(self, share: SessionShare) -> None:
+        await closing(self.client, self._sweep(share))
+
+    async def _sweep(self, share: SessionShare) -> None:
+        try:
+            async with self._opening:  # waits for a move, which changes the share's lease
+                lease = share.lease
+            if lease.state is not SessionState.LOST:
+                await Attempts(lease).call(partial(self._delete_keys, share, lease))
+        except ClientError as error:
+            await self._replace(lease, error)
+        finally:
+            self._shares.discard(share)
+            self._released.notify_all()
+
+    async def _delete_keys(self, share: SessionShare, lease: Session) -> None:
+        for fence, writes in list(share.fences.items()):
+            if writes:
+                await self.client.put(fence, "", lease=lease)
+        # The lease's keys, not the prefixes: a wait list has a key for every instance of the fleet.
+        listing = await self.client.rpc.lease.time_to_live(LeaseTimeToLiveRequest(ID=lease.lease_id, keys=True))
+        others = [other for other in self._shares if not other.is_closed]
+        keys = [key for key in listing.keys if share.owns(key) and not any(one.has_attached(key) for one in others)]
+        await write_leased(lease, keys, lambda key: RequestOp(request_delete_range=DeleteRangeRequest(key=key)))
+
+    # replacing a lease that has a forbidden key
+
+    async def recover(self, error: ClientError) -> bool:
+        """See :meth:`SessionSource.recover`."""
+        if error.code != Code.PERMISSION_DENIED:
+            return False
+        await result_of(self._start_check())
+        return now() - self._replaced_at < RECOVERY_SECONDS
+
+    def _lease_changed(self, state: SessionState) -> None:
+        if state is SessionState.SUSPENDED:  # an outage, or the renewals are denied
+            self._start_check()
+
+    def _start_check(self) -> asyncio.Task[None]:
+        if self._check is None or self._check.done():
+            self._check = start_detached(self._replace_if_denied(self.current), name="recipes-lease-check")
+        return self._check
+
+    async def _replace_if_denied(self, lease: Session) -> None:
+        if lease.state is SessionState.LOST:
+            return
+        try:
+            await self.client.keep_lease_alive(lease)
+        except (ClientError, TimeoutError) as error:
+            if isinstance(error, ClientError) and error.code == Code.PERMISSION_DENIED:
+                await self._replace(lease, error)
+            else:
+                logger.info("%r could not be checked: %r", lease, error)
+
+    async def _replace(self, old: Session, cause: ClientError) -> None:
+        """Move the open shares to a new lease, and end the old one with the keys that remain."""
+        async with self._opening:
+            if old.state is SessionState.LOST:
+                return
+            if isinstance(cause, LeaseNotFoundError):
+                await old.close()
+                return
+            logger.warning("lease %x is unusable: %s; moving the handlers to a new lease", old.lease_id, cause)
+            try:
+                self.current = await self._open()
+            except ClientError as error:
+                logger.info("%r could not be replaced: %s", old, error)
+            else:
+                shares = [share for share in self._shares if share.state is not SessionState.LOST]
+                await asyncio.gather(*(self._move(share, old) for share in shares))
+                self._replaced_at = now()
+            finally:
+                await old.close()
+
+    async def _move(self, share: SessionShare, old: Session) -> None:
+        if share.state is SessionState.LOST:
+            return
+        share.begin_move(self.current)
+        try:
+            await Attempts(old).call(share.move_keys)
+        except ClientError as error:
+            share.end(f"its keys could not be moved to this lease: {error}")
+
+    async def _close(self) -> None:
+        if self._check is not None:
+            self._check.cancel()
+        await super()._close()
 
 
-class _Share:
-    """One user's part of a shared session."""
+class _ShareSource:
+    """The successive shares of one user."""
 
     def __init__(self, shared: SharedSession, prefixes: tuple[str, ...]) -> None:
         self._shared = shared
         self._prefixes = prefixes
+        self._current: SessionShare | None = None
+        self._opening = asyncio.Lock()
         self._is_closed = False
 
     async def live(self) -> Session:
-        if self._is_closed:
-            raise RuntimeError("the session is closed")
-        return await self._shared.live()
+        async with self._opening:
+            if not self._is_closed and (self._current is None or self._current.state is SessionState.LOST):
+                await self._close_current()
+                self._current = await self._shared.open_share(self._prefixes)
+            if self._is_closed or self._current is None:
+                await self._close_current()  # it may have been opening when the source was closed
+                raise RuntimeError("the session is closed")
+            return self._current
+
+    async def recover(self, error: ClientError) -> bool:
+        return await self._shared.recover(error)
 
     async def close(self) -> None:
-        if not self._is_closed:
-            self._is_closed = True
-            await closing(self._shared.client, self._sweep(self._shared.current))
+        self._is_closed = True
+        await self._close_current()
 
-    async def _sweep(self, session: Session) -> None:
-        attempts = Attempts(session, on=lambda error: isinstance(error, ClientError))
-        for prefix in self._prefixes:
-            while session.state is not SessionState.LOST:
-                try:
-                    await self._delete_own_keys(session, prefix)
-                    break
-                except ClientError as error:
-                    await attempts.after(error)
-
-    async def _delete_own_keys(self, session: Session, prefix: str) -> None:
-        client = self._shared.client
-        for item in await client.range(prefix, prefix=True, keys_only=True):
-            if item.lease_id == session.lease_id:
-                await client.txn(when=[Lease(item.raw_key) == session.lease_id], then=[Delete(item.raw_key)])
+    async def _close_current(self) -> None:
+        if self._current is not None:
+            await self._current.close()

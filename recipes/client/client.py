@@ -308,7 +308,7 @@ class Client:
             raise ValueError("the key is empty")
         request = rpc_pb2.PutRequest(key=raw, value=to_value(value), prev_kv=previous)
         if lease is not None:
-            request.lease = lease_id_of(lease)
+            request.lease = lease_id_of(lease, raw)
         return PutResult(await self._put(request, timeout=timeout), self._cut)
 
     async def delete(

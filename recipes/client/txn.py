@@ -198,10 +198,11 @@ class Put:
 
     def message(self, namespace: bytes) -> rpc_pb2.PutRequest:
         """Return the protobuf request."""
+        key = namespace + to_bytes(self.key)
         return rpc_pb2.PutRequest(
-            key=namespace + to_bytes(self.key),
+            key=key,
             value=to_value(self.value),
-            lease=lease_id_of(self.lease),
+            lease=lease_id_of(self.lease, key),
             prev_kv=self.previous,
         )
 

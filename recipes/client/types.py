@@ -7,8 +7,8 @@ Keys have the client's namespace stripped.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from typing import Protocol, TypeAlias, overload
+from collections.abc import Callable, Iterator
+from typing import Protocol, Self, TypeAlias, overload
 
 from kvserver.proto import kv_pb2, rpc_pb2
 from recipes._base.serialization import Model, parse_model
@@ -35,12 +35,32 @@ unnamed_leases: set[int] = set()
 """Lock leases whose ID the program has never read or used, so it cannot have attached a key to them."""
 
 
-def lease_id_of(lease: LeaseLike | None) -> int:
-    """Return the id of a lease, 0 for none."""
+class TrackedLeaseId(int):
+    """The ID of a shared lease as one of its users sees it, which tells that user's keys from those of the others.
+
+    Attributes:
+        attach: Called with each absolute key that is put with this ID.
+    """
+
+    attach: Callable[[bytes], None]
+
+    def __new__(cls, lease_id: int, attach: Callable[[bytes], None]) -> Self:
+        self = super().__new__(cls, lease_id)
+        self.attach = attach
+        return self
+
+    def __reduce__(self) -> tuple[type[int], tuple[int]]:
+        return int, (int(self),)
+
+
+def lease_id_of(lease: LeaseLike | None, key: bytes = b"") -> int:
+    """Return the id of a lease, 0 for none. ``key`` is the absolute key that is about to be attached to it."""
     if lease is None:
         return 0
     lease_id = lease if isinstance(lease, int) else lease.lease_id
     unnamed_leases.discard(lease_id)
+    if key and isinstance(lease_id, TrackedLeaseId):
+        lease_id.attach(key)
     return lease_id
 
 

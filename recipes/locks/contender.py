@@ -16,7 +16,7 @@ Invariants under cancellation, lost responses and delays:
 - a step that may create the key completes before it is undone, unless the lease is revoked anyway;
 - an attempt whose response was lost may be applied after its key was removed, so the key is watched for a while and
   removed again;
-- if the server rejects the key's removal, the session's lease is revoked;
+- if the server rejects the key's removal, the session is closed;
 - after waking, a request verifies that the contender's key still exists;
 - waiters also poll periodically, because etcd before 3.4.34 and 3.5.16 never reports a deletion that was compacted
   before the watch received it (etcd #18089).
@@ -35,6 +35,7 @@ from kvserver.proto.conventions import prefix_end
 from recipes._base.lifecycle import result_of, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.leased_key import LeasedKey, WakeSink
+from recipes._core.session_share import lease_of
 from recipes._core.wait_until import POLL_SECONDS
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
@@ -478,9 +479,9 @@ class Contender(LeasedKey):
         if self._writing is not None and not self._writing.done():
             await asyncio.gather(self._writing, return_exceptions=True)  # it records what must be undone
         condition = CreateRevision(self.key) == self.token if self.token else CreateRevision(self.key) > 0
-        attempts = Attempts(self._session, self.key, extra=self._fields)
+        attempts = Attempts(lease_of(self._session), self.key, extra=self._fields)
         existed = self._existed
-        while self._entering and self._session.state is not SessionState.LOST:
+        while self._entering and lease_of(self._session).state is not SessionState.LOST:
             try:
                 result = await self._client.txn(when=[condition], then=[Delete(self.key)], timeout=attempts.timeout)
             except (ClientError, RuntimeError) as error:
@@ -501,6 +502,7 @@ class Contender(LeasedKey):
     async def _remove_late(self, revision: int) -> None:
         """Remove the key again if an attempt whose response was lost is applied late."""
         self.deleted = False
+        self._session = lease_of(self._session)
         until = now() + LATE_SECONDS
         attempts = Attempts(self._session, self.key, seconds=LATE_SECONDS, extra=self._fields)
         self._session.add_listener(self._session_changed)

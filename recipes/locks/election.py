@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from datetime import timedelta
 from types import TracebackType
 from typing import Unpack
@@ -21,7 +22,9 @@ from recipes._base.lifecycle import Condition, undone_by
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import Storable, to_value
 from recipes._core.handler_runner import Stoppable
+from recipes._core.host import STANDALONE, Host
 from recipes._core.prefix_mirror import Change, Mirror
+from recipes._core.session_source import SessionSource
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.lease_clock import now
@@ -180,12 +183,14 @@ class Election:
         self._runs = Stoppable()
         self._candidacy()  # validates the arguments early
 
-    def _candidacy(self, value: Storable | None = None, timeout: float | timedelta | None = None) -> _Candidacy:
+    def _candidacy(
+        self, value: Storable | None = None, timeout: float | timedelta | None = None, session: Session | None = None
+    ) -> _Candidacy:
         return _Candidacy(
             self._client,
             self.name,
             ttl=self._ttl,
-            session=self._session,
+            session=session or self._session,
             on_lost=self._on_lost,
             owner=None if value is None else to_value(value),
             timeout=timeout,
@@ -230,7 +235,17 @@ class Election:
             ClientError: A permanent error, such as a missing permission.
             SessionLostError: The ``session`` that the election was given has ended.
         """
-        await self._runs.run(self._lead_repeatedly(Handler(handler), value))
+        await self._run_on(STANDALONE, handler, value)
+
+    async def _run_on(
+        self, host: Host, handler: Callable[[Leadership], Awaitable[None] | None], value: Storable | None = None
+    ) -> None:
+        """Like :meth:`run`, with the session of ``host``. The entry point for a service."""
+        sessions = host.session(self._client, self._ttl, to_text(self._prefix))
+        try:
+            await self._runs.run(self._lead_repeatedly(sessions, Handler(handler), value))
+        finally:
+            await sessions.close()
 
     def stop(self) -> None:
         """Stop every :meth:`run` call gracefully: cancel the handler, wait for it, and resign.
@@ -239,14 +254,14 @@ class Election:
         """
         self._runs.stop()
 
-    async def _lead_repeatedly(self, handler: Handler[Leadership], value: Storable | None) -> None:
+    async def _lead_repeatedly(
+        self, sessions: SessionSource, handler: Handler[Leadership], value: Storable | None
+    ) -> None:
         outages = Retry(logger, repr(self), level=logging.WARNING)
         failures = Retry(logger, repr(self), max_backoff=RECAMPAIGN_SECONDS_MAX)
         while True:
-            candidacy = self._candidacy(value)
-            candidacy._on_lost = "cancel"
             try:
-                async with candidacy as leadership:
+                async with self._term(sessions, value) as leadership:
                     outages.reset()
                     elected_at = now()
                     error = await _serve_term(handler, leadership)
@@ -262,6 +277,19 @@ class Election:
                 await outages.after(failure)
             else:
                 await failures.backoff()
+
+    @asynccontextmanager
+    async def _term(self, sessions: SessionSource, value: Storable | None) -> AsyncIterator[Leadership]:
+        """Campaign, and resign afterwards. Keys that the leader attached to its session end with the term."""
+        session = self._session or await sessions.live()
+        try:
+            candidacy = self._candidacy(value, session=session)
+            candidacy._on_lost = "cancel"
+            async with candidacy as leadership:
+                yield leadership
+        finally:
+            if session is not self._session:
+                await session.close()
 
     async def leader(self, *, timeout: float | timedelta | None = None) -> Leader | None:
         """Return the current leader, or None if there is none."""

@@ -144,7 +144,7 @@ def _find_proxy(kind: type) -> type[BlockingProxy] | None:
     if kind is MultiLoopClient:  # a service's client has the interface of any other
         kind = Client
     if f"{kind.__module__}.{kind.__qualname__}" not in PROXIED:
-        return None
+        return None if kind.__base__ is None else _find_proxy(kind.__base__)  # such as a share of a session
     module = import_module("recipes.sync" + kind.__module__.removeprefix("recipes"))
     return cast("type[BlockingProxy]", getattr(module, kind.__name__))
 

@@ -75,7 +75,7 @@ class ClaimTxn:
         self.name = name
         self.is_flat = is_flat
         self.found_records = False
-        self._lease = lease
+        self.lease = lease
         self._namespace = store.client.namespace
         base = self._namespace + to_bytes(store.base)
         self._claims, self._tries = base + CLAIMS.encode(), base + TRIES.encode()
@@ -93,7 +93,7 @@ class ClaimTxn:
                 link.compare.add(key=claim, target=_CREATE, create_revision=0)
                 link.compare.add(key=key, target=_CREATE, create_revision=place.create_revision)
                 link.success.add().request_range.key = key
-                link.success.add(request_put={"key": claim, "value": self.name, "lease": self._lease})
+                link.success.add(request_put={"key": claim, "value": self.name, "lease": self.lease})
                 # A value comparison is false for a missing key, so only a missing or blank record is overwritten. A
                 # missing one must be created here: a full store admits a new permanent key only beside a leased one.
                 count = link.success.add().request_txn
@@ -122,7 +122,7 @@ class ClaimTxn:
                 then().request_range.key = key
         for place, key, claim, record_key, record in zip(places, keys, claims, tries, self._records(), strict=True):
             when(key=key, target=_CREATE, create_revision=place.create_revision)
-            then(request_put={"key": claim, "value": self.name, "lease": self._lease})
+            then(request_put={"key": claim, "value": self.name, "lease": self.lease})
             then(request_put={"key": record_key, "value": record})
 
     def _keys(self, place: ItemPosition) -> tuple[bytes, bytes, bytes]:

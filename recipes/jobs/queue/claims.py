@@ -30,6 +30,7 @@ from kvserver.errors import TooManyOperationsError
 from kvserver.proto.rpc_pb2 import Compare, ResponseOp, TxnRequest
 from recipes._base.loggers import get_logger
 from recipes._core.redelivery import is_too_large
+from recipes._core.session_share import fenced_by
 from recipes.client.idempotent_writes import fence
 from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import is_transient
@@ -188,7 +189,8 @@ class Claimer:
         self._compose(request.success.add().request_txn, claims, session.lease_id, rather)
         candidates.sent()
         try:
-            response = await self._client.rpc.kv.txn(request, timeout=self._timeout(session), read_only=False)
+            with fenced_by(session, self._store.voided_key(session.lease_id)):
+                response = await self._client.rpc.kv.txn(request, timeout=self._timeout(session), read_only=False)
         except ClientError as error:
             candidates.invalidate()
             self._store_is_full = error.message == NO_SPACE_TEXT
@@ -292,7 +294,9 @@ class Claimer:
         """Return the items that a failed txn claimed, with their tokens, and fence it against claiming any later."""
         store, client = self._store, self._client
         if isinstance(error, OutcomeUnknownError):
-            await self._retry_call(session, partial(client.put, store.voided_key(session.lease_id), "", lease=session))
+            voided = store.voided_key(txn.lease)
+            with fenced_by(session, voided):
+                await self._retry_call(session, partial(client.put, voided, "", lease=session))
 
         def read(key: str) -> Awaitable[KeyValue | None]:  # a full store may reject even read-only txns
             return self._retry_call(session, partial(client.get, key))

@@ -253,11 +253,12 @@ class ErrorBackoff(Retry):
 
     def __init__(self, consumer: Consumer) -> None:
         name = consumer._store.name
+        self._sessions = consumer._sessions
         super().__init__(logger, f"queue {name!r}", level=logging.WARNING, extra={"queue": name})
 
     async def wait_out(self, error: SessionLostError | ClientError) -> None:
         """Back off after an error; raise it if it is permanent."""
-        if isinstance(error, ClientError):
+        if isinstance(error, ClientError) and not await self._sessions.recover(error):
             await self.after(error)
         else:
             logger.info("%s", error, extra=self._extra)

@@ -45,7 +45,7 @@ class LeaderDeclarations(ServiceCore):
                 )
 
             def run() -> Awaitable[None]:
-                return Election(self._runtime.client, election, ttl=self._ttl).run(handler)
+                return Election(self._runtime.client, election, ttl=self._ttl)._run_on(self._runtime.host, handler)
 
             self._runtime.declare(Declaration(kind="leader", name=election, function=function, invoke=invoke, run=run))
             return function

@@ -1,0 +1,291 @@
+"""The handlers of a service share one lease, and one handler's trouble costs no other its claims."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+
+import pytest
+import pytest_asyncio
+
+from recipes import Client, Job, Leadership, Lock, Put, Service, SessionLostError, SessionState, sync
+from recipes.testing import FaultProxy
+from tests.recipes.unreliable import lose_response
+from tests.support.etcd import GenuineEtcd, newest
+from tests.support.processes import NodeProcess
+from tests.support.waiting import SECONDS_MAX, eventually
+
+pytestmark = pytest.mark.asyncio
+
+TTL = 600
+
+
+@pytest.fixture
+def make(kv, endpoint, namespace, monkeypatch):
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
+    return lambda at=endpoint: Service("shop", endpoints=at, namespace=namespace, ttl=TTL, drain=0)
+
+
+class Holder:
+    """A task whose jobs run until they are told to finish."""
+
+    def __init__(self, svc: Service, name: str, **options) -> None:
+        self.started: asyncio.Queue[Job] = asyncio.Queue()
+        self.finish = asyncio.Event()
+
+        async def hold(job: Job) -> None:
+            self.started.put_nowait(job)
+            await self.finish.wait()
+
+        self.task = svc.task(name=name, retry_delay=0, **options)(hold)
+
+    async def start(self) -> Job:
+        await self.task.enqueue()
+        return await self.started.get()
+
+
+def terms_of(svc: Service) -> asyncio.Queue[Leadership]:
+    terms: asyncio.Queue[Leadership] = asyncio.Queue()
+
+    @svc.leader("boss")
+    async def lead(leadership: Leadership) -> None:
+        terms.put_nowait(leadership)
+
+    return terms
+
+
+async def until_count(kv: Client, prefix: str, count: int) -> None:
+    async def has_count() -> bool:
+        return len(await kv.range(prefix, prefix=True)) == count
+
+    await eventually(has_count)
+
+
+async def until_claimed_again(kv: Client, job: Job) -> None:
+    """Wait for a lost job's next claim. The job itself starts only when it can run alone, as after a crash."""
+
+    async def is_claimed_again() -> bool:
+        claim = await kv.get(job.key)
+        return claim is not None and claim.create_revision > job.fencing_token
+
+    await eventually(is_claimed_again)
+
+
+async def is_held(kv: Client, held: Job | Leadership) -> bool:
+    item = await kv.get(held.key)
+    is_stored = item is not None and (item.create_revision, item.lease_id) == (
+        held.fencing_token,
+        held.session.lease_id,
+    )
+    return is_stored and not held.lost.is_set()
+
+
+async def test_tasks_hooks_and_leaders_use_one_lease(make, kv: Client):
+    svc = make()
+    busy, terms = Holder(svc, "busy"), terms_of(svc)
+    Holder(svc, "idle", on_dead_letter=lambda _: None)
+    async with svc:
+        job, leadership = await busy.start(), await terms.get()
+        await until_count(kv, "queues/idle/waiting/", 1)
+        await until_count(kv, "queues/on_dead_letter.idle/waiting/", 1)
+        assert await kv.leases() == (job.session.lease_id,) == (leadership.session.lease_id,)
+
+
+async def test_closing_a_jobs_session_releases_only_that_tasks_keys(make, kv: Client):
+    svc = make()
+    closer, other, terms = Holder(svc, "closer"), Holder(svc, "other"), terms_of(svc)
+    async with svc:
+        job, bystander, leadership = await closer.start(), await other.start(), await terms.get()
+        await kv.put("mine", "", lease=job.session)
+        await kv.txn(then=[Put("mine-too", "", lease=job.session.lease_id)])
+        await Lock(kv, "mine-locked", session=job.session).acquire()
+        await kv.put("theirs", "", lease=bystander.session)
+        await job.session.close()
+        await until_claimed_again(kv, job)
+        assert job.lost.is_set()
+        assert not await kv.range("mine", prefix=True)
+        assert await kv.get("theirs")
+        assert await is_held(kv, bystander)
+        assert await is_held(kv, leadership)
+
+
+async def test_closing_a_leaders_session_ends_only_its_term(make, kv: Client):
+    svc = make()
+    other, terms = Holder(svc, "other"), terms_of(svc)
+    async with svc:
+        job, first = await other.start(), await terms.get()
+        await first.session.close()
+        assert await is_held(kv, await terms.get())
+        assert first.revoked.is_set()
+        assert await is_held(kv, job)
+
+
+async def test_keys_that_a_leader_attached_end_with_its_term(make, kv: Client):
+    svc, terms = make(), asyncio.Queue()
+
+    @svc.leader("boss")
+    async def lead(leadership: Leadership) -> None:
+        is_first = not await kv.get("failed")
+        if is_first:
+            await kv.txn(then=[Put("failed", ""), Put("address", "", lease=leadership.session)])
+            raise OSError("the first term fails")
+        terms.put_nowait(leadership)
+
+    async with svc:
+        await terms.get()
+        assert await kv.get("address") is None
+
+
+async def test_a_blocking_handler_gets_a_blocking_session(kv: Client, endpoint, namespace):
+    svc, sessions = sync.Service("shop", endpoints=endpoint, namespace=namespace, ttl=TTL), []
+
+    @svc.task
+    def work(job: sync.Job) -> None:
+        sessions.append(job.session)
+
+    await asyncio.to_thread(svc.start)
+    try:
+        await asyncio.to_thread(work.enqueue)
+        await eventually(lambda: sessions)
+    finally:
+        await asyncio.to_thread(svc.stop)
+    assert isinstance(sessions[0], sync.Session)
+
+
+async def test_every_handler_learns_of_a_lost_session_and_recovers(make, kv: Client):
+    svc = make()
+    busy, idle, terms = Holder(svc, "busy"), Holder(svc, "idle"), terms_of(svc)
+    async with svc:
+        job, leadership = await busy.start(), await terms.get()
+        await until_count(kv, "queues/idle/waiting/", 1)
+        await kv.revoke_lease(job.session)
+        recovered = [await busy.started.get(), await terms.get()]
+        busy.finish.set()
+        recovered.append(await idle.start())
+        assert job.lost.is_set()
+        assert leadership.lost.is_set()
+        assert {held.session.lease_id for held in recovered} == set(await kv.leases())
+        assert len(await kv.leases()) == 1
+
+
+async def test_a_claim_that_arrives_after_its_session_was_closed_is_void(make, kv: Client, monkeypatch):
+    svc = make()
+    holder = Holder(svc, "work", concurrency=2)
+    async with svc:
+        first = await holder.start()
+        await until_count(kv, "queues/work/waiting/", 1)
+        claims = []
+
+        async def close_then_deliver(deliver) -> None:
+            await first.session.close()
+            await deliver()
+            claims.append(len(await kv.range("queues/work/claims/", prefix=True)))
+
+        lose_response(monkeypatch, b"/voided/%x" % first.session.lease_id, close_then_deliver)
+        second_id = await holder.task.enqueue()
+        await eventually(lambda: claims)
+        assert claims == [0]
+        holder.finish.set()
+        assert {(await holder.started.get()).id for _ in range(2)} == {first.id, second_id}
+
+
+async def test_a_candidacy_that_arrives_after_its_session_was_closed_is_removed(make, kv: Client, monkeypatch):
+    svc, sessions = make(), asyncio.Queue()
+
+    @svc.leader("boss")
+    async def lead(leadership: Leadership) -> None:
+        sessions.put_nowait(leadership.session)
+
+    async with svc:
+        session = await sessions.get()
+        lost = lose_response(monkeypatch, b"late-lock/", lambda _: session.close())
+        with pytest.raises(SessionLostError):
+            await Lock(kv, "late-lock", session=session).acquire()
+        await lost[0]()
+        await until_count(kv, "late-lock/", 0)
+
+
+async def test_keys_of_a_session_closed_during_an_outage_are_deleted_afterwards(make, kv: Client, endpoint):
+    async with FaultProxy(endpoint) as proxy:
+        svc = make(proxy.endpoint)
+        closer, other = Holder(svc, "closer"), Holder(svc, "other")
+        async with svc:
+            job, bystander = await closer.start(), await other.start()
+            proxy.cut()
+            closing = asyncio.ensure_future(job.session.close())
+            await job.lost.wait()
+            closing.cancel()
+            await asyncio.wait({closing})
+            proxy.restore()
+            await until_claimed_again(kv, job)
+            assert await is_held(kv, bystander)
+
+
+# permissions that are revoked while the service runs
+
+
+@pytest.fixture(scope="module", params=["etcd", "kvserver"])
+def guarded(request: pytest.FixtureRequest) -> Iterator[str]:
+    """A server with authentication, and the users root and shop."""
+
+    async def enable(endpoint: str) -> None:
+        async with Client(endpoint, timeout=SECONDS_MAX) as kv:
+            for name in ("root", "shop"):
+                await kv.auth.add_role(name)
+                await kv.auth.add_user(name, name)
+                await kv.auth.grant_role(name, name)
+            await kv.auth.enable()
+
+    args = ["--bcrypt-cost=4"]
+    with NodeProcess(args=args) if request.param == "kvserver" else GenuineEtcd(args=args, release=newest()) as server:
+        asyncio.run(enable(server.endpoint))
+        yield server.endpoint
+
+
+@pytest_asyncio.fixture
+async def root(guarded: str, namespace: str, monkeypatch) -> AsyncIterator[Client]:
+    """A client of root. Services log in as shop, who may use the queues denied and other, and lead."""
+    async with Client(guarded, user="root", password="root", namespace=namespace, timeout=SECONDS_MAX) as client:
+        for prefix in ("queues/denied/", "queues/other/", "leaders/"):
+            await client.auth.grant_permission("shop", "readwrite", namespace + prefix, prefix=True)
+        monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
+        monkeypatch.setenv("KVCTL_USER", "shop:shop")
+        yield client
+
+
+@pytest.mark.parametrize("noticed_by", ["claim", "renewal", "close"])
+async def test_a_revoked_permission_costs_no_other_handler_its_claims(
+    guarded: str, root: Client, namespace: str, noticed_by: str, caplog
+):
+    svc = Service("shop", endpoints=guarded, namespace=namespace, ttl=TTL, drain=0)
+    denied, other, terms = Holder(svc, "denied"), Holder(svc, "other", concurrency=2), terms_of(svc)
+    async with svc:
+        doomed, job, leadership = await denied.start(), await other.start(), await terms.get()
+        await until_count(root, "queues/other/waiting/", 1)
+        old = int(job.session.lease_id)
+        await root.auth.revoke_permission("shop", namespace + "queues/denied/", prefix=True)
+        if noticed_by == "claim":
+            await other.start()
+        elif noticed_by == "renewal":
+            job.session.lease._changed(SessionState.SUSPENDED)  # as after half of the TTL without a renewal
+        else:
+            await doomed.session.close()
+        await doomed.lost.wait()
+        await eventually(lambda: f"lease {old:x} could not be revoked" in caplog.text)
+        await root.revoke_lease(old)  # as its expiry would
+        assert await is_held(root, job)
+        assert await is_held(root, leadership)
+        assert "the task 'other' failed" not in caplog.text
+        await root.auth.grant_permission("shop", "readwrite", namespace + "queues/denied/", prefix=True)
+        await until_claimed_again(root, doomed)
+
+
+async def test_a_task_that_was_never_permitted_leaves_the_lease_alone(guarded: str, root: Client, namespace, caplog):
+    svc = Service("shop", endpoints=guarded, namespace=namespace, ttl=TTL, drain=0)
+    other = Holder(svc, "other")
+    Holder(svc, "forbidden")
+    async with svc:
+        job = await other.start()
+        await eventually(lambda: caplog.text.count("the task 'forbidden' failed") >= 3)
+        assert await is_held(root, job)
+        assert "is unusable" not in caplog.text
