@@ -13,6 +13,8 @@ from typing import (
 from recipes._base.arguments import duration, plain_name
 from recipes.pubsub.topic import Topic
 from recipes.service.connection import Connection
+from recipes.service.declaration_site import DeclarationSite
+from recipes.service.deferral import Deferral
 from recipes.service.handler_invocation import invoker
 from recipes.service.handler_signature import HandlerSignature, Invoke
 from recipes.service.http_clients import HttpClients
@@ -48,11 +50,11 @@ class ServiceCore:
         self._connection = Connection(members, namespace, blocking=self._is_blocking)
         self._runtime = Runtime(self.name, self._connection, ttl, self._drain)
         self._group_overrides: Mapping[str, Any] = {}  # set by the test harness
+        self._deferral = Deferral()
+        self._sites: dict[str, DeclarationSite] = {}
         self._topics: dict[str, Callable[[], Topic]] = {}
         self._declared_shards: dict[str, int] = {}
         self._http_clients: HttpClients | None = None
-
-    # What differs between the async and the blocking service.
 
     def _import_included(self) -> None:
         """Import the modules of ``include``. Not on the background loop, which must never wait for an import lock."""
@@ -67,6 +69,17 @@ class ServiceCore:
         """Complete and log the list of handlers. Each start calls this first, on its caller's thread."""
         self._import_included()
         report_start(self.name, self._runtime.declarations, consume=consume, serving=serving)
+
+    def _is_duplicate(self, declaration: str) -> bool:
+        """Record a declaration that may be made only once. A second import of its module does not count."""
+        site = DeclarationSite.current()
+        earlier = self._sites.get(declaration)
+        if earlier is not None and not site.repeats(earlier):
+            return True
+        self._sites[declaration] = site
+        return False
+
+    # What differs between the async and the blocking service.
 
     def _expose(self, context: object) -> object:
         """Return a job, lock or leadership as handlers see it."""

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta, tzinfo
+from types import FunctionType, MethodType
 from typing import Literal
 
 from recipes.service.declaration_site import DeclarationSite
 from recipes.service.handler_signature import Invoke
 
 Kind = Literal["task", "subscription", "cron", "leader"]
+
+WRAPPERS_MAX = 50
+"""Ends the search through a function's wrappers, which may refer to each other."""
 
 _DUPLICATE_FIXES: dict[Kind, str] = {
     "task": "give one of them another name=",
@@ -67,11 +72,39 @@ class Declaration:
             fields["zone"] = str(self.zone)
         return fields
 
-    def is_wrapped_by(self, outer: object) -> bool:
-        """Return whether ``outer`` is the function, or the result of applying further decorators to it."""
-        # Equality, because each access to a bound method creates a new object.
-        function = self.function.__func__ if isinstance(self.function, staticmethod) else self.function
-        return callable(outer) and inspect.unwrap(outer, stop=lambda layer: layer == function) == function
+    @property
+    def decorator(self) -> str:
+        """How the declaration is written."""
+        return "@svc.subscribe" if self.kind == "subscription" else f"@svc.{self.kind}"
+
+    def wrappers_in(self, outer: object) -> list[object] | None:
+        """Return the layers that further decorators have put around the function to make ``outer``, outermost first.
+
+        Returns None if ``outer`` is not made from the function.
+        """
+        function = self.function.__func__ if type(self.function) is staticmethod else self.function
+        layers: list[object] = []
+        while outer is not None and len(layers) < WRAPPERS_MAX:
+            if outer is function or (type(outer) is MethodType and outer == function):
+                return layers
+            layers.append(outer)
+            outer = _wrapped_by(outer)
+        return None
+
+
+def _wrapped_by(wrapper: object) -> object | None:
+    """Return what a decorator's result wraps. Runs no code of the object, which may be a lazy proxy."""
+    if type(wrapper) is staticmethod:
+        return wrapper.__func__
+    wrapped: object | None = inspect.getattr_static(wrapper, "__wrapped__", None)
+    # Without functools.wraps, a wrapper shows by its *args and by the function in its closure.
+    if wrapped is None and type(wrapper) is FunctionType and wrapper.__code__.co_flags & inspect.CO_VARARGS:
+        enclosed = []
+        for cell in wrapper.__closure__ or ():
+            with suppress(ValueError):  # a variable that is not assigned yet
+                enclosed.append(cell.cell_contents)
+        return next(filter(callable, enclosed), None)
+    return wrapped
 
 
 class Declarations:

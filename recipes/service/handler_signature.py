@@ -12,6 +12,7 @@ from typing import Annotated, Any, ForwardRef, Protocol, Union, get_args, get_or
 
 from recipes._base.callables import check_function
 from recipes.client.txn import Compare
+from recipes.service.annotation_origin import library_name
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format
@@ -57,39 +58,50 @@ class HandlerSignature:
         public: The signature without that parameter. Annotations are resolved where possible.
 
     Raises:
-        TypeError: The function is a generator or not callable, or asks for a context twice.
+        TypeError: The function is a generator, an unbound method or not callable, or asks for a context twice.
     """
 
     def __init__(self, function: Callable[..., object], decorator: str) -> None:
-        check_function(f"@{decorator}", function)
-        self.label = f"@{decorator} {getattr(function, '__qualname__', None) or repr(function)}"
-        self.is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(function.__call__)  # type: ignore[operator]
-        namespace = getattr(inspect.unwrap(function), "__globals__", {})
-        declared = _signature(function)
+        # A staticmethod is callable, but hides whether its function is async.
+        target = function.__func__ if isinstance(function, staticmethod | classmethod) else function
+        check_function(f"@{decorator}", target)
+        self.label = f"@{decorator} {getattr(target, '__qualname__', None) or repr(target)}"
+        self.is_async = inspect.iscoroutinefunction(target) or inspect.iscoroutinefunction(target.__call__)  # type: ignore[operator]
+        namespace = self._namespace = _globals_of(target)
+        declared = _declared_signature(target)
+        if decorator != "locked" and _is_unbound_method(function, declared):  # only a lock's caller is the application
+            raise TypeError(
+                f"{self.label}: a worker has no instance or class to call a method on; declare a module-level "
+                "function, a @staticmethod, or the bound method of an object"
+            )
         parameters = [
             one.replace(annotation=_resolve(one.annotation, namespace)) for one in declared.parameters.values()
         ]
         self._full = declared.replace(
             parameters=parameters, return_annotation=_resolve(declared.return_annotation, namespace)
         )
-        contexts = [one.name for one in parameters if _provider(one.annotation) == decorator]
+        contexts = [one.name for one in parameters if _provider(one.annotation, namespace) == decorator]
         if len(contexts) > 1:
             raise TypeError(f"{self.label}: {' and '.join(contexts)} ask for the same object; remove one")
         self.context = contexts[0] if contexts else None
         self._has_positional_only = any(one.kind is one.POSITIONAL_ONLY for one in parameters)
+        self._var_positional = next((one.name for one in parameters if one.kind is one.VAR_POSITIONAL), None)
         self.public = self._full.replace(parameters=[one for one in parameters if one.name != self.context])
 
-    def arguments(self) -> Collection[inspect.Parameter]:
+    def arguments(self, *, variadic: bool = False) -> Collection[inspect.Parameter]:
         """Return the parameters that are filled from stored data.
+
+        Args:
+            variadic: Whether to allow ``*args`` and ``**kwargs``.
 
         Raises:
             TypeError: One is variadic, has an unresolvable annotation, or asks for another decorator's context.
         """
         for one in self.public.parameters.values():
-            if provider := _provider(one.annotation):
+            if provider := _provider(one.annotation, self._namespace):
                 fix = "apply @locked below this decorator" if provider == "locked" else "remove it"
                 raise TypeError(f"{self.label}: only @{provider} provides the parameter {one.name!r}; {fix}")
-            if one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD):
+            if not variadic and one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD):
                 raise TypeError(f"{self.label}: '{one}' cannot be validated; declare each parameter by name")
             if isinstance(one.annotation, str | ForwardRef):
                 raise TypeError(
@@ -109,9 +121,36 @@ class HandlerSignature:
         bound = inspect.BoundArguments(self._full, dict(values))
         if self.context is not None:
             bound.arguments[self.context] = context
-        if self._has_positional_only:  # otherwise omitted ones stay omitted: a wrapper may supply them
+        # Positions must have no gaps. Otherwise omitted arguments stay omitted: a wrapper may supply them.
+        if self._has_positional_only or self._var_positional in values:
             bound.apply_defaults()
         return bound
+
+
+def _declared_signature(function: Callable[..., object]) -> inspect.Signature:
+    """Return the signature that callers see."""
+    # Django's method_decorator passes a partial of a bound method that claims to wrap the unbound one.
+    inner = inspect.unwrap(function, stop=lambda layer: isinstance(layer, partial) or hasattr(layer, "__signature__"))
+    if isinstance(inner, partial) and not inner.keywords:
+        return _signature(partial(inner.func, *inner.args))
+    return _signature(function)
+
+
+def _globals_of(function: Callable[..., object]) -> dict[str, Any]:
+    """Return the namespace in which the annotations of a function, a partial or a callable object were written."""
+    inner = inspect.unwrap(function)
+    if isinstance(inner, partial):
+        return _globals_of(inner.func)
+    return getattr(inner, "__globals__", None) or getattr(type(inner).__call__, "__globals__", {})
+
+
+def _is_unbound_method(function: object, signature: inspect.Signature) -> bool:
+    """Return whether a function expects an instance or a class. It is decorated before its class exists."""
+    if isinstance(function, staticmethod | classmethod):
+        return isinstance(function, classmethod)
+    scope = getattr(function, "__qualname__", "").rpartition(".")[0]
+    is_in_class = bool(scope) and not scope.endswith("<locals>") and not inspect.ismethod(function)
+    return is_in_class and next(iter(signature.parameters), None) in ("self", "cls")
 
 
 def _resolve(annotation: object, namespace: dict[str, Any]) -> object:
@@ -124,16 +163,17 @@ def _resolve(annotation: object, namespace: dict[str, Any]) -> object:
     return None if resolved is NoneType else resolved  # FastAPI would take NoneType for a response model
 
 
-def _provider(annotation: object) -> str | None:
+def _provider(annotation: object, namespace: dict[str, Any]) -> str | None:
     """Return the decorator that provides a parameter of this type, or None for an ordinary one."""
     if get_origin(annotation) is Annotated:
-        return _provider(get_args(annotation)[0])
+        return _provider(get_args(annotation)[0], namespace)
     if get_origin(annotation) in (Union, UnionType):
         kinds = [kind for kind in get_args(annotation) if kind is not NoneType]
-        return _provider(kinds[0]) if len(kinds) == 1 else None
+        return _provider(kinds[0], namespace) if len(kinds) == 1 else None
     annotation = getattr(annotation, "__forward_arg__", annotation)
     if isinstance(annotation, str):  # imported under TYPE_CHECKING
-        return _PROVIDERS.get(re.sub(r"[\w.]+\.|Optional\[|\]|\| None|[ '\"]", "", annotation))
+        dotted = re.sub(r"(\w+\.)?Optional\[|\]|\| None|None \||[ '\"]", "", annotation)
+        return _PROVIDERS.get(library_name(dotted, namespace) or "")
     if isinstance(annotation, type) and annotation.__module__.startswith("recipes."):
         return _PROVIDERS.get(annotation.__name__)
     return None

@@ -21,6 +21,7 @@ from recipes.locks.fencing import Held
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
 from recipes.service.base import BaseService, ConfigOptions
+from recipes.service.nested_locks import with_callers_locks
 from recipes.service.shutdown import coordinator
 from recipes.service.task import AsyncTask
 
@@ -214,6 +215,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         if caller is not None and loop in (caller, None):
             call.close()
             raise RuntimeError(WOULD_BLOCK)
+        call = with_callers_locks(call)
         if loop is not None:
             return run_blocking(call, loop)
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # leaves the thread's current loop alone

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 
 from recipes._base.loggers import get_logger
 from recipes.service.application_server import request_limit_option
 from recipes.service.declaration_record import Declaration, Declarations
 from recipes.service.shutdown import coordinator
+from recipes.service.task import Task
 
 logger = get_logger(__name__)
 
@@ -21,6 +23,13 @@ def report_start(service: str, declarations: Declarations, *, consume: bool, ser
         consume: Whether the process runs handlers.
         serving: Whether it does nothing else.
     """
+    for declaration in filter(_has_bypassed_wrapper, declarations):
+        logger.warning(
+            "service %s: the %s runs without the decorators above %s; write them below it",
+            service,
+            declaration.description,
+            declaration.decorator,
+        )
     if not consume:
         logger.info("service %s runs no handlers in this process (workers=False)", service)
     elif declarations:
@@ -48,6 +57,20 @@ def report_late(service: str, declaration: Declaration) -> None:
         declaration.description,
         module,
     )
+
+
+def _has_bypassed_wrapper(declaration: Declaration) -> bool:
+    """Return whether the function's name refers to a wrapper that was applied after the declaration.
+
+    A decorator cannot see those above it, so this shows only once the module has bound the name.
+    """
+    original = inspect.unwrap(declaration.function)
+    first, *attributes = getattr(original, "__qualname__", "").split(".")
+    bound = getattr(original, "__globals__", {}).get(first)
+    for attribute in attributes:
+        bound = inspect.getattr_static(bound, attribute, None)
+    layers = declaration.wrappers_in(bound) or []
+    return not all(issubclass(type(layer), Task | staticmethod) for layer in layers)
 
 
 def _django_views_are_pending() -> bool:

@@ -1,23 +1,15 @@
-"""Tasks: functions whose calls go through a queue.
-
-A queue item is a JSON object of the call's arguments by name, so ``kvctl queue push`` can enqueue a call too. Defaults
-are not stored: the worker applies its own. ``bytes`` are stored as base64.
-"""
+"""Tasks: functions whose calls go through a queue."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from copy import copy
 from datetime import timedelta
 from functools import partial, update_wrapper
 from typing import (
-    Annotated,
     Any,
     Concatenate,
     Generic,
-    NewType,
-    NotRequired,
     ParamSpec,
     Protocol,
     Self,
@@ -26,11 +18,12 @@ from typing import (
 )
 
 from recipes._base.callables import mark_coroutine_function
-from recipes._base.serialization import validation_summary, write_verified
 from recipes._core.handoff import Handoff
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.queue import Queue
+from recipes.service.deferral import Deferral
 from recipes.service.handler_signature import Fenced, HandlerSignature, InvalidPayloadError, Invoke
+from recipes.service.task_arguments import SignatureMismatchError, TaskArguments
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -38,67 +31,6 @@ F = TypeVar("F")
 C = TypeVar("C", bound=Fenced)
 Enqueued = TypeVar("Enqueued")
 """What ``enqueue`` returns: the job id in a blocking service, a coroutine for it in an async one."""
-
-
-class TaskArguments:
-    """Validates and serializes the arguments of a task by their annotations.
-
-    Raises:
-        TypeError: A parameter cannot be stored as JSON.
-    """
-
-    def __init__(self, signature: HandlerSignature) -> None:
-        import pydantic
-        from typing_extensions import TypedDict
-
-        self._signature = signature
-        fields: dict[str, Any] = {}
-        for one in signature.arguments():
-            annotation = Any if one.annotation is one.empty else one.annotation
-            if isinstance(one.default, pydantic.fields.FieldInfo):  # the function cannot apply such a default itself
-                fields[one.name] = Annotated[annotation, one.default]
-            else:
-                fields[one.name] = annotation if one.default is one.empty else NotRequired[annotation]
-        # A NewType, because an adapter for a TypedDict takes no configuration.
-        schema = NewType("schema", TypedDict("Arguments", fields))  # type: ignore[misc]
-        config = pydantic.ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
-        try:
-            self._adapter: pydantic.TypeAdapter[dict[str, Any]] = pydantic.TypeAdapter(schema, config=config)
-        except pydantic.PydanticSchemaGenerationError as error:
-            raise TypeError(
-                f"{signature.label}: a parameter cannot be stored as JSON; pass an id, a dataclass or a pydantic model"
-            ) from error
-
-    def encode(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
-        """Return the queue item of a call.
-
-        Raises:
-            TypeError: The arguments do not match the signature.
-            ValueError: An argument does not match its annotation, or would be read back changed.
-        """
-        label = self._signature.label
-        try:
-            values = self._adapter.validate_python(self._signature.public.bind(*args, **kwargs).arguments)
-            values |= {name: list(value) for name, value in values.items() if isinstance(value, Iterator)}
-        except TypeError as error:
-            raise TypeError(f"{label}: {error}") from None
-        except ValueError as error:
-            raise ValueError(f"{label}: invalid arguments: {validation_summary(error)}") from None
-        return write_verified(values, self._adapter, label)
-
-    def decode(self, item: bytes) -> dict[str, Any]:
-        """Return the arguments in a queue item.
-
-        Raises:
-            InvalidPayloadError: They do not match the signature.
-        """
-        try:
-            values = self._adapter.validate_json(item)
-        except ValueError as error:
-            raise InvalidPayloadError(validation_summary(error)) from None
-        if unknown := json.loads(item).keys() - values.keys():  # extra="forbid" would apply to nested values too
-            raise InvalidPayloadError(f"{', '.join(sorted(unknown))}: no such parameter")
-        return values
 
 
 class Task(Generic[P, F, Enqueued]):
@@ -116,6 +48,7 @@ class Task(Generic[P, F, Enqueued]):
         invoke: Invoke,
         submit: Callable[[Callable[[Queue], Awaitable[Any]]], Enqueued],
         name: str,
+        deferral: Deferral,
     ) -> None:
         update_wrapper(self, function, updated=())  # type: ignore[arg-type]
         self.name = name
@@ -123,6 +56,7 @@ class Task(Generic[P, F, Enqueued]):
         self._arguments = TaskArguments(signature)
         self._invoke = invoke
         self._submit = submit
+        self._deferral = deferral
         self._options: dict[str, Any] = {"headers": {}}  # so that a custom id does not omit the time
 
     @property
@@ -178,9 +112,11 @@ class Task(Generic[P, F, Enqueued]):
         return task
 
     async def _handle(self, job: Job) -> None:
-        """Run one job. Invalid arguments are dead-lettered immediately, since a retry cannot succeed."""
+        """Run one job. Invalid arguments use no retries, since a retry on this worker cannot succeed."""
         try:
             await self._invoke(job, partial(self._arguments.decode, job.value))
+        except SignatureMismatchError as error:
+            await self._deferral.defer_or_reject(self.name, job, f"invalid arguments: {error}")
         except InvalidPayloadError as error:
             await job.reject(f"invalid arguments: {error}")
 

@@ -52,6 +52,7 @@ class ServiceHarness:
         self._client = connection.client
         cleanup.enter_context(patch.object(self._runtime, "announcer", None))
         cleanup.enter_context(patch.object(service, "_workers", workers))
+        cleanup.enter_context(patch.object(service._deferral, "limit_seconds", 0))  # no newer release will come
         # With replay, a group also gets what the test published before the group first ran.
         cleanup.enter_context(patch.object(service, "_group_overrides", {"retry_delay": 0, "replay": True}))
 
@@ -114,7 +115,7 @@ class ServiceHarness:
     # Everything below runs on the service's event loop.
 
     async def _fire(self, job: Callable[..., object], at: datetime | None) -> None:
-        declared = [one for one in self._runtime.declarations.of_kind("cron") if one.is_wrapped_by(job)]
+        declared = [one for one in self._runtime.declarations.of_kind("cron") if one.wrappers_in(job) is not None]
         if not declared:
             raise ValueError(f"{job!r} is not a cron job of {self._service!r}: pass the @svc.cron function")
         name, invoke = declared[-1].name, declared[-1].invoke

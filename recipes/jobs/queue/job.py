@@ -337,7 +337,11 @@ class Job(Held):
         Raises:
             SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
-        await self._settle(replace(self._record(self.item.error), count=self.tries - 1, running=self._was_running), 0)
+        await self._defer(self.item.error, 0)
+
+    async def _defer(self, error: str, delay: float) -> None:
+        """Return the item for redelivery after ``delay`` seconds, without counting this attempt."""
+        await self._settle(replace(self._record(error), count=self.tries - 1, running=self._was_running), delay)
 
     @property
     def _has_tries_left(self) -> bool:

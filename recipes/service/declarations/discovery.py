@@ -57,7 +57,7 @@ class DiscoveryDeclarations(ServiceCore):
             version: The version of its software.
         """
         self._runtime.check_not_running("register")
-        if self._runtime.announcer is not None:
+        if self._is_duplicate("register") and self._runtime.announcer is not None:
             raise ValueError(f"service {self.name!r} is already registered; use Registry.register for a second port")
         if port is not None:
             whole_number("port", port, most=PORT_MAX)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
 from functools import wraps
@@ -21,8 +21,10 @@ from recipes._base.arguments import whole_number
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
 from recipes.service.core import ServiceCore
+from recipes.service.declaration_record import Declaration
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.lock_name import LockNameTemplate
+from recipes.service.nested_locks import LockedCall
 from recipes.service.task import C
 
 P = ParamSpec("P")
@@ -53,6 +55,9 @@ class LockDeclarations(ServiceCore):
         A parameter annotated with ``HeldLock`` receives the lock, for its guard and fencing token; put it first. If the
         lock is lost, an async function is cancelled, and either kind of call raises ``SessionLostError``.
 
+        The lock is reentrant: a locked function may call another with the same lock name, in the same task or thread.
+        Write this decorator below ``@svc.task``, ``@svc.subscribe``, ``@svc.cron`` and ``@svc.leader``.
+
         Args:
             name: The lock's name, with placeholders for the function's parameters, such as ``"orders/{id}"``.
             timeout: Seconds to wait for the lock before raising ``AcquireTimeoutError``. Defaults to no limit.
@@ -66,33 +71,59 @@ class LockDeclarations(ServiceCore):
                 return Lock(self._runtime.client, lock_name, ttl=self._ttl, timeout=timeout)
             return Semaphore(self._runtime.client, lock_name, limit, ttl=self._ttl, timeout=timeout)
 
-        def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
+        # Python evaluates stacked decorators top down and applies them bottom up. So a handler that is declared
+        # between now and the call of decorate was written below this one.
+        declared_before = set(self._runtime.declarations)
+
+        def decorate(function: Any) -> Any:
+            if isinstance(function, staticmethod | classmethod):
+                return type(function)(decorate(function.__func__))
             signature = HandlerSignature(function, "locked")
+            _check_order(function, signature, set(self._runtime.declarations) - declared_before)
             self._check_handler(signature)
             template = LockNameTemplate(name, signature)
             create(name)  # validates the arguments now
 
-            def prepare(*args: object, **kwargs: object) -> tuple[Lock | Semaphore, Callable[[object], Any]]:
+            def prepare(*args: object, **kwargs: object) -> tuple[LockedCall, Callable[[object], Any]]:
                 given = signature.public.bind(*args, **kwargs)
                 values = dict(given.arguments)
                 given.apply_defaults()
+                call = LockedCall(
+                    label=signature.label,
+                    service=self,
+                    keyspace=(self._connection.endpoints, self._runtime.client.namespace),
+                    name=template.fill(given.arguments),
+                    limit=limit,
+                )
 
                 def body(held: object) -> object:
+                    call.begin(held)
                     if signature.context is None:  # unchanged: a wrapper may look for a keyword
                         return function(*args, **kwargs)
                     bound = signature.bind(held, values)
                     return function(*bound.args, **bound.kwargs)
 
-                return create(template.fill(given.arguments)), body
+                return call, body
 
             async def call_async(*args: object, **kwargs: object) -> object:
-                lock, body = prepare(*args, **kwargs)
-                async with cast("AbstractAsyncContextManager[object]", lock) as held:
-                    return await body(held)
+                call, body = prepare(*args, **kwargs)
+                try:
+                    if (held := call.reenter()) is not None:
+                        return await body(held)
+                    async with cast("AbstractAsyncContextManager[object]", create(call.name)) as held:
+                        return await body(held)
+                finally:
+                    call.end()
 
             def call_blocking(*args: object, **kwargs: object) -> object:
-                lock, body = prepare(*args, **kwargs)
-                result = self._hold_blocking(lock, body)
+                call, body = prepare(*args, **kwargs)
+                try:
+                    held = call.reenter()
+                    result = self._hold_blocking(create(call.name), body) if held is None else body(held)
+                    call.end()  # not in a finally, whose own first instructions may be interrupted
+                except BaseException:
+                    call.end()
+                    raise
                 if inspect.iscoroutine(result):
                     result.close()
                     raise TypeError(f"{signature.label}: its coroutine would run unlocked; wrap it with an async def")
@@ -103,3 +134,13 @@ class LockDeclarations(ServiceCore):
             return wrapper
 
         return cast(LockedDecorator, decorate)
+
+
+def _check_order(function: object, signature: HandlerSignature, below: Iterable[Declaration]) -> None:
+    """Raise ``TypeError`` if a worker would call the function without the lock that is being applied."""
+    for declaration in below:
+        if declaration.wrappers_in(function) is not None:
+            raise TypeError(
+                f"{signature.label}: the {declaration.description} would run without the lock; write "
+                f"{declaration.decorator} first and @svc.locked below it"
+            )

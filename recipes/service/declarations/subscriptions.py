@@ -57,7 +57,7 @@ class SubscriptionDeclarations(ServiceCore):
                 messages. Must be the same for all members of a group.
         """
         self._runtime.check_not_running("topic")
-        if name in self._declared_shards:
+        if self._is_duplicate(f"topic {name}") and name in self._declared_shards:
             raise ValueError(f"topic {name!r} is already declared: pass all its options to one svc.topic call")
         whole_number("shards", shards)
         create: Callable[[Client], Topic] = partial(DefaultTopic, name=name)

@@ -78,7 +78,10 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
         """Declare a background task: ``send_receipt.enqueue(7)`` runs it on some instance, at least once.
 
         Arguments are validated by their annotations at ``enqueue`` and again in the worker. A parameter annotated with
-        ``Job`` receives the job; put it first.
+        ``Job`` receives the job; put it first. The function may take ``*args`` and ``**kwargs``.
+
+        A worker whose signature does not match a call defers it, without using an attempt, in case a newer release
+        accepts it. It dead-letters such a call once it was enqueued 15 minutes ago.
 
         Args:
             function: The function, when the decorator is used without parentheses.
@@ -97,6 +100,8 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
 
         def decorate(function: Callable[..., object]) -> Task[Any, Any, Enqueued]:
             signature = HandlerSignature(function, "task")
+            if isinstance(function, staticmethod):  # a Task never binds to an instance anyway
+                function = function.__func__
             task_name = self._name_of(function, signature, name)
             create = partial(
                 Queue, name=task_name, max_tries=max_tries, retry_delay=retry_delay, keep=keep, max_items=max_items
@@ -123,7 +128,9 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
                 )
 
             invoke = self._invoker(function, signature)
-            task: Task[Any, Any, Enqueued] = self._task_class(function, signature, invoke, submit, task_name)
+            task: Task[Any, Any, Enqueued] = self._task_class(
+                function, signature, invoke, submit, task_name, self._deferral
+            )
             self._runtime.declare(
                 Declaration(
                     kind="task", name=task_name, function=function, invoke=invoke, run=run, concurrency=concurrency

@@ -7,18 +7,15 @@ import multiprocessing
 import subprocess
 import sys
 import threading
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
 
-import pydantic
 import pytest
 
 import recipes.sync
 from recipes import Delivery, Fire, HeldLock, Job, Service
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.lock_name import LockNameTemplate
-from recipes.service.task import TaskArguments
 
 if TYPE_CHECKING:
     from decimal import Decimal
@@ -67,7 +64,7 @@ def generator():
         (lambda svc: svc.task("pay"), r"@svc.task\(name='pay'\)"),
         (lambda svc: svc.task(generator), "generator|yields"),
         (lambda svc: svc.task(lambda: None), "no stable name; give name="),
-        (lambda svc: svc.task(variadic), "declare each parameter by name"),
+        (lambda svc: svc.subscribe("events")(variadic), "declare each parameter by name"),
         (lambda svc: svc.task(unresolved), "outside TYPE_CHECKING"),
         (lambda svc: svc.task(unstorable), "cannot be stored as JSON"),
         (lambda svc: svc.task(wrong_context), "only @cron provides"),
@@ -152,44 +149,6 @@ def test_lock_names_escape_their_arguments(value, name):
 def test_a_lock_name_is_never_a_memory_address():
     with pytest.raises(TypeError, match="no stable text"):
         LockNameTemplate("{order_id}", HandlerSignature(pay, "locked")).fill({"order_id": object()})
-
-
-def test_task_arguments_are_stored_by_name_without_defaults():
-    def ship(job: Job, order: Order, /, express: bool = False, *, note: str = ""): ...
-
-    arguments = TaskArguments(HandlerSignature(ship, "task"))
-    item = arguments.encode((Order(7),), {"note": "fragile"})
-    assert item == b'{"order":{"id":7},"note":"fragile"}'
-    assert arguments.decode(item) == {"order": Order(7), "note": "fragile"}
-    with pytest.raises(TypeError, match="missing a required argument: 'order'"):
-        arguments.encode((), {})
-    with pytest.raises(ValueError, match="invalid arguments: express: Input should be a valid boolean"):
-        arguments.encode((Order(7), "perhaps"), {})
-
-
-def test_task_arguments_may_be_binary_or_have_a_field_as_their_default():
-    def resize(image: bytes, width: int = pydantic.Field(80, gt=0)): ...
-
-    arguments = TaskArguments(HandlerSignature(resize, "task"))
-    assert arguments.decode(arguments.encode((b"\xff\xd8",), {})) == {"image": b"\xff\xd8", "width": 80}
-    with pytest.raises(ValueError, match="width: Input should be greater than 0"):
-        arguments.encode((b"", 0), {})
-
-
-def test_an_iterable_is_not_enqueued_empty():
-    def notify(ids: Iterable[int] = (), groups: tuple[Iterable[int], ...] = ()): ...
-
-    arguments = TaskArguments(HandlerSignature(notify, "task"))
-    assert arguments.encode(([1, 2],), {}) == b'{"ids":[1,2]}'
-    with pytest.raises(ValueError, match="declare a list"):
-        arguments.encode((), {"groups": [[1, 2]]})
-
-
-def test_a_secret_is_not_enqueued_as_asterisks():
-    def log_in(password: pydantic.SecretStr): ...
-
-    with pytest.raises(ValueError, match="does not round-trip through JSON for password"):
-        TaskArguments(HandlerSignature(log_in, "task")).encode(("hunter2",), {})
 
 
 def test_declaring_starts_no_thread_and_a_lock_imports_no_service():

@@ -113,14 +113,14 @@ async def test_invalid_items_and_messages_are_dead_lettered_without_retries(make
         handled.append(order)
 
     queue, topic = Queue(kv, "ship"), Topic(kv, "events")
-    await queue.put_many(["not json", {}, {"order": 1, "colour": "red"}])
+    await queue.put_many(["not json", [1], "7"])
     await topic.publish({"id": "seven"})
     async with svc:
         await eventually(lambda: _has(queue.dead_letters(), 3))
         await eventually(lambda: _has(topic.consume("orders").dead_letters(), 1))
     letters = await queue.dead_letters()
     assert [letter.tries for letter in letters] == [1, 1, 1]
-    assert [letter.error.split(": ")[1] for letter in letters] == ["the value", "order", "colour"]
+    assert [letter.error.split(": ")[1] for letter in letters] == ["the value"] * 3
     assert handled == []
 
 

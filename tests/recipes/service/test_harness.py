@@ -69,6 +69,16 @@ def test_dead_letters_fail_the_test_unless_it_expects_them(kv_service):
     assert compensated == [{"cents": 5}, "not a number"]
 
 
+def test_a_call_with_wrong_arguments_is_not_deferred(kv_service):
+    svc = sync.Service("shop")
+    svc.task(name="receipts")(lambda order: None)
+    harness = kv_service(svc)
+    with svc:
+        sync.Queue(svc.client, "receipts").put({"language": "de"})
+        with pytest.raises(AssertionError, match="language: no such parameter"):
+            harness.run_until_idle()
+
+
 def test_endless_work_times_out(kv_service):
     svc = sync.Service("poller")
 

@@ -1,0 +1,71 @@
+"""Calls that only another release of the application can parse."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from recipes import Client, Job, Queue, Service
+from recipes.service.deferral import BACKOFF_SECONDS_MIN, DEFERRAL_SECONDS, backoff_seconds
+from tests.support.waiting import eventually
+
+
+@pytest.fixture
+def make(kv, endpoint, namespace, monkeypatch):
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
+    return lambda: Service("shop", endpoints=endpoint, namespace=namespace)
+
+
+@pytest.mark.parametrize("skew", [0, 600, 86_400, -600])
+def test_a_call_is_deferred_a_bounded_number_of_times(skew):
+    age = -skew
+    delays = []
+    while (delay := backoff_seconds(age, DEFERRAL_SECONDS)) is not None:
+        delays.append(delay)
+        age += delay
+    assert all(delay >= BACKOFF_SECONDS_MIN for delay in delays)
+    assert sum(delays) <= 2 * DEFERRAL_SECONDS
+    assert len(delays) < 60
+
+
+@pytest.mark.asyncio
+async def test_a_new_argument_waits_for_a_new_worker_without_using_an_attempt(make, kv: Client, caplog):
+    old, new, ran = make(), make(), asyncio.Queue()
+
+    @old.task(name="receipts", max_tries=1)
+    async def old_receipt(order: int):
+        ran.put_nowait("old")
+
+    @new.task(name="receipts", max_tries=1)
+    async def new_receipt(job: Job, order: int, language: str = "en"):
+        ran.put_nowait((job.tries, job.headers, order, language))
+
+    queue = Queue(kv, "receipts")
+    await queue.put({"order": 7, "language": "de"}, id="7", headers={"tenant": "acme"})
+    async with old:
+        await eventually(lambda: "deferring job 7" in caplog.text)
+    assert "language: no such parameter" in caplog.text
+    async with new:
+        assert await ran.get() == (1, {"tenant": "acme"}, 7, "de")
+
+
+@pytest.mark.asyncio
+async def test_a_deferred_call_is_dead_lettered_when_its_time_is_up(make, kv: Client, caplog):
+    svc, letters = make(), asyncio.Queue()
+    svc.task(name="receipts", keep=None, on_dead_letter=letters.put)(lambda order: None)
+    await Queue(kv, "receipts").put({"order": 7, "language": "de"})
+    async with svc:
+        await eventually(lambda: "deferring job" in caplog.text)
+        svc._deferral.limit_seconds = 0
+        letter = await letters.get()
+    assert (letter.tries, letter.error) == (1, "invalid arguments: language: no such parameter")
+
+
+@pytest.mark.asyncio
+async def test_an_item_of_unknown_age_is_not_deferred(make, kv: Client):
+    svc, queue = make(), Queue(kv, "receipts")
+    svc.task(name="receipts", keep=None)(lambda order: None)
+    await queue.put({}, id="without-a-time")
+    async with svc:
+        await eventually(queue.dead_letters)

@@ -1,0 +1,189 @@
+"""Locked functions that call each other, and locked methods."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import os
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from recipes import AcquireTimeoutError, Client, HeldLock, Lock, Service, SessionLostError, sync
+from recipes.service.nested_locks import LockedCall
+from tests.support.waiting import eventually
+
+
+@pytest.fixture
+def make(endpoint, namespace, monkeypatch):
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
+    return lambda kind=Service: kind("shop", endpoints=endpoint, namespace=namespace)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("limit", [1, 2])
+async def test_an_async_call_reenters_its_callers_lock(make, kv: Client, limit):
+    svc = make()
+
+    @svc.locked("orders/{order}", limit=limit)
+    async def refund(held: HeldLock, order: int):
+        return held
+
+    @svc.locked("orders/{order}", limit=limit)
+    async def cancel(held: HeldLock, order: int):
+        assert await refund(order) is held
+        assert await refund(order + 1) is not held
+        assert await kv.txn(when=[held.guard()], then=[]), "the inner call must not release it"
+        return held
+
+    async with svc:
+        first = await cancel(7)
+        assert (await refund(7)).fencing_token > first.fencing_token
+
+
+def test_a_blocking_call_reenters_its_callers_lock_but_another_thread_does_not(make):
+    svc = make(sync.Service)
+
+    def token(held: HeldLock, order: int):
+        return held.fencing_token
+
+    refund = svc.locked("orders/{order}")(token)
+    impatient = svc.locked("orders/{order}", timeout=0)(token)
+
+    @svc.locked("orders/{order}")
+    def cancel(held: HeldLock, order: int):
+        assert refund(order) == held.fencing_token
+        with ThreadPoolExecutor() as pool, pytest.raises(AcquireTimeoutError):
+            pool.submit(contextvars.copy_context().run, impatient, order).result()
+        return held.fencing_token
+
+    with svc:
+        assert cancel(7) < refund(7)
+
+
+@pytest.mark.asyncio
+async def test_a_task_that_the_holder_started_waits_with_a_warning(make, kv: Client, caplog, monkeypatch):
+    monkeypatch.setattr("recipes.service.nested_locks._warned", set())
+    svc, events = make(), []
+
+    @svc.locked("orders/7")
+    async def refund():
+        events.append("refund")
+
+    @svc.locked("orders/7")
+    async def cancel():
+        later = asyncio.create_task(refund())
+        await eventually(Lock(kv, "orders/7").waiters)
+        events.append("cancel")
+        return later
+
+    async with svc:
+        await (await cancel())
+    assert events == ["cancel", "refund"]
+    assert "held by the call that started its task" in caplog.text
+
+
+@pytest.mark.asyncio
+async def test_from_thread_reenters_and_to_thread_raises(make):
+    svc = make()
+
+    @svc.locked("orders/7")
+    async def on_loop(held: HeldLock):
+        with pytest.raises(RuntimeError, match="would wait forever for its caller"):
+            await asyncio.to_thread(on_thread)
+        return held
+
+    @svc.locked("orders/7")
+    def on_thread(held: HeldLock):
+        return svc.from_thread(on_loop()) is held
+
+    async with svc:
+        await on_loop()
+        assert await asyncio.to_thread(on_thread)
+
+
+def test_a_lock_that_would_wait_for_its_caller_raises(make):
+    svc, other = make(sync.Service), make(sync.Service)
+    locked = svc.locked("orders/7")(lambda inner: inner())
+    with svc, other:
+        for inner in (svc.locked("orders"), other.locked("orders/7")):
+            with pytest.raises(RuntimeError, match="which holds 'orders/7'"):
+                locked(inner(lambda: None))
+        assert locked(svc.locked("order")(lambda: "ran")) == "ran"
+
+
+@pytest.mark.asyncio
+async def test_a_lost_lock_is_not_reentered(make, kv: Client):
+    svc, ran = make(), []
+    refund = svc.locked("orders/7")(lambda: ran.append("refund"))
+
+    @svc.locked("orders/7")
+    def cancel(held: HeldLock):
+        svc.from_thread(kv.delete(held.key))
+        svc.from_thread(eventually(held.lost.is_set))
+        refund()
+
+    async with svc:
+        with pytest.raises(SessionLostError):
+            await asyncio.to_thread(cancel)
+    assert ran == []
+
+
+def test_a_forked_child_does_not_hold_its_parents_locks():
+    lock = {"label": "refund", "service": None, "keyspace": None, "name": "orders/7", "limit": 1}
+    context = contextvars.Context()
+    context.run(LockedCall(**lock, pid=os.getppid()).begin, object())
+    assert context.run(LockedCall(**lock).reenter) is None
+
+
+@pytest.mark.asyncio
+async def test_static_and_class_methods_are_locked_in_either_order(make, kv: Client):
+    svc = make()
+
+    class Orders:
+        @svc.locked("orders/{order}")
+        @staticmethod
+        async def static_below(held: HeldLock, order: int):
+            return held.key
+
+        @staticmethod
+        @svc.locked("orders/{order}")
+        async def static_above(held: HeldLock, order: int):
+            return held.key
+
+        @svc.locked("orders/{order}")
+        @classmethod
+        async def class_below(cls, held: HeldLock, order: int):
+            return held.key
+
+        @classmethod
+        @svc.locked("orders/{order}")
+        async def class_above(cls, held: HeldLock, order: int):
+            return held.key
+
+    async with svc:
+        for method in (Orders().static_below, Orders().static_above, Orders().class_below, Orders.class_above):
+            assert (await method(7)).startswith("orders/7/")
+
+
+def test_djangos_method_decorator_locks_a_view(make):
+    method_decorator = pytest.importorskip("django.utils.decorators").method_decorator
+    svc = make(sync.Service)
+    locked = method_decorator(svc.locked("orders/{order}"))
+
+    def holders():
+        return len(svc.client.range("orders/7/", prefix=True))
+
+    class Refund:
+        @locked
+        def post(self, request, order):
+            return request, holders()
+
+        @locked
+        def dispatch(self, request, *args, **kwargs):
+            return request, holders()
+
+    with svc:
+        assert Refund().post("request", 7) == Refund().dispatch("request", order=7) == ("request", 1)
+        with pytest.raises(TypeError, match="the call has no keyword 'order'"):
+            Refund().dispatch("request")

@@ -1,0 +1,192 @@
+"""Validating and storing a task's arguments. None of this needs a cluster."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from enum import StrEnum
+from typing import Any
+
+import pydantic
+import pytest
+
+from recipes import Job
+from recipes.service.handler_signature import HandlerSignature, InvalidPayloadError
+from recipes.service.task_arguments import SignatureMismatchError, TaskArguments
+
+
+@dataclass
+class Order:
+    id: int
+
+
+class Size(StrEnum):
+    LARGE = "large"
+
+
+class Note(pydantic.BaseModel):
+    details: Any
+
+
+def arguments_of(function) -> TaskArguments:
+    return TaskArguments(HandlerSignature(function, "task"))
+
+
+def call(function, item: bytes):
+    """Call a function with a queue item, as a worker does."""
+    bound = HandlerSignature(function, "task").bind("the job", arguments_of(function).decode(item))
+    return function(*bound.args, **bound.kwargs)
+
+
+def test_task_arguments_are_stored_by_name_without_defaults():
+    def ship(job: Job, order: Order, /, express: bool = False, *, note: str = ""): ...
+
+    arguments = TaskArguments(HandlerSignature(ship, "task"))
+    item = arguments.encode((Order(7),), {"note": "fragile"})
+    assert item == b'{"order":{"id":7},"note":"fragile"}'
+    assert arguments.decode(item) == {"order": Order(7), "note": "fragile"}
+    with pytest.raises(TypeError, match="missing a required argument: 'order'"):
+        arguments.encode((), {})
+    with pytest.raises(ValueError, match="invalid arguments: express: Input should be a valid boolean"):
+        arguments.encode((Order(7), "perhaps"), {})
+
+
+def test_task_arguments_may_be_binary_or_have_a_field_as_their_default():
+    def resize(image: bytes, width: int = pydantic.Field(80, gt=0)): ...
+
+    arguments = TaskArguments(HandlerSignature(resize, "task"))
+    assert arguments.decode(arguments.encode((b"\xff\xd8",), {})) == {"image": b"\xff\xd8", "width": 80}
+    with pytest.raises(ValueError, match="width: Input should be greater than 0"):
+        arguments.encode((b"", 0), {})
+
+
+def test_an_iterable_is_not_enqueued_empty():
+    def notify(ids: Iterable[int] = (), groups: tuple[Iterable[int], ...] = ()): ...
+
+    arguments = TaskArguments(HandlerSignature(notify, "task"))
+    assert arguments.encode(([1, 2],), {}) == b'{"ids":[1,2]}'
+    with pytest.raises(ValueError, match="declare a list"):
+        arguments.encode((), {"groups": [[1, 2]]})
+
+
+def test_a_secret_is_not_enqueued_as_asterisks():
+    def log_in(password: pydantic.SecretStr): ...
+
+    with pytest.raises(ValueError, match="does not round-trip through JSON for password"):
+        TaskArguments(HandlerSignature(log_in, "task")).encode(("hunter2",), {})
+
+
+def test_variadic_arguments_are_validated_by_their_annotations():
+    def ship(job: Job, carrier: str, *orders: Order, express: bool = False, **dates: date):
+        return job, carrier, orders, express, dates
+
+    item = arguments_of(ship).encode(("post", Order(7), Order(8)), {"due": date(2030, 1, 2), "orders": "2030-01-03"})
+    dates = {"due": date(2030, 1, 2), "orders": date(2030, 1, 3)}
+    assert call(ship, item) == ("the job", "post", (Order(7), Order(8)), False, dates)
+    with pytest.raises(ValueError, match=r"\*args.0: Input should be"):
+        arguments_of(ship).encode(("post", 7), {})
+    with pytest.raises(ValueError, match="due: Input should be a valid date"):
+        arguments_of(ship).encode(("post",), {"due": "soon"})
+
+
+def test_extra_keywords_and_named_parameters_are_stored_alike():
+    def old(order: int, *args, **kwargs):
+        return order, args, kwargs
+
+    def new(order: int, language: str = "en"): ...
+
+    assert arguments_of(old).encode((7,), {}) == b'{"order":7}'
+    item = arguments_of(new).encode((7, "de"), {})
+    assert item == arguments_of(old).encode((7,), {"language": "de"}) == b'{"order":7,"language":"de"}'
+    assert call(old, item) == (7, (), {"language": "de"})
+
+
+def test_a_new_default_before_variadic_arguments_does_not_shift_them():
+    def notify(channel: str = "mail", *users: int):
+        return channel, users
+
+    assert call(notify, b'{"*args":[1,2]}') == ("mail", (1, 2))
+
+
+@pytest.mark.parametrize("keyword", ["job", "order", "*args", "**kwargs"])
+def test_an_extra_keyword_cannot_replace_another_argument(keyword):
+    def ship(job: Job, order: int = 0, /, **options): ...
+
+    with pytest.raises(TypeError, match=r"also the name of a parameter|positional only"):
+        arguments_of(ship).encode((7,), {keyword: 8})
+
+
+@pytest.mark.parametrize("item", [b'{"job":1}', b'{"*args":[1]}', b'{"**kwargs":{"a":1}}'])
+def test_a_stored_name_that_no_keyword_can_have_is_a_mismatch(item):
+    def ship(job: Job, **options): ...
+
+    with pytest.raises(SignatureMismatchError, match="no such parameter"):
+        arguments_of(ship).decode(item)
+
+
+@pytest.mark.parametrize(
+    ("item", "error"),
+    [
+        (b'{"size":"large","colour":"red"}', SignatureMismatchError),
+        (b'{"size":"small"}', SignatureMismatchError),
+        (b"{}", SignatureMismatchError),
+        (b"not json", InvalidPayloadError),
+        (b'["large"]', InvalidPayloadError),
+        (b"\xff", InvalidPayloadError),
+        pytest.param(b"[" * 100_000, InvalidPayloadError, id="deeply nested"),
+    ],
+)
+def test_only_a_json_object_may_be_the_call_of_another_release(item, error):
+    def pack(size: Size): ...
+
+    with pytest.raises(InvalidPayloadError) as raised:
+        arguments_of(pack).decode(item)
+    assert raised.type is error
+
+
+def taking(annotation):
+    def task(value): ...
+
+    task.__annotations__["value"] = annotation
+    return arguments_of(task)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "change"),
+    [
+        (dict, {7: "a"}, "int arrives as str"),
+        (dict, {"a": [Decimal("1.10")]}, "Decimal arrives as str"),
+        (Any, date(2030, 1, 2), "date arrives as str"),
+        (Any, Order(7), "Order arrives as dict"),
+        (Any, Size.LARGE, "Size arrives as str"),
+        (Any, {1}, "set arrives as list"),
+        (set, {date(2030, 1, 2)}, "date arrives as str"),
+        (Note, Note(details=Decimal(1)), "Decimal arrives as str"),
+    ],
+)
+def test_a_value_that_changes_its_type_is_reported_once(caplog, annotation, value, change):
+    arguments = taking(annotation)
+    arguments.encode((value,), {})
+    arguments.encode((value,), {})
+    (message,) = caplog.messages
+    assert f"in the argument 'value', a value of type {change}" in message
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (dict[int, Decimal], {7: Decimal("1.10")}),
+        (dict, OrderedDict(a=(1, 2.5, None, True))),
+        (Sequence[Order], (Order(7),)),
+        (Iterable[date], [date(2030, 1, 2)]),
+        (set[Size], {Size.LARGE}),
+        (list[float], [1]),
+        (Note, Note(details={"a": 1})),
+    ],
+)
+def test_a_value_that_keeps_its_type_is_not_reported(caplog, annotation, value):
+    taking(annotation).encode((value,), {})
+    assert caplog.messages == []
