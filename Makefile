@@ -137,8 +137,8 @@ $(VENV)/.bench: $(VENV)/.dev
 	$(BIN)/pip install -q --disable-pip-version-check -e '.[bench]'
 	touch $@
 
-bench-recipes: $(VENV)/.bench ## locks and queues on one member, compared with redis-py and Dramatiq; takes 4 minutes
-	$(BIN)/python -m tests.bench.workloads --json bench-recipes.json
+bench-recipes: $(VENV)/.bench ## locks and queues on one member, compared with redis-py and Dramatiq; some rows: make bench-recipes ONLY=queue
+	$(BIN)/python -m tests.bench.workloads --json bench-recipes.json$(if $(ONLY), --only "$(ONLY)")
 
 bench-fleet: $(VENV)/.dev ## what 200 and 1,000 idle services cost one member, and how they recover; takes 5 minutes
 	$(BIN)/python -m tests.bench.fleet

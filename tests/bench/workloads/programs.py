@@ -80,14 +80,14 @@ async def producer(endpoint: str, done: Done, *, tasks: int) -> None:
 
 
 def fill_queue(endpoint: str, items: int) -> None:
-    """Put the backlog."""
+    """Put the backlog. Each item is also a valid call of the task in :func:`blocking_service`."""
 
     async def fill() -> None:
         batches = iter(range(0, items, BATCH_ITEMS))
 
         async def put_some() -> None:
             for _ in batches:
-                await Queue(kv, NAME).put_many([VALUE] * BATCH_ITEMS)
+                await Queue(kv, NAME).put_many([{"item": VALUE}] * BATCH_ITEMS)
 
         async with Client(endpoint, timeout=60) as kv:
             await asyncio.gather(*(put_some() for _ in range(4)))
@@ -110,6 +110,17 @@ def blocking_worker(endpoint: str, done: Done, *, threads: int, seconds: float, 
     """Handle the queue's items in threads. ``options`` are passed to ``Queue.run``."""
     with sync.Client(endpoint) as kv:
         sync.Queue(kv, NAME).run(handler(done, seconds), concurrency=threads, **options)
+
+
+def blocking_service(endpoint: str, done: Done) -> None:
+    """Handle the queue's items as calls of an empty task."""
+    svc = sync.Service(NAME, endpoints=endpoint)
+
+    @svc.task(name=NAME)
+    def handle(item: str) -> None:
+        done()
+
+    svc.serve()
 
 
 def blocking_workers(endpoint: str, done: Done, *, workers: int) -> None:

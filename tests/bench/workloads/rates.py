@@ -32,7 +32,16 @@ BACKLOG = 23_000
 """Enough for 10,000 items/s during the warm-up and a run of the default length."""
 
 PROCESSES = multiprocessing.get_context("forkserver")
-PROCESSES.set_forkserver_preload([__name__, "recipes.sync.jobs.queue.queue", "redis.asyncio", "dramatiq.brokers.redis"])
+PROCESSES.set_forkserver_preload(
+    [
+        __name__,
+        "recipes.sync.jobs.queue.queue",
+        "recipes.sync.service",
+        "pydantic.type_adapter",
+        "redis.asyncio",
+        "dramatiq.brokers.redis",
+    ]
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +92,7 @@ QUEUE_10 = _workers("queue, 10 processes, empty handler, defaults", 10, BACKLOG)
 QUEUE_PREFETCH = Rate(
     "queue, 10 processes, empty handler, `prefetch=64`", partial(QUEUE_10.program, prefetch=64), None, 10, BACKLOG
 )
+QUEUE_SERVICE = Rate("`@svc.task`, 10 processes, empty handler, defaults", programs.blocking_service, None, 10, BACKLOG)
 QUEUE_100 = Rate(
     "queue, 10 processes x 10 workers, empty handler", partial(programs.blocking_workers, workers=10), None, 10, BACKLOG
 )
@@ -94,7 +104,7 @@ QUEUE_TASKS = Rate(
 OPERATIONS = (PUT, PUTS, GET, LOCK, ASYNC_LOCK, LOCKS, PERMITS_10, PERMITS_100)
 QUEUES = (
     *(QUEUE_PUTS, QUEUE_PRODUCERS),
-    *(QUEUE_1, QUEUE_32, QUEUE_10, QUEUE_PREFETCH, QUEUE_100, QUEUE_THREADS, QUEUE_TASKS),
+    *(QUEUE_1, QUEUE_32, QUEUE_10, QUEUE_SERVICE, QUEUE_PREFETCH, QUEUE_100, QUEUE_THREADS, QUEUE_TASKS),
 )
 
 

@@ -36,6 +36,8 @@ OURS_1, ETCD_1, OURS_3, ETCD_3, REDIS = COLUMNS = (
 RATIOS = (
     (rates.QUEUE_PREFETCH, "Dramatiq", rates.QUEUE_10, REDIS),
     (rates.QUEUE_10, "Dramatiq", rates.QUEUE_10, REDIS),
+    (rates.QUEUE_SERVICE, "a Dramatiq actor", rates.QUEUE_10, REDIS),
+    (rates.QUEUE_100, "10 processes x 1 worker", rates.QUEUE_10, OURS_1),
     (rates.QUEUE_32, rates.PUTS.name, rates.PUTS, OURS_1),
     (rates.QUEUE_THREADS, "Dramatiq", rates.QUEUE_THREADS, REDIS),
     (rates.QUEUE_PUTS, rates.PUTS.name, rates.PUTS, OURS_1),
