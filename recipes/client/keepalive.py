@@ -8,8 +8,8 @@ twice per second, too coarse for half of a short TTL, so such leases get a grace
 When the stream breaks or a renewal is overdue (SUSPENDED), the stream is reopened on the next endpoint and the lease is
 kept. The states are defined in :mod:`recipes.client.lease_clock`.
 
-A hub is bound to one loop. ``add``, ``remove``, ``poke``, ``revoke_soon`` and ``close`` are thread-safe; a keeper's
-``notify`` is called on the hub's loop.
+A hub is bound to one loop. ``add``, ``remove``, ``poke``, ``revoke_soon``, ``txn_soon`` and ``close`` are
+thread-safe; a keeper's ``notify`` is called on the hub's loop.
 """
 
 from __future__ import annotations
@@ -63,6 +63,7 @@ _REJECTIONS = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVA
 _KEEPALIVE = b"/etcdserverpb.Lease/LeaseKeepAlive"
 _MEMBERS = b"/etcdserverpb.Cluster/MemberList"
 _REVOKE = b"/etcdserverpb.Lease/LeaseRevoke"
+_TXN = b"/etcdserverpb.KV/Txn"
 
 
 class LeaseKeeper:
@@ -128,6 +129,10 @@ class KeepaliveHub:
     def revoke_soon(self, lease_id: int, within_seconds: float) -> None:
         """Revoke a lease in the background, best effort, for callers that cannot wait."""
         self._call(self._begin_revoke, lease_id, within_seconds)
+
+    def txn_soon(self, request: rpc_pb2.TxnRequest) -> None:
+        """Send a txn once, best effort, for a holder of leased keys whose own loop may be blocked."""
+        self._call(self._begin_txn, request)
 
     def drop(self) -> None:
         """Abort the connection to simulate a network failure in tests."""
@@ -290,6 +295,19 @@ class KeepaliveHub:
 
     def _begin_revoke(self, lease_id: int, within_seconds: float) -> None:
         task = self._loop.create_task(revoke_quietly(self._channel, lease_id, within_seconds))
+        self._revoking.add(task)
+        task.add_done_callback(self._revoking.discard)
+
+    def _begin_txn(self, request: rpc_pb2.TxnRequest) -> None:
+        async def send() -> bool:
+            try:
+                await self._channel.unary(_TXN, request.SerializeToString())
+            except (ClientError, RuntimeError) as error:  # the latter if the client was closed meanwhile
+                logger.info("keepalive: a background txn failed: %s", error)
+                return False
+            return True
+
+        task = self._loop.create_task(send())
         self._revoking.add(task)
         task.add_done_callback(self._revoking.discard)
 

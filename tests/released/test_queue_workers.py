@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from recipes import Client, Queue, WatchEvent
+from recipes.jobs.queue.prefetch_policy import ADAPTIVE_ITEMS_MAX
 from tests.released.checkout import FOURTH, ROOT, SECOND, THIRD, checkout
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
@@ -28,7 +29,8 @@ pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 WORKERS = 30
 SLOTS = 3
 PREFETCH = {"0": 4, "4": 4}
-"""By process: one that is killed and one that is not. The third process of this release does not prefetch."""
+"""By process: one that is killed and one that is not. The third process of this release has the default."""
+
 PROCESSES = int(os.environ.get("QUEUE_WORKERS_PROCESSES", "6"))
 ITEMS = int(os.environ.get("QUEUE_WORKERS_ITEMS", "600"))
 SECONDS = 100
@@ -77,6 +79,7 @@ class Judge:
         self.handlers: set[int] = set()
         self._claimed: Counter[str] = Counter()
         self._handled: set[str] = set()
+        self._removed_at: dict[str, int] = {}
 
     @property
     def busy(self) -> set[int]:
@@ -91,7 +94,8 @@ class Judge:
             self._claimed[item] += 1
             self._handled.discard(item)
             held = sum(claim.item.lease_id == event.item.lease_id for claim in self.claims.values())
-            assert held <= SLOTS + PREFETCH.get(event.text.split()[0], 0)
+            name = event.text.split()[0]  # the even ones are of this release
+            assert held <= SLOTS + PREFETCH.get(name, 0 if int(name) % 2 else ADAPTIVE_ITEMS_MAX)
         elif kind == "claims":
             del self.claims[item]
         elif kind == "handled":
@@ -100,7 +104,9 @@ class Judge:
             self.handlers.add(int(self.claims[item].text.split()[0]))
         elif kind == "tries" and event.is_put:
             assert json.loads(event.value)["tries"] <= self._claimed[item]
-        elif kind == "tries":
+        elif kind in ("ready", "delayed") and not event.is_put:
+            self._removed_at[item] = event.revision
+        elif kind == "tries" and self._removed_at.get(item) == event.revision:  # otherwise a buffer was released
             assert item in self._handled, "acknowledged by its last consumer, after the work"
             self.finished[item] += 1
 

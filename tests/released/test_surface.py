@@ -11,8 +11,11 @@ from tests.released.surface import RELEASED, Parameter, Surface, parameters
 
 PROMISED: dict[str, Surface] = {path.stem: json.loads(path.read_text()) for path in RELEASED}
 
-CORRECTED = {"max_concurrent_streams"}
-"""Defaults that were wrong: with 1,000 streams a connection, the 1,001st call of a client waited for ever."""
+CORRECTED = {"max_concurrent_streams", "prefetch"}
+"""Defaults that were wrong: with 1,000 streams a connection, the 1,001st call of a client waited for ever.
+
+``prefetch`` was 0 and is adaptive since 0.5.0; an explicit number means what it did.
+"""
 
 POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
 

@@ -34,6 +34,7 @@ class AckBatcher:
     Args:
         client: The client.
         start: Runs a job's separate acknowledgement as a task.
+        on_lost: Called when a response shows that a claim is gone.
 
     Attributes:
         finished: The jobs that wait for a request.
@@ -41,13 +42,17 @@ class AckBatcher:
         request: The batch that :meth:`load` has built.
     """
 
-    def __init__(self, client: Client, start: Callable[[Job, Coroutine[Any, Any, None]], object]) -> None:
+    def __init__(
+        self, client: Client, start: Callable[[Job, Coroutine[Any, Any, None]], object], on_lost: Callable[[], None]
+    ) -> None:
         self._client = client
         self._start = start
+        self._on_lost = on_lost
         self.finished: list[Job] = []
         self.counts: dict[Job, Callable[[], Txn]] = {}
         self.request = TxnRequest()
         self._loaded: list[Job] = []
+        self._has_counts = False
         self._timer: asyncio.TimerHandle | None = None
         self._finished_at = 0.0
 
@@ -74,7 +79,9 @@ class AckBatcher:
             await job._compose_ack(group)
         counts = {job: self.counts.pop(job) for job in [*self.counts][:most]}
         # Nested, because operations at the top level count towards the limit of the claim beside them.
-        if writes := [count() for job, count in counts.items() if not job._settled]:
+        writes = [count() for job, count in counts.items() if not job._settled]
+        self._has_counts = bool(writes)
+        if writes:
             request.success.append(Txn(then=writes).encode(self._client.namespace))
 
     async def send(self, most: int) -> None:
@@ -94,12 +101,16 @@ class AckBatcher:
     def completed(self, responses: Sequence[ResponseOp]) -> None:
         """Complete the jobs of the batch. In a group with a lost job, each is acknowledged separately."""
         loaded, self._loaded = self._loaded, []  # empty after close()
+        counts = responses[-1].response_txn.responses if self._has_counts else ()
+        if not all(count.response_txn.succeeded for count in counts):
+            self._on_lost()
         for first, response in zip(range(0, len(loaded), GROUP_JOBS), responses, strict=False):
             group = loaded[first : first + GROUP_JOBS]
             if response.response_txn.succeeded:
                 for job in group:
                     job.lost.set()
             else:
+                self._on_lost()
                 self._send_alone(group)
 
     def failed(self, error: ClientError | None = None) -> None:

@@ -72,7 +72,7 @@ class Candidates:
         self.revision = self.heard_revision = 0
         self.untried = self.crowded = False
         self._more = self._was_beaten = False
-        self._found = 0
+        self._found = self._unlisted = 0
         self._until = self._heard_at = self._sent_at = self._round_trip = 0.0
         self._contention = 0.0  # items taken by other consumers between two txns
         self._evidence = 0  # txns until the last competing claim is forgotten
@@ -82,6 +82,11 @@ class Candidates:
     def is_contended(self) -> bool:
         """Whether other consumers recently took items that this consumer considered free."""
         return self._contention > CONTENTION_MIN
+
+    @property
+    def backlog(self) -> int:
+        """An estimate of the number of free items in the queue."""
+        return len(self.free) + self._unlisted
 
     def suffice(self, wanted: int) -> bool:
         """Return whether ``wanted`` jobs can be claimed without another scan."""
@@ -101,6 +106,7 @@ class Candidates:
         self.revision = self.heard_revision = scan.revision
         self.untried, self.crowded = True, False
         self._found = len(self.free)
+        self._unlisted = max(0, scan.backlog - self._found)
         self._more = scan.more or self._found < len(scan.free)
         self._heard_at = scan.at
         self._until = scan.at + min(SCAN_TTL_SECONDS, scan.due_seconds or SCAN_TTL_SECONDS)

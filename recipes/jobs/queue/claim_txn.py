@@ -99,6 +99,8 @@ class ClaimTxn:
                 count = link.success.add().request_txn
                 count.compare.add(key=tries, target=Compare.VALUE, result=Compare.NOT_EQUAL, value=_BLANK_RECORD)
                 count.success.add().request_range.key = tries
+                if record is _PREFETCHED_RECORD:  # the mark for a record with headers, which a new value would lose
+                    count.success.add(request_put={"key": tries, "ignore_value": True})
                 count.failure.add(request_put={"key": tries, "value": record, "prev_kv": True})
                 branch = link.failure
 

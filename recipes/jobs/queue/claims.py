@@ -6,13 +6,13 @@ One txn acknowledges finished jobs and claims the next ones::
     under contention: read which other candidates are still free
     if nothing more urgent was enqueued since the scan: the claims (see claim_txn)
 
-For an item that is redelivered or has headers, a second txn counts the attempt before the job is delivered. A suspect
-(:mod:`recipes._core.crash_isolation`) may have to wait for its turn, and its attempt is counted only then.
-
 A prefetched item must not lose an attempt before it starts, and one that crashes its worker must not be retried
-forever. So the first time that an item is prefetched, its record is only marked (running, with no attempts); the job
-starts without a request, and the worker's next one counts the attempt. Any other prefetched item is counted by a txn
-just before it starts.
+forever. So the first time that an item is prefetched, its record is only *marked*; the job starts without a request,
+and the worker's next one counts the attempt. A new record is marked as running, with no attempts. One that the producer
+wrote for the headers is marked by raising its version. Any other prefetched item is counted just before it starts.
+
+If a txn that prefetches nothing finds a record, a second txn counts the attempt before the job is delivered. A suspect
+(:mod:`recipes._core.crash_isolation`) may have to wait for its turn, and its attempt is counted only then.
 
 A txn whose response was lost is not retried: a retry would claim other items, and the original may still arrive. The
 consumer writes ``voided/<lease>``, which fences all txns based on its earlier scans, and then reads back its claims.
@@ -35,7 +35,7 @@ from recipes.client.idempotent_writes import fence
 from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import is_transient
 from recipes.client.session import ATTEMPT_SECONDS_MIN, Attempts, Session
-from recipes.client.txn import Put, Txn
+from recipes.client.txn import CreateRevision, Delete, Put, Txn
 from recipes.client.types import KeyValue, RangeResult
 from recipes.errors import (
     NO_SPACE_TEXT,
@@ -99,7 +99,7 @@ class Claimed:
         place, tries = self.place, self.tries
         claim = Claim(session.client, queue._store.claim_key(place.id), self.token)
         job = kind(queue, claim, session, place, QueueItem._of(place.id, self.value, place.priority, tries))
-        job._is_suspect, job._was_running = self.is_suspect, self.was_running
+        job._was_running = self.was_running
         return job
 
 
@@ -179,6 +179,8 @@ class Claimer:
             del chains[0][1:]
         name = to_bytes(f"{self._owner} {secrets.token_hex(UNIQUE_BYTES)}")
         is_flat = not (self._chained_txns or candidates.is_contended)
+        if not is_flat and len(chains) > slots:
+            slots = 0  # marking all of them spares items with headers the second txn
         claims = ClaimTxn(self._store, chains, slots, name, session.lease_id, is_flat)
         request = TxnRequest() if along is None else along.request
         carried = len(request.success)
@@ -306,8 +308,9 @@ class Claimer:
             claim = await read(store.claim_key(place.id))
             if claim is not None and claim.value == txn.name and (item := await read(place.key)) is not None:
                 token, record = claim.create_revision, await read(store.tries_key(place.id))
-                earlier = None if record is None or record.mod_revision == token else record
-                claimed.append((Won(place, item.value, number >= txn.slots, earlier), token))
+                is_prefetched = number >= txn.slots
+                is_counted = record is not None and record.mod_revision == token and not is_prefetched
+                claimed.append((Won(place, item.value, is_prefetched, None if is_counted else record), token))
         return claimed
 
     async def _count(self, session: Session, won: list[tuple[Won, int]]) -> list[Claimed]:
@@ -324,8 +327,9 @@ class Claimer:
                     continue
                 one.was_running = stored.running
                 one.tries = replace(stored, count=stored.count + 1, running=True)
-                if is_prefetched and not (stored.count or stored.running):
-                    writes.append(self.counting(one, replace(stored, running=True)))
+                is_from_producer = record is not None and record.version == 1 and not (stored.count or stored.running)
+                if is_prefetched and is_from_producer:
+                    one.to_count = "after start"
                 elif is_prefetched or (one.is_suspect and self.isolates):
                     one.to_count = "before start"
                 else:
@@ -340,11 +344,25 @@ class Claimer:
         txn = self.counting(claimed)
         return bool(await self._retry_call(session, partial(self._client.txn, txn.when, txn.then)))
 
-    def counting(self, claimed: Claimed, tries: Tries | None = None) -> Txn:
+    def counting(self, claimed: Claimed) -> Txn:
         """Return the txn that stores an item's attempt record while it is claimed."""
         store, item_id = self._store, claimed.place.id
         guard = fence(self._client, store.claim_key(item_id), claimed.token)
-        return Txn([guard], [Put(store.tries_key(item_id), (tries or claimed.tries).encode())])
+        return Txn([guard], [Put(store.tries_key(item_id), claimed.tries.encode())])
+
+    async def release(self, session: Session, items: Sequence[Claimed]) -> None:
+        """Release up to :attr:`jobs_max` prefetched items."""
+        await self._retry_call(session, partial(self._client.txn, then=self.releasing(items).then))
+        self.candidates.invalidate()
+
+    def releasing(self, items: Sequence[Claimed]) -> Txn:
+        """Return the idempotent txn that releases prefetched items, and deletes the records that their claims added."""
+        releases = []
+        for one in items:
+            claim, record = self._store.claim_key(one.place.id), self._store.tries_key(one.place.id)
+            unmark = Txn([CreateRevision(record) == one.token], [Delete(record)])
+            releases.append(Txn([fence(self._client, claim, one.token)], [Delete(claim), unmark]))
+        return Txn(then=releases)
 
     async def _dead_letter(self, session: Session, claimed: Claimed) -> None:
         """Dead-letter an item that has no attempts left because its consumers died."""

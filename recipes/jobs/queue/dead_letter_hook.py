@@ -80,7 +80,7 @@ class DeadLetterHook(Generic[L]):
         client = self._store.client
         calls = Consumer(self, client, ttl=ttl, owner=None, sessions=host.session(client, ttl, *self._store.in_use))
         try:
-            await first_of(work(), WorkerLoop([calls], self._handle, concurrency).run(drain))
+            await first_of(work(), WorkerLoop([calls], self._handle, host.lane(concurrency)).run(drain))
         finally:
             await calls.close()
 

@@ -180,6 +180,8 @@ class Job(Held):
         item: The payload and attempt count.
     """
 
+    _contender: Claim
+
     def __init__(self, queue: QueueLike, claim: Claim, session: Session, place: ItemPosition, item: QueueItem) -> None:
         super().__init__(claim, session, what=f"job {item.id} of queue {queue._store.name!r}")
         self.item = item
@@ -188,7 +190,7 @@ class Job(Held):
         self._attempt = Attempt({"queue": self._store.name, "job_id": item.id, "attempt": item.tries}, item)
         self._place = place
         self._settled = ""
-        self._is_suspect = self._was_running = False  # see recipes.jobs.queue.claims.Claimed
+        self._was_running = False  # see recipes.jobs.queue.claims.Claimed
         self._body: LossScope | None = None
         self._batch_ack: Callable[[Job], bool] | None = None  # set by a worker loop
         self._doubt: OutcomeUnknownError | None = None
@@ -288,6 +290,21 @@ class Job(Held):
     @property
     def _is_acknowledged(self) -> bool:
         return self._settled == _ACKNOWLEDGED
+
+    @property
+    def _is_claim_deleted(self) -> bool:
+        """Whether a write has shown that another client deleted the claim."""
+        return self._contender.deleted
+
+    @property
+    def _is_suspect(self) -> bool:
+        """Whether a consumer died during the item's previous attempt."""
+        return self._was_running and self.tries > 1
+
+    @property
+    def _may_share_ack(self) -> bool:
+        """Whether the next job may start before this one is acknowledged, and so could crash the worker first."""
+        return self.tries == 1 or (self._has_tries_left and not self._is_suspect)
 
     async def _compose_ack(self, txn: TxnRequest) -> None:
         """Add this job's acknowledgement to a batch. Hot path: builds the messages in place."""
@@ -533,6 +550,7 @@ class Job(Held):
                 await attempts.backoff(error)
         if unknown is not None:
             raise unknown
+        self._contender.deleted = self.session.state is not SessionState.LOST
         raise self.lost_error()
 
     async def _lease_lives(self) -> bool:
@@ -573,7 +591,8 @@ class Job(Held):
         if self._settled:
             return
         if error is None:
-            if self._batch_ack is not None and self._is_light() and self._batch_ack(self):
+            may_share = self._may_share_ack and self._is_light()
+            if may_share and self._batch_ack is not None and self._batch_ack(self):
                 self._settled = _ACKNOWLEDGED
                 self._dismiss()
             else:

@@ -31,11 +31,12 @@ from recipes.jobs.queue.consumer import Consumer
 from recipes.jobs.queue.dead_letter_hook import DeadLetterHook, read_dead_item
 from recipes.jobs.queue.job import DELAY_SECONDS_MAX, Job, QueueItem
 from recipes.jobs.queue.keys import COUNTED_SEGMENTS, DEAD, hook_base
+from recipes.jobs.queue.prefetch_policy import check_prefetch
 from recipes.jobs.queue.producer import Enqueue
 from recipes.jobs.queue.scan import QueueScanner
 from recipes.jobs.queue.search import Search
 from recipes.jobs.queue.store import QueueStore, Tries
-from recipes.jobs.queue.worker_loop import PREFETCH_MAX, WorkerLoop
+from recipes.jobs.queue.worker_loop import WorkerLoop
 
 __all__ = ["Queue", "QueueItem", "QueueStats"]
 
@@ -276,7 +277,7 @@ class Queue:
         handler: Callable[[Job], Awaitable[None] | None],
         *,
         concurrency: int = 1,
-        prefetch: int = 0,
+        prefetch: int | None = None,
         retry_delay: float | timedelta | None = None,
         ttl: int | timedelta = 10,
         owner: str | None = None,
@@ -293,10 +294,12 @@ class Queue:
         Args:
             handler: Processes one item. The item is acknowledged when the handler returns.
             concurrency: The maximum number of items processed concurrently.
-            prefetch: The number of items to claim in advance, so that short handlers do not wait for a request. Other
-                workers and :meth:`cancel` cannot take these items, and more urgent ones wait behind them. They are
-                released on shutdown, and lose no attempt if the worker dies before starting them. An attempt that
-                starts just before a crash or during an outage may go uncounted, at most once per item.
+            prefetch: The number of items to claim in advance, so that short handlers do not wait for a request. By
+                default a worker holds about 50 ms of work, for at most 250 ms, and nothing if handlers are slow, the
+                backlog is short or ``max_tries`` is 1. Use 0 to claim only for free slots. Other workers and
+                :meth:`cancel` cannot take prefetched items, and more urgent ones wait behind them. They are released
+                on shutdown, and lose no attempt if the worker dies before starting them. An attempt that starts just
+                before a crash or during an outage may go uncounted, at most once per item.
             retry_delay: Overrides the queue's ``retry_delay``.
             ttl: Seconds until claimed items are redelivered if this process dies.
             owner: An informational name stored in claims. Defaults to the host name and process id.
@@ -335,7 +338,7 @@ class Queue:
         handler: Callable[[Job], Awaitable[None] | None],
         *,
         concurrency: int,
-        prefetch: int,
+        prefetch: int | None,
         retry_delay: float | timedelta | None = None,
         ttl: int | timedelta,
         owner: str | None = None,
@@ -346,7 +349,7 @@ class Queue:
         """Like :meth:`run`, with the session and the slots of ``host``. The entry point for a service."""
         checked = Handler(handler, timeout)
         whole_number("concurrency", concurrency)
-        whole_number("prefetch", prefetch, least=0, most=PREFETCH_MAX)
+        check_prefetch(prefetch)
         drain_seconds = duration("drain", drain, zero=True)
         queue, hook = self, self._hook(on_dead_letter, timeout)
         if retry_delay is not None or hook is not None:
@@ -354,7 +357,7 @@ class Queue:
             queue = Queue(self._client, self.name, max_tries=self.max_tries, retry_delay=retry_delay, keep=self._keep)
         sessions = host.session(self._client, ttl, *self._store.in_use)
         jobs = Consumer(queue, self._client, ttl=ttl, owner=owner, sessions=sessions)
-        loop = partial(WorkerLoop([jobs], checked, concurrency, prefetch=prefetch).run, drain_seconds)
+        loop = partial(WorkerLoop([jobs], checked, host.lane(concurrency), prefetch=prefetch).run, drain_seconds)
         if hook is not None:
             queue._store.hook_call = hook.call
             loop = partial(hook.run_beside, loop, concurrency=concurrency, ttl=ttl, drain=drain_seconds, host=host)

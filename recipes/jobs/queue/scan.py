@@ -14,7 +14,7 @@ from __future__ import annotations
 import json
 from bisect import bisect_right
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain, compress, takewhile
 from typing import Protocol
 
@@ -71,6 +71,7 @@ class QueueScan:
         due_seconds: Seconds until the next delayed item is due, or None if there is none.
         revision: The revision of the scan.
         at: When the response arrived, on the monotonic clock.
+        backlog: An estimate of the number of free items, or 0 if there are no more than ``free``.
     """
 
     free: list[ItemPosition]
@@ -78,6 +79,7 @@ class QueueScan:
     due_seconds: float | None
     revision: int
     at: float
+    backlog: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +202,8 @@ class QueueScanner:
             self._worth_sharing = self._falls_behind and len(claims) >= UNMARKED_CLAIMS
             self._claims_listed, self._claims_new = len(listed), len(claims) if bookmark.marks else 0
             self._horizon = self._reach(ranges[-1]) if ends_early or ranges[-1].count > LONG_BACKLOG else ""
-            return scan
+            backlog = sum(found.count for found in ranges[scan.due_seconds is not None :]) - len(listed)
+            return replace(scan, backlog=LONG_BACKLOG if ends_early else backlog)
 
     def to_share(self) -> Bookmark | None:
         """Return the bookmark, once, if sharing it would save other consumers work."""

@@ -2,7 +2,9 @@
 
 One task sends all requests, one *round* at a time. A round acknowledges finished jobs and, in the same txn, claims
 items for every free slot and for the prefetch buffer. So a worker never holds more jobs than both can take, and needs
-fewer requests per job under load.
+fewer requests per job under load. :mod:`recipes.jobs.queue.prefetch_policy` sizes the buffer.
+
+The slots come from a lane of the process's dispatcher. They are reserved for a claim, and never held while idle.
 
 A queue that is empty or heavily contended is skipped until the worker reaches the head of its wait list.
 
@@ -12,7 +14,6 @@ A job whose previous worker died runs alone in the process (:mod:`recipes._core.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import copy_context
 from functools import partial
@@ -22,25 +23,26 @@ from kvserver.errors import Code
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.crash_isolation import POLL_SECONDS, Suspect, is_isolating, worker_loop
+from recipes._core.dispatcher import Lane
 from recipes._core.handler_runner import drain_jobs, handle_one
 from recipes.client.cancellation import closing, opening
 from recipes.client.idempotent_writes import Shield, shielded
-from recipes.client.lease_clock import now
+from recipes.client.lease_clock import SessionState, now
 from recipes.client.session import Session
 from recipes.errors import ClientError, OutcomeUnknownError, SessionLostError
 from recipes.jobs.queue.ack_batcher import AckBatcher
-from recipes.jobs.queue.candidates import PrefetchCandidates
-from recipes.jobs.queue.claims import JOBS_MAX, Claimed
+from recipes.jobs.queue.candidates import Candidates, PrefetchCandidates
+from recipes.jobs.queue.claims import CONTESTED_JOBS_MAX, JOBS_MAX, Claimed, Claimer
 from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
 from recipes.jobs.queue.job import Job
+from recipes.jobs.queue.prefetch_buffer import PrefetchBuffer, Prefetched
+from recipes.jobs.queue.prefetch_policy import PrefetchPolicy
+from recipes.jobs.queue.reserved_slots import ReservedSlots
 from recipes.jobs.queue.scan import QueueScan
 
 logger = get_logger("recipes.queue.slots")
 
-PREFETCH_MAX = 1000
-"""The largest ``prefetch``. Each prefetched item is released by its own request on shutdown."""
-
-LINGER_SECONDS = 0.02
+LINGER_SECONDS = 0.05
 """While prefetched jobs are waiting, acknowledgements wait this long after a request for the next claim."""
 
 QUICK_SECONDS = 0.02
@@ -56,12 +58,10 @@ class _Source:
         news: The scan that this task made on reaching the head of the list.
     """
 
-    def __init__(self, consumer: Consumer, prefetches: bool) -> None:
+    def __init__(self, consumer: Consumer) -> None:
         self.consumer = consumer
         self.claimer = consumer._new_claimer()
         self.claimer.isolates = True
-        if prefetches:
-            self.claimer.candidates = PrefetchCandidates()
         self.awake = True
         self.in_line = False
         self.news: QueueScan | None = None
@@ -73,36 +73,37 @@ class WorkerLoop:
     Args:
         consumers: The job sources, in priority order.
         handler: Processes one job.
-        concurrency: The number of slots.
+        lane: The slots.
         prepare: Called before the handler. On failure it must release the job; the next round raises its error.
-        prefetch: The number of jobs to claim beyond the slots.
+        prefetch: The number of jobs to claim beyond the slots, or None to adapt it.
     """
 
     def __init__(
         self,
         consumers: Sequence[Consumer],
         handler: Callable[[Any], Awaitable[None]],
-        concurrency: int,
+        lane: Lane,
         prepare: Callable[[Any], Awaitable[None]] | None = None,
-        prefetch: int = 0,
+        prefetch: int | None = 0,
     ) -> None:
         self._client = consumers[0]._client
-        self._sources = [_Source(consumer, prefetch > 0) for consumer in consumers]
+        self._sources = [_Source(consumer) for consumer in consumers]
         self._handler = handler
         self._prepare = prepare
-        self._concurrency = concurrency
-        self._capacity = concurrency + prefetch
-        self._refill = min(JOBS_MAX, max(1, (prefetch + 1) // 2))  # the buffer is refilled in batches
+        self._lane = lane
+        self._changed = asyncio.Event()
+        self._slots = ReservedSlots(lane, self._changed.set)
+        self._policy = PrefetchPolicy(prefetch, lane.concurrency, consumers[0]._store.max_tries)
         # A job that the worker holds is in one of these three.
-        self._prefetched: deque[tuple[Job, _Source, Claimed]] = deque()
+        self._buffer = self._new_buffer()
         self._running: dict[asyncio.Task[None], Job] = {}
-        self._acks = AckBatcher(self._client, self._start)
+        self._acks = AckBatcher(self._client, self._start, self._drop_buffer)
+        self._started_at: dict[asyncio.Task[None], float] = {}  # the running tasks that hold a slot of the lane
         self._suspects: set[Job] = set()  # running jobs that are waiting to run in isolation
         self._claiming = self._starting = False
         self._waiters: set[asyncio.Task[None]] = set()
         self._shield = Shield()
         self._context = copy_context()  # a job may be started from the task of the previous one
-        self._changed = asyncio.Event()
         self._round_ended = asyncio.Event()
         self._is_stopping: Callable[[], bool] = lambda: False
         self._linger: asyncio.TimerHandle | None = None
@@ -126,9 +127,6 @@ class WorkerLoop:
             finally:
                 self._stopped = True
                 self._acks.close(OutcomeUnknownError(Code.CANCELLED, "the worker stopped before the response arrived"))
-                while self._prefetched:
-                    job, _, _ = self._prefetched.popleft()
-                    self._start(job, release_jobs([job]))
                 await drain_jobs(self._running, drain)
 
     # rounds
@@ -138,6 +136,8 @@ class WorkerLoop:
         try:
             while True:
                 self._changed.clear()
+                if self._buffer.is_closed:
+                    await self._release_buffer()
                 self._start_prefetched()
                 self._claiming = True
                 may_claim = not is_isolating()
@@ -148,6 +148,7 @@ class WorkerLoop:
                     self._claiming = False
                     self._round_ended.set()
                     self._acks.failed()
+                    self._slots.release()
                     await backoff.wait_out(error)
                     continue
                 self._claiming = False
@@ -155,13 +156,19 @@ class WorkerLoop:
                 if busy:
                     backoff.reset()
                 elif not may_claim or self._has_job_to_start:  # held up by a suspect, perhaps of another thread
+                    self._slots.release()
                     await asyncio.sleep(POLL_SECONDS)
-                else:
+                elif not self._changed.is_set():
+                    self._slots.release()
                     await self._changed.wait()
         finally:
             self._claiming = False
+            self._stopped = True
+            self._slots.close()
             for waiter in self._waiters:
                 waiter.cancel()
+            if self._buffer:
+                await closing(self._client, self._buffer.release())
             if self._waiters:
                 await asyncio.wait(self._waiters)
 
@@ -181,24 +188,14 @@ class WorkerLoop:
                 continue
             session = await source.consumer._live_session()
             if await self._has_candidates(source):
-                taken: dict[Job, Claimed] = {}
-                try:
-                    with self._shield:
-                        await self._claim(source, session, taken)
-                except BaseException:
-                    await shielded(release_jobs([*taken]))
-                    raise
-                for job, claimed in taken.items():
-                    if claimed.to_count is None:
-                        self._launch(job, source, claimed)
-                    else:
-                        self._prefetched.append((job, source, claimed))
+                if not await self._claim(source, session):
+                    break
                 self._start_lingering()
                 if (candidates := source.claimer.candidates).crowded:
                     self._rest(source, session, candidates.return_seconds if self._jobs_are_quick else 0)
                 return True
             self._rest(source, session)
-        if not (self._acks.finished or self._acks.counts) or (self._linger and self._prefetched):
+        if not (self._acks.finished or self._acks.counts) or (self._linger and self._buffer):
             return False
         with self._shield:
             await self._acks.send(self._sources[-1].claimer.jobs_max)
@@ -210,13 +207,18 @@ class WorkerLoop:
             self._linger = None
             self._changed.set()
 
-        if self._prefetched:
+        if self._buffer:
             if self._linger is not None:
                 self._linger.cancel()
             self._linger = asyncio.get_running_loop().call_later(LINGER_SECONDS, end)
 
     async def _has_candidates(self, source: _Source) -> bool:
         claimer = source.claimer
+        kind = PrefetchCandidates if self._buffer_size > CONTESTED_JOBS_MAX else Candidates
+        if type(claimer.candidates) is not kind and claimer.candidates.backlog:
+            backlog = claimer.candidates.backlog
+            claimer.candidates = kind()
+            claimer.candidates._unlisted = backlog
         news, source.news = source.news, None
         if news is not None:
             claimer.candidates.learn(news)
@@ -227,32 +229,68 @@ class WorkerLoop:
         return bool(claimer.candidates.free)
 
     @property
+    def _buffer_size(self) -> int:
+        return self._policy.size(max([source.claimer.candidates.backlog for source in self._sources]))
+
+    @property
     def _room(self) -> int:
         """The number of jobs that the worker can claim once the finished ones are acknowledged."""
-        return self._capacity - len(self._running) - len(self._prefetched)
+        return self._lane.concurrency + self._buffer_size - len(self._running) - len(self._buffer)
 
     @property
     def _wants_jobs(self) -> bool:
-        return self._room >= (self._refill if self._prefetched else 1)
+        if self._slots.is_waiting:
+            return False
+        refill = min(JOBS_MAX, (self._buffer_size + 1) // 2) if self._buffer else 1  # the buffer is filled in batches
+        return self._room >= max(1, refill)
 
     def _wanted(self, source: _Source) -> int:
         return max(1, min(source.claimer.jobs_max, self._room))
 
-    async def _claim(self, source: _Source, session: Session, taken: dict[Job, Claimed]) -> None:
-        claimer, before = source.claimer, self._sources[: self._sources.index(source)]
-        await self._acks.load(claimer.jobs_max)
-        wanted = min(claimer.jobs_max, self._room - len(self._acks.finished))
-        if wanted <= 0:  # separately sent acknowledgements occupy their slots until they complete
-            self._acks.failed()
-            return
-        slots = 0 if self._prefetched else self._concurrency - len(self._running)
-        claimed = await claimer.claim(session, wanted, self._acks, [other.claimer for other in before], slots)
+    async def _claim(self, source: _Source, session: Session) -> bool:
+        """Claim for the free slots and the buffer. Return False if there is no room for any job."""
+        claimer = source.claimer
+        left_over = max(0, len(self._acks.finished) - claimer.jobs_max)  # these jobs stay claimed beyond this round
+        wanted = min(claimer.jobs_max, self._room - left_over)
+        slots = 0
+        if not self._buffer:
+            slots = self._slots.reserve(min(wanted, self._lane.concurrency - len(self._running)))
+            wanted = min(wanted, slots + self._buffer_size)
+        if wanted <= 0:
+            return False
+        before = self._sources[: self._sources.index(source)]
+        immediate: list[Claimed] = []
+        try:
+            with self._shield:
+                await self._acks.load(claimer.jobs_max)
+                claimed = await claimer.claim(session, wanted, self._acks, [other.claimer for other in before], slots)
+                immediate = [one for one in claimed or () if one.to_count is None]
+                self._buffer.extend([Prefetched(one, claimer, session, now()) for one in claimed or () if one.to_count])
+        except BaseException:
+            await shielded(release_jobs([source.consumer._job(one, session) for one in immediate]))
+            raise
+        for one in immediate:
+            self._launch(one, claimer, session)
         if claimed is None:
             for other in before:
                 other.awake = True
                 other.claimer.candidates.invalidate()
-        else:
-            taken.update((source.consumer._job(one, session), one) for one in claimed)
+        return True
+
+    # the buffer
+
+    def _new_buffer(self) -> PrefetchBuffer:
+        return PrefetchBuffer(self._client, self._policy.hold_seconds, self._changed.set)
+
+    def _drop_buffer(self) -> None:
+        """Start no prefetched item: whoever deleted one claim may have deleted theirs too."""
+        self._buffer.close()
+        self._changed.set()
+
+    async def _release_buffer(self) -> None:
+        await self._buffer.release()
+        self._buffer = self._new_buffer()
+        self._policy.reset()
 
     # waiting
 
@@ -296,53 +334,69 @@ class WorkerLoop:
         job = self._running.pop(task, None)
         if job is not None:
             self._acks.counts.pop(job, None)
-            self._start_prefetched()
+            if job._is_claim_deleted:
+                self._drop_buffer()
+            self._free_slot(task)
             if not job._is_acknowledged:  # it may be free again, ahead of all cached candidates
                 for source in self._sources:
                     source.claimer.candidates.invalidate()
             self._changed.set()
 
+    def _free_slot(self, task: asyncio.Task[None]) -> None:
+        if (started_at := self._started_at.pop(task, None)) is not None:
+            seconds = now() - started_at
+            self._policy.record(seconds)
+            self._jobs_are_quick = seconds < QUICK_SECONDS
+            self._lane.release()
+        self._start_prefetched()
+
     @property
     def _has_job_to_start(self) -> bool:
-        return bool(self._prefetched) and len(self._running) < self._concurrency
+        has_slot = len(self._running) < self._lane.concurrency and not self._slots.is_waiting
+        return has_slot and bool(self._buffer) and not self._buffer.is_closed
 
     def _start_prefetched(self) -> None:
         """Fill the free slots from the buffer."""
         while self._has_job_to_start and not self._is_stopping():
             self._starting = True  # before the check: see crash_isolation
             try:
-                job, source, claimed = self._prefetched[0]
-                if is_isolating() and not claimed.is_suspect:  # a suspect waits for its turn in its slot
+                if is_isolating() and not self._buffer.first.claimed.is_suspect:  # a suspect waits in its slot
                     return
-                self._prefetched.popleft()
-                if not job.lost.is_set():
-                    self._launch(job, source, claimed)
+                if not self._slots.reserve(1) or (item := self._buffer.pop()) is None:
+                    return
+                if item.session.state is not SessionState.LOST:
+                    self._launch(item.claimed, item.claimer, item.session)
             finally:
                 self._starting = False
 
-    def _launch(self, job: Job, source: _Source, claimed: Claimed) -> None:
+    def _launch(self, claimed: Claimed, claimer: Claimer, session: Session) -> None:
+        """Start a job in a reserved slot."""
+        job = next(source for source in self._sources if source.claimer is claimer).consumer._job(claimed, session)
         if claimed.to_count != "before start":
             if claimed.to_count == "after start":
-                self._acks.counts[job] = partial(source.claimer.counting, claimed)
-            self._start(job, self._handle(job))
+                self._acks.counts[job] = partial(claimer.counting, claimed)
+            task = self._start(job, self._handle(job))
         elif not claimed.is_suspect:
-            self._start(job, self._count_and_handle(job, source, claimed))
+            task = self._start(job, self._count_and_handle(job, claimer, claimed))
         else:
             suspect = Suspect(is_last=job.tries >= job._store.max_tries)
             self._suspects.add(job)
             job.lost.add_callback(suspect.close)
-            task = self._start(job, self._handle_alone(job, suspect, source, claimed))
+            task = self._start(job, self._handle_alone(job, suspect, claimer, claimed))
             task.add_done_callback(lambda _: suspect.close())
+        self._slots.count -= 1
+        self._started_at[task] = now()
 
-    async def _handle_alone(self, job: Job, suspect: Suspect, source: _Source, claimed: Claimed) -> None:
+    async def _handle_alone(self, job: Job, suspect: Suspect, claimer: Claimer, claimed: Claimed) -> None:
         while not (self._stopped or job.lost.is_set() or suspect.try_start()):  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
         self._suspects.remove(job)
-        await (self._count_and_handle(job, source, claimed) if suspect.is_started else release_jobs([job]))
+        await (self._count_and_handle(job, claimer, claimed) if suspect.is_started else release_jobs([job]))
 
-    async def _count_and_handle(self, job: Job, source: _Source, claimed: Claimed) -> None:
+    async def _count_and_handle(self, job: Job, claimer: Claimer, claimed: Claimed) -> None:
         try:
-            if not await source.claimer.start(job.session, claimed):
+            if not await claimer.start(job.session, claimed):
+                self._drop_buffer()
                 return
         except (SessionLostError, ClientError) as error:
             self._error = error
@@ -359,16 +413,14 @@ class WorkerLoop:
             try:
                 await self._prepare(job)
             except (SessionLostError, ClientError) as error:
+                self._drop_buffer()
                 self._error = error
                 return
         await handle_one(job, self._perform)
 
     async def _perform(self, job: Job) -> None:
-        began = now()
         await self._handler(job)
-        self._jobs_are_quick = now() - began < QUICK_SECONDS
-        if not job._is_suspect:  # its isolation lasts until it is acknowledged
-            job._batch_ack = self._batch_ack  # only now: a handler may exit its own `async with job` and continue
+        job._batch_ack = self._batch_ack  # only now: a handler may exit its own `async with job` and continue
 
     def _batch_ack(self, job: Job) -> bool:
         """Batch the acknowledgement of the calling task's job. Return False if the loop has stopped."""
@@ -378,7 +430,7 @@ class WorkerLoop:
         del self._running[task]
         task.remove_done_callback(self._ended)
         self._acks.add(job)
-        self._start_prefetched()
-        if self._wants_jobs or not (self._linger and self._prefetched):
+        self._free_slot(task)
+        if self._wants_jobs or not (self._linger and self._buffer):
             self._changed.set()
         return True

@@ -28,6 +28,7 @@ from recipes._base.loggers import get_logger
 from recipes._base.serialization import Storable, to_value
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handler_runner import Stoppable
+from recipes._core.host import STANDALONE
 from recipes._core.wait_until import wait_until
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
@@ -41,8 +42,9 @@ from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError
 from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
 from recipes.jobs.queue.job import Job, QueueItem
 from recipes.jobs.queue.keys import hook_base
+from recipes.jobs.queue.prefetch_policy import check_prefetch
 from recipes.jobs.queue.queue import RETRY_DELAY_SECONDS, Queue
-from recipes.jobs.queue.worker_loop import PREFETCH_MAX, WorkerLoop
+from recipes.jobs.queue.worker_loop import WorkerLoop
 from recipes.jobs.work.keys import POOLS, PROGRESS, WORKERS, inboxes_range, results_prefix
 from recipes.jobs.work.results import AwaitedResult, inbox_with
 from recipes.primitives.cache import Cache, CacheView
@@ -271,7 +273,7 @@ class Work:
         name: str | None = None,
         data: str = "",
         concurrency: int = 1,
-        prefetch: int = 0,
+        prefetch: int | None = None,
         retry_delay: float | timedelta | None = None,
         ttl: int | timedelta = 10,
         drain: float | timedelta = 30.0,
@@ -284,7 +286,7 @@ class Work:
             handler: Processes one job. The job is acknowledged when the handler returns.
             name: The worker's name. See :meth:`worker`, also for ``data`` and ``ttl``.
             concurrency: The maximum number of jobs processed concurrently.
-            prefetch: The number of jobs to claim in advance; see ``Queue.run``.
+            prefetch: The number of jobs to claim in advance. Adaptive by default; see ``Queue.run``.
             retry_delay: Overrides the pool's ``retry_delay``.
             drain: Seconds to wait for running handlers on shutdown.
             timeout: Seconds after which the attempt fails and the handler is cancelled. A handler on a thread keeps
@@ -297,7 +299,7 @@ class Work:
         """
         checked = Handler(handler, timeout)
         whole_number("concurrency", concurrency)
-        whole_number("prefetch", prefetch, least=0, most=PREFETCH_MAX)
+        check_prefetch(prefetch)
         drain_seconds = duration("drain", drain, zero=True)
         work, hook = self, self.queue._hook(on_dead_letter, timeout)
         if retry_delay is not None or hook is not None:
@@ -310,7 +312,8 @@ class Work:
                 worker._inbox._store.hook_call = worker._shared._store.hook_call = hook.call
             try:
                 consumers = [worker._inbox, worker._shared]
-                await WorkerLoop(consumers, checked, concurrency, worker._announce, prefetch).run(drain_seconds)
+                lane = STANDALONE.lane(concurrency)
+                await WorkerLoop(consumers, checked, lane, worker._announce, prefetch).run(drain_seconds)
             finally:
                 await worker.close()
 

@@ -17,8 +17,8 @@ from typing import (
 from recipes._base.arguments import whole_number
 from recipes._base.callables import Handler
 from recipes.jobs.queue.job import QueueItem
+from recipes.jobs.queue.prefetch_policy import check_prefetch
 from recipes.jobs.queue.queue import Queue
-from recipes.jobs.queue.worker_loop import PREFETCH_MAX
 from recipes.service.core import KEEP_DEAD_LETTERS, ServiceCore
 from recipes.service.declaration_record import Declaration
 from recipes.service.handler_signature import HandlerSignature
@@ -53,7 +53,7 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
         max_tries: int = 5,
         retry_delay: float | timedelta = 5.0,
         concurrency: int = 1,
-        prefetch: int = 0,
+        prefetch: int | None = None,
         timeout: float | timedelta | None = None,
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
         max_items: int | None = None,
@@ -69,7 +69,7 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
         max_tries: int = 5,
         retry_delay: float | timedelta = 5.0,
         concurrency: int = 1,
-        prefetch: int = 0,
+        prefetch: int | None = None,
         timeout: float | timedelta | None = None,
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
         max_items: int | None = None,
@@ -89,7 +89,7 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
             max_tries: Attempts before a call is dead-lettered.
             retry_delay: Seconds before the first retry; each further delay is four times as long.
             concurrency: How many calls run concurrently in each process.
-            prefetch: How many more calls each process claims in advance; see ``Queue.run``.
+            prefetch: How many more calls each process claims in advance. Adaptive by default; see ``Queue.run``.
             timeout: Seconds after which an attempt fails. Defaults to no limit.
             keep: How long dead letters are kept; None keeps them forever.
             max_items: ``enqueue`` raises ``QueueFullError`` above this many unfinished calls. Defaults to no limit.
@@ -108,7 +108,7 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
             )
             queue = self._connection.per_connection(create)
             whole_number("concurrency", concurrency)
-            whole_number("prefetch", prefetch, least=0, most=PREFETCH_MAX)
+            check_prefetch(prefetch)
             Handler(function, timeout)  # validates the timeout now
             hook = self._dead_letter_hook(on_dead_letter)
 

@@ -167,7 +167,7 @@ class AsyncWorker(Worker):
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self.queue.stop)
         self.note("ready", os.getpid())
         handler = self.convert if self.role == FILES else self.book
-        prefetch = 0 if self.role == FILES else 8
+        prefetch = 0 if self.role == FILES else None
         await asyncio.gather(self.queue.run(handler, concurrency=4, prefetch=prefetch, ttl=TTL), produce())
         self.note("idle", os.getpid())
         await asyncio.Event().wait()

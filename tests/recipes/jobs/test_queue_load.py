@@ -110,7 +110,7 @@ async def test_cost_and_memory_of_one_worker_whatever_the_backlog(
     queue = Queue(kv, f"mail{backlog}x{slots}")
     ids = await fill(queue, backlog)
     meter.each(1)
-    async with working([queue], concurrency=slots) as following:
+    async with working([queue], concurrency=slots, prefetch=0) as following:
         assert [job.id for job in await following(300)] == ids[:300]
         requests, keys = meter.each(300)
         gc.collect()
@@ -125,7 +125,7 @@ async def test_cost_and_memory_of_one_worker_whatever_the_backlog(
 @pytest.mark.parametrize("workers", [8, 80])
 async def test_cost_whatever_the_number_of_workers(kv: Client, meter: Meter, workers: int) -> None:
     await fill(Queue(kv, "mail"), 1000)
-    async with working([Queue(kv, "mail") for _ in range(workers)]) as following:
+    async with working([Queue(kv, "mail") for _ in range(workers)], prefetch=0) as following:
         jobs = await following(300)
         meter.each(1)
         jobs += await following(400)
@@ -218,7 +218,7 @@ async def test_a_worker_claims_no_more_than_it_has_slots_for(kv: Client) -> None
     async def handle(job: Job) -> None:
         claimed.append((await kv.range("queues/mail/claims/", prefix=True, revision=job.fencing_token)).count)
 
-    async with working([queue], handle, concurrency=7) as following:
+    async with working([queue], handle, concurrency=7, prefetch=0) as following:
         await following(200)
     assert max(claimed) == 7
 

@@ -32,7 +32,7 @@ async def test_one_worker_keeps_the_order_while_items_are_cancelled(kv: Client, 
         elif number % 2 == 0 and number < 110:
             await queue.cancel(ids[number + 2 * slots - 1])
 
-    await asyncio.wait_for(queue.run(handle, concurrency=slots), SECONDS)
+    await asyncio.wait_for(queue.run(handle, concurrency=slots, prefetch=0), SECONDS)
     assert order == sorted(order)
     assert len(order) < 100
 
@@ -85,7 +85,7 @@ async def test_due_items_of_one_priority_are_scanned_once(kv: Client, clock: Clo
         await queue.put_many(["x"] * 100, delay=1)
     clock.now += 1
     meter.each(1)
-    async with working([queue]) as following:
+    async with working([queue], prefetch=0) as following:
         await following(400)
         requests, keys = meter.each(400)
     assert requests <= 1.1

@@ -191,7 +191,7 @@ class Queue(BlockingProxy):
         handler: Callable[[Job], None],
         *,
         concurrency: int = 1,
-        prefetch: int = 0,
+        prefetch: int | None = None,
         retry_delay: float | timedelta | None = None,
         ttl: int | timedelta = 10,
         owner: str | None = None,
@@ -208,10 +208,12 @@ class Queue(BlockingProxy):
         Args:
             handler: Processes one item. The item is acknowledged when the handler returns.
             concurrency: The maximum number of items processed concurrently.
-            prefetch: The number of items to claim in advance, so that short handlers do not wait for a request. Other
-                workers and :meth:`cancel` cannot take these items, and more urgent ones wait behind them. They are
-                released on shutdown, and lose no attempt if the worker dies before starting them. An attempt that
-                starts just before a crash or during an outage may go uncounted, at most once per item.
+            prefetch: The number of items to claim in advance, so that short handlers do not wait for a request. By
+                default a worker holds about 50 ms of work, for at most 250 ms, and nothing if handlers are slow, the
+                backlog is short or ``max_tries`` is 1. Use 0 to claim only for free slots. Other workers and
+                :meth:`cancel` cannot take prefetched items, and more urgent ones wait behind them. They are released
+                on shutdown, and lose no attempt if the worker dies before starting them. An attempt that starts just
+                before a crash or during an outage may go uncounted, at most once per item.
             retry_delay: Overrides the queue's ``retry_delay``.
             ttl: Seconds until claimed items are redelivered if this process dies.
             owner: An informational name stored in claims. Defaults to the host name and process id.

@@ -197,7 +197,7 @@ class Work(BlockingProxy):
         name: str | None = None,
         data: str = "",
         concurrency: int = 1,
-        prefetch: int = 0,
+        prefetch: int | None = None,
         retry_delay: float | timedelta | None = None,
         ttl: int | timedelta = 10,
         drain: float | timedelta = 30.0,
@@ -210,7 +210,7 @@ class Work(BlockingProxy):
             handler: Processes one job. The job is acknowledged when the handler returns.
             name: The worker's name. See :meth:`worker`, also for ``data`` and ``ttl``.
             concurrency: The maximum number of jobs processed concurrently.
-            prefetch: The number of jobs to claim in advance; see ``Queue.run``.
+            prefetch: The number of jobs to claim in advance. Adaptive by default; see ``Queue.run``.
             retry_delay: Overrides the pool's ``retry_delay``.
             drain: Seconds to wait for running handlers on shutdown.
             timeout: Seconds after which the attempt fails and the handler is cancelled. A handler on a thread keeps

@@ -1,0 +1,127 @@
+"""The items that a worker has claimed but not started, and the watchdog that releases them when they wait too long.
+
+A handler that blocks the event loop also blocks the loop's timers, while another thread keeps the claims alive. So the
+watchdog runs on that thread too. It makes one attempt to release the items; the worker repeats the release, with
+retries, when its loop runs again.
+
+The two threads need no lock. The watchdog closes the buffer *before* it reads the items, and the worker checks that the
+buffer is open *after* it removes one. So no item is both started and released. A closed buffer is never reopened.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextvars import Context
+from itertools import groupby
+from operator import attrgetter
+from typing import NamedTuple
+
+from recipes._base.loggers import get_logger
+from recipes.client.background import lease_loop
+from recipes.client.client import Client
+from recipes.client.keepalive import KeepaliveHub
+from recipes.client.lease_clock import now
+from recipes.client.session import Session
+from recipes.errors import ClientError, SessionLostError
+from recipes.jobs.queue.claims import Claimed, Claimer
+
+logger = get_logger("recipes.queue.slots")
+
+
+class Prefetched(NamedTuple):
+    """A claimed item that has not started."""
+
+    claimed: Claimed
+    claimer: Claimer
+    session: Session
+    claimed_at: float
+
+
+class PrefetchBuffer:
+    """A FIFO buffer of claimed items.
+
+    Args:
+        client: The worker's client.
+        hold_seconds: How long an item may wait before the buffer closes itself, or None for no limit.
+        on_expired: Called on the worker's loop when it has.
+
+    Attributes:
+        is_closed: Whether the items must be released instead of started.
+    """
+
+    def __init__(self, client: Client, hold_seconds: float | None, on_expired: Callable[[], None]) -> None:
+        self._client = client
+        self._hold_seconds = hold_seconds
+        self._on_expired = on_expired
+        self._loop = asyncio.get_running_loop()
+        self._items: deque[Prefetched] = deque()
+        self._timer: asyncio.TimerHandle | None = None  # belongs to the lease loop
+        self.is_closed = False
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    @property
+    def first(self) -> Prefetched:
+        """The next item."""
+        return self._items[0]
+
+    def extend(self, items: Sequence[Prefetched]) -> None:
+        """Add items at the end."""
+        self._items.extend(items)
+        if items and self._hold_seconds is not None:
+            hub = self._client._core.keepalives(own_thread=True)
+            lease_loop().call_soon_threadsafe(self._watch, hub, self._hold_seconds, context=Context())
+
+    def pop(self) -> Prefetched | None:
+        """Remove and return the next item, or None if the buffer is closed."""
+        item = self._items.popleft()
+        if self.is_closed:
+            self._items.appendleft(item)
+            return None
+        return item
+
+    def close(self) -> None:
+        """Start none of the current items. An empty buffer stays open."""
+        if self._items:
+            self.is_closed = True
+
+    async def release(self) -> None:
+        """Return the items to their queues, retrying while their session lives."""
+        self.close()
+        for claimer, session, batch in self._batches():
+            try:
+                await claimer.release(session, batch)
+            except (SessionLostError, ClientError) as error:
+                logger.info("%s; %d prefetched items are released with their session", error, len(batch))
+        self._items.clear()
+
+    def _batches(self) -> list[tuple[Claimer, Session, list[Claimed]]]:
+        batches = []
+        for (claimer, session), run in groupby(self._items.copy(), attrgetter("claimer", "session")):
+            items = [item.claimed for item in run]
+            size = claimer.jobs_max
+            batches += [(claimer, session, items[start : start + size]) for start in range(0, len(items), size)]
+        return batches
+
+    # on the lease loop
+
+    def _watch(self, hub: KeepaliveHub, hold_seconds: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        items = self._items.copy()
+        if not items or self.is_closed:
+            return
+        if (left := items[0].claimed_at + hold_seconds - now()) > 0:
+            self._timer = asyncio.get_running_loop().call_later(left, self._watch, hub, hold_seconds)
+            return
+        self.is_closed = True
+        try:
+            self._loop.call_soon_threadsafe(self._on_expired)
+        except RuntimeError:
+            logger.debug("the worker's loop was closed with %d prefetched items", len(items))
+            return
+        for claimer, _, batch in self._batches():
+            hub.txn_soon(claimer.releasing(batch).message(self._client.namespace))

@@ -1,0 +1,77 @@
+"""Decides how many items a worker claims beyond its free slots. No I/O."""
+
+from __future__ import annotations
+
+from recipes._base.arguments import whole_number
+
+PREFETCH_MAX = 1000
+"""The largest explicit ``prefetch``."""
+
+WORK_SECONDS = 0.05
+"""An adaptive buffer holds this much work for the worker's slots."""
+
+ADAPTIVE_ITEMS_MAX = 64
+"""The largest adaptive buffer: two full claim txns, one to work on while the other is in flight."""
+
+SLOW_SECONDS = 0.2
+"""A job that takes this long gains nothing from a buffer, and predicts nothing good about the next one."""
+
+HOLD_SECONDS = 0.25
+"""An adaptive buffer is released once an item has waited this long."""
+
+SHORT_BACKLOG = 32
+"""This many free items are always left to other workers."""
+
+AVERAGED_JOBS = 16
+"""The number of recent jobs that dominate the moving average."""
+
+
+def check_prefetch(prefetch: int | None) -> None:
+    """Validate a ``prefetch`` argument."""
+    if prefetch is not None:
+        whole_number("prefetch", prefetch, least=0, most=PREFETCH_MAX)
+
+
+class PrefetchPolicy:
+    """The size of one worker's prefetch buffer.
+
+    An adaptive buffer starts empty and grows by at most one item per quick job, like TCP's slow start. A slow job
+    empties it again.
+
+    Args:
+        prefetch: A fixed size, or None to adapt.
+        concurrency: The worker's slots.
+        max_tries: The queue's limit. With one attempt nothing is prefetched, since a crash could repeat that attempt.
+
+    Attributes:
+        hold_seconds: How long an item may wait in the buffer, or None for no limit.
+    """
+
+    def __init__(self, prefetch: int | None, concurrency: int, max_tries: int) -> None:
+        self._fixed = 0 if prefetch is None and max_tries == 1 else prefetch
+        self._concurrency = concurrency
+        self._quick_jobs = 0
+        self._mean_seconds = 0.0
+        self.hold_seconds = HOLD_SECONDS if self._fixed is None else None
+
+    def record(self, seconds: float) -> None:
+        """Record how long a job occupied its slot."""
+        if seconds >= SLOW_SECONDS:
+            self.reset()
+            return
+        self._quick_jobs += 1
+        self._mean_seconds += (seconds - self._mean_seconds) / min(self._quick_jobs, AVERAGED_JOBS)
+
+    def reset(self) -> None:
+        """Forget the jobs so far, because they no longer predict the next ones."""
+        self._quick_jobs = 0
+
+    def size(self, backlog: int) -> int:
+        """Return how many items the buffer may hold while ``backlog`` items are free."""
+        if self._fixed is not None:
+            return self._fixed
+        most = max(0, min(self._quick_jobs, ADAPTIVE_ITEMS_MAX, backlog - SHORT_BACKLOG))
+        work_seconds = WORK_SECONDS * self._concurrency
+        if most * self._mean_seconds <= work_seconds:
+            return most
+        return int(work_seconds / self._mean_seconds)

@@ -1,0 +1,60 @@
+"""The size of a worker's prefetch buffer."""
+
+from __future__ import annotations
+
+import pytest
+
+from recipes.jobs.queue.prefetch_policy import ADAPTIVE_ITEMS_MAX, SHORT_BACKLOG, PrefetchPolicy
+
+BACKLOG = 10_000
+
+
+def after(seconds: float, jobs: int = 100, *, concurrency: int = 1, max_tries: int = 5) -> PrefetchPolicy:
+    policy = PrefetchPolicy(None, concurrency, max_tries)
+    for _ in range(jobs):
+        policy.record(seconds)
+    return policy
+
+
+@pytest.mark.parametrize(
+    ("seconds", "concurrency", "size"),
+    [(0.0, 1, ADAPTIVE_ITEMS_MAX), (0.004, 1, 12), (0.004, 3, 37), (0.06, 1, 0), (0.11, 10, 4), (0.2, 100, 0)],
+)
+def test_buffer_holds_50_ms_of_work_unless_handlers_are_slow(seconds: float, concurrency: int, size: int) -> None:
+    assert after(seconds, concurrency=concurrency).size(BACKLOG) == size
+
+
+@pytest.mark.parametrize("jobs", [0, 1, 7])
+def test_buffer_grows_by_one_item_per_quick_job(jobs: int) -> None:
+    assert after(0.0001, jobs).size(BACKLOG) == jobs
+
+
+def test_one_slow_job_restarts_the_growth_without_distorting_the_average() -> None:
+    policy = after(0.0001)
+    policy.record(10)
+    assert policy.size(BACKLOG) == 0
+    policy.record(0.0001)
+    assert policy.size(BACKLOG) == 1
+
+
+def test_buffer_shrinks_when_handlers_slow_down() -> None:
+    policy = after(0.0001)
+    for _ in range(4):
+        policy.record(0.1)
+    assert policy.size(BACKLOG) <= 2
+
+
+@pytest.mark.parametrize(("backlog", "size"), [(0, 0), (SHORT_BACKLOG, 0), (SHORT_BACKLOG + 3, 3)])
+def test_a_short_backlog_is_left_to_other_workers(backlog: int, size: int) -> None:
+    assert after(0.0001).size(backlog) == size
+
+
+def test_nothing_is_prefetched_with_a_single_attempt() -> None:
+    assert after(0.0001, max_tries=1).size(BACKLOG) == 0
+
+
+@pytest.mark.parametrize("prefetch", [0, 8])
+def test_explicit_prefetch_is_fixed_and_never_expires(prefetch: int) -> None:
+    policy = PrefetchPolicy(prefetch, 1, 1)
+    policy.record(10)
+    assert (policy.size(0), policy.hold_seconds) == (prefetch, None)
