@@ -39,6 +39,7 @@ class TaskArguments:
 
     def __init__(self, signature: HandlerSignature) -> None:
         import pydantic
+        from pydantic.fields import FieldInfo
         from typing_extensions import TypedDict
 
         self._signature = signature
@@ -53,7 +54,7 @@ class TaskArguments:
             elif one.kind is one.VAR_KEYWORD:
                 self._variadic[KWARGS] = one.name
                 fields[KWARGS] = NotRequired[GenericAlias(dict, (str, annotation))]
-            elif isinstance(one.default, pydantic.fields.FieldInfo):  # the function cannot apply such a default itself
+            elif isinstance(one.default, FieldInfo):  # the function cannot apply such a default itself
                 fields[one.name] = Annotated[annotation, one.default]
             else:
                 fields[one.name] = annotation if one.default is one.empty else NotRequired[annotation]
