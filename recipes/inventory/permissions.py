@@ -11,7 +11,7 @@ from recipes.client.auth import Access, Permission
 from recipes.client.key_ranges import to_bytes
 from recipes.config.keys import REFUSED, SCHEMA, STAGED
 from recipes.discovery.keys import SERVICES, WORKERS
-from recipes.jobs.cron.keys import BEAT_ENTRIES, CRON_WORKERS, LAST_RUN, OPEN_RUNS, RUN_CLAIMS, RUNS
+from recipes.jobs.cron.keys import BEAT_ENTRIES, CRON_WORKERS, LAST_RUN, OPEN_RUNS, RUN_CLAIMS, RUNS, SCHEDULES
 from recipes.jobs.once.keys import ONCE
 from recipes.jobs.queue.keys import HOOK_QUEUE, QUEUES, hook_base, queue_base
 from recipes.jobs.work.keys import POOLS, inboxes_range, results_prefix
@@ -39,7 +39,14 @@ RECIPES: dict[str, tuple[tuple[Access, str], ...]] = {
     "once": ((ALL, ONCE + "{}/"),),
     "cron": tuple(
         (ALL, pattern)
-        for pattern in (RUNS + "{}/", LAST_RUN + "{}", OPEN_RUNS + "{}/", RUN_CLAIMS + "{}/", CRON_WORKERS + "{}/")
+        for pattern in (
+            RUNS + "{}/",
+            LAST_RUN + "{}",
+            OPEN_RUNS + "{}/",
+            RUN_CLAIMS + "{}/",
+            CRON_WORKERS + "{}/",
+            SCHEDULES + "{}/",
+        )
     ),
     "celery-beat": ((ALL, BEAT_ENTRIES + "{}/"),),
     "queue": ((ALL, queue_base("{}")), (ALL, _HOOK)),

@@ -10,7 +10,7 @@ from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.cron_jobs import read_cron_jobs, runs
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.jobs.cron.workers import delete_job
+from recipes.jobs.cron.history import delete_job
 
 OUTPUT_WIDTH = 80
 

@@ -18,23 +18,26 @@ import asyncio
 import json
 import math
 import threading
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
+from recipes._core.host import Host
 from recipes._core.owner import current_caller
 from recipes._core.redelivery import is_store_full
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
 from recipes.client.lease_clock import now
 from recipes.client.retry import is_transient
-from recipes.client.session import Attempts, Session
+from recipes.client.session import Attempts
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put
 from recipes.client.types import KeyValue
-from recipes.errors import ClientError, LeaseNotFoundError
+from recipes.errors import ClientError
+from recipes.jobs.cron.changes import wait_for_change
 from recipes.jobs.cron.keys import OPEN_RUNS, RUN_CLAIMS, RUNS
+from recipes.jobs.cron.run_claim import ClaimTxn, RunClaim
 from recipes.jobs.cron.run_report import RunReport
 
 logger = get_logger("recipes.cron.begun_runs")
@@ -58,16 +61,29 @@ class Run:
         claim: The key that exists while this process owns the run.
         token: The revision at which the run was claimed.
         tries: The attempt number, starting at 1.
-        session: The session that holds the claim.
         began_at: The start time, from :func:`~recipes.client.lease_clock.now`.
     """
 
     time: str
-    claim: str
+    claim: RunClaim
     token: int
     tries: int
-    session: Session
     began_at: float
+
+
+@dataclass(frozen=True, slots=True)
+class Orphan:
+    """The result of a search for runs that failed or whose process died.
+
+    Attributes:
+        record: The open run that is to be retried first, if any.
+        not_before: Its earliest retry time, in Unix seconds.
+        revision: The revision of the search.
+    """
+
+    record: KeyValue | None
+    not_before: float
+    revision: int
 
 
 class ActiveRuns:
@@ -96,8 +112,6 @@ class ActiveRuns:
         self._claims = f"{RUN_CLAIMS}{job}/"
         self._mine: dict[Run, object] = {}  # run -> the task or thread that received it
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._retry_at = math.inf
-        self._seen_revision = 0
 
     def claims(self) -> Get:
         """Return the read that lists the active runs of all processes."""
@@ -108,66 +122,24 @@ class ActiveRuns:
         return ModRevision(self._claims, prefix=True) < revision + 1
 
     async def begin(
-        self,
-        time: str,
-        when: Sequence[Compare],
-        then: Sequence[Operation] = (),
-        tries: int = 1,
-        *,
-        is_wanted: Callable[[], bool] = lambda: False,
+        self, time: str, txn: ClaimTxn, host: Host, tries: int = 1, *, is_wanted: Callable[[], bool] = lambda: False
     ) -> Run | None:
-        """Start a run, in the same txn as ``then``. Return None if ``when`` fails.
+        """Start a run with ``txn``. Return None if its conditions fail.
 
-        If the response is lost, the txn is retried under the same session while ``is_wanted()`` holds. Dropping the
-        claim instead would look like a crash to other processes.
+        If the response is lost, the txn is retried while ``is_wanted()`` holds.
         """
-        claim = self._claims + time
         if self.detects_crashes:
-            then = [*then, Put(self._open + time, json.dumps({"owner": self._name, "tries": tries}))]
-        session = await Session(self._client, ttl=self._ttl).open()
+            record = Put(self._open + time, json.dumps({"owner": self._name, "tries": tries}))
+            txn = replace(txn, then=[*txn.then, record])
+        source = host.session(self._client, self._ttl)  # without prefixes: the claim deletes its own key
+        claim = RunClaim(source, await source.live(), self._claims + time, self._name, self._fields)
         token = 0
         try:
-            token = await self._claim(claim, session, when, then, is_wanted)
+            token = await claim.acquire(txn, is_wanted)
         finally:
             if not token:
-                await session.close()
-        return Run(time, claim, token, tries, session, now()) if token else None
-
-    async def _claim(
-        self,
-        claim: str,
-        session: Session,
-        when: Sequence[Compare],
-        then: Sequence[Operation],
-        is_wanted: Callable[[], bool],
-    ) -> int:
-        """Return the revision at which the session acquired the claim, or 0 if it did not."""
-        attempts = Attempts(session, claim, extra=self._fields)
-        then = [*then, Put(claim, self._name, lease=session)]
-        while True:
-            try:
-                result = await self._client.txn(when=when, then=then, otherwise=[Get(claim)], timeout=attempts.timeout)
-            except LeaseNotFoundError:
-                return 0
-            except ClientError as error:
-                if is_store_full(error) and not await self._may_hold(claim, session):
-                    raise  # the caller may make room
-                await attempts.after(error)
-                if session.lost.is_set() or not is_wanted():
-                    raise
-                continue
-            if result:
-                return result.revision
-            found = result.range(0).first
-            return found.create_revision if found is not None and found.lease_id == session.lease_id else 0
-
-    async def _may_hold(self, claim: str, session: Session) -> bool:
-        """Return whether a rejected txn may have been applied, as on etcd the one that exceeds the quota is."""
-        try:
-            found = await self._client.get(claim)
-        except ClientError:
-            return True
-        return found is not None and found.lease_id == session.lease_id
+                await claim.release()
+        return Run(time, claim, token, tries, now()) if token else None
 
     async def drop_claim(self, time: str, revision: int) -> None:
         """Delete a claim that this process left behind at or before ``revision``; a newer claim is kept."""
@@ -182,38 +154,37 @@ class ActiveRuns:
             caller.remove_done_callback(self._caller_ended)  # one callback covers all runs of the task
             caller.add_done_callback(self._caller_ended)
 
-    async def take_over(self, current: float, *, alone: bool) -> Run | None:
-        """Retry a run that failed or whose process died, if there is one.
+    async def find_orphan(self, current: float, *, alone: bool) -> Orphan:
+        """Return the next run to retry. Runs that have no attempts left are abandoned.
 
         Args:
             current: The server time, in Unix seconds.
-            alone: Retry only if no other run is active.
+            alone: Return no run while another is active.
         """
-        while self.detects_crashes:
-            self._seen_revision, self._retry_at = 0, math.inf
+        while True:
             seen = await self._client.txn(then=[Get(self._open, prefix=True), self.claims()])
-            claimed = {item.key.rpartition("/")[2] for item in seen.range(1)}
-            lost = (item for item in seen.range(0) if item.key.rpartition("/")[2] not in claimed)
+            claimed = {_time_of(item) for item in seen.range(1)}
+            lost = (item for item in seen.range(0) if _time_of(item) not in claimed)
             first = None if alone and claimed else min(lost, key=_not_before, default=None)
-            left = math.inf if first is None else _not_before(first) - current
-            if first is None or left > 0:
-                self._seen_revision, self._retry_at = seen.revision, now() + left
-                break
-            run = await self._retry_run(first, [self.none_began(seen.revision)] if alone else [])
-            if run is not None:
-                return run
-        return None
-
-    async def _retry_run(self, item: KeyValue, when: Sequence[Compare]) -> Run | None:
-        time = item.key.rpartition("/")[2]
-        owner, tries = parse_open_run(item)
-        unchanged = [ModRevision(item.key) == item.mod_revision, CreateRevision(self._claims + time) == 0]
-        if tries >= self._tries_max:
-            record = Put(f"{RUNS}{self._job}/{time}", f"{owner} {GIVEN_UP}")
-            if await self._client.txn(when=unchanged, then=[Delete(item.key), record]):
+            if first is None:
+                return Orphan(None, math.inf, seen.revision)
+            owner, tries = parse_open_run(first)
+            if tries < self._tries_max or _not_before(first) > current:
+                return Orphan(first, _not_before(first), seen.revision)
+            time = _time_of(first)
+            if await self._client.txn(
+                when=[ModRevision(first.key) == first.mod_revision, CreateRevision(self._claims + time) == 0],
+                then=[Delete(first.key), Put(f"{RUNS}{self._job}/{time}", f"{owner} {GIVEN_UP}")],
+            ):
                 self._log_abandoned(time, owner, tries)
-            return None
-        run = await self.begin(time, [*unchanged, *when], tries=tries + 1)
+
+    async def retry_run(self, record: KeyValue, when: Sequence[Compare], host: Host) -> Run | None:
+        """Start the next attempt of an open run. Return None if ``when`` fails or another process was first."""
+        time = _time_of(record)
+        owner, tries = parse_open_run(record)
+        unclaimed = CreateRevision(self._claims + time) == 0
+        txn = ClaimTxn(Put(record.key, record.value), record.mod_revision, [unclaimed, *when])
+        run = await self.begin(time, txn, host, tries + 1)
         if run is not None:
             logger.warning(
                 "job %r at %s is being retried: %s did not complete the run", self._job, time, owner, extra=self._fields
@@ -234,26 +205,9 @@ class ActiveRuns:
                 extra=self._fields,
             )
 
-    @property
-    def watchable(self) -> bool:
-        """Whether :meth:`wait` is usable: the last read succeeded, so there is a revision to watch from."""
-        return self._seen_revision > 0
-
-    async def wait(self, seconds: float, closed: asyncio.Event) -> None:
-        """Wait until a run may need a retry, ``seconds`` elapse or ``closed`` is set."""
-        await self.wait_for_end(self._seen_revision, min(seconds, self._retry_at - now()), closed)
-
-    async def wait_for_end(self, revision: int, seconds: float, closed: asyncio.Event) -> None:
-        """Wait until a claim is deleted after ``revision``, ``seconds`` elapse or ``closed`` is set."""
-        events = self._client.watch(self._claims, prefix=True, start_revision=revision + 1, puts=False)
-        waiting = [asyncio.ensure_future(closed.wait()), asyncio.ensure_future(_quietly(events.next()))]
-        try:
-            await asyncio.wait(waiting, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            events.close()
-            for task in waiting:
-                task.cancel()
-            await asyncio.wait(waiting)
+    async def wait_for_end(self, revision: int) -> None:
+        """Wait until a claim is deleted after ``revision``."""
+        await wait_for_change(self._client.watch(self._claims, prefix=True, start_revision=revision + 1, puts=False))
 
     # completion
 
@@ -291,13 +245,13 @@ class ActiveRuns:
         choices: list[list[Operation]] = [[change, Put(key, brief)], [change] if isinstance(change, Delete) else []]
         if report is not None:
             choices.insert(0, [change, Put(key, f"{brief} {report.encode()}")])
-        attempts = Attempts(run.session, what, extra=self._fields)
+        attempts = Attempts(run.claim.session, what, extra=self._fields)
         try:
-            while not run.session.lost.is_set():
+            while not run.claim.session.lost.is_set():
                 try:
                     ended = await self._client.txn(
-                        when=[CreateRevision(run.claim) == run.token],
-                        then=[*choices[0], Delete(run.claim)],
+                        when=[CreateRevision(run.claim.key) == run.token],
+                        then=[*choices[0], Delete(run.claim.key)],
                         otherwise=[Get(key)],
                     )
                 except (ClientError, UnicodeError) as error:
@@ -311,6 +265,7 @@ class ActiveRuns:
                         "%s %s, but its record cannot be stored in full: %s", what, state, error, extra=self._fields
                     )
                     continue
+                run.claim.note_deleted()
                 if ended or any(item.text.startswith(brief) for item in ended.range(0)):  # by an earlier attempt
                     return
                 break
@@ -318,12 +273,12 @@ class ActiveRuns:
                 "%s finished after its session expired: another process may have retried it", what, extra=self._fields
             )
         finally:
-            await run.session.close()
+            await run.claim.release()
 
     async def release(self) -> None:
         """Release all unfinished runs, so that another process can retry them immediately."""
         for run in [self._take_back(run) for run in list(self._mine)]:
-            await run.session.close()
+            await run.claim.release()
 
     def abandon(self) -> None:
         """Release all runs because no caller is left to finish them. Thread-safe."""
@@ -337,11 +292,11 @@ class ActiveRuns:
 
     def _release_soon(self, runs: Sequence[Run]) -> None:
         for run in runs:
-            if not self._take_back(run).session.lost.is_set():
+            if not self._take_back(run).claim.session.lost.is_set():
                 logger.warning(
                     "job %r at %s was left unfinished and will be retried", self._job, run.time, extra=self._fields
                 )
-                self._client._core.unfinished.adopt(start_detached(run.session.close(), name="recipes-closing"))
+                self._client._core.unfinished.adopt(start_detached(run.claim.release(), name="recipes-closing"))
 
     def forget(self, name: str) -> None:
         """Reset in a forked child: the runs belong to the parent."""
@@ -358,6 +313,10 @@ def parse_open_run(item: KeyValue) -> tuple[str, int]:
         raise ValueError(f"{item.key!r} is not a valid run record: {error!r}; delete it") from error
 
 
+def _time_of(item: KeyValue) -> str:
+    return item.key.rpartition("/")[2]
+
+
 def _not_before(item: KeyValue) -> float:
     """Return the earliest retry time of an open run, in Unix seconds."""
     parse_open_run(item)  # raises a descriptive error for an invalid record
@@ -371,11 +330,3 @@ def _is_over(caller: object) -> bool:
     if isinstance(caller, asyncio.Task):
         return caller.done()  # asyncio.wait_for creates a new task for each call
     return isinstance(caller, threading.Thread) and not caller.is_alive()
-
-
-async def _quietly(event: Awaitable[object]) -> None:
-    """Wait for an event. A failed watch also triggers a read, which then reports the cause."""
-    try:
-        await event
-    except (ClientError, StopAsyncIteration) as error:
-        logger.debug("the watch for orphaned runs failed: %r", error)

@@ -2,61 +2,74 @@
 
 Keys: ``fires/<job>/<time>`` holds the owner of a time (in UTC); ``fires.last/<job>`` the latest claimed time.
 
-At each scheduled time, every process checks whether it is claimed and claims it if not. One txn creates the time's key
-and advances the latest time, so neither a slow clock nor a delayed request can repeat an old time. There is no leader
-election, a crash loses only that process's run, and each time is claimed at most once. With ``retry=True`` another
-process retries the run of a dead process (:mod:`recipes.jobs.cron.active_runs`). Those claims also let ``Cron.run``
-detect overlapping runs: the claiming txn compares them. A time that no process claims is logged and recorded as missed
-(:mod:`recipes.jobs.cron.missed_runs`).
+At each scheduled time, a few processes check whether it is claimed and claim it if not
+(:mod:`recipes.jobs.cron.worker_list`). One txn creates the time's key and advances the latest time, so neither a slow
+clock nor a delayed request can repeat an old time. A crash loses only that process's run, and each time is claimed at
+most once. With ``retry=True`` another process retries the run of a dead process (:mod:`recipes.jobs.cron.active_runs`).
+Those claims also let ``Cron.run`` detect overlapping runs: the claiming txn compares them. A time that no process
+claims is logged and recorded as missed (:mod:`recipes.jobs.cron.missed_runs`), unless it was before a change of the
+schedule (:mod:`recipes.jobs.cron.schedule_change`).
 
-Scheduling uses the server clock (:mod:`recipes.client.server_clock`). A process with a wrong clock may have claimed
-future times, which would block the job until then. Such claims are deleted shortly before the next time is due, and
-whenever a time is claimed.
+Scheduling uses the server clock (:mod:`recipes.client.server_clock`). Claims on future times by a process with a wrong
+clock are deleted (:mod:`recipes.jobs.cron.premature_claims`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import secrets
 import warnings
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta, tzinfo
 from types import TracebackType
-from typing import Literal, TypeAlias, get_args
+from typing import Literal, get_args
 from zoneinfo import ZoneInfo
 
-from kvserver.proto.conventions import prefix_end
 from recipes._base.arguments import TimeLimit, default_owner, duration, plain_name
 from recipes._base.callables import Handler
-from recipes._base.lifecycle import Reader
+from recipes._base.lifecycle import Reader, first_of
 from recipes._base.loggers import get_logger
+from recipes._core.dispatcher import UNLIMITED
 from recipes._core.handler_runner import Stoppable, handle
+from recipes._core.host import STANDALONE, Host
 from recipes._core.redelivery import is_store_full, retry_seconds
 from recipes.client.client import Client
 from recipes.client.forking import register_after_fork
 from recipes.client.idempotent_writes import fence
-from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry, is_transient
 from recipes.client.server_clock import clock_of
 from recipes.client.session import check_ttl
-from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put
+from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Put
 from recipes.client.types import TxnResult
 from recipes.errors import ClientError
-from recipes.jobs.cron.active_runs import SKIPPED, ActiveRuns, Run
+from recipes.jobs.cron.active_runs import SKIPPED, ActiveRuns, Orphan, Run
+from recipes.jobs.cron.changes import RECHECK_SECONDS
 from recipes.jobs.cron.held_run import HeldRun
+from recipes.jobs.cron.history import delete_job, trim
 from recipes.jobs.cron.keys import LAST_RUN, RUNS
 from recipes.jobs.cron.missed_runs import MissedRuns, is_missed
-from recipes.jobs.cron.schedule import NEVER, CronExpression, Every, Schedule, time_text
-from recipes.jobs.cron.workers import delete_job, registered
+from recipes.jobs.cron.premature_claims import AHEAD_MAX, PrematureClaims
+from recipes.jobs.cron.run_claim import ClaimTxn
+from recipes.jobs.cron.schedule import NEVER, CronExpression, Every, Schedule, digest, from_timestamp, time_text
+from recipes.jobs.cron.schedule_change import ScheduleChange, owner_suffix
+from recipes.jobs.cron.worker_list import ON_DUTY, WorkerList
+from recipes.jobs.cron.workers import HandlerWorker, Overlap, Worker
 
 logger = get_logger("recipes.cron")
 
 HISTORY_FIRES = 100
 """Number of scheduled times kept in the history."""
+
+TRIMMED_MAX = 8
+"""Maximum number of old records that one claim reads and deletes."""
+
+TURN_SECONDS = 0.2
+"""How long each worker on duty has to claim a time before the next one checks. All turns fit into one second."""
 
 SPREAD_SECONDS = 0.05
 """Maximum jitter after a scheduled time, which spreads out the processes' requests."""
@@ -69,22 +82,10 @@ UNIQUE_BYTES = 6
 
 LATE_SECONDS_MAX = 31 * 86_400.0
 
-AHEAD_MAX = timedelta(seconds=5)
-"""A claim further ahead indicates a wrong clock: accepted clocks are within 2 s of the server, so up to 4 s apart.
-"""
-
-PRECHECK_SECONDS = (10.0, 20.0)
-"""The window before a scheduled time in which each process checks for a premature claim."""
-
-RUNS_MAX = 100
-"""Maximum concurrent runs per process, if runs may overlap."""
-
-_Overlap: TypeAlias = Literal["skip", "wait", "allow"]
-
 
 def check_overlap(overlap: str) -> None:
     """Raise ``ValueError`` for an unknown overlap policy."""
-    if overlap not in get_args(_Overlap):
+    if overlap not in get_args(Overlap):
         raise ValueError(f'overlap={overlap!r}: expected "skip", "wait" or "allow"')
 
 
@@ -108,6 +109,19 @@ class Fire:
     def guard(self) -> Compare:
         """Return the txn condition that this process still owns the run."""
         return self._guard
+
+
+@dataclass(frozen=True, slots=True)
+class _Idle:
+    """What a worker with nothing to do waits for.
+
+    Attributes:
+        until: When to look again, in Unix seconds.
+        claims_revision: Also look when a claim is deleted after this revision, unless it is 0.
+    """
+
+    until: float
+    claims_revision: int = 0
 
 
 class Cron(Reader):
@@ -159,15 +173,18 @@ class Cron(Reader):
         else:
             self._schedule = Every(schedule)
         self._late = timedelta(seconds=duration("late", late, most=LATE_SECONDS_MAX))
-        self._considered = self._prechecked = NEVER
+        self._considered = NEVER
+        self._started = NEVER
+        self._knows_schedule_start = False
         self._writing = ""
         self._store_is_full = False
         self._prefix = f"{RUNS}{name}/"
         self._last = f"{LAST_RUN}{name}"
-        self._name = _unique_name()
+        self._name = _unique_name(self._schedule)
         self._ttl = check_ttl(ttl)
         self._runs = ActiveRuns(client, name, self._name, self._ttl, retry=retry)
         self._missed = MissedRuns(client, name, self._schedule, HISTORY_FIRES)
+        self._premature = PrematureClaims(client, name, self._clock)
         self._loops = Stoppable()
         self._is_iterated = False
         self._taking = asyncio.Lock()
@@ -176,7 +193,7 @@ class Cron(Reader):
 
     def after_fork(self) -> None:
         """Take a new identity in a forked child, so that it does not mistake the parent's runs for its own."""
-        self._name = _unique_name()
+        self._name = _unique_name(self._schedule)
         self._runs.forget(self._name)
         closed = self._closed.is_set()
         self._taking, self._closed = asyncio.Lock(), asyncio.Event()
@@ -185,7 +202,7 @@ class Cron(Reader):
 
     def next_time(self) -> datetime:
         """Return the next scheduled time in UTC, regardless of which process will run it."""
-        return self._next_after(_moment(self._clock.estimate()))
+        return self._next_after(from_timestamp(self._clock.estimate()))
 
     def _next_after(self, moment: datetime) -> datetime:
         return self._schedule.next(moment).astimezone(UTC)
@@ -217,16 +234,34 @@ class Cron(Reader):
         Raises:
             ClientError: a permanent error occurred, such as permission denied.
         """
+        await self._run_on(STANDALONE, handler, overlap=overlap, timeout=timeout, retry_delay=retry_delay, drain=drain)
+
+    async def _run_on(
+        self,
+        host: Host,
+        handler: Callable[[Fire], Awaitable[None] | None],
+        *,
+        overlap: Overlap,
+        timeout: float | timedelta | None,
+        drain: float | timedelta,
+        retry_delay: float | timedelta = 5.0,
+    ) -> None:
         check_overlap(overlap)
         work = Handler(handler, timeout)
         delay = duration("retry_delay", retry_delay, zero=True)
-        await self._loops.run(self._serve(lambda held: work(self._fire(held.run)), overlap, delay, drain))
 
-    async def _serve(
-        self, handler: Callable[[HeldRun], Awaitable[None]], overlap: _Overlap, delay: float, drain: float | timedelta
-    ) -> None:
-        async with registered(self._client, self.name, self._ttl):
-            await handle(self._held_runs(overlap, delay), handler, concurrency=RUNS_MAX, drain=drain)
+        async def serve() -> None:
+            async with self._worker(overlap, host) as worker:
+                runs = self._held_runs(worker, delay)
+                # The worker's lane limits the runs.
+                await handle(runs, lambda held: work(self._fire(held.run)), concurrency=UNLIMITED, drain=drain)
+
+        await self._loops.run(serve())
+
+    def _worker(self, overlap: Overlap, host: Host) -> HandlerWorker:
+        # A worker can rely only on those that would do the same in its place.
+        duties = f"{self._schedule.text} {self._late} {overlap} {self._runs.retry} {self._runs.detects_crashes}"
+        return HandlerWorker(overlap, host, WorkerList(self._client, self.name, digest(duties), self._ttl, host))
 
     def stop(self) -> None:
         """Stop every :meth:`run` call gracefully: start no new runs and wait for the active ones.
@@ -235,20 +270,28 @@ class Cron(Reader):
         """
         self._loops.stop()
 
-    async def _held_runs(self, overlap: _Overlap, retry_delay: float) -> AsyncIterator[HeldRun]:
+    async def _held_runs(self, worker: HandlerWorker, retry_delay: float) -> AsyncIterator[HeldRun]:
         def retry_at(tries: int) -> float:
             return self._clock.estimate() + retry_seconds(retry_delay, tries)
 
         retry = Retry(logger, f"job {self.name!r}", level=logging.WARNING, stop=self._closed, extra=self._fields)
-        while not self._closed.is_set():
-            try:
-                run = await self._next(overlap)
-            except ClientError as error:
-                await retry.after(error)
-                continue
-            retry.reset()
-            if isinstance(run, Run):
-                yield HeldRun(self.name, self._runs, run, retry_at)
+        try:
+            await worker.wait_for_rank(self._closed)
+            while not self._closed.is_set():
+                try:
+                    run = await self._next(worker)
+                except ClientError as error:
+                    await retry.after(error)
+                    continue
+                retry.reset()
+                if isinstance(run, Run):
+                    yield HeldRun(self.name, self._runs, run, retry_at, worker.lane)
+        except asyncio.CancelledError:
+            if worker.unstarted is not None:
+                yield HeldRun(self.name, self._runs, worker.unstarted, retry_at, worker.lane)
+            raise
+        finally:
+            worker.leave()  # before the active runs are drained, so that the next worker moves up
 
     async def next(self, *, timeout: float | timedelta | None = None) -> Fire:
         """Wait until this process claims a scheduled time, and return the run.
@@ -277,7 +320,7 @@ class Cron(Reader):
 
     async def _next_for_caller(self) -> Fire:
         await self.done()
-        taken = await self._next("allow" if self._runs.retry else None)
+        taken = await self._next(Worker("allow" if self._runs.retry else None))
         if taken is None:
             raise StopAsyncIteration
         if isinstance(taken, Fire):
@@ -285,37 +328,87 @@ class Cron(Reader):
         self._runs.hand_out(taken)
         return self._fire(taken)
 
-    async def _next(self, overlap: _Overlap | None) -> Run | Fire | None:
-        """Wait until this process claims a run. Return None if closed.
-
-        Args:
-            overlap: The overlap policy for a leased run, or None for an untracked run.
-        """
+    async def _next(self, worker: Worker) -> Run | Fire | None:
+        """Wait until this process claims a run. Return None if closed."""
         while not self._closed.is_set():
-            current = await self._now()
+            worker.changed.clear()
+            current = await self._now(worker)
             if self._clock.awaits_servers:
                 await self._reach_servers()
                 continue
+            if self._started == NEVER or self._started > current:
+                self._started = current
             async with self._taking:  # two tasks that share this object must not get the same time
-                due = self._due(current)
-                if due is None:
-                    taken: Run | Fire | None = await self._take_over(overlap)
-                    if taken is None:
-                        await self._report_missed(current)
-                else:
-                    taken = await self._take(due, overlap)
-                    if not isinstance(taken, Run) or taken.time == time_text(due):
-                        self._considered = due
-                        if taken is not None:
-                            self._missed.checked = due
-            if taken is not None:
-                return taken
-            if due is None:
-                await self._wait(current)
+                try:
+                    step = await self._step(worker, current)
+                finally:
+                    worker.cancel_reservation()
+            if isinstance(step, Run | Fire):
+                return step
+            if step is not None:
+                await self._wait(worker, current, step)
         return None
 
-    async def _now(self) -> datetime:
-        return _moment(await self._clock.time())
+    async def _step(self, worker: Worker, current: datetime) -> Run | Fire | _Idle | None:
+        """Do what is due at ``current``. Return a claimed run, what to wait for, or None to look again."""
+        due = self._due(current)
+        check_at = math.inf if due is None else self._check_at(worker, due)
+        is_my_turn = check_at <= current.timestamp()
+        wake_at = min(check_at, self._next_after(current).timestamp())
+        if not is_my_turn and not worker.is_on_duty:
+            return _Idle(wake_at)
+        if not self._knows_schedule_start:
+            await self._find_schedule_start()
+            return None
+        if due is not None and is_my_turn:
+            if await self._clock.time() < check_at:  # a worker off duty had only an estimate
+                return None
+            return await self._consider(due, worker)
+        if due is not None:
+            return _Idle(wake_at)
+        orphan = await self._take_over(worker) if self._runs.detects_crashes else None
+        if isinstance(orphan, Run):
+            return orphan
+        await self._report_missed(current)
+        if orphan is not None:
+            return _Idle(min(wake_at, orphan.not_before), orphan.revision)
+        return _Idle(wake_at)
+
+    async def _consider(self, due: datetime, worker: Worker) -> Run | Fire | None:
+        taken = await self._take(due, worker)
+        is_retry = isinstance(taken, Run) and taken.time != time_text(due)
+        if not is_retry:
+            self._considered = due
+            if taken is not None:
+                self._missed.checked = due
+        return taken
+
+    def _check_at(self, worker: Worker, due: datetime) -> float:
+        """Return when it is a worker's turn to check a scheduled time, in Unix seconds."""
+        turn = worker.turn(time_text(due))
+        if turn is None:
+            return math.inf
+        return due.timestamp() + turn * min(TURN_SECONDS, self._late.total_seconds() / (ON_DUTY + 2))
+
+    async def _now(self, worker: Worker) -> datetime:
+        """Return the cluster's time. Only a worker on duty samples it again."""
+        may_sample = worker.is_on_duty or self._started == NEVER
+        return from_timestamp(await self._clock.time() if may_sample else self._clock.estimate())
+
+    async def _find_schedule_start(self) -> None:
+        """Exclude the times before a change of the schedule. Waits until the cluster is reachable."""
+        change = ScheduleChange(self._client, self.name, self._schedule)
+        retry = Retry(logger, f"job {self.name!r}", stop=self._closed, extra=self._fields)
+        while not self._closed.is_set():
+            try:
+                since = await change.find(self._started, record=self._clock.is_told)
+            except ClientError as error:
+                await retry.after(error)
+            else:
+                self._considered = max(self._considered, since)
+                self._missed.checked = max(self._missed.checked, since)
+                self._knows_schedule_start = True
+                return
 
     async def _reach_servers(self) -> None:
         """Wait until the cluster is reachable or the job is closed, so that the local clock never picks a time."""
@@ -353,56 +446,52 @@ class Cron(Reader):
 
     # waiting
 
-    async def _wait(self, current: datetime) -> None:
-        """Sleep until the next scheduled time after ``current``, or until an earlier check is due."""
-        due = self._next_after(current)
-        current = await self._now()  # an unreachable cluster may have cost several seconds
-        left = max(0.0, (due - current).total_seconds())
-        if left > AHEAD_MAX.total_seconds() and due != self._prechecked:
-            if left <= PRECHECK_SECONDS[1]:
-                self._prechecked = due
-                await self._delete_future_claims(current)
-                return
-            left -= random.uniform(*PRECHECK_SECONDS)
-        left = min(left + random.random() * SPREAD_SECONDS, SLEEP_SECONDS_MAX)
-        if not self._runs.watchable:
-            await self._pause(left)
-        else:
-            await self._runs.wait(left, self._closed)
+    async def _wait(self, worker: Worker, current: datetime, idle: _Idle) -> None:
+        """Wait, without polling, until there may be something to do."""
+        wakers = [self._closed.wait(), worker.changed.wait(), self._sleep(worker, current, idle.until)]
+        if worker.is_on_duty:
+            wakers.append(self._premature.monitor())
+        if idle.claims_revision:
+            wakers.append(self._runs.wait_for_end(idle.claims_revision))
+        await first_of(*wakers)
 
-    async def _pause(self, seconds: float) -> None:
-        try:
-            async with asyncio.timeout(seconds):
-                await self._closed.wait()
-        except TimeoutError:
-            pass
+    async def _sleep(self, worker: Worker, began: datetime, until: float) -> None:
+        """Sleep until a time in Unix seconds, or until the clock is set back."""
+        while (current := await self._now(worker)) >= began - AHEAD_MAX:
+            left = until - current.timestamp()
+            if left <= 0:
+                return
+            await asyncio.sleep(min(left + random.random() * SPREAD_SECONDS, SLEEP_SECONDS_MAX))
 
     # claiming
 
-    async def _take(self, due: datetime, overlap: _Overlap | None) -> Run | Fire | None:
+    async def _take(self, due: datetime, worker: Worker) -> Run | Fire | None:
         """Claim a time, unless it or a later one is already claimed. Retries outages within the grace period."""
         text = time_text(due)
         retry = Retry(logger, f"job {self.name!r} at {text}", stop=self._closed, extra=self._fields)
-        alone = overlap in ("skip", "wait")
-        patience = min(due + self._late, self._next_after(due)) if overlap == "wait" else NEVER
+        alone = worker.overlap in ("skip", "wait")
+        patience = min(due + self._late, self._next_after(due)) if worker.overlap == "wait" else NEVER
         has_waited = False
+        others_had_their_turn = self._started < due
         self._store_is_full = False
-        while (current := await self._now()) - due <= self._late or has_waited:
-            in_vain, has_waited = has_waited and current >= patience, False
+        while (current := await self._now(worker)) - due <= self._late or has_waited:
+            in_vain = has_waited and current >= patience
+            has_waited = False
             try:
+                if await self._premature.read_latest() >= text and self._writing != text:
+                    self._missed.checked = due
+                    return None
                 await self._missed.report(due - timedelta(seconds=1), record=self._clock.is_told)
                 seen = await self._client.txn(
                     then=[
                         Get(self._prefix + text),
                         Get(self._last),
-                        Get(self._prefix, prefix=True, descending=True, limit=HISTORY_FIRES, keys_only=True),
+                        Get(self._prefix, prefix=True, limit=TRIMMED_MAX, keys_only=True),
                         *([self._runs.claims()] if alone else []),
                     ]
                 )
                 taken, last = seen.range(0).first, seen.range(1).first
-                if last is not None and self._is_future(last.text, current):
-                    await self._delete_future_claims(current)
-                    await retry.backoff()  # a full store may have rejected the deletion
+                if last is not None and self._premature.is_future(last.text):
                     continue
                 if taken is not None and is_missed(taken) and (last is None or last.text < text):
                     await self._client.txn(
@@ -412,7 +501,7 @@ class Cron(Reader):
                     continue
                 # An earlier attempt may have claimed it, and then lost the response or been cancelled.
                 if taken is not None and (taken.text, self._writing) == (self._name, text) and not self._runs.retry:
-                    if overlap is None:
+                    if worker.overlap is None:
                         self._writing = ""
                         return self._bare_fire(due, taken.create_revision)
                     if last is None or last.text != text:
@@ -423,25 +512,33 @@ class Cron(Reader):
                     return None
                 busy = alone and any(not claim.key.endswith(text) for claim in seen.range(3))
                 if busy and current < patience:
-                    seconds = min((patience - current).total_seconds(), SLEEP_SECONDS_MAX)
-                    await self._runs.wait_for_end(seen.revision, seconds, self._closed)
+                    worker.cancel_reservation()
+                    sleep = self._sleep(worker, current, patience.timestamp())
+                    await first_of(self._runs.wait_for_end(seen.revision), self._closed.wait(), sleep)
                     if self._closed.is_set():
                         return None
                     # Retries go first; otherwise they would starve when every run has to wait.
-                    if (again := await self._take_over(overlap)) is not None:
+                    if self._runs.detects_crashes and isinstance(again := await self._take_over(worker), Run):
                         return again
                     has_waited = True
                 elif busy or in_vain:
                     if await self._skip(text, seen):
                         return None
                     has_waited = in_vain  # another process wrote a record first, possibly "missed"
-                elif (begun := await self._begin(due, seen, overlap)) is not None:
+                elif not worker.try_reserve_slot():
+                    if not await worker.wait_for_slot((due + self._late - current).total_seconds(), self._closed):
+                        return None
+                elif (begun := await self._begin(due, seen, worker)) is not None:
+                    if others_had_their_turn:
+                        worker.stepped_in()
                     return begun
             except ClientError as error:
+                worker.cancel_reservation()
                 self._store_is_full = is_store_full(error)
                 await retry.after(error)
                 if self._closed.is_set():
                     return None
+            others_had_their_turn = False  # what delayed this worker has delayed them too
         logger.warning(
             "job %r at %s was not started: the cluster was unreachable for too long",
             self.name,
@@ -450,100 +547,78 @@ class Cron(Reader):
         )
         return None
 
-    def _record(self, text: str, record: str, seen: TxnResult) -> tuple[list[Compare], list[Operation]]:
+    def _record(self, text: str, record: str, seen: TxnResult) -> ClaimTxn:
         """Return the txn that claims a time, unless another process has written since :meth:`_take` read."""
-        key, history = self._prefix + text, seen.range(2)
-        taken, last = seen.range(0).first, seen.range(1).first
-        when = [
-            CreateRevision(key) == (0 if taken is None else taken.create_revision),
-            ModRevision(self._last) == (0 if last is None else last.mod_revision),
-        ]
-        then: list[Operation] = [Put(key, record), Put(self._last, text)]
-        if len(history) == HISTORY_FIRES:
-            then.insert(0, Delete(self._prefix, range_end=history[-1].raw_key))
-        elif self._store_is_full and (older := [item for item in history if item.key < key]):
-            then.insert(0, Delete(older[-1].raw_key))  # a full store admits a record in place of another
-        return when, then
+        key = self._prefix + text
+        taken = seen.range(0).first
+        last = seen.range(1).first
+        oldest = seen.range(2)
+        surplus = oldest.count - HISTORY_FIRES
+        if self._store_is_full:
+            surplus = max(surplus, 1)  # a full store admits a record in place of another
+        return ClaimTxn(
+            anchor=Put(self._last, time_text(NEVER) if last is None else last.value),
+            revision=0 if last is None else last.mod_revision,
+            when=[CreateRevision(key) == (0 if taken is None else taken.create_revision)],
+            then=[*trim(oldest, surplus, before=key), Put(key, record), Put(self._last, text)],
+        )
 
     async def _skip(self, text: str, seen: TxnResult) -> bool:
-        when, then = self._record(text, f"{self._name} {SKIPPED}", seen)
-        if not await self._client.txn(when=when, then=then):
+        txn = self._record(text, f"{self._name} {SKIPPED}", seen)
+        if not await self._client.txn(when=txn.conditions, then=txn.then):
             return False
         logger.warning(
             "job %r at %s is skipped: an earlier run is still in progress", self.name, text, extra=self._fields
         )
         return True
 
-    async def _begin(self, due: datetime, seen: TxnResult, overlap: _Overlap | None) -> Run | Fire | None:
-        self._writing = text = time_text(due)
-        when, then = self._record(text, self._name, seen)
+    async def _begin(self, due: datetime, seen: TxnResult, worker: Worker) -> Run | Fire | None:
+        text = time_text(due)
+        self._writing = text
+        txn = self._record(text, self._name, seen)
         begun: Run | Fire | None
-        if overlap is None:
-            result = await self._client.txn(when=when, then=then)
+        if worker.overlap is None:
+            result = await self._client.txn(when=txn.conditions, then=txn.then)
             begun = self._bare_fire(due, result.revision) if result else None
         else:
-            if overlap != "allow":
-                when.append(self._runs.none_began(seen.revision))
-            begun = await self._runs.begin(text, when, then, is_wanted=lambda: self._is_wanted(due))
+            if worker.overlap != "allow":
+                txn = replace(txn, when=[*txn.when, self._runs.none_began(seen.revision)])
+            begun = await worker.claim(self._runs.begin(text, txn, worker.host, is_wanted=lambda: self._is_wanted(due)))
         if begun is not None:
             self._writing = ""
         return begun
 
     def _is_wanted(self, due: datetime) -> bool:
         """Return whether the run for ``due`` may still start."""
-        return not self._closed.is_set() and _moment(self._clock.estimate()) - due <= self._late
+        return not self._closed.is_set() and from_timestamp(self._clock.estimate()) - due <= self._late
 
-    async def _take_over(self, overlap: _Overlap | None) -> Run | None:
-        """Retry a run that failed or whose process died, if there is one."""
+    async def _take_over(self, worker: Worker) -> Run | Orphan:
+        """Retry a run that failed or whose process died. If none is ready, return what to wait for."""
+        alone = worker.overlap != "allow"
         try:
-            return await self._runs.take_over(self._clock.estimate(), alone=overlap != "allow")
+            while True:
+                current = self._clock.estimate()
+                orphan = await self._runs.find_orphan(current, alone=alone)
+                if orphan.record is None or orphan.not_before > current:
+                    return orphan
+                if not worker.try_reserve_slot():
+                    if await worker.wait_for_slot(self.next_time().timestamp() - current, self._closed):
+                        continue
+                    return orphan
+                when = [self._runs.none_began(orphan.revision)] if alone else []
+                run = await worker.claim(self._runs.retry_run(orphan.record, when, worker.host))
+                if run is not None:
+                    return run
         except ClientError as error:
             self._postpone(error, "checking for orphaned runs")
-            return None
+            return Orphan(None, self._clock.estimate() + RECHECK_SECONDS, revision=0)
 
     def _fire(self, run: Run) -> Fire:
-        guard = fence(self._client, run.claim, run.token)
+        guard = fence(self._client, run.claim.key, run.token)
         return Fire(self.name, datetime.fromisoformat(run.time), run.token, guard, run.tries)
 
     def _bare_fire(self, due: datetime, revision: int) -> Fire:
         return Fire(self.name, due, revision, fence(self._client, self._prefix + time_text(due), revision))
-
-    # premature claims by wrong clocks
-
-    def _is_future(self, text: str, current: datetime) -> bool:
-        """Return whether a claimed time is in the future. Always False while the server time is unknown."""
-        return self._clock.is_told and text > time_text(current + AHEAD_MAX)
-
-    async def _delete_future_claims(self, current: datetime) -> None:
-        """Delete claims on future times, so that those runs happen on schedule."""
-        ahead = self._prefix + time_text(current + AHEAD_MAX)
-        try:
-            seen = await self._client.txn(
-                then=[
-                    Get(self._last),
-                    Get(self._prefix, range_end=ahead, descending=True, limit=1, keys_only=True),
-                ]
-            )
-            last, before = seen.range(0).first, seen.range(1).first
-            if last is None or not self._is_future(last.text, current):
-                return
-            freed = await self._client.txn(
-                when=[ModRevision(self._last) == last.mod_revision],
-                then=[
-                    Delete(ahead, range_end=prefix_end(to_bytes(self._prefix))),
-                    Delete(self._last) if before is None else Put(self._last, before.key.rpartition("/")[2]),
-                ],
-            )
-        except ClientError as error:
-            self._postpone(error, "checking for premature claims")
-            return
-        if freed:
-            logger.warning(
-                "job %r: %s was claimed early by a process whose clock is ahead; the claim was deleted",
-                self.name,
-                last.text,
-                extra=self._fields,
-            )
 
     # administration and lifecycle
 
@@ -582,9 +657,18 @@ class Cron(Reader):
         return f"Cron({self.name!r}, next_time={self.next_time().isoformat()})"
 
 
-def _moment(seconds: float) -> datetime:
-    return datetime.fromtimestamp(seconds, UTC)
+async def run_on_host(
+    job: Cron,
+    host: Host,
+    handler: Callable[[Fire], Awaitable[None] | None],
+    *,
+    overlap: Overlap,
+    timeout: float | timedelta | None,
+    drain: float | timedelta,
+) -> None:
+    """Like :meth:`Cron.run`, with the session and the slots of ``host``."""
+    await job._run_on(host, handler, overlap=overlap, timeout=timeout, drain=drain)
 
 
-def _unique_name() -> str:
-    return f"{default_owner()} {secrets.token_hex(UNIQUE_BYTES)}"
+def _unique_name(schedule: Schedule) -> str:
+    return f"{default_owner()} {secrets.token_hex(UNIQUE_BYTES)}{owner_suffix(schedule)}"

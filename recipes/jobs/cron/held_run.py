@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from types import TracebackType
 
+from recipes._core.dispatcher import Lane
 from recipes._core.telemetry import Attempt
 from recipes.client.cancellation import closing
 from recipes.jobs.cron.active_runs import ActiveRuns, Run
@@ -22,20 +23,21 @@ class HeldRun(Held):
         runs: The job's active runs.
         run: The run to execute.
         retry_at: Maps the attempt number of a failed run to its earliest retry time.
+        lane: The lane whose slot the run holds until it ends.
 
     Attributes:
         report: Set by a handler that ran a program. If set, it determines whether the run failed.
     """
 
-    def __init__(self, job: str, runs: ActiveRuns, run: Run, retry_at: Callable[[int], float]) -> None:
-        super().__init__(
-            Claim(run.session.client, run.claim, run.token), run.session, what=f"job {job!r} at {run.time}"
-        )
+    def __init__(self, job: str, runs: ActiveRuns, run: Run, retry_at: Callable[[int], float], lane: Lane) -> None:
+        session = run.claim.session
+        super().__init__(Claim(session.client, run.claim.key, run.token), session, what=f"job {job!r} at {run.time}")
         self.run = run
         self.report: RunReport | None = None
         self._attempt = Attempt({"cron_job": job, "attempt": run.tries})
         self._runs = runs
         self._retry_at = retry_at
+        self._lane = lane
 
     async def __aenter__(self) -> None:
         self._body = LossScope(self)
@@ -47,6 +49,7 @@ class HeldRun(Held):
             await self._body.leave(kind)
         finally:
             self._dismiss()
+            self._lane.release()
             failed = error is not None if self.report is None else self.report.failed
             if not failed:
                 ending = self._runs.record_end(self.run, self.report)

@@ -12,9 +12,10 @@ from datetime import UTC, datetime, timedelta
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.retry import is_outage
-from recipes.client.txn import CreateRevision, Delete, Get, ModRevision, Put
+from recipes.client.txn import CreateRevision, Get, ModRevision, Put
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError
+from recipes.jobs.cron.history import trim
 from recipes.jobs.cron.keys import LAST_RUN, RUNS
 from recipes.jobs.cron.schedule import NEVER, Schedule, time_text
 
@@ -73,10 +74,10 @@ class MissedRuns:
         self.checked = max(self.checked, until)
 
     async def _report(self, until: datetime, record: bool) -> None:
-        seen = await self._client.txn(
-            then=[Get(self._last), Get(self._prefix, prefix=True, descending=True, limit=self._history, keys_only=True)]
-        )
-        last, records = seen.range(0).first, list(seen.range(1))
+        newest = Get(self._prefix, prefix=True, descending=True, limit=1, keys_only=True)
+        seen = await self._client.txn(then=[Get(self._last), newest])
+        last = seen.range(0).first
+        records = seen.range(1)
         since = self.checked
         for text in ("" if last is None else last.text, records[0].key.rpartition("/")[2] if records else ""):
             with suppress(ValueError):
@@ -89,15 +90,15 @@ class MissedRuns:
         logger.warning("job %r missed its %s: no process was available in time", self._job, which, extra=self._fields)
         if not record:
             return
-        surplus = records[self._history - len(missed) :]
         try:
+            oldest = await self._client.range(self._prefix, prefix=True, limit=2 * RECORDS_MAX, keys_only=True)
             await self._client.txn(
                 when=[
                     ModRevision(self._last) == (0 if last is None else last.mod_revision),
                     CreateRevision(self._prefix + missed[0]) == 0,
                 ],
                 then=[
-                    *([Delete(self._prefix, range_end=surplus[0].raw_key + b"\0")] if surplus else []),
+                    *trim(oldest, oldest.count + len(missed) - self._history, before=self._prefix + missed[-1]),
                     *(Put(self._prefix + time, _RECORD) for time in missed),
                 ],
             )

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 
+from recipes._core.dispatcher import UNLIMITED
 from recipes._core.handler_runner import handle
-from recipes.jobs.cron.cron import RUNS_MAX, Cron, _moment, _Overlap
+from recipes._core.host import STANDALONE
+from recipes.jobs.cron.cron import Cron
 from recipes.jobs.cron.held_run import HeldRun
-from recipes.jobs.cron.schedule import time_text
-from recipes.jobs.cron.workers import registered
+from recipes.jobs.cron.schedule import from_timestamp, time_text
+from recipes.jobs.cron.workers import Overlap
 
 
 class ProgramCron(Cron):
@@ -19,7 +21,7 @@ class ProgramCron(Cron):
     """
 
     async def run_programs(
-        self, handler: Callable[[HeldRun], Awaitable[None]], *, overlap: _Overlap, retry_delay: float, drain: float
+        self, handler: Callable[[HeldRun], Awaitable[None]], *, overlap: Overlap, retry_delay: float, drain: float
     ) -> None:
         """Like :meth:`run`, until cancelled. After :meth:`close`, active runs finish without a deadline."""
         self._runs.detects_crashes = True
@@ -33,15 +35,15 @@ class ProgramCron(Cron):
             await handler(held)
 
         async def held_runs() -> AsyncIterator[HeldRun]:
-            async for held in self._held_runs(overlap, retry_delay):
+            async for held in self._held_runs(worker, retry_delay):
                 yield held
             await asyncio.sleep(0)  # the task of the last run may not have started yet
             if running:
                 await asyncio.wait(running)
 
-        async with registered(self._client, self.name, self._ttl):
-            await handle(held_runs(), tracked, concurrency=RUNS_MAX, drain=drain)
+        async with self._worker(overlap, STANDALONE) as worker:
+            await handle(held_runs(), tracked, concurrency=UNLIMITED, drain=drain)
 
     def time_text(self) -> str:
         """Return the server time in the format of run keys."""
-        return time_text(_moment(self._clock.estimate()))
+        return time_text(from_timestamp(self._clock.estimate()))

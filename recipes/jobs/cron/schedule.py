@@ -10,10 +10,12 @@ unless the expression matches every hour, in which case it fires in both.
 
 from __future__ import annotations
 
+import hashlib
 from bisect import bisect_right
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from functools import lru_cache
 from typing import Protocol
+from zoneinfo import ZoneInfo
 
 from recipes._base.arguments import whole_seconds
 
@@ -52,8 +54,24 @@ def time_text(moment: datetime) -> str:
     return moment.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
+def from_timestamp(seconds: float) -> datetime:
+    """Return a Unix timestamp as a time in UTC."""
+    return datetime.fromtimestamp(seconds, UTC)
+
+
+def digest(text: str) -> str:
+    """Return a short name for a schedule's description, for use in keys and records."""
+    return hashlib.sha256(text.encode()).hexdigest()[:8]
+
+
 class Schedule(Protocol):
-    """An ordered sequence of times."""
+    """An ordered sequence of times.
+
+    Attributes:
+        text: A description that is the same in every process with this schedule.
+    """
+
+    text: str
 
     def next(self, after: datetime) -> datetime:
         """Return the first time after ``after``. Both are timezone-aware."""
@@ -73,6 +91,7 @@ class Every:
 
     def __init__(self, seconds: int | timedelta) -> None:
         self._seconds = whole_seconds("every", seconds, most=INTERVAL_SECONDS_MAX)
+        self.text = f"every {self._seconds} s"
 
     def next(self, after: datetime) -> datetime:
         """Return the first time after ``after``."""
@@ -115,6 +134,8 @@ class CronExpression:
             )
         self._expression = expression
         self._zone = zone
+        zone_name = zone.key if isinstance(zone, ZoneInfo) else datetime(2024, 1, 1, tzinfo=zone).tzname()
+        self.text = f"{' '.join(fields).lower()} {zone_name}"
         self.surprises: list[str] = []
         self._minutes = self._field("minute", fields[0], 0, 59)
         self._hours = self._field("hour", fields[1], 0, 23)

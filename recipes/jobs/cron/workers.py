@@ -1,71 +1,186 @@
-"""Registers the processes that schedule a job, and deletes jobs that have none.
-
-Keys: ``fires.workers/<job>/<process>``, leased, while a process is in ``Cron.run``. Scheduling does not depend on them.
-"""
+"""One loop that claims the runs of a cron job: when it checks a scheduled time, and the slot that a run needs."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from datetime import timedelta
+from collections.abc import Coroutine
+from contextlib import suppress
+from types import TracebackType
+from typing import Any, Literal, Self, TypeAlias
 
-from recipes._base.arguments import plain_name, unique_owner
-from recipes._base.lifecycle import start_detached
-from recipes._base.loggers import get_logger
-from recipes._core.deletion import delete_unless_in_use
-from recipes.client.client import Client
-from recipes.client.retry import Retry, is_transient
-from recipes.client.session import Session
-from recipes.client.txn import Delete
-from recipes.errors import ClientError, LeaseNotFoundError
-from recipes.jobs.cron.keys import CRON_WORKERS, LAST_RUN, OPEN_RUNS, RUN_CLAIMS, RUNS
+from recipes._base.lifecycle import first_of, start_detached
+from recipes._core.host import STANDALONE, Host
+from recipes.jobs.cron.active_runs import Run
+from recipes.jobs.cron.worker_list import ON_DUTY, WorkerList
 
-logger = get_logger("recipes.cron.workers")
+Overlap: TypeAlias = Literal["skip", "wait", "allow"]
 
+RUNS_MAX = 100
+"""Maximum concurrent runs per process, if runs may overlap."""
 
-@asynccontextmanager
-async def registered(client: Client, job: str, ttl: int) -> AsyncIterator[None]:
-    """Register this process as a worker of a job for the duration of the body, in the background."""
-    task = start_detached(_stay_registered(client, job, ttl), name="recipes-cron-worker")
-    try:
-        yield
-    finally:
-        task.cancel()
-        await asyncio.wait({task})
+STEP_ASIDE_SECONDS = 0.5
+"""How long a worker waits for a slot before it leaves the list, so that workers with free slots move up."""
+
+CLAIM_GRACE_SECONDS = 1.0
+"""How long a stopping worker waits for the response to a claim that is in flight."""
 
 
-async def _stay_registered(client: Client, job: str, ttl: int) -> None:
-    key = f"{CRON_WORKERS}{job}/{unique_owner()}"
-    retry = Retry(
-        logger,
-        f"job {job!r}",
-        on=lambda error: is_transient(error) or isinstance(error, LeaseNotFoundError),
-        extra={"cron_job": job},
-    )
+class Worker:
+    """A caller of ``Cron.next``. It checks every scheduled time and needs no slot.
 
-    async def register() -> None:
-        async with Session(client, ttl=ttl) as session:
-            await client.put(key, "", lease=session)
-            retry.reset()
-            await session.lost.wait()
+    Args:
+        overlap: The overlap policy, or None if its runs are not tracked.
+        host: Provides the session of its claims.
 
-    try:
-        while True:
-            await retry.call(register)
-    except ClientError as error:  # roles granted by earlier releases lack this prefix
-        logger.info("job %r: this process is not listed as a worker: %s", job, error, extra={"cron_job": job})
-    except RuntimeError:
-        if not client._core.channel.closed:
+    Attributes:
+        changed: Set when :attr:`is_on_duty` or :meth:`turn` has changed.
+    """
+
+    def __init__(self, overlap: Overlap | None, host: Host = STANDALONE) -> None:
+        self.overlap = overlap
+        self.host = host
+        self.changed = asyncio.Event()
+
+    @property
+    def is_on_duty(self) -> bool:
+        """Whether it monitors the job for failed and missed runs."""
+        return True
+
+    def turn(self, time: str) -> int | None:
+        """Return how many turns it waits before it checks a scheduled time, or None if it does not check."""
+        return 0
+
+    def stepped_in(self) -> None:
+        """Record that it claimed a time which the workers before it have left unclaimed."""
+
+    def try_reserve_slot(self) -> bool:
+        """Reserve a slot for the next claim, and return whether there is one."""
+        return True
+
+    async def wait_for_slot(self, seconds: float, closed: asyncio.Event) -> bool:
+        """Wait until a slot is reserved, ``seconds`` elapse or ``closed`` is set. Return whether there is one."""
+        return True
+
+    def cancel_reservation(self) -> None:
+        """Release the reserved slot, if no claim has used it."""
+
+    async def claim(self, begin: Coroutine[Any, Any, Run | None]) -> Run | None:
+        """Await a claim. If it succeeds, the reserved slot belongs to the run."""
+        return await begin
+
+
+class HandlerWorker(Worker):
+    """The loop of ``Cron.run``. Inside ``async with``, it takes turns with the other workers of its list.
+
+    Attributes:
+        lane: Its slots. Each run releases one when it ends.
+        unstarted: A run whose claim succeeded while the loop was being cancelled.
+    """
+
+    def __init__(self, overlap: Overlap, host: Host, workers: WorkerList) -> None:
+        super().__init__(overlap, host)
+        self.changed = workers.changed
+        self.lane = host.lane(RUNS_MAX)
+        self.unstarted: Run | None = None
+        self._list = workers
+        self._has_slot = False
+        self._listed: asyncio.Task[None] | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def __aenter__(self) -> Self:
+        self._join()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self.leave()
+        for task in self._tasks:
+            if not task.cancelling():
+                task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = start_detached(work, name="recipes-cron-worker")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def _join(self) -> None:
+        if self._listed is None:
+            self._listed = self._start(self._list.stay_listed())
+
+    def leave(self) -> None:
+        """Leave the list in the background. Idempotent."""
+        if self._listed is not None:
+            self._listed.cancel()
+            self._listed = None
+
+    async def wait_for_rank(self, closed: asyncio.Event) -> None:
+        """Wait until the first attempt to join the list has ended, or ``closed`` is set."""
+        await first_of(self._list.ready.wait(), closed.wait())
+
+    @property
+    def is_on_duty(self) -> bool:
+        return self._list.rank < ON_DUTY
+
+    def turn(self, time: str) -> int | None:
+        return self._list.turn(time)
+
+    def stepped_in(self) -> None:
+        if self._list.rank > 0:
+            self._start(self._list.evict_unresponsive())
+
+    def try_reserve_slot(self) -> bool:
+        if not self._has_slot:
+            self._has_slot = self.lane.try_acquire() > 0
+        return self._has_slot
+
+    async def wait_for_slot(self, seconds: float, closed: asyncio.Event) -> bool:
+        step_aside = asyncio.get_running_loop().call_later(STEP_ASIDE_SECONDS, self.leave)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await first_of(self._reserve_slot(), closed.wait())
+        finally:
+            step_aside.cancel()
+        if closed.is_set():
+            return False
+        self._join()
+        return self._has_slot
+
+    async def _reserve_slot(self) -> None:
+        await self.lane.acquire()
+        self._has_slot = True
+
+    def cancel_reservation(self) -> None:
+        if self._has_slot:
+            self._has_slot = False
+            self.lane.release()
+
+    async def claim(self, begin: Coroutine[Any, Any, Run | None]) -> Run | None:
+        claiming = asyncio.ensure_future(begin)
+        try:
+            await asyncio.wait({claiming})
+        except asyncio.CancelledError:
+            # No other process runs a time once it is claimed, so a claim that is in flight still gets its run.
+            self.leave()
+            await _finish_or_cancel(claiming)
+            if not claiming.cancelled() and claiming.exception() is None:
+                self.unstarted = self._with_slot(claiming.result())
             raise
+        return self._with_slot(claiming.result())
+
+    def _with_slot(self, run: Run | None) -> Run | None:
+        if run is not None:
+            self._has_slot = False
+        return run
 
 
-async def delete_job(client: Client, job: str, *, force: bool, timeout: float | timedelta | None = None) -> int:
-    """Delete all keys of a job; see :meth:`recipes.jobs.cron.cron.Cron.delete`."""
-    job = plain_name("job", job)
-    claims, workers = f"{RUN_CLAIMS}{job}/", f"{CRON_WORKERS}{job}/"
-    prefixes = (f"{RUNS}{job}/", f"{OPEN_RUNS}{job}/", claims, workers)
-    deletes = [Delete(f"{LAST_RUN}{job}"), *(Delete(prefix, prefix=True) for prefix in prefixes)]
-    return await delete_unless_in_use(
-        client, f"job {job!r}", deletes, in_use=(claims, workers), force=force, timeout=timeout
-    )
+async def _finish_or_cancel(claiming: asyncio.Task[Run | None]) -> None:
+    try:
+        await asyncio.wait({claiming}, timeout=CLAIM_GRACE_SECONDS)
+    finally:
+        claiming.cancel()
+    await asyncio.wait({claiming})

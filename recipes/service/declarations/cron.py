@@ -11,7 +11,7 @@ from typing import (
 )
 
 from recipes._base.callables import Handler
-from recipes.jobs.cron.cron import Cron, check_overlap
+from recipes.jobs.cron.cron import Cron, check_overlap, run_on_host
 from recipes.service.core import ServiceCore
 from recipes.service.declaration_record import Declaration
 from recipes.service.handler_invocation import without_arguments
@@ -62,7 +62,10 @@ class CronDeclarations(ServiceCore):
 
             async def run() -> None:
                 async with create(self._runtime.client) as job:
-                    await job.run(without_arguments(invoke), overlap=overlap, timeout=timeout, drain=self._drain)
+                    handler = without_arguments(invoke)
+                    await run_on_host(
+                        job, self._runtime.host, handler, overlap=overlap, timeout=timeout, drain=self._drain
+                    )
 
             self._runtime.declare(
                 Declaration(

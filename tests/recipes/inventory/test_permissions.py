@@ -156,6 +156,21 @@ async def test_cron_runs_with_the_role_of_an_earlier_release(guarded: NodeProces
         assert len(times) >= 2
 
 
+@pytest.mark.slow
+@pytest.mark.asyncio
+async def test_cron_schedules_change_with_one_warning_under_a_role_of_0_4_0(
+    guarded: NodeProcess, caplog: pytest.LogCaptureFixture
+) -> None:
+    jobs = ("moved", "moved-too")
+    needed = [one for job in jobs for one in permissions.permissions("cron", job)]
+    async with as_user(guarded, [one for one in needed if not one.key.startswith(b"fires.schedule/")]) as kv:
+        for job in jobs:
+            await kv.put(f"fires.last/{job}", "2020-01-01T00:00:01Z")
+            await Cron(kv, job, 2).next(timeout=60)
+    (warning,) = [message for message in caplog.messages if "schedule change" in message]
+    assert "permission denied" in warning
+
+
 @pytest.mark.asyncio
 @pytest.mark.parametrize(
     ("recipe", "key", "hook", "create"),

@@ -18,6 +18,7 @@ from recipes.jobs.cron.active_runs import ActiveRuns
 from recipes.jobs.cron.held_run import HeldRun
 from recipes.jobs.cron.program_cron import ProgramCron
 from recipes.jobs.cron.run_report import RunReport
+from recipes.jobs.cron.workers import Worker
 from tests.recipes.ctl.test_admin import Kvctl, kvctl
 from tests.recipes.jobs.test_cron import Clock, Machines, clock, machines
 from tests.support.waiting import eventually, until
@@ -121,7 +122,7 @@ async def test_a_time_that_waited_in_vain_is_skipped_although_a_newcomer_found_i
     await Cron(kv, "report", NIGHTLY).next(timeout=SECONDS)
     await kv.put("fires.claims/report/2026-01-01T03:00:00Z", "another process")
     clock.now = day(2)
-    assert await Cron(kv, "report", NIGHTLY)._take(clock.now.replace(second=0), "wait") is None
+    assert await Cron(kv, "report", NIGHTLY)._take(clock.now.replace(second=0), Worker("wait")) is None
     assert await states(kv) == [(1, "running"), (2, "skipped")]
 
 

@@ -1,0 +1,177 @@
+"""The list of a job's workers, which decides who checks a scheduled time, so that the others can stay silent.
+
+Keys: ``fires.workers/<job>/<list>/<position>``, leased, with the owner as the value. Workers with the same schedule
+and options form one list. Positions are random, so that neither one machine nor the oldest process leads every list.
+
+The first :data:`ON_DUTY` workers check every time, one after the other. A worker that finds a time unclaimed evicts
+those on duty before it, and they rejoin if they are alive. In case all of them hang at once, each time also maps to a
+position, and the workers directly behind that position check last. So a time costs at most ``2 * ON_DUTY`` reads.
+
+A worker watches only the few keys before its own, so a join or a departure notifies a constant number of others.
+
+The list only saves requests; the claiming txn alone decides who runs a time. A worker that is not listed checks every
+time, like a worker of 0.4.0, whose key is ``fires.workers/<job>/<process>``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import secrets
+
+from recipes._base.arguments import default_owner
+from recipes._base.lifecycle import first_of
+from recipes._base.loggers import get_logger
+from recipes._core.host import Host
+from recipes.client.client import Client
+from recipes.client.retry import Retry, is_transient
+from recipes.client.session import Attempts, Session
+from recipes.client.txn import Delete
+from recipes.errors import ClientError, CompactedError, LeaseNotFoundError
+from recipes.jobs.cron.keys import CRON_WORKERS
+
+logger = get_logger("recipes.cron.workers")
+
+ON_DUTY = 3
+"""How many workers check every scheduled time and monitor the active runs."""
+
+WINDOW_KEYS = ON_DUTY + 2
+"""How many predecessors a worker reads. It reads again when fewer than ``ON_DUTY`` are left, or twice as many exist."""
+
+POSITION_BYTES = 8
+
+
+class WorkerList:
+    """One worker's entry in the list.
+
+    Args:
+        client: The client.
+        job: The job's name.
+        name: The list's name.
+        ttl: The TTL of the entry, unless the host provides the session.
+        host: Provides the session.
+
+    Attributes:
+        ready: Set when the first attempt to join has succeeded or failed.
+        changed: Set when the worker's rank changes. The worker clears it.
+    """
+
+    def __init__(self, client: Client, job: str, name: str, ttl: int, host: Host) -> None:
+        self.ready = asyncio.Event()
+        self.changed = asyncio.Event()
+        self._client = client
+        self._job = job
+        self._fields = {"cron_job": job}
+        self._prefix = f"{CRON_WORKERS}{job}/{name}/"
+        self._ttl = ttl
+        self._host = host
+        self._key = ""
+        self._ahead: list[str] = []  # the nearest predecessors, in order; empty while not listed
+
+    @property
+    def rank(self) -> int:
+        """The number of workers before this one, capped at ``ON_DUTY``."""
+        return len(self._ahead)
+
+    def turn(self, time: str) -> int | None:
+        """Return how many turns this worker waits before it checks a scheduled time, or None if it does not check."""
+        if self.rank < ON_DUTY:
+            return self.rank
+        position = self._prefix + hashlib.sha256(time.encode()).digest()[:POSITION_BYTES].hex()
+        return ON_DUTY if self._ahead[0] <= position < self._key else None
+
+    async def stay_listed(self) -> None:
+        """Join the list, and rejoin after an eviction or a lost session. Leave it when cancelled."""
+        retry = Retry(
+            logger,
+            f"job {self._job!r}",
+            on=lambda error: is_transient(error) or isinstance(error, LeaseNotFoundError),
+            extra=self._fields,
+        )
+        try:
+            while True:
+                await retry.call(self._hold_entry)
+                retry.reset()
+        except ClientError as error:  # roles granted by 0.3.0 and earlier lack this prefix
+            logger.info("job %r: this process is not listed as a worker: %s", self._job, error, extra=self._fields)
+        except RuntimeError:
+            if not self._client._core.channel.closed:
+                raise
+
+    async def _hold_entry(self) -> None:
+        """Create an entry, and keep its rank current until the entry is gone."""
+        key = self._prefix + secrets.token_hex(POSITION_BYTES)
+        source = self._host.session(self._client, self._ttl, key)
+        try:
+            session = await source.live()
+            await first_of(session.lost.wait(), self._enter_and_follow(key, session))
+        finally:
+            self._set_predecessors([])
+            await source.close()
+
+    async def _enter_and_follow(self, key: str, session: Session) -> None:
+        self._key = key
+        attempts = Attempts(session, f"job {self._job!r}", extra=self._fields)
+        is_entered = False
+        while True:
+            try:
+                if not is_entered:
+                    await self._client.put(key, default_owner(), lease=session)
+                    is_entered = True
+                if not await self._follow_predecessors():
+                    return
+                attempts.reset()
+            except LeaseNotFoundError:
+                session.probe()
+                raise
+            except ClientError as error:
+                self._set_predecessors([])
+                await attempts.after(error)
+
+    async def _follow_predecessors(self) -> bool:
+        """Read the keys before this worker's, and follow them for as long as possible. Return False if evicted."""
+        end = self._key + "\0"
+        found = await self._client.range(
+            self._prefix, range_end=end, descending=True, limit=WINDOW_KEYS + 1, keys_only=True
+        )
+        window = {item.key for item in found}
+        start = min(window) if found.more else self._prefix
+        events = self._client.watch(start, range_end=end, start_revision=found.revision + 1)
+        try:
+            while self._key in window:
+                ahead = sorted(window)[:-1]
+                is_too_short = found.more and len(ahead) < ON_DUTY
+                if is_too_short or len(ahead) > 2 * WINDOW_KEYS:
+                    return True
+                self._set_predecessors(ahead[-ON_DUTY:])
+                event = await events.next()
+                if event.is_delete:
+                    window.discard(event.key)
+                else:
+                    window.add(event.key)
+        except CompactedError:
+            return True
+        except StopAsyncIteration:  # the client was closed
+            return False
+        finally:
+            events.close()
+        return False
+
+    def _set_predecessors(self, ahead: list[str]) -> None:
+        if len(ahead) != self.rank:
+            self.changed.set()
+        self._ahead = ahead
+        self.ready.set()
+
+    async def evict_unresponsive(self) -> None:
+        """Evict the workers on duty before this one, which have left a scheduled time to it."""
+        try:
+            first = await self._client.range(self._prefix, range_end=self._key, limit=ON_DUTY)
+            if len(first) > 0:
+                await self._client.txn(then=[Delete(item.raw_key) for item in first])
+        except ClientError as error:  # the next worker that steps in tries again
+            logger.info("job %r: late workers were not evicted: %s", self._job, error, extra=self._fields)
+            return
+        for item in first:
+            owner = item.value.decode(errors="replace")
+            logger.info("job %r: worker %r was late and must rejoin", self._job, owner, extra=self._fields)

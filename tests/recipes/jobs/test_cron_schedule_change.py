@@ -1,0 +1,112 @@
+"""A changed schedule starts at the time of the change."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+from recipes import Client, Cron, Put
+from tests.recipes.jobs.test_cron import Clock, clock
+from tests.recipes.jobs.test_cron_records import NIGHTLY, day, states
+from tests.support.waiting import eventually
+
+__all__ = ["clock"]
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 60
+MORNING = "0 6 * * *"
+PATIENT = timedelta(hours=12)
+
+
+async def claims_nothing(cron: Cron) -> None:
+    """Start a process, and stop it when it has checked for missed runs."""
+    checked = asyncio.Event()
+    report_missed = cron._report_missed
+
+    async def report(*args: object) -> None:
+        await report_missed(*args)
+        checked.set()
+
+    cron._report_missed = report
+    waiting = asyncio.create_task(cron.next())
+    await eventually(lambda: checked.is_set() or waiting.done())
+    cron.close()
+    with pytest.raises(StopAsyncIteration):
+        await waiting
+
+
+@pytest.mark.parametrize("late", [60, PATIENT])
+@pytest.mark.parametrize(
+    ("schedule", "zone"), [(MORNING, "UTC"), ("0 3,6 * * *", "UTC"), (NIGHTLY, "America/Sao_Paulo"), (21_600, "UTC")]
+)
+async def test_a_time_before_the_change_is_neither_missed_nor_caught_up(
+    kv: Client, clock: Clock, caplog: pytest.LogCaptureFixture, schedule: str | int, zone: str, late: float
+) -> None:
+    clock.now = day(1)
+    await Cron(kv, "report", NIGHTLY).next(timeout=SECONDS)
+    clock.now = day(1, hour=8)
+    for _ in range(2):
+        await claims_nothing(Cron(kv, "report", schedule, zone=zone, late=late))
+    assert (await states(kv), caplog.messages) == ([(1, "")], [])
+
+
+async def test_a_time_after_the_change_is_missed_and_caught_up_by_later_processes(kv: Client, clock: Clock) -> None:
+    clock.now = day(1)
+    await Cron(kv, "report", NIGHTLY).next(timeout=SECONDS)
+    clock.now = day(1, hour=4)
+    await claims_nothing(Cron(kv, "report", MORNING))
+    clock.now = day(1, hour=8)
+    await claims_nothing(Cron(kv, "report", MORNING))
+    assert await states(kv) == [(1, ""), (1, "missed")]
+    assert (await Cron(kv, "report", MORNING, late=PATIENT).next(timeout=SECONDS)).time.hour == 6
+
+
+async def test_a_rollback_is_a_change_too(kv: Client, clock: Clock) -> None:
+    clock.now = day(1)
+    await Cron(kv, "report", NIGHTLY).next(timeout=SECONDS)
+    clock.now = day(2, hour=2)
+    await claims_nothing(Cron(kv, "report", MORNING))
+    clock.now = day(2, hour=4)
+    await claims_nothing(Cron(kv, "report", NIGHTLY, late=PATIENT))
+    assert await states(kv) == [(1, "")]
+
+
+async def test_two_schedules_run_side_by_side_and_a_common_time_runs_once(
+    kv: Client, clock: Clock, caplog: pytest.LogCaptureFixture
+) -> None:
+    clock.now = day(1)
+    old = Cron(kv, "report", "0 3,9 * * *")
+    new = Cron(kv, "report", "0 6,9 * * *")
+    await old.next(timeout=SECONDS)
+    clock.now = day(1, hour=7)
+    await claims_nothing(Cron(kv, "report", "0 6,9 * * *"))
+    clock.now = day(1, hour=9)
+    await new.next(timeout=SECONDS)
+    await claims_nothing(Cron(kv, "report", "0 3,9 * * *"))
+    for hour, cron in ((3, old), (6, new)):
+        clock.now = day(2, hour=hour)
+        await cron.next(timeout=SECONDS)
+    assert [time.hour for time, _ in reversed(await new.history())] == [3, 9, 3, 6]
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize(("schedule", "expected"), [(MORNING, []), (NIGHTLY, [(2, "missed")])])
+async def test_after_a_run_of_0_4_0_the_latest_time_shows_the_change(
+    kv: Client, clock: Clock, schedule: str, expected: list[tuple[int, str]]
+) -> None:
+    time = "2026-01-01T03:00:00Z"
+    await kv.txn(then=[Put(f"fires/report/{time}", "host:1 0a ended 0.1"), Put("fires.last/report", time)])
+    clock.now = day(2, hour=8)
+    await claims_nothing(Cron(kv, "report", schedule))
+    assert await states(kv) == [(1, "ended"), *expected]
+
+
+async def test_delete_removes_the_time_of_the_change(kv: Client, clock: Clock) -> None:
+    clock.now = day(1)
+    await Cron(kv, "report", NIGHTLY).next(timeout=SECONDS)
+    await claims_nothing(Cron(kv, "report", MORNING))
+    assert await Cron(kv, "report", MORNING).delete() == 3
+    assert len(await kv.range("", prefix=True)) == 0
