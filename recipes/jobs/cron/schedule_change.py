@@ -62,8 +62,11 @@ class ScheduleChange:
         run = await self._client.get(f"{RUNS}{self._job}/{last.text}")
         change = await self._read_change()
         if change is not None and change.mod_revision > (run or last).create_revision:
-            if (since := self._since(change)) is not None:
+            schedule, since = _parse_change(change)
+            if schedule == self._schedule.text:
                 return since
+            if since > started:  # this process belongs to the release that is being replaced
+                return started
         elif self._was_scheduled_alike(last_time, run):
             return NEVER
         if record:
@@ -76,14 +79,6 @@ class ScheduleChange:
             return words[1].endswith(owner_suffix(self._schedule))
         # The records of 0.4.0 name no schedule, so only a time that is not in this schedule shows a change.
         return self._schedule.latest(time - timedelta(seconds=1), time) is not None
-
-    def _since(self, change: KeyValue) -> datetime | None:
-        """Return the time of a change, if it was to this schedule."""
-        try:
-            stored = json.loads(change.value)
-            return _parse_time(stored["since"]) if stored["schedule"] == self._schedule.text else None
-        except (ValueError, KeyError, TypeError):  # another client wrote the key; it is replaced
-            return None
 
     async def _read_change(self) -> KeyValue | None:
         try:
@@ -108,6 +103,15 @@ class ScheduleChange:
                     error,
                     extra={"cron_job": self._job},
                 )
+
+
+def _parse_change(change: KeyValue) -> tuple[str, datetime]:
+    """Return the new schedule and its start."""
+    try:
+        stored = json.loads(change.value)
+        return stored["schedule"], _parse_time(stored["since"])
+    except (ValueError, KeyError, TypeError):  # another client wrote the key; it is replaced
+        return "", NEVER
 
 
 def _parse_time(text: str) -> datetime:

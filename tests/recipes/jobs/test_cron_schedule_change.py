@@ -8,6 +8,8 @@ from datetime import timedelta
 import pytest
 
 from recipes import Client, Cron, Put
+from recipes.jobs.cron.schedule import CronExpression
+from recipes.jobs.cron.schedule_change import ScheduleChange
 from tests.recipes.jobs.test_cron import Clock, clock
 from tests.recipes.jobs.test_cron_records import NIGHTLY, day, states
 from tests.support.waiting import eventually
@@ -61,6 +63,16 @@ async def test_a_time_after_the_change_is_missed_and_caught_up_by_later_processe
     clock.now = day(1, hour=8)
     await claims_nothing(Cron(kv, "report", MORNING))
     assert await states(kv) == [(1, ""), (1, "missed")]
+    assert (await Cron(kv, "report", MORNING, late=PATIENT).next(timeout=SECONDS)).time.hour == 6
+
+
+async def test_a_worker_of_the_old_release_that_moves_up_keeps_the_change(kv: Client, clock: Clock) -> None:
+    clock.now = day(1)
+    await Cron(kv, "report", NIGHTLY).next(timeout=SECONDS)
+    clock.now = day(1, hour=4)
+    await claims_nothing(Cron(kv, "report", MORNING))
+    await ScheduleChange(kv, "report", CronExpression(NIGHTLY)).find(day(0), record=True)
+    clock.now = day(1, hour=8)
     assert (await Cron(kv, "report", MORNING, late=PATIENT).next(timeout=SECONDS)).time.hour == 6
 
 
