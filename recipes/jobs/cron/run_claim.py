@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from recipes._core.redelivery import is_store_full
+from recipes._core.session_share import lease_of
 from recipes._core.session_source import SessionSource
 from recipes.client.cancellation import closing
 from recipes.client.session import Attempts, Session
@@ -86,6 +87,9 @@ class RunClaim:
                 await attempts.backoff()  # until the session has noticed, it would be used again
                 return 0
             except ClientError as error:
+                if await self._source.recover(error):
+                    await attempts.backoff(error)
+                    continue
                 is_rejected = not await self._may_hold() if is_store_full(error) else not is_transient(error)
                 if is_rejected:
                     if not is_in_doubt:
@@ -124,7 +128,14 @@ class RunClaim:
         await closing(self._client, self._release())
 
     async def _release(self) -> None:
-        await self._source.close()  # ends a private session, and the key with it
+        try:
+            if lease_of(self.session) is not self.session:
+                await self._withdraw()
+        finally:
+            await self._source.close()
+
+    async def _withdraw(self) -> None:
+        """Void a txn that may be in flight, and delete the key unless it belongs to a later attempt."""
         attempts = Attempts(self.session, self.key, extra=self._fields)
         while self._may_exist and not self.session.lost.is_set():
             try:
@@ -132,5 +143,7 @@ class RunClaim:
                     await self._client.txn(when=[ModRevision(txn.anchor.key) == txn.revision], then=[txn.anchor])
                 await self._client.txn(when=[Value(self.key) == self._value], then=[Delete(self.key)])
                 self.note_deleted()
-            except ClientError as error:  # even a denied request: access may be restored
+            except ClientError as error:
+                if not is_transient(error):
+                    return  # closing the source deletes the key, or else replaces the lease
                 await attempts.backoff(error)

@@ -23,6 +23,7 @@ from recipes._base.arguments import default_owner
 from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
 from recipes._core.host import Host
+from recipes._core.session_source import SessionSource
 from recipes.client.client import Client
 from recipes.client.retry import Retry, is_transient
 from recipes.client.session import Attempts, Session
@@ -104,12 +105,12 @@ class WorkerList:
         source = self._host.session(self._client, self._ttl, key)
         try:
             session = await source.live()
-            await first_of(session.lost.wait(), self._enter_and_follow(key, session))
+            await first_of(session.lost.wait(), self._enter_and_follow(key, source, session))
         finally:
             self._set_predecessors([])
             await source.close()
 
-    async def _enter_and_follow(self, key: str, session: Session) -> None:
+    async def _enter_and_follow(self, key: str, source: SessionSource, session: Session) -> None:
         self._key = key
         attempts = Attempts(session, f"job {self._job!r}", extra=self._fields)
         is_entered = False
@@ -126,7 +127,10 @@ class WorkerList:
                 raise
             except ClientError as error:
                 self._set_predecessors([])
-                await attempts.after(error)
+                if await source.recover(error):
+                    await attempts.backoff(error)
+                else:
+                    await attempts.after(error)
 
     async def _follow_predecessors(self) -> bool:
         """Read the keys before this worker's, and follow them for as long as possible. Return False if evicted."""

@@ -109,8 +109,8 @@ def record_requests(kv: Client, monkeypatch: pytest.MonkeyPatch) -> list[tuple[s
 
 def count_clock_reads(clock: Clock) -> list[None]:
     reads: list[None] = []
-    estimate = clock.time
-    clock.time = lambda: reads.append(None) or estimate()  # type: ignore[method-assign]
+    read = clock.time
+    clock.time = lambda: reads.append(None) or read()  # type: ignore[method-assign]
     return reads
 
 
@@ -177,7 +177,9 @@ async def test_a_worker_steps_in_for_hung_ones_and_evicts_them(
     ranks = []
     set_predecessors = WorkerList._set_predecessors
     monkeypatch.setattr(WorkerList, "_set_predecessors", lambda *args: set_predecessors(*args) or ranks.append(args[1]))
+    has_started = count_clock_reads(fleet.clock)
     await fleet.add()
+    await eventually(lambda: has_started)
     (own,) = await fleet.keys()
     others = [f"{own.rpartition('/')[0]}/{number:016x}" for number in range(hung)]
     await kv.txn(then=[Put(key, "hung") for key in others])
@@ -311,7 +313,7 @@ async def test_a_claim_with_an_unknown_outcome_is_not_orphaned(
     await fleet.run_on(2)
 
 
-async def test_a_claim_is_released_once_access_is_restored(
+async def test_a_claim_is_released_although_the_outcome_cannot_be_recorded(
     kv: Client, fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     denied = []
@@ -327,6 +329,6 @@ async def test_a_claim_is_released_once_access_is_restored(
     with monkeypatch.context() as patch:
         patch.setattr(Client, "txn", denying)
         fleet.may_end.set()
-        await eventually(lambda: len(denied) > 3)
-    await eventually(lambda: no_keys(kv, CLAIMS))
+        await eventually(lambda: no_keys(kv, CLAIMS))
+    assert denied
     assert not session.lost.is_set()
