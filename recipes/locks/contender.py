@@ -18,8 +18,9 @@ Invariants under cancellation, lost responses and delays:
   removed again;
 - if the server rejects the key's removal, the session is closed;
 - after waking, a request verifies that the contender's key still exists;
-- waiters also poll periodically, because etcd before 3.4.34 and 3.5.16 never reports a deletion that was compacted
-  before the watch received it (etcd #18089).
+- etcd before 3.4.34 and 3.5.16 never reports a deletion at the compact revision to a watch that starts there (etcd
+  #18089). So a waiter also polls its blocker's key. A standby starts its watch one revision early instead, which turns
+  that case into an error, but lets etcd delay the first event by up to 100 ms.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ from recipes.errors import (
 from recipes.locks.countdown import Countdown, Waiter, is_crowded, waiting_in
 from recipes.locks.keys import queue_prefix
 from recipes.locks.leased_range import compare_leases, leased_keys, oldest_leased
-from recipes.locks.wait_rules import UNKNOWN, Before, Blocker, Exclusive, newest
+from recipes.locks.wait_rules import UNKNOWN, Before, Blocker, Exclusive, Standby, newest
 
 T = TypeVar("T")
 
@@ -99,7 +100,7 @@ class Contender(LeasedKey):
         self._prefix = queue_prefix(name)
         super().__init__(client, self._prefix, session, value)
         self._fields = {"lock": to_text(to_bytes(name))}
-        self._is_mutex = turn is None
+        self._is_mutex = turn is None or isinstance(turn, Standby)
         self._turn = Exclusive(self._prefix) if turn is None else turn
         self._blocker: Blocker | None = None
         self._blocker_revision = 0
@@ -110,6 +111,7 @@ class Contender(LeasedKey):
         self._existed = False  # whether a delete attempt found the key, or may have
         self._wake: asyncio.Future[None] | None = None
         self._wake_error: ClientError | None = None
+        self._saw_nothing = False  # whether a timer or a compaction caused the wake-up, not an event
         self.owns_session = False
 
     def _write(self, step: Coroutine[Any, Any, T]) -> Awaitable[T]:
@@ -166,6 +168,7 @@ class Contender(LeasedKey):
                 compare_leases(free, start, end, leased=False)
                 read = free.failure.add().request_range
                 read.CopyFrom(_NEWEST)
+                read.limit = turn.lookback
             read.key, read.range_end = start, end
 
     def _initial_blocker(self, responses: Sequence[rpc_pb2.ResponseOp], *, crowded: bool) -> Blocker | None:
@@ -295,6 +298,7 @@ class Contender(LeasedKey):
         if countdown.has_data and self._blocker is not None and self._blocker.departures:
             self._blocker = UNKNOWN
         while (blocker := self._blocker) is not None:
+            likely = None
             counts = blocker.departures > 0 and (not stride or countdown.is_worthwhile(blocker.departures, stride))
             if counts:
                 if await self._count(countdown, blocker.departures):
@@ -302,7 +306,9 @@ class Contender(LeasedKey):
             elif (watched := await self._stride_predecessor() if blocker.departures else blocker) is not UNKNOWN:
                 self._follow(self._blocker_revision)
                 await self._until_gone(watched, self._blocker_revision)
-            self._blocker, self._blocker_revision = await self._poll()
+                if self._saw_nothing and not (watched.puts or watched.range_end):
+                    likely = watched
+            self._blocker, self._blocker_revision = await self._poll(likely)
             if self._saw_data:
                 countdown.saw_data()
             if counts and self._blocker is None:
@@ -334,12 +340,21 @@ class Contender(LeasedKey):
             return UNKNOWN
         return Blocker(response.kvs[-1].key[len(namespace) :], puts=True)
 
-    async def _poll(self) -> tuple[Blocker | None, int]:
-        """Return the blocker and the revision of the read, which also proves that this key exists."""
+    async def _poll(self, likely: Blocker | None = None) -> tuple[Blocker | None, int]:
+        """Return the blocker and the revision of the read, which also proves that this key exists.
+
+        Args:
+            likely: What probably still blocks. Reading its keys spares the server a pass over the whole queue.
+        """
         attempts = Attempts(self._session, self.key, on=is_outage, extra=self._fields)
         turn = self._turn
         while True:
             try:
+                if likely is not None:
+                    reads = [Get(key, max_create_revision=self.token - 1) for key in likely.keys]
+                    before, revision = await self._read(reads, attempts.timeout)
+                    if all(before) and not _has_data(before):
+                        return likely, revision
                 before, revision = await self._read(turn.before(self.token - 1), attempts.timeout)
                 if turn.reads_queue and _has_data(before):
                     return await self._poll_past_data(attempts), revision
@@ -385,18 +400,28 @@ class Contender(LeasedKey):
 
     async def _until_gone(self, blocker: Blocker, revision: int) -> None:
         self._prepare_wakeup()
-        key = self._client.namespace + blocker.key
-        end = blocker.range_end and self._client.namespace + blocker.range_end
-        spec = WatchSpec(key, end, puts=blocker.puts)
-        subscription = self._client._core.watches.add(spec, WakeSink(self._woken), start_revision=revision + 1)
-        poll = asyncio.get_running_loop().call_later(POLL_SECONDS * random.uniform(0.5, 1), self._woken, None)
+        namespace = self._client.namespace
+        end = blocker.range_end and namespace + blocker.range_end
+        specs = [WatchSpec(namespace + key, end, puts=blocker.puts) for key in blocker.keys]
+        poll = None
+        if self._turn.polls or blocker.puts:
+            poll = asyncio.get_running_loop().call_later(POLL_SECONDS * random.uniform(0.5, 1), self._poll_is_due)
+        start = revision if poll is None else revision + 1
+        subscriptions = [self._client._core.watches.add(spec, WakeSink(self._woken), start) for spec in specs]
         try:
             await self._sleep()
         finally:
-            poll.cancel()
-            subscription.close()
+            if poll is not None:
+                poll.cancel()
+            for subscription in subscriptions:
+                subscription.close()
+
+    def _poll_is_due(self) -> None:
+        self._woken(None)
+        self._saw_nothing = True
 
     def _prepare_wakeup(self) -> None:
+        self._saw_nothing = False
         self._wake = asyncio.get_running_loop().create_future()
         self._wake_error = None
 
@@ -411,7 +436,9 @@ class Contender(LeasedKey):
     def _woken(self, error: ClientError | None) -> None:
         """Wake the waiter to poll again. Errors other than a compaction are raised in the waiter."""
         if self._wake is not None and not self._wake.done():
-            if error is not None and not isinstance(error, CompactedError):
+            if isinstance(error, CompactedError):
+                self._saw_nothing = True
+            else:
                 self._wake_error = error
             self._wake.set_result(None)
 

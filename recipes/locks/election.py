@@ -39,6 +39,7 @@ from recipes.locks.fencing import Held
 from recipes.locks.keys import queue_prefix
 from recipes.locks.leased_range import oldest_leased
 from recipes.locks.lock_loss import OnLost
+from recipes.locks.wait_rules import Standby
 
 logger = get_logger(__name__)
 
@@ -139,7 +140,7 @@ class _Candidacy(Acquirable[Leadership]):
         self._name = name
 
     def _contenders(self, session: Session) -> Sequence[Contender]:
-        return [Contender(self.client, self._name, session, self._owner)]
+        return [Contender(self.client, self._name, session, self._owner, Standby(queue_prefix(self._name)))]
 
     def _hold(self, places: Sequence[Contender], session: Session) -> Leadership:
         return Leadership(self, places[0], session, self._what)

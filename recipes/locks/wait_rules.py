@@ -5,6 +5,8 @@ semaphores differ only in how they treat a contender's *predecessors*:
 
 - :class:`Exclusive` holds when no conflicting key precedes it, and watches the nearest one for deletion. Every
   contender conflicts with a mutex or a writer; only writers conflict with a reader.
+- :class:`Standby` is a mutex for candidates and idle consumers, which may wait for the life of their process. It never
+  polls.
 - :class:`Permits` holds when fewer than n keys precede it. Waiters near the front count deletions
   (:mod:`recipes.locks.countdown`). Those further back sleep until a key a few positions ahead changes: a contender that
   had to wait rewrites its key when it acquires.
@@ -15,6 +17,7 @@ A release therefore wakes the next holders and notifies only a few other waiters
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
@@ -41,12 +44,19 @@ class Blocker:
         range_end: The end of the range; empty for a single key.
         puts: Whether a write counts too, not only a deletion.
         departures: If not 0, the range is the queue, and this many predecessors must leave it.
+        other_key: A second key, whose deletion also ends the wait.
     """
 
     key: bytes
     range_end: bytes = b""
     puts: bool = False
     departures: int = 0
+    other_key: bytes = b""
+
+    @property
+    def keys(self) -> tuple[bytes, ...]:
+        """The keys to watch."""
+        return (self.key, self.other_key) if self.other_key else (self.key,)
 
 
 UNKNOWN = Blocker(b"")
@@ -64,12 +74,16 @@ class Exclusive:
         stride: How many waiters at the front count deletions instead of watching one key.
         announces: Whether a contender that waited rewrites its key on acquiring, to wake later waiters.
         terms: Preconditions for joining the queue.
+        lookback: How many predecessors per prefix a new contender reads, unless it counts them.
+        polls: Whether a waiter checks its blocker periodically, besides watching it.
         reads_queue: Whether :meth:`before` reads the queue's keys, which may be mixed with data keys.
     """
 
     places = 1
     stride = 0
     announces = False
+    lookback = 1
+    polls = True
     reads_queue = True
     terms: tuple[Compare, ...] = ()
 
@@ -78,7 +92,7 @@ class Exclusive:
 
     def before(self, revision: int = 0) -> list[Get]:
         """Return the reads that find predecessors: keys created up to ``revision``, or all keys if it is 0."""
-        return [newest(prefix, revision, 1) for prefix in self.prefixes]
+        return [newest(prefix, revision, self.lookback) for prefix in self.prefixes]
 
     def blocker(self, before: Before, token: int) -> Blocker | None:
         """Return what to wait for, None when it is the contender's turn.
@@ -98,6 +112,39 @@ class Exclusive:
 
     async def settle(self, client: Client, timeout: float) -> None:
         """Establish ``terms``, or raise if other clients use different ones."""
+
+
+class Standby(Exclusive):
+    """A mutex whose waiters are silent, and learn when they are among the first ``front`` contenders.
+
+    A waiter further back watches its predecessor and the key that is ``front`` positions ahead. It cannot become second
+    while both exist, so the second in the queue always knows that it is near the front.
+
+    Attributes:
+        near_front: Set once the contender is near the front, or cannot rely on those ahead of it to be.
+        length: The length of the queue when it was last read.
+    """
+
+    polls = False
+
+    def __init__(self, prefix: bytes, front: int = 1) -> None:
+        super().__init__(prefix)
+        self.lookback = front
+        self.near_front = asyncio.Event()
+        self.length = 0
+
+    def blocker(self, before: Before, token: int) -> Blocker | None:
+        found = before[0] if before else []
+        self.length = found.count if isinstance(found, RangeResult) else len(found)
+        ahead = list(found)[: self.lookback]
+        if len({item.lease_id for item in ahead}) == self.lookback:  # keys that share a lease stall together
+            return Blocker(ahead[0].raw_key, other_key=ahead[-1].raw_key if len(ahead) > 1 else b"")
+        self.near_front.set()
+        return super().blocker(before, token)
+
+    def behind(self, count: int) -> Blocker | None:
+        self.near_front.set()
+        return super().behind(count)
 
 
 class SizedRule(Exclusive):

@@ -36,7 +36,10 @@ from recipes.locks.contender import Contender
 logger = get_logger("recipes.queue.consumer")
 
 RESCAN_SECONDS_MAX = 60.0
-"""Maximum interval between scans by the first idle consumer, because the clock may be adjusted."""
+"""Maximum interval between scans while a delayed item is pending, because the clock may be adjusted."""
+
+IDLE_RESCAN_SECONDS = 600.0
+"""The interval otherwise. Old releases of etcd can omit a deletion from a watch that starts at a compaction."""
 
 
 class Consumer(Openable):
@@ -70,7 +73,7 @@ class Consumer(Openable):
         self._client = client
         self._owner = default_owner() if owner is None else owner
         self._sessions = PrivateSession(client, ttl) if sessions is None else sessions
-        self._line = IdleConsumers(queue, self._owner)
+        self._line = IdleConsumers(queue, self._owner, self._until_free)
         self._origin: Origin | None = None
         self._closed = False
         self._spare: Claimer | None = None  # reused, to keep its contention estimate
@@ -196,8 +199,8 @@ class Consumer(Openable):
             raise
         return taken[0]
 
-    async def _until_free(self, session: Session, to_read: int) -> QueueScan:
-        """Watch the queue until an item is free. Only the first idle consumer calls this."""
+    async def _until_free(self, session: Session, to_read: int, pause: float = 0) -> QueueScan:
+        """Watch the queue until an item is free. After a change, wait ``pause`` seconds for another to claim it."""
         watcher = QueueWatcher(self._store)
         session.add_listener(watcher.session_changed)
         try:
@@ -208,14 +211,16 @@ class Consumer(Openable):
                 if scan.free:
                     return scan
                 watcher.follow(scan.revision + 1)
-                seconds = RESCAN_SECONDS_MAX
+                seconds = IDLE_RESCAN_SECONDS
                 if scan.due_seconds is not None:
-                    seconds = min(seconds, scan.due_seconds + 0.001)
+                    seconds = min(RESCAN_SECONDS_MAX, scan.due_seconds + 0.001)
                 try:
                     async with asyncio.timeout(seconds):
                         await watcher.changed.wait()
                 except TimeoutError:
                     pass  # an item is due, or it is time to rescan
+                if pause:
+                    await asyncio.sleep(pause)
                 if watcher.error is not None:
                     raise watcher.error
                 if (news := watcher.next_scan(scan)) is not None:

@@ -1,89 +1,111 @@
 """The wait list of idle consumers, with stall detection.
 
-Only the first consumer in the list watches the queue, which avoids a thundering herd. If its event loop is blocked, or
-it was killed and its lease has not expired yet, no consumer claims the items. So the others monitor it: a first
-consumer that ignores a free item is evicted, and rejoins if it recovers.
-
-The check interval grows with the length of the list, which keeps the total check rate constant.
+Only the first consumer in the list claims the next item, which avoids a thundering herd. If its event loop is blocked,
+or it was killed and its lease has not expired yet, no consumer would. So the next few watch the queue too: a first
+consumer that ignores a free item is evicted, and rejoins if it recovers. Nothing is sent while the queue is empty,
+except for a rare check by the consumers further back, in case all of the first few are stalled.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Awaitable, Callable
 
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.session import Session
 from recipes.client.txn import CreateRevision, Delete
-from recipes.client.types import KeyValue
-from recipes.errors import ClientError
+from recipes.errors import ClientError, SessionLostError
 from recipes.jobs.queue.keys import IDLE_CONSUMERS
 from recipes.jobs.queue.scan import QueueLike
 from recipes.locks.contender import Contender
+from recipes.locks.keys import queue_prefix
+from recipes.locks.wait_rules import Standby
 
 logger = get_logger("recipes.queue.line")
 
 STALL_SECONDS = 1.0
-"""How long the first consumer may ignore a free item; also the shortest interval between checks."""
+"""How long the first consumer may ignore a free item."""
 
-CHECK_SECONDS_MAX = 60.0
-"""The longest interval between checks."""
+FRONT = 4
+"""How many consumers watch the queue, including the first."""
+
+CHECK_SECONDS = 120.0
+"""The shortest interval between checks by a consumer further back. A long list makes one check per second in total."""
 
 EVICTED_MAX = 100
 """Maximum entries of a stalled consumer that one txn evicts."""
 
 
+class Place(Contender):
+    """An entry in the wait list."""
+
+    def __init__(self, name: str, session: Session, owner: str) -> None:
+        self.rule = Standby(queue_prefix(name), FRONT)
+        super().__init__(session.client, name, session, owner, self.rule)
+
+    def _follow(self, revision: int) -> None:
+        """Save the watch of this entry: its deletion matters only once its predecessor has left, and is read then."""
+
+
 class IdleConsumers:
     """One consumer's handle on the wait list. Several of its tasks may wait concurrently."""
 
-    def __init__(self, queue: QueueLike, owner: str) -> None:
+    def __init__(
+        self, queue: QueueLike, owner: str, until_free: Callable[[Session, int, float], Awaitable[object]]
+    ) -> None:
         self._store = queue._store
         self._scanner = queue._scanner
         self._client = queue._store.client
         self._name = queue._store.base + IDLE_CONSUMERS.removesuffix("/")
         self._owner = owner
+        self._until_free = until_free
         self._checking = asyncio.Lock()  # one task checks on behalf of the whole consumer
 
-    def place(self, session: Session) -> Contender:
+    def place(self, session: Session) -> Place:
         """Return a new entry that has not joined the list yet."""
-        return Contender(self._client, self._name, session, self._owner)
+        return Place(self._name, session, self._owner)
 
-    async def wait_until_first(self, place: Contender, session: Session) -> None:
+    async def wait_until_first(self, place: Place, session: Session) -> None:
         """Join the list and wait to reach its head."""
         if await place.enter():
             return
-        checks = start_detached(self._check_first(session.lease_id), name="recipes-line-check")
+        checks = start_detached(self._check_first(place.rule, session), name="recipes-line-check")
         try:
             await place.wait_until_first()
         finally:
             checks.cancel()
 
-    async def _check_first(self, own_lease: int) -> None:
+    async def _check_first(self, rule: Standby, session: Session) -> None:
         async with self._checking:
-            interval, previous = STALL_SECONDS, 0
             while True:
-                await asyncio.sleep(interval * random.uniform(1, 1.5))
                 try:
-                    line = await self._client.range(f"{self._name}/", prefix=True, sort_by="create", limit=1)
-                    interval = min(STALL_SECONDS * max(1, line.count / 2), CHECK_SECONDS_MAX)
-                    if (first := line.first) is None or first.lease_id == own_lease:
-                        continue
-                    if first.create_revision == previous and await self._evict_if_stalled(first):
-                        interval = STALL_SECONDS  # the next one may be stalled too
-                    previous = first.create_revision
-                except ClientError as error:  # the wait itself raises permanent errors
-                    logger.info(
-                        "queue %r: the first idle consumer could not be checked: %s",
-                        self._store.name,
-                        error,
-                        extra={"queue": self._store.name},
-                    )
+                    if await self._suspects_stall(rule, session):
+                        while await self._evict_if_stalled(session):  # the next one may be stalled too
+                            pass
+                except (ClientError, SessionLostError) as error:  # the wait itself raises permanent errors
+                    name = self._store.name
+                    logger.info("queue %r: the wait list was not checked: %s", name, error, extra={"queue": name})
 
-    async def _evict_if_stalled(self, first: KeyValue) -> bool:
-        if not (await self._scanner.scan()).free:
+    async def _suspects_stall(self, rule: Standby, session: Session) -> bool:
+        """Wait for a reason to check the first consumer, and return whether an item is free."""
+        try:
+            async with asyncio.timeout(max(CHECK_SECONDS, rule.length * STALL_SECONDS) * random.uniform(1, 1.5)):
+                await rule.near_front.wait()
+        except TimeoutError:
+            return bool((await self._scanner.scan(1)).free)
+        await asyncio.sleep(STALL_SECONDS)  # in a busy queue, the wait ends before anything is sent
+        await self._until_free(session, 1, STALL_SECONDS / 2)
+        return True
+
+    async def _evict_if_stalled(self, session: Session) -> bool:
+        first = (await self._client.range(f"{self._name}/", prefix=True, sort_by="create", limit=1)).first
+        if first is None or first.lease_id == session.lease_id:
             return False
         await asyncio.sleep(STALL_SECONDS)
+        if not (await self._scanner.scan(1)).free:
+            return False
         line = await self._client.range(f"{self._name}/", prefix=True, sort_by="create", limit=EVICTED_MAX)
         places = [Delete(place.raw_key) for place in line if place.lease_id == first.lease_id]
         if not await self._client.txn(when=[CreateRevision(first.raw_key) == first.create_revision], then=places):

@@ -1,0 +1,142 @@
+"""Idle consumers and candidates are silent, and still bypass a stalled or departed predecessor."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+
+from recipes import Client, Election, Lock, Put, Queue, Session
+from recipes.jobs.queue import idle_consumers
+from recipes.jobs.queue.idle_consumers import FRONT
+from recipes.jobs.queue.watcher import QueueWatcher
+from recipes.locks import contender
+from recipes.testing import FaultProxy
+from tests.recipes.conftest import Connect
+from tests.recipes.jobs.test_queue import in_line
+from tests.recipes.lock_costs import Costs
+from tests.support.etcd import OLD, GenuineEtcd
+from tests.support.waiting import SECONDS_MAX, eventually
+
+pytestmark = pytest.mark.asyncio
+
+TTL = 600
+
+
+@pytest.fixture(autouse=True)
+def _short_stall(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(idle_consumers, "STALL_SECONDS", 0.01)
+
+
+@asynccontextmanager
+async def running(work: Awaitable[object]) -> AsyncIterator[asyncio.Future[object]]:
+    task = asyncio.ensure_future(work)
+    try:
+        yield task
+    finally:
+        task.cancel()
+        await asyncio.wait({task})
+
+
+async def add_stalled(stack: AsyncExitStack, kv: Client, count: int) -> list[Session]:
+    """Put entries into the wait list that never take an item."""
+    sessions = [await stack.enter_async_context(Session(kv, ttl=TTL)) for _ in range(count)]
+    for session in sessions:
+        await kv.txn(then=[Put(f"queues/mail/waiting/{session.lease_id:x}-0", "stalled", lease=session)])
+    return sessions
+
+
+async def add_consumer(stack: AsyncExitStack, kv: Client) -> asyncio.Future[object]:
+    jobs = await stack.enter_async_context(Queue(kv, "mail").consumer(ttl=TTL))
+    return await stack.enter_async_context(running(jobs.claim()))
+
+
+async def test_idle_consumers_and_candidates_send_nothing(kv: Client, connect: Connect, monkeypatch):
+    idle, polling = await connect(), await connect()
+    costs, clock = Costs(monkeypatch, idle), Costs(monkeypatch, polling)
+    monkeypatch.setattr(contender, "POLL_SECONDS", 0.01)
+    watchers, follow = set(), QueueWatcher.follow
+    monkeypatch.setattr(QueueWatcher, "follow", lambda self, start: (watchers.add(self), follow(self, start)))
+    async with AsyncExitStack() as stack:
+        for count in range(1, FRONT + 3):
+            await add_consumer(stack, idle)
+            await in_line(kv, count)
+        await stack.enter_async_context(Election(idle, "boss", ttl=TTL).lead())
+        await stack.enter_async_context(running(Election(idle, "boss", ttl=TTL).campaign()))
+        await costs.asleep(FRONT + 2)
+        await eventually(lambda: len(watchers) == FRONT)
+        before = costs.requests.copy()
+        # The polls of a waiter for a lock show that many intervals have passed.
+        await stack.enter_async_context(Lock(kv, "clock", ttl=TTL))
+        await stack.enter_async_context(running(Lock(polling, "clock", ttl=TTL).acquire()))
+        await eventually(lambda: clock.requests["Txn"] > 20)
+        assert costs.requests == before
+        assert len(watchers) == FRONT
+
+
+async def test_joining_a_long_list_reads_only_a_few_entries(kv: Client, connect: Connect, monkeypatch):
+    joining = await connect()
+    costs = Costs(monkeypatch, joining)
+    async with AsyncExitStack() as stack:
+        await add_stalled(stack, kv, 5 * FRONT)
+        await add_consumer(stack, joining)
+        await costs.asleep(1)
+        assert costs.keys == FRONT
+
+
+async def test_a_consumer_that_has_moved_to_the_front_bypasses_the_first(kv: Client, monkeypatch):
+    monkeypatch.setattr(idle_consumers, "CHECK_SECONDS", TTL)
+    async with AsyncExitStack() as stack:
+        _, *between = await add_stalled(stack, kv, FRONT + 3)
+        claim = await add_consumer(stack, kv)
+        await in_line(kv, FRONT + 4)
+        for session in between:
+            await session.close()
+        await Queue(kv, "mail").put("x")
+        await asyncio.wait_for(claim, SECONDS_MAX)
+
+
+async def test_a_consumer_further_back_bypasses_a_front_that_is_all_stalled(kv: Client, monkeypatch):
+    monkeypatch.setattr(idle_consumers, "CHECK_SECONDS", 0.01)
+    async with AsyncExitStack() as stack:
+        await add_stalled(stack, kv, FRONT + 1)
+        claim = await add_consumer(stack, kv)
+        await in_line(kv, FRONT + 2)
+        await Queue(kv, "mail").put("x")
+        await asyncio.wait_for(claim, SECONDS_MAX)
+
+
+async def test_a_polling_waiter_does_not_search_the_queue_again(kv: Client, monkeypatch):
+    monkeypatch.setattr(contender, "POLL_SECONDS", 0.01)
+    reads, read = [], contender.Contender._read
+    monkeypatch.setattr(contender.Contender, "_read", lambda self, *args: reads.extend(args[0]) or read(self, *args))
+    async with Lock(kv, "name", ttl=TTL) as held, running(Lock(kv, "name", ttl=TTL).acquire()):
+        await eventually(lambda: len(reads) > 3)
+        assert {(one.key, one.prefix) for one in reads} == {(held.key.encode(), False)}
+
+
+async def resign_during_outage(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The resignation is the last revision and is compacted, so a watch that resumes there might miss it."""
+    async with FaultProxy(endpoint) as proxy, Client(endpoint) as kv, Client(proxy.endpoint) as cut_off:
+        costs = Costs(monkeypatch, cut_off)
+        leadership = await Election(kv, "compacted", ttl=TTL).campaign()
+        async with running(Election(cut_off, "compacted", ttl=TTL).campaign()) as campaign:
+            await costs.asleep(1)
+            proxy.cut()
+            await kv.delete(leadership.key)
+            await kv.compact((await kv.range("compacted")).revision, physical=True)
+            proxy.restore()
+            await (await asyncio.wait_for(campaign, SECONDS_MAX)).resign()
+        await leadership.resign()
+
+
+async def test_a_candidate_notices_a_compacted_resignation(endpoint: str, monkeypatch):
+    await resign_during_outage(endpoint, monkeypatch)
+
+
+@pytest.mark.slow
+async def test_a_candidate_notices_a_compacted_resignation_on_old_etcd(monkeypatch):
+    with GenuineEtcd(release=OLD) as server:
+        await resign_during_outage(server.endpoint, monkeypatch)
