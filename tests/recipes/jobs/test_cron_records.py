@@ -39,6 +39,11 @@ async def states(kv: Client) -> list[tuple[int, str]]:
     return [(datetime.fromisoformat(run.time).day, run.state) for run in reversed(await runs(kv, "report"))]
 
 
+def cron_messages(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return what cron has logged. The in-process server logs too, if the machine is overloaded."""
+    return [record.getMessage() for record in caplog.records if record.name.startswith("recipes.cron")]
+
+
 async def look_once(cron: Cron) -> None:
     """Let a process start while no time is due."""
     waiting = asyncio.create_task(cron.next())
@@ -59,7 +64,9 @@ async def test_a_missed_run_is_reported_once_and_can_still_be_made_up_for(
     clock.now = day(2, hour=9)
     for _ in range(2):
         await look_once(Cron(kv, "report", NIGHTLY))
-    assert caplog.messages == ["job 'report' missed its run at 2026-01-02T03:00:00Z: no process was available in time"]
+    assert cron_messages(caplog) == [
+        "job 'report' missed its run at 2026-01-02T03:00:00Z: no process was available in time"
+    ]
     assert "missed" in await kvctl("cron", "report")
     assert "MISSED" in await kvctl("cron")
     assert '"missed":1' in (await kvctl("cron", "-w", "json")).replace(" ", "")
@@ -79,7 +86,7 @@ async def test_the_times_before_the_one_that_is_made_up_for_were_missed(
         clock.now = day(number)
         await cron.next(timeout=SECONDS)
     assert await states(kv) == [(1, ""), (2, ""), (3, "missed"), (4, "missed"), (5, "")]
-    (message,) = caplog.messages
+    (message,) = cron_messages(caplog)
     assert "runs from 2026-01-03T03:00:00Z to 2026-01-04T03:00:00Z" in message
 
 
@@ -92,7 +99,7 @@ async def test_neither_a_new_job_nor_the_runs_of_other_processes_were_missed(
     for number, cron in ((2, busy), (3, other), (4, busy)):
         clock.now = day(number)
         await cron.next(timeout=SECONDS)
-    assert (await states(kv), caplog.messages) == ([(2, ""), (3, ""), (4, "")], [])
+    assert (await states(kv), cron_messages(caplog)) == ([(2, ""), (3, ""), (4, "")], [])
 
 
 @pytest.mark.parametrize("newcomer_looks", ["during the wait", "just before the skip"])

@@ -11,7 +11,7 @@ from recipes import Client, Cron, Put
 from recipes.jobs.cron.schedule import CronExpression
 from recipes.jobs.cron.schedule_change import ScheduleChange
 from tests.recipes.jobs.test_cron import Clock, clock
-from tests.recipes.jobs.test_cron_records import NIGHTLY, day, states
+from tests.recipes.jobs.test_cron_records import NIGHTLY, cron_messages, day, states
 from tests.support.waiting import eventually
 
 __all__ = ["clock"]
@@ -52,7 +52,7 @@ async def test_a_time_before_the_change_is_neither_missed_nor_caught_up(
     clock.now = day(1, hour=8)
     for _ in range(2):
         await claims_nothing(Cron(kv, "report", schedule, zone=zone, late=late))
-    assert (await states(kv), caplog.messages) == ([(1, "")], [])
+    assert (await states(kv), cron_messages(caplog)) == ([(1, "")], [])
 
 
 async def test_a_time_after_the_change_is_missed_and_caught_up_by_later_processes(kv: Client, clock: Clock) -> None:
@@ -102,7 +102,7 @@ async def test_two_schedules_run_side_by_side_and_a_common_time_runs_once(
         clock.now = day(2, hour=hour)
         await cron.next(timeout=SECONDS)
     assert [time.hour for time, _ in reversed(await new.history())] == [3, 9, 3, 6]
-    assert caplog.messages == []
+    assert cron_messages(caplog) == []
 
 
 @pytest.mark.parametrize(("schedule", "expected"), [(MORNING, []), (NIGHTLY, [(2, "missed")])])
