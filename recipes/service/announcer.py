@@ -13,7 +13,6 @@ from contextlib import suppress
 from typing import Literal
 
 from recipes._base.lifecycle import start_detached
-from recipes.client.cancellation import past_deadline
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
 from recipes.client.lease_clock import now
@@ -137,8 +136,7 @@ class Announcer:
                 self._opening.cancel()
             registration, self.registration = self.registration, None
             if registration is not None:
-                with past_deadline(draining.cancelled()):
-                    await registration.close()
+                await registration.close()
 
 
 async def _is_port_closed(address: str) -> bool:

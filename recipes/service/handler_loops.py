@@ -121,11 +121,11 @@ class HandlerLoops:
         """Release whatever the loops still hold."""
         # A cancelled recipe leaves slow cleanup, such as committing offsets, to the background. That needs the session.
         cleanup = asyncio.ensure_future(wait_for_cleanup(self._client))
-        is_clean = False
+        has_timed_out = False
         try:
             await first_of(cleanup, self._hurried.wait())
-            is_clean = not cleanup.cancelled() and cleanup.result()
+            has_timed_out = not cleanup.cancelled() and not cleanup.result()
         finally:
             await self._record.close()
-            with past_deadline(not is_clean):  # do not wait twice for an unreachable cluster
+            with past_deadline(has_timed_out):  # do not wait twice for an unreachable cluster
                 await self._session.close()
