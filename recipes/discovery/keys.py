@@ -10,15 +10,27 @@ from recipes import formats
 SERVICES = formats.ROOT
 
 WORKERS = "services.workers/"
-"""``services.workers/<service>/<instance id>/<lease>``: a leased key for each process that shares a record."""
+"""``services.workers/<service>/<instance id>/<lease>``: a leased key for each process that shares a record.
 
-SERVICE_PATTERNS = {SERVICES: r"/(?P<instances>[^/]+)", WORKERS: r"/(?P<workers>[^/]+/[0-9a-f]+)"}
+``services.workers/<service>/<instance id>.status``: the status that an operator has requested for that record. It has
+no lease, and is under this root because the roles of release 0.4.0 cover it.
+"""
+
+SERVICE_PATTERNS = {
+    SERVICES: r"/(?P<instances>[^/]+)",
+    WORKERS: r"/(?P<workers>[^/]+/[0-9a-f]+)|/(?P<requests>[^/]+\.status)",
+}
 """By root: matches what follows ``<root><service>``."""
 
 
 def workers_prefix(service: str, instance_id: str) -> str:
     """Return the prefix of the keys of the processes that share an instance's record."""
     return f"{WORKERS}{service}/{instance_id}/"
+
+
+def requested_status_key(service: str, instance_id: str) -> str:
+    """Return the key that keeps an operator's request while the processes that share a record come and go."""
+    return f"{WORKERS}{service}/{instance_id}.status"
 
 
 def split_instance_key(key: str) -> tuple[str, str]:

@@ -290,17 +290,12 @@ class Registration(Openable):
             then: list[Operation] = [Delete(self._key)]
         else:
             then = [Put(self._key, value, lease=session)]
-        then += self._companion_writes(instance, session)
+        if isinstance(self._format, SkyDns):
+            name, text = self._format.encode_text(instance, self._ttl)
+            key = self._format.prefix(instance.service) + name
+            then.append(Delete(key) if text is None else Put(key, text, lease=session))
         when = [Lease(self._key) == session.lease_id] if value is None else []
         return (await self._client.txn(when=when, then=then)).revision
-
-    def _companion_writes(self, instance: Instance, session: Session) -> list[Operation]:
-        """Return what is written in the same txn as the record."""
-        if not isinstance(self._format, SkyDns):
-            return []
-        name, text = self._format.encode_text(instance, self._ttl)
-        key = self._format.prefix(instance.service) + name
-        return [Delete(key) if text is None else Put(key, text, lease=session)]
 
     async def _withdraw(self) -> None:
         """Close the session, which deletes the record, until the health check passes again."""
@@ -335,14 +330,7 @@ class Registration(Openable):
             logger.info("registration of %s: the record was deleted externally; restoring it", self._instance)
             self._mark_dirty()
         elif last.kv.lease not in (0, session.lease_id):
-            # Do not fight over the key. If the other process exits, the watch reports the deletion. Workers that share
-            # a port share a record on purpose and write the same value.
-            is_shared = last.kv.value == self._format.encode(self._instance, self._ttl)
-            logger.log(
-                logging.INFO if is_shared else logging.WARNING,
-                "registration of %s: another process registered the same id; keeping its record",
-                self._instance,
-            )
+            self._written_by_another(last.kv.value)
         elif last.kv.lease == 0 or last.kv.value != self._format.encode(self.instance, self._ttl):
             wish = self._requested_status_in(last.kv.value)
             if wish is None:
@@ -351,6 +339,15 @@ class Registration(Openable):
                 logger.info("registration of %s: an operator requested the status %s", self._instance, wish)
                 self._requested_status = None if wish is Status.UP else wish
             self._mark_dirty()
+
+    def _written_by_another(self, value: bytes) -> None:
+        """Do not fight over the key. If the other process exits, the watch reports the deletion."""
+        is_shared = value == self._format.encode(self._instance, self._ttl)  # as by workers that share a port
+        logger.log(
+            logging.INFO if is_shared else logging.WARNING,
+            "registration of %s: another process registered the same id; keeping its record",
+            self._instance,
+        )
 
     def _requested_status_in(self, value: bytes) -> Status | None:
         """Return the status requested in an externally modified record, or None if there is no valid request."""

@@ -5,7 +5,11 @@ Each worker also keeps a key under its own lease (see :mod:`recipes.discovery.ke
 tell a restart of one worker from the end of the server: while a sibling remains it hands the record to that sibling's
 lease, so callers see no gap. Only the last worker marks the record as draining, unless it is being replaced.
 
-When the worker that has the record is killed, the record expires with its lease and a sibling writes it again.
+When the worker that has the record is killed, the record expires with its lease and a sibling writes it again. Until
+then its key remains too, so the key's value identifies the process, and an exiting worker ignores dead siblings.
+
+An operator's request arrives in the record's ``wish`` field, as for any registration. The workers copy it to a key
+without a lease and apply that key whenever they write the record, so the request lasts until it is undone.
 """
 
 from __future__ import annotations
@@ -20,9 +24,11 @@ from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.retry import Retry
 from recipes.client.session import Session, check_ttl
-from recipes.client.txn import CreateRevision, Delete, Get, Lease, Operation, Put
+from recipes.client.txn import Compare, CreateRevision, Delete, Get, Lease, Operation, Put, Value
+from recipes.client.types import KeyValue
 from recipes.discovery.health_check import Check, check_of
-from recipes.discovery.keys import workers_prefix
+from recipes.discovery.keys import requested_status_key, workers_prefix
+from recipes.discovery.process_identity import has_exited, own_identity
 from recipes.discovery.registration import Registration, RegistrationState
 from recipes.errors import ClientError, is_transient
 from recipes.formats import Native
@@ -32,9 +38,13 @@ logger = get_logger("recipes.registration.shared")
 REPLACEMENT_SECONDS = 30
 """How long a record outlives a worker that is being replaced: the time that gunicorn gives a new one to start."""
 
+_STATUS_BY_VALUE = {status.value.encode(): status for status in Status}
+
 
 class SharedRegistration(Registration):
     """A registration that the worker processes of one server share."""
+
+    _saw_undo = False  # a worker of release 0.4.0 removes the undo from the record, and leaves the request's key
 
     @classmethod
     def of(
@@ -66,8 +76,45 @@ class SharedRegistration(Registration):
     def _workers(self) -> str:
         return workers_prefix(self._instance.service, self._instance.id)
 
-    def _companion_writes(self, instance: Instance, session: Session) -> list[Operation]:
-        return [Put(f"{self._workers}{session.lease_id:x}", "", lease=session)]
+    def _worker_key(self, session: Session) -> str:
+        return f"{self._workers}{session.lease_id:x}"
+
+    async def _write(self, instance: Instance, session: Session) -> int:
+        """Put the record with the status that an operator has requested, and this worker's key."""
+        request_key = requested_status_key(instance.service, instance.id)
+        while True:
+            was_undone = self._saw_undo
+            found = await self._client.txn(then=[Get(self._key), Get(request_key)])
+            record, request = found.range(0).first, found.range(1).first
+            wish = None if record is None else self._requested_status_in(record.value)
+            if wish is None and request is not None and not was_undone:
+                wish = _STATUS_BY_VALUE.get(request.value)
+            self._requested_status = None if wish is Status.UP else wish
+            then: list[Operation] = [
+                Put(self._key, self._encode(self.instance), lease=session),
+                Put(self._worker_key(session), own_identity(), lease=session),
+            ]
+            if self._requested_status is not None:
+                then.append(Put(request_key, self._requested_status.value))
+            elif request is not None:
+                then.append(Delete(request_key))
+            when = [_has_same_value(self._key, record), _has_same_value(request_key, request)]
+            if written := await self._client.txn(when=when, then=then):
+                if was_undone:
+                    self._saw_undo = False
+                return written.revision
+
+    def _encode(self, instance: Instance) -> bytes:
+        return self._format.encode(instance, self._ttl) or b""
+
+    def _written_by_another(self, value: bytes) -> None:
+        wish = self._requested_status_in(value)
+        if wish is not self._requested_status:  # a new request, or a worker of release 0.4.0 has dropped it
+            if wish is not None:
+                self._saw_undo = wish is Status.UP
+            self._mark_dirty()
+        elif value != self._encode(self.instance):
+            super()._written_by_another(value)
 
     async def leave(self, *, is_replaced: bool = False) -> bool:
         """Stop maintaining the record: hand it to a sibling, or mark it as draining. Retries during an outage.
@@ -95,22 +142,33 @@ class SharedRegistration(Registration):
 
     async def _hand_over_or_drain(self, session: Session, is_replaced: bool) -> bool | None:
         """Make one attempt; return whether the record stays up, or None if a sibling arrived or left in between."""
-        own_key = f"{self._workers}{session.lease_id:x}"
-        found = await self._client.txn(then=[Delete(own_key), Get(self._workers, prefix=True, limit=1), Get(self._key)])
-        sibling, record = found.range(1).first, found.range(2).first
-        if sibling is None:
+        found = await self._client.txn(
+            then=[Delete(self._worker_key(session)), Get(self._workers, prefix=True), Get(self._key)]
+        )
+        workers, record = list(found.range(1)), found.range(2).first
+        siblings = [worker for worker in workers if not has_exited(worker.value.decode(errors="replace"))]
+        when = [_has_same_value(self._key, record)]  # an operator's request must not be overwritten
+        if not siblings:
+            if record is not None:
+                wish = self._requested_status_in(record.value)
+                self._requested_status = None if wish is Status.UP else wish
             instance, lease = self.instance, session.lease_id
             if is_replaced:
                 lease = await self._client.grant_lease(REPLACEMENT_SECONDS)
             else:
                 instance = replace(instance, status=instance.status.at_most(Status.DRAINING))
-            when = [CreateRevision(self._workers, prefix=True) == 0]
-            put = Put(self._key, self._format.encode(instance, self._ttl) or b"", lease=lease)
-        elif record is not None and record.lease_id == session.lease_id:
-            when = [CreateRevision(sibling.key) > 0, Lease(self._key) == session.lease_id]
-            put = Put(self._key, record.value, lease=sibling.lease_id)
+            when.append(CreateRevision(self._workers, prefix=True) < found.revision + 1)
+            put = Put(self._key, self._encode(instance), lease=lease)
+        elif record is not None and all(record.lease_id != sibling.lease_id for sibling in siblings):
+            when += [CreateRevision(siblings[0].key) > 0, Lease(self._key) == record.lease_id]
+            put = Put(self._key, record.value, lease=siblings[0].lease_id)
         else:
             return True
         if not await self._client.txn(when=when, then=[put]):
             return None
-        return is_replaced or sibling is not None
+        return is_replaced or bool(siblings)
+
+
+def _has_same_value(key: str | bytes, item: KeyValue | None) -> Compare:
+    """Compare values, not revisions: workers that start together write the same one, and need not conflict."""
+    return CreateRevision(key) == 0 if item is None else Value(key) == item.value

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from kvserver.errors import Code
 from recipes._base.instance import Instance, Status
 from recipes.client.client import Client
 from recipes.client.txn import ModRevision, Put
-from recipes.discovery.keys import SERVICES, split_instance_key
-from recipes.errors import WaitTimeoutError
+from recipes.discovery.keys import SERVICES, requested_status_key, split_instance_key
+from recipes.errors import ClientError, WaitTimeoutError
 from recipes.formats import Format, Native, NoInstanceRecordError
 
 ATTEMPTS_MAX = 3
@@ -95,13 +96,16 @@ async def set_status(client: Client, service: str, instance_id: str, status: Sta
     """Override an instance's status, or clear the override with ``up``. Return whether the instance complied.
 
     The override is written to the instance's record. The instance adopts it and rewrites the record with it. Instances
-    of release 0.1.0 restore their previous record instead.
+    of release 0.1.0 restore their previous record instead. The instance of a ``Service`` also stores the override under
+    a key of its own, so that it outlasts restarts. ``up`` deletes that key even if the instance is not running.
 
     Raises:
         LookupError: The instance is not registered.
     """
     key = Native().prefix(service) + instance_id
     wanted = None if status is Status.UP else status
+    if wanted is None:
+        await _delete_request(client, service, instance_id)
     for _ in range(ATTEMPTS_MAX):
         item = await client.get(key)
         if item is None:
@@ -122,3 +126,11 @@ async def set_status(client: Client, service: str, instance_id: str, status: Sta
                     return False  # no process is watching the record
     item = await client.get(key)
     return item is not None and Native().decode(service, instance_id, item.value).wish is wanted
+
+
+async def _delete_request(client: Client, service: str, instance_id: str) -> None:
+    try:
+        await client.delete(requested_status_key(service, instance_id))
+    except ClientError as error:
+        if error.code != Code.PERMISSION_DENIED:  # a role may cover only the records; the instance then deletes the key
+            raise

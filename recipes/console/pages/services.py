@@ -40,7 +40,7 @@ async def show(ctx: RequestContext) -> Page:
 _DONE = {
     Status.UP: "accepts requests again",
     Status.DRAINING: "is draining: it finishes its requests in flight and gets no new ones",
-    Status.DOWN: "is down: it gets no requests until you bring it back or it restarts",
+    Status.DOWN: "is down: it gets no requests until you bring it back",
 }
 
 

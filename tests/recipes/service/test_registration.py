@@ -5,14 +5,20 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
 from recipes import Client, Registry, Service, Status, sync
 from recipes.client.cluster import Cluster, Member
 from recipes.discovery import own_address
+from recipes.discovery.keys import requested_status_key, workers_prefix
+from recipes.discovery.process_identity import has_exited, own_identity
+from recipes.inventory.services import set_status
+from recipes.service import gunicorn_master
 from recipes.service.gunicorn_master import GunicornMaster
 from tests.support.platforms import needs_signals
 from tests.support.processes import free_port, refusing_port
@@ -91,6 +97,110 @@ async def test_a_worker_that_gets_sigterm_before_its_master_still_drains(kv: Cli
     async with Registry(kv).discover("orders") as view:
         assert [instance.status for instance in view.instances] == [Status.DRAINING]
     await svc.stop()
+
+
+async def status_of(kv, port):
+    record = await kv.get(f"services/orders/127.0.0.1:{port}")
+    return record and record.json()["status"]
+
+
+@pytest.mark.asyncio
+async def test_an_operators_drain_outlasts_all_workers_until_it_is_undone(kv: Client, endpoint, namespace, caplog):
+    port = refusing_port()
+    instance = f"127.0.0.1:{port}"
+    workers = [await registered(endpoint, namespace, port) for _ in range(2)]
+    assert await set_status(kv, "orders", instance, Status.DRAINING)
+    for worker in workers:
+        await worker.stop()
+    assert await status_of(kv, port) is None
+
+    successor = await registered(endpoint, namespace, port)
+    assert await status_of(kv, port) == "draining"
+    assert await set_status(kv, "orders", instance, Status.UP)
+    assert await status_of(kv, port) == "up"
+    await successor.stop()
+    assert not await kv.range("services", prefix=True)
+    assert "registered the same id" not in caplog.text
+
+
+@pytest.mark.asyncio
+async def test_a_drain_can_be_undone_while_the_instance_is_not_running(kv: Client):
+    await kv.put(requested_status_key("orders", "a:1"), "draining")
+    with pytest.raises(LookupError):
+        await set_status(kv, "orders", "a:1", Status.UP)
+    assert not await kv.range("services", prefix=True)
+
+
+@pytest.mark.asyncio
+async def test_requests_work_with_tools_and_workers_that_know_only_the_record(kv: Client, endpoint, namespace):
+    port = refusing_port()
+    key, request = f"services/orders/127.0.0.1:{port}", requested_status_key("orders", f"127.0.0.1:{port}")
+    svc = await registered(endpoint, namespace, port)
+    plain = (await kv.get(key)).json()
+
+    async def becomes(status, record, lease):
+        await kv.put(key, record, lease=lease)
+        async with Registry(kv).discover("orders") as view:
+            await view.wait_for(
+                lambda view: (
+                    [(one.status, one.wish) for one in view.instances]
+                    == [(status, None if status is Status.UP else status)]
+                )
+            )
+
+    await becomes(Status.DRAINING, {**plain, "wish": "draining"}, (await kv.get(key)).lease_id)
+    assert (await kv.get(request)).text == "draining"
+    older_worker = await kv.grant_lease(600)
+    await becomes(Status.DRAINING, plain, older_worker)
+    await becomes(Status.UP, {**plain, "status": "draining", "wish": "up"}, older_worker)
+    assert await kv.get(request) is None
+    await kv.revoke_lease(older_worker)
+    await svc.stop()
+
+
+@needs_signals
+@pytest.mark.processes
+@pytest.mark.asyncio
+async def test_the_last_live_worker_drains_although_a_killed_sibling_still_has_a_key(kv: Client, endpoint, namespace):
+    port = refusing_port()
+    svc = await registered(endpoint, namespace, port)
+    killed = await asyncio.create_subprocess_exec(sys.executable, "-S", "-c", "")
+    await killed.wait()
+    identity = f"{killed.pid}@{own_identity().partition('@')[2]}"
+    lease = await kv.grant_lease(600)
+    await kv.put(f"{workers_prefix('orders', f'127.0.0.1:{port}')}{lease:x}", identity, lease=lease)
+    await svc.drain()
+    assert await status_of(kv, port) == "draining"
+    await svc.stop()
+    assert await status_of(kv, port) is None
+    await kv.revoke_lease(lease)
+
+
+@pytest.mark.parametrize("identity", ["", own_identity(), "4194305@another machine"], ids=["0.4.0", "live", "remote"])
+def test_a_sibling_counts_as_alive_unless_it_is_certainly_gone(identity):
+    assert not has_exited(identity)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_a_master_that_listens_on_a_unix_socket_is_recognized(monkeypatch, tmp_path):
+    monkeypatch.setitem(sys.modules, "gunicorn.arbiter", sys)
+    monkeypatch.setattr(gunicorn_master, "_tcp_listeners", set)
+    monkeypatch.setattr(
+        gunicorn_master, "os", SimpleNamespace(getppid=os.getpid, getpid=os.getpid, readlink=os.readlink)
+    )
+    with socket.create_server(f"\0{tmp_path.name}{os.getpid()}", family=socket.AF_UNIX):
+        master = GunicornMaster()
+        assert master.is_listening()
+    assert not master.is_listening()
+
+
+@pytest.mark.asyncio
+async def test_a_development_server_has_no_drain_delay(kv: Client, endpoint, namespace, monkeypatch):
+    monkeypatch.setenv("WERKZEUG_RUN_MAIN", "true")
+    port = free_port()
+    async with await listen(port), asyncio.timeout(60):
+        await (await registered(endpoint, namespace, port)).stop()
+    assert await status_of(kv, port) is None
 
 
 @pytest.mark.asyncio

@@ -1,0 +1,32 @@
+"""Lets a worker see that a sibling on the same machine has been killed, long before the sibling's lease expires."""
+
+from __future__ import annotations
+
+import os
+import socket
+from pathlib import Path
+
+
+def own_identity() -> str:
+    """Return ``<pid>@<scope>``. Processes with the same scope see the same pids."""
+    return f"{os.getpid()}@{_scope()}"
+
+
+def has_exited(identity: str) -> bool:
+    """Return whether a process is certainly gone. False if it is out of sight, or if the identity is empty."""
+    pid, _, scope = identity.partition("@")
+    if os.name != "posix" or scope != _scope() or not pid.isdecimal():  # on Windows, signal 0 is Ctrl-C
+        return False
+    try:
+        os.kill(int(pid), 0)
+    except (OSError, OverflowError) as error:
+        return isinstance(error, ProcessLookupError)
+    return False
+
+
+def _scope() -> str:
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{boot}/{os.readlink('/proc/self/ns/pid')}"
+    except OSError:  # not Linux
+        return socket.gethostname()
