@@ -149,7 +149,6 @@ def test_kvctl_serve_finishes_running_handlers_at_sigterm(node, namespace, tmp_p
                     assert view.instances == ()
                 process.send_signal(signal.SIGTERM)
                 assert any("waiting up to 30 s" in line for line in process.stderr)
-                process.send_signal(signal.SIGTERM)
                 assert process.communicate("\n", timeout=60)[0] == "exit handlers ran\n"
             finally:
                 process.kill()

@@ -1,0 +1,303 @@
+"""The shutdown coordinator: signals, exit and fork, in real processes."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+from contextlib import ExitStack
+from textwrap import dedent
+
+import pytest
+
+from recipes import sync
+from recipes.service import shutdown
+from recipes.service.stop_signals import Interception
+from tests.support.platforms import needs_fork, needs_signals
+from tests.support.waiting import until
+
+PRELUDE = """
+import asyncio, multiprocessing, os, signal, sys, threading, time
+from concurrent.futures import ThreadPoolExecutor
+from {package} import Service
+from recipes.service import shutdown
+from tests.support.waiting import until
+
+svc = Service("shop", namespace="{namespace}", ttl=600, drain=3600)
+
+def say(text):
+    os.write(1, f"{{text}}\\n".encode())
+
+@svc.task
+def work():
+    say("working")
+    until(lambda: not svc._runtime.is_claiming)
+    say("draining")
+    os.read(0, 1)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(say, "finished").result()
+
+def sleep_forever():
+    while True:
+        time.sleep(0.1)
+"""
+
+
+class Program:
+    """A process whose service has one task, which runs until the test lets it finish."""
+
+    def __init__(self, process: subprocess.Popen[str], queue: sync.Queue) -> None:
+        self.process = process
+        self.queue = queue
+
+    def expect(self, *lines: str) -> None:
+        assert sorted(self.process.stdout.readline().strip() for _ in lines) == sorted(lines)
+
+    def signal_during_the_task(self, number: int) -> None:
+        self.expect("working")
+        self.process.send_signal(number)
+        self.expect("draining")
+
+    def finish_the_task(self) -> tuple[list[str], int]:
+        output, _ = self.process.communicate("\n", timeout=120)
+        stats = self.queue.stats()
+        assert (stats.ready, stats.delayed, stats.dead) == (0, 0, 0)
+        return output.splitlines(), self.process.returncode
+
+
+@pytest.fixture
+def launch(node, namespace):
+    with ExitStack() as stack:
+        kv = stack.enter_context(sync.Client(node.endpoint, namespace=namespace, timeout=30))
+
+        def start(body: str, package: str = "recipes.sync", first: str = "") -> Program:
+            queue = sync.Queue(kv, "shop.work")
+            queue.put({})
+            source = first + PRELUDE.format(package=package, namespace=namespace) + dedent(body)
+            environ = {**os.environ, "KVCTL_ENDPOINTS": node.endpoint, "KVCTL_COMMAND_TIMEOUT": "30s"}
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+            process = stack.enter_context(
+                subprocess.Popen([sys.executable, "-c", source], env=environ, text=True, **pipes)
+            )
+            stack.callback(process.kill)
+            return Program(process, queue)
+
+        yield start
+        assert not [item.key for item in kv.range("", prefix=True) if item.lease_id], "everything is released"
+
+
+BLOCKING = "with svc:\n    sleep_forever()"
+ASYNC = "async def main():\n    async with svc:\n        await asyncio.Future()\nasyncio.run(main())"
+GEVENT = "from gevent import monkey; monkey.patch_all()"
+
+
+@needs_signals
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("body", "package", "first"),
+    [(BLOCKING, "recipes.sync", ""), (ASYNC, "recipes", ""), (BLOCKING, "recipes.sync", GEVENT)],
+    ids=["blocking", "async", "gevent"],
+)
+def test_an_unhandled_sigterm_kills_the_process_only_after_its_handlers(launch, body, package, first):
+    program = launch(body, package, first)
+    program.signal_during_the_task(signal.SIGTERM)
+    assert program.finish_the_task() == (["finished"], -signal.SIGTERM)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("start", ["svc.start()", "threading.Thread(target=svc.start, daemon=True).start()"])
+def test_at_exit_handlers_finish_while_thread_pools_still_work(launch, start):
+    program = launch(f"""
+        idle_pool = ThreadPoolExecutor(1)
+        idle_pool.submit(int)
+        {start}
+        until(lambda: svc._runtime._in_handlers)
+    """)
+    program.expect("working", "draining")
+    assert program.finish_the_task() == (["finished"], 0)
+
+
+@needs_fork
+@pytest.mark.processes
+def test_handlers_finish_at_the_exit_of_a_multiprocessing_child(launch):
+    program = launch("""
+        def main():
+            svc.start()
+            until(lambda: svc._runtime._in_handlers)
+        child = multiprocessing.get_context("fork").Process(target=main)
+        child.start()
+        child.join()
+    """)
+    program.expect("working", "draining")
+    assert program.finish_the_task() == (["finished"], 0)
+
+
+@needs_signals
+@pytest.mark.processes
+def test_one_signal_ends_every_serve_after_the_handlers_of_all_services(launch):
+    body = """
+        other = Service("other", namespace=svc._namespace, workers=False)
+        other.task(name="idle")(lambda: None)
+        async def serve(service):
+            await service.serve()
+            say("stopped")
+        async def main():
+            await asyncio.gather(serve(other), serve(svc))
+        asyncio.run(main())
+    """
+    program = launch(body, "recipes")
+    program.signal_during_the_task(signal.SIGTERM)
+    assert program.finish_the_task() == (["finished", "stopped", "stopped"], 0)
+
+
+@needs_signals
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("body", "number", "status"),
+    [
+        ("svc.serve()", signal.SIGINT, 0),
+        (f"shutdown.DUPLICATE_SECONDS = 0\n{BLOCKING}", signal.SIGTERM, -signal.SIGTERM),
+    ],
+    ids=["serve", "unhandled"],
+)
+def test_a_second_signal_ends_the_wait_for_a_stuck_thread(launch, body, number, status):
+    program = launch(f"signal.signal(signal.SIGINT, signal.default_int_handler)\n{body}")
+    program.signal_during_the_task(number)
+    program.process.send_signal(number)
+    assert program.process.wait(120) == status
+    assert program.queue.pop(timeout=60).json() == {}
+
+
+@needs_signals
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "setup", ["shutdown.DUPLICATE_SECONDS = 3600", "shutdown.DUPLICATE_SECONDS = 0; import gunicorn.arbiter"]
+)
+def test_a_duplicate_sigterm_is_ignored(launch, setup):
+    program = launch(f"""
+        {setup}
+        stopping = []
+        signal.signal(signal.SIGTERM, lambda *_: stopping.append(True))
+        with svc:
+            until(lambda: stopping)
+            signal.raise_signal(signal.SIGTERM)
+            say(len(stopping))
+    """)
+    program.expect("working")
+    program.process.terminate()
+    program.expect("draining", "1")
+    assert program.finish_the_task() == (["finished"], 0)
+
+
+@needs_signals
+@pytest.mark.processes
+@pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
+def test_a_handler_of_the_event_loop_gets_sigterm_only_after_the_drain_delay(launch, runner):
+    pytest.importorskip(runner)
+    body = f"""
+        import socket, {runner}
+        port = socket.create_server(("127.0.0.1", 0), backlog=4096)
+        svc.register(address="127.0.0.1", port=port.getsockname()[1], check=None, drain=3600)
+        view = svc.discover("shop")
+        async def main():
+            loop, signals = asyncio.get_running_loop(), asyncio.Queue()
+            for number in (signal.SIGTERM, signal.SIGUSR1):
+                loop.add_signal_handler(number, signals.put_nowait, number.name)
+            async with svc:
+                await view.wait_for()
+                while not svc._runtime._in_handlers:
+                    await asyncio.sleep(0.01)
+                signal.raise_signal(signal.SIGTERM)
+                await view.wait_for(lambda view: view.instances[0].status == "draining")
+                signal.raise_signal(signal.SIGUSR1)
+                assert await signals.get() == "SIGUSR1"
+                port.close()  # ends the delay
+                assert await signals.get() == "SIGTERM"
+            signal.raise_signal(signal.SIGUSR1)
+            assert await signals.get() == "SIGUSR1"
+        {runner}.run(main())
+    """
+    program = launch(body, "recipes")
+    program.expect("working", "draining")
+    assert program.finish_the_task() == (["finished"], 0)
+
+
+@needs_fork
+@pytest.mark.processes
+def test_the_child_of_a_handler_can_be_terminated_immediately(launch):
+    program = launch("""
+        signal.signal(signal.SIGTERM, lambda *_: None)  # as a server does
+        codes = []
+        @svc.task
+        def render():
+            for _ in range(5):
+                child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(30,))
+                child.start()
+                child.terminate()
+                child.join()
+                codes.append(child.exitcode)
+        with svc:
+            render.enqueue()
+            until(lambda: len(codes) == 5 and svc._runtime._in_handlers)
+            assert codes == [-signal.SIGTERM] * 5
+    """)
+    program.expect("working", "draining")
+    assert program.finish_the_task() == (["finished"], 0)
+
+
+@needs_signals
+@pytest.mark.processes
+def test_a_native_signal_handler_is_left_alone(launch):
+    body = """
+        import gevent, gevent.event
+        stopping = gevent.event.Event()
+        gevent.signal_handler(signal.SIGTERM, stopping.set)
+        with svc:
+            stopping.wait()
+    """
+    program = launch(body, first=GEVENT)
+    program.signal_during_the_task(signal.SIGTERM)
+    assert program.finish_the_task() == (["finished"], 0)
+
+
+@pytest.fixture
+def svc(node, namespace):
+    service = sync.Service("shop", endpoints=node.endpoint, namespace=namespace)
+    service.task(name="idle")(lambda: None)
+    return service
+
+
+def test_the_signal_handlers_are_restored_after_the_last_service(svc, node):
+    before = [signal.getsignal(number) for number in shutdown.STOP_SIGNALS]
+    with svc:
+        with sync.Service("other", endpoints=node.endpoint, workers=False):
+            pass
+        assert isinstance(signal.getsignal(signal.SIGTERM), Interception)
+    assert [signal.getsignal(number) for number in shutdown.STOP_SIGNALS] == before
+
+
+def test_a_start_off_the_main_thread_warns_and_stop_ends_its_serve(svc, caplog):
+    previous = signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    serving = threading.Thread(target=svc.serve)
+    try:
+        serving.start()
+        until(lambda: svc._runtime.is_claiming)
+        svc.stop()
+        serving.join()
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+    assert "SIGTERM will kill running handlers" in caplog.text
+
+
+def test_handlers_in_a_worker_with_a_request_limit_get_a_warning(svc, caplog):
+    uvicorn = pytest.importorskip("uvicorn")
+
+    class Server(uvicorn.Server):
+        async def serve(self, sockets=None):
+            with svc:
+                pass
+
+    Server(uvicorn.Config(None, limit_max_requests=100, log_config=None, loop="asyncio")).run()
+    assert "with --limit-max-requests, a worker" in caplog.text
