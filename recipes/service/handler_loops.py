@@ -17,6 +17,7 @@ from recipes.client.client import Client
 from recipes.client.lease_clock import now
 from recipes.client.retry import Retry
 from recipes.service.declaration_record import Declaration, Declarations
+from recipes.service.shutdown import coordinator
 from recipes.service.worker_record import WorkerRecord
 
 logger = get_logger(__name__)
@@ -104,6 +105,8 @@ class HandlerLoops:
             await first_of(self._wait_for_loops(self._drain), self._hurried.wait())
         finally:
             self.deadline.set_result(None)
+        if not all(task.done() for task in self._tasks.values()):
+            coordinator.report_overrun()
         await first_of(self._wait_for_loops(UNWIND_SECONDS), self._hurried.wait())
         for _ in range(CANCEL_ROUNDS):
             for task in self._tasks.values():

@@ -20,7 +20,6 @@ event loops, and the last service to complete the step posts the next.
 from __future__ import annotations
 
 import asyncio
-import atexit
 import os
 import signal
 import threading
@@ -41,6 +40,7 @@ from recipes.client.forking import after_fork_in_child, keep, notice_fork
 from recipes.client.lease_clock import now
 from recipes.service.announcer import Cause
 from recipes.service.application_server import is_worker_process
+from recipes.service.exit_hooks import add_exit_hooks, has_other_threads, limit_wait_for_pools
 from recipes.service.stop_signals import STOP_SIGNALS, Interception, is_out_of_reach, restore_defaults
 
 logger = get_logger(__name__)
@@ -86,6 +86,7 @@ class _Request:
     cause: Cause
     received_at: float
     repeats: int = 0
+    has_overrun: bool = False
     due: Interception | None = None  # has been resent, in order to be passed on
 
 
@@ -98,6 +99,11 @@ class Coordinator:
         self._interceptions: dict[int, Interception] = {}
         self._request: _Request | None = None
         self._has_exit_hooks = False
+
+    @property
+    def has_abandoned_handlers(self) -> bool:
+        """Whether handlers were still running when the drain period after a signal ended."""
+        return self._request is not None and self._request.has_overrun
 
     # Called on a service's loop
 
@@ -112,6 +118,11 @@ class Coordinator:
         else:
             self._post([participant], lambda each: each.drain("stop"))
 
+    def report_overrun(self) -> None:
+        """Record that handlers were still running at the end of their drain period."""
+        if self._request is not None:
+            self._request.has_overrun = True
+
     def leave(self, participant: Participant) -> None:
         """Remove a service that has stopped."""
         self._participants.pop(participant, None)
@@ -122,7 +133,7 @@ class Coordinator:
         """Install the exit hooks and, on the main thread, the signal handlers. Idempotent."""
         notice_fork()
         if not self._has_exit_hooks:
-            self._add_exit_hooks()
+            add_exit_hooks(before_pools=self._before_pools_end, at_exit=self._at_exit)
             self._has_exit_hooks = True
         with suppress(ValueError):  # not the main thread; see holds_sigterm()
             self._intercept(is_serving=False)
@@ -150,10 +161,10 @@ class Coordinator:
             raises_interrupt = number == signal.SIGINT and not interception.is_handled
             if not is_serving and (raises_interrupt or is_out_of_reach(number)):
                 continue
-            interception.install()
-            self._interceptions[number] = interception
-            if current is not None:
+            if current is not None:  # the program has replaced it
                 current.remove()
+            self._interceptions[number] = interception
+            interception.install()
 
     def holds_sigterm(self) -> bool:
         """Return whether SIGTERM reaches the coordinator before the program."""
@@ -234,24 +245,12 @@ class Coordinator:
 
     # Exit
 
-    def _add_exit_hooks(self) -> None:
-        # Hooks run in reverse order, so those that shut the executors down must be registered first.
-        import concurrent.futures.process
-        import multiprocessing.util
-
-        pools = (concurrent.futures.thread._threads_queues, concurrent.futures.process._threads_wakeups)
-
-        def before_threads_end() -> None:
-            others = set(threading.enumerate()).difference([threading.current_thread()], *pools)
-            program_continues = self._request is None and not all(thread.daemon for thread in others)
-            if not program_continues:
-                self._block_on(lambda each: each.finish())
-
-        with suppress(RuntimeError):  # the main thread has ended already
-            threading._register_atexit(before_threads_end)  # type: ignore[attr-defined]
-        atexit.register(self._at_exit)
-        if multiprocessing.parent_process() is not None:  # it may skip atexit, and stops the library's loops earlier
-            multiprocessing.util.Finalize(None, self._at_exit, exitpriority=100)
+    def _before_pools_end(self) -> None:
+        program_continues = has_other_threads()
+        if self._request is not None or not program_continues:
+            self._block_on(lambda each: each.finish())
+        if self.has_abandoned_handlers and not program_continues:
+            limit_wait_for_pools()
 
     def _at_exit(self) -> None:
         try:

@@ -70,7 +70,7 @@ class Interception:
         signal.signal(self.number, self)
         loop = asyncio._get_running_loop()
         if self._is_loop_handler and loop is not None and self.number != signal.SIGINT:  # Ctrl-C is never delayed
-            self._filter = _WakeupFilter(loop, self.number)
+            self._filter = _WakeupFilter(loop, self)
 
     def remove(self) -> None:
         """Restore the previous handler. If the program has installed another since, pass on whatever that one chains.
@@ -78,11 +78,11 @@ class Interception:
         Raises:
             ValueError: This is not the main thread.
         """
-        if self.is_installed:
-            signal.signal(self.number, signal.SIG_DFL if self._previous is None else self._previous)
         if self._filter is not None:
             self._filter.close()
             self._filter = None
+        if self.is_installed:
+            signal.signal(self.number, signal.SIG_DFL if self._previous is None else self._previous)
         self._is_removed = True
 
     def after_fork(self) -> None:
@@ -126,9 +126,10 @@ class _WakeupFilter:
     wakeup descriptor. This takes the descriptor's place, and forwards all the other numbers.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, number: int) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, interception: Interception) -> None:
         self._loop = loop
-        self._number = bytes([number])
+        self._interception = interception
+        self._number = bytes([interception.number])
         self._reader, self._writer = socket.socketpair()
         self._reader.setblocking(False)
         self._writer.setblocking(False)
@@ -136,14 +137,17 @@ class _WakeupFilter:
         self._target = signal.set_wakeup_fd(self._writer.fileno())
 
     def is_installed(self) -> bool:
-        """Return False if the loop has taken the descriptor back, as each ``add_signal_handler`` does."""
+        """Return False if the loop has taken the descriptor back, as asyncio's ``add_signal_handler`` does."""
         current = signal.set_wakeup_fd(self._writer.fileno())  # there is no getter
         signal.set_wakeup_fd(current)
         return current == self._writer.fileno()
 
     def _forward(self) -> None:
         with suppress(BlockingIOError):
-            self._write(self._reader.recv(4096).replace(self._number, b""))
+            numbers = self._reader.recv(4096)
+            if self._interception.is_installed:  # otherwise nothing would deliver it later
+                numbers = numbers.replace(self._number, b"")
+            self._write(numbers)
 
     def deliver(self) -> None:
         """Let the loop see the signal."""
@@ -187,10 +191,15 @@ def restore_defaults() -> None:
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
 
 
-def _die(number: int) -> None:
+def flush_output() -> None:
+    """Flush the standard streams, before an exit that would not."""
     for stream in (sys.stdout, sys.stderr):
         with suppress(AttributeError, OSError, RuntimeError, ValueError):  # missing, broken, interrupted or closed
             stream.flush()
+
+
+def _die(number: int) -> None:
+    flush_output()
     signal.signal(number, signal.SIG_DFL)
     signal.raise_signal(number)
     os._exit(128 + number)  # the kernel does not apply default actions to PID 1

@@ -15,6 +15,7 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.errors import RecipeError
 from recipes.service.base import BaseService
 from recipes.service.service import Service
+from recipes.service.shutdown import coordinator
 
 
 def run(invocation: Invocation) -> None:
@@ -34,12 +35,21 @@ def run(invocation: Invocation) -> None:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     try:
         if isinstance(service, Service):
-            asyncio.run(service.serve())
+            _serve_async(service)
         else:
             service.serve()
     except RecipeError as error:
         raise CommandError(EXIT_ERROR, str(error)) from None
     sys.exit()  # kvctl otherwise skips the exit handlers, which flush the application's logs and traces
+
+
+def _serve_async(service: Service) -> None:
+    runner = asyncio.Runner()
+    try:
+        runner.run(service.serve())
+    finally:
+        if not coordinator.has_abandoned_handlers:  # closing would wait for their tasks and threads without a limit
+            runner.close()
 
 
 def _load(module: str, name: str) -> Any:

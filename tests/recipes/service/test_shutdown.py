@@ -94,6 +94,7 @@ GEVENT = "from gevent import monkey; monkey.patch_all()"
 
 
 @needs_signals
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("body", "package", "first"),
@@ -120,6 +121,7 @@ def test_at_exit_handlers_finish_while_thread_pools_still_work(launch, start):
 
 
 @needs_fork
+@pytest.mark.slow
 @pytest.mark.processes
 def test_handlers_finish_at_the_exit_of_a_multiprocessing_child(launch):
     program = launch("""
@@ -135,10 +137,11 @@ def test_handlers_finish_at_the_exit_of_a_multiprocessing_child(launch):
 
 
 @needs_signals
+@pytest.mark.slow
 @pytest.mark.processes
 def test_one_signal_ends_every_serve_after_the_handlers_of_all_services(launch):
     body = """
-        other = Service("other", namespace=svc._namespace, workers=False)
+        other = Service("other", namespace=svc.client.namespace.decode(), workers=False)
         other.task(name="idle")(lambda: None)
         async def serve(service):
             await service.serve()
@@ -153,6 +156,7 @@ def test_one_signal_ends_every_serve_after_the_handlers_of_all_services(launch):
 
 
 @needs_signals
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("body", "number", "status"),
@@ -171,6 +175,7 @@ def test_a_second_signal_ends_the_wait_for_a_stuck_thread(launch, body, number, 
 
 
 @needs_signals
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "setup", ["shutdown.DUPLICATE_SECONDS = 3600", "shutdown.DUPLICATE_SECONDS = 0; import gunicorn.arbiter"]
@@ -192,6 +197,7 @@ def test_a_duplicate_sigterm_is_ignored(launch, setup):
 
 
 @needs_signals
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
 def test_a_handler_of_the_event_loop_gets_sigterm_only_after_the_drain_delay(launch, runner):
@@ -224,7 +230,48 @@ def test_a_handler_of_the_event_loop_gets_sigterm_only_after_the_drain_delay(lau
     assert program.finish_the_task() == (["finished"], 0)
 
 
+@needs_signals
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
+def test_a_loop_handler_that_is_added_after_the_start_gets_sigterm(launch, runner):
+    pytest.importorskip(runner)
+    body = f"""
+        import {runner}
+        async def main():
+            loop, stopping = asyncio.get_running_loop(), asyncio.Event()
+            loop.add_signal_handler(signal.SIGTERM, int)
+            async with svc:
+                loop.add_signal_handler(signal.SIGTERM, stopping.set)
+                await stopping.wait()
+        {runner}.run(main())
+    """
+    program = launch(body, "recipes")
+    program.signal_during_the_task(signal.SIGTERM)
+    assert program.finish_the_task() == (["finished"], 0)
+
+
+@needs_signals
+@pytest.mark.slow
+@pytest.mark.processes
+def test_the_exit_does_not_wait_forever_for_the_pool_of_an_abandoned_handler(launch):
+    program = launch("""
+        import atexit
+        from recipes.service import exit_hooks
+        exit_hooks.POOL_SECONDS_MAX = 0
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        atexit.register(say, "exit handlers ran")
+        ThreadPoolExecutor(1).submit(sleep_forever)
+        svc.serve()
+    """)
+    program.signal_during_the_task(signal.SIGINT)
+    program.process.send_signal(signal.SIGINT)
+    program.expect("exit handlers ran")
+    assert program.process.wait(120) == 1
+
+
 @needs_fork
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_child_of_a_handler_can_be_terminated_immediately(launch):
     program = launch("""
@@ -248,6 +295,7 @@ def test_the_child_of_a_handler_can_be_terminated_immediately(launch):
 
 
 @needs_signals
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_native_signal_handler_is_left_alone(launch):
     body = """
