@@ -3,6 +3,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
@@ -10,10 +11,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from recipes import Client, Partition, Partitioner, Put, SessionLostError, SizeConflictError
-from recipes.primitives.partitioner.assignor import Assignment, rebalance
+from recipes.primitives.partitioner import assignor
+from recipes.primitives.partitioner.assignor import STANDBYS, Assignment, rebalance
 from recipes.testing import FaultProxy, compact, expire_session
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect
+from tests.recipes.lock_costs import Costs
 from tests.support.waiting import eventually
 
 SECONDS = 30
@@ -62,6 +65,18 @@ def test_dealing_is_even_whole_and_moves_the_least(steps: list[set[str]], partit
 def test_a_record_that_is_none_is_refused(record: bytes) -> None:
     with pytest.raises(ValueError):
         Assignment.decode(record)
+
+
+def test_members_without_partitions_do_not_change_the_assignment() -> None:
+    before = rebalance(Assignment(), ["ada", "bob"], 2)
+    assert rebalance(before, ["new", "ada", "bob"], 2) is before
+    assert dict(rebalance(before, ["newest", "new", "bob"], 2).members) == {"newest": (0,), "bob": (1,)}
+
+
+def test_record_of_an_earlier_release_is_rewritten_only_when_it_names_a_departed_member() -> None:
+    before = Assignment(7, {"ada": (0,), "idle": ()})
+    assert rebalance(before, ["new", "idle", "ada"], 1) is before
+    assert rebalance(before, ["new", "ada"], 1) == Assignment(8, {"ada": (0,)})
 
 
 # being a member
@@ -137,6 +152,55 @@ async def test_a_member_whose_key_was_deleted_joins_again(kv: Client, connect: C
             await writes.next(SECONDS)
         await eventually(lambda: len(first.owned) == len(second.owned) == 1)
         await stop(*running)
+
+
+@pytest.mark.asyncio
+async def test_member_behind_the_standbys_is_not_involved_in_joins_and_leaves(
+    kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bystander_client = await connect()
+    costs = Costs(monkeypatch, bystander_client)
+    async with AsyncExitStack() as stack:
+        for _ in range(1 + STANDBYS):
+            await stack.enter_async_context(member(kv, 1))
+        await eventually(lambda: kv.get(f"partitions/{NAME}/assignment"))
+        await stack.enter_async_context(member(bystander_client, 1))
+        for _ in range(20):
+            async with member(kv, 1):
+                pass
+        async with bystander_client.watch("end") as end:  # its events follow all earlier ones
+            await end.started()
+            await kv.put("end", "")
+            await end.next(SECONDS)
+        assert costs.events == 1
+        assert costs.keys <= 10
+
+
+@pytest.mark.asyncio
+async def test_member_moves_up_to_standby_whichever_predecessors_leave(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(assignor, "FALLBACK_SECONDS", 0.01)
+    lease = await kv.grant_lease(600)
+    blocked = [f"partitions/{NAME}/leader/{number}" for number in range(STANDBYS + 4)]
+    for key in blocked:
+        await kv.put(key, "blocked", lease=lease)
+    async with member(kv, 1) as partitioner:
+        for key in blocked[:3]:
+            await kv.delete(key)
+        with pytest.raises(TimeoutError):
+            await partitioner.next(timeout=0.2)
+        await kv.delete(blocked[3])
+        await partitioner.next(timeout=SECONDS)
+    await kv.revoke_lease(lease)
+
+
+@pytest.mark.asyncio
+async def test_deleted_assignment_is_written_again(kv: Client) -> None:
+    async with member(kv, 1) as partitioner:
+        await partitioner.next(timeout=SECONDS)
+        await kv.delete(f"partitions/{NAME}/assignment")
+        await eventually(lambda: kv.get(f"partitions/{NAME}/assignment"))
 
 
 @pytest.mark.asyncio

@@ -1,0 +1,245 @@
+"""Consumer group members on a lease that outlives them, and with slots that they share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+
+import pytest
+
+from recipes import Client, Delivery, Service, Topic
+from recipes._core.dispatcher import UNLIMITED, Dispatcher
+from recipes._core.host import Host
+from recipes._core.session_source import SharedSession
+from recipes.pubsub.consumer_group.hosted_subscriber import HostedSubscriber
+from recipes.pubsub.keys import TopicKeys
+from recipes.testing import EmbeddedNode, FaultProxy, expire_session
+from tests.recipes.conftest import Connect
+from tests.recipes.unreliable import Deliver, lose_response
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.asyncio
+
+SECONDS = 60
+TTL = 600
+KEYS_OF_SOLE_MEMBER = 4
+"""The member key, the candidacy and two claims."""
+
+
+async def ignore(delivery: Delivery) -> None:
+    pass
+
+
+@asynccontextmanager
+async def hosting(client: Client, limit: int = UNLIMITED) -> AsyncIterator[Host]:
+    shared = SharedSession(client, TTL)
+    try:
+        yield Host(shared, Dispatcher(limit))
+    finally:
+        await shared.close()
+
+
+@asynccontextmanager
+async def subscribed(
+    host: Host, topic: str, handler: Callable[[Delivery], Awaitable[None]] = ignore
+) -> AsyncIterator[asyncio.Task[None]]:
+    client = host.shared_session.client
+    member = HostedSubscriber(host, client, TopicKeys(topic), "billing", shards=2, replay=True, ttl=TTL)
+    task = asyncio.create_task(member.run_deliveries(handler, concurrency=4, drain=TTL))
+    try:
+        yield task
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+
+async def leased_keys(kv: Client, topic: str) -> dict[str, int]:
+    found = await kv.range(f"partitions/{topic}@billing/", prefix=True)
+    return {item.key: item.create_revision for item in found if item.lease_id}
+
+
+async def wait_for_keys(kv: Client, topic: str, count: int) -> dict[str, int]:
+    found: dict[str, int] = {}
+
+    async def has_count() -> bool:
+        nonlocal found
+        found = await leased_keys(kv, topic)
+        return len(found) == count
+
+    await eventually(has_count)
+    return found
+
+
+async def test_service_subscriptions_share_one_lease(kv: Client, endpoint: str, namespace: str) -> None:
+    svc = Service("billing", endpoints=endpoint, namespace=namespace, ttl=TTL)
+    for topic in ("orders", "refunds"):
+        svc.topic(topic, shards=2)
+        svc.subscribe(topic, on_dead_letter=print)(ignore)
+    async with svc:
+        await wait_for_keys(kv, "orders", KEYS_OF_SOLE_MEMBER)
+        await wait_for_keys(kv, "refunds", KEYS_OF_SOLE_MEMBER)
+        assert len({item.lease_id for item in await kv.range("", prefix=True)} - {0}) == 1
+
+
+async def test_stopped_subscription_deletes_only_its_own_keys(kv: Client) -> None:
+    async with hosting(kv) as host, subscribed(host, "refunds"):
+        others = await wait_for_keys(kv, "refunds", KEYS_OF_SOLE_MEMBER)
+        for _ in range(2):  # the second is a restarted handler loop
+            async with subscribed(host, "orders"):
+                await wait_for_keys(kv, "orders", KEYS_OF_SOLE_MEMBER)
+            await wait_for_keys(kv, "orders", 0)
+        assert await leased_keys(kv, "refunds") == others
+
+
+@pytest.mark.parametrize("key", ["leader/", "members/", "claims/"])
+@pytest.mark.parametrize("arrival", ["before the stop", "after the stop"])
+async def test_write_without_a_response_leaves_no_key(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, key: str, arrival: str
+) -> None:
+    tasks: list[asyncio.Task[None]] = []
+
+    async def stop(deliver: Deliver) -> None:
+        if arrival == "before the stop":
+            await deliver()
+        tasks[0].cancel()
+
+    lost = lose_response(monkeypatch, f"orders@billing/{key}".encode(), stop)
+    async with hosting(kv) as host:
+        async with subscribed(host, "orders") as task:
+            tasks.append(task)
+            await asyncio.wait([task], timeout=SECONDS)
+        await wait_for_keys(kv, "orders", 0)
+        if arrival == "after the stop":
+            await lost[0]()
+        await wait_for_keys(kv, "orders", 0)
+        host.shared_session.current.check()
+
+
+async def test_keys_are_deleted_after_an_outage_during_the_stop(kv: Client, endpoint: str, namespace: str) -> None:
+    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=1) as client:
+        async with hosting(client) as host:
+            async with subscribed(host, "orders"):
+                await wait_for_keys(kv, "orders", KEYS_OF_SOLE_MEMBER)
+                proxy.cut()
+            proxy.restore()
+            await wait_for_keys(kv, "orders", 0)
+            host.shared_session.current.check()
+
+
+async def test_every_subscription_recovers_from_a_lost_session(kv: Client) -> None:
+    handled: set[str] = set()
+
+    async def handle(delivery: Delivery) -> None:
+        handled.add(delivery.message.topic)
+
+    async with hosting(kv) as host, subscribed(host, "orders", handle), subscribed(host, "refunds", handle):
+        await wait_for_keys(kv, "orders", KEYS_OF_SOLE_MEMBER)
+        await wait_for_keys(kv, "refunds", KEYS_OF_SOLE_MEMBER)
+        await expire_session(host.shared_session.current)
+        for topic in ("orders", "refunds"):
+            await wait_for_keys(kv, topic, KEYS_OF_SOLE_MEMBER)
+            await Topic(kv, topic).publish("1")
+        await eventually(lambda: len(handled) == 2)
+
+
+@pytest.mark.slow
+async def test_revoked_access_costs_no_other_subscription_its_claims() -> None:
+    denied = "partitions/orders@billing/"
+    with EmbeddedNode() as node:
+        async with Client(node.endpoint, timeout=SECONDS) as kv:
+            await kv.auth.add_role("app")
+            for prefix in ("topics", "partitions/refunds@billing/", denied):
+                await kv.auth.grant_permission("app", "readwrite", prefix, prefix=True)
+            for name in ("root", "app"):
+                await kv.auth.add_user(name, "secret")
+                await kv.auth.grant_role(name, name)
+            await kv.auth.enable()
+        async with (
+            Client(node.endpoint, user="root", password="secret", timeout=SECONDS) as root,
+            Client(node.endpoint, user="app", password="secret", timeout=SECONDS) as app,
+            hosting(app) as host,
+            subscribed(host, "refunds"),
+        ):
+            others = await wait_for_keys(root, "refunds", KEYS_OF_SOLE_MEMBER)
+            async with subscribed(host, "orders"):
+                await wait_for_keys(root, "orders", KEYS_OF_SOLE_MEMBER)
+                await root.auth.revoke_permission("app", denied, prefix=True)
+            await root.auth.grant_permission("app", "readwrite", denied, prefix=True)
+            await wait_for_keys(root, "orders", 0)
+            assert await leased_keys(root, "refunds") == others
+
+
+async def test_subscriptions_share_the_slots_and_an_idle_one_holds_none(kv: Client) -> None:
+    running: list[Delivery] = []
+    overlaps: list[int] = []
+
+    async def handle(delivery: Delivery) -> None:
+        running.append(delivery)
+        await kv.get("anything")
+        overlaps.append(len(running))
+        running.remove(delivery)
+
+    for topic in ("orders", "refunds"):
+        for number in range(10):
+            await Topic(kv, topic).publish(str(number))
+    async with hosting(kv, limit=1) as host:
+        async with subscribed(host, "idle"), subscribed(host, "orders", handle), subscribed(host, "refunds", handle):
+            await eventually(lambda: len(overlaps) == 20)
+        assert set(overlaps) == {1}
+        assert host.dispatcher.running == 0
+
+
+async def test_draining_member_hands_over_each_shard_when_its_handlers_end(kv: Client, connect: Connect) -> None:
+    topic = Topic(kv, "orders")
+    finish = asyncio.Event()
+    by_first: list[str] = []
+    by_second: list[str] = []
+
+    async def slow(delivery: Delivery) -> None:
+        by_first.append(delivery.message.text)
+        await finish.wait()
+
+    async def quick(delivery: Delivery) -> None:
+        by_second.append(delivery.message.text)
+
+    await topic.publish("running", key="f")
+    async with hosting(kv) as host, hosting(await connect()) as other, subscribed(host, "orders", slow) as first:
+        await eventually(lambda: by_first)
+        first.cancel()
+        await wait_for_keys(kv, "orders", 1)  # only the claim of the busy shard
+        await topic.publish("same shard", key="f")
+        await topic.publish("other shard", key="a")
+        async with subscribed(other, "orders", quick):
+            await eventually(lambda: by_second == ["other shard"])
+            finish.set()
+            await eventually(lambda: by_second == ["other shard", "same shard"])
+    assert by_first == ["running"]
+
+
+async def test_run_that_starts_during_a_drain_joins_again(kv: Client) -> None:
+    topic = Topic(kv, "orders")
+    member = topic.consume("billing", shards=2, ttl=TTL)
+    started = asyncio.Event()
+    finish = asyncio.Event()
+    handled: list[object] = []
+
+    async def slow(message: object) -> None:
+        started.set()
+        await finish.wait()
+
+    async def quick(message: object) -> None:
+        handled.append(message)
+
+    await topic.publish("first")
+    first = asyncio.create_task(member.run(slow, drain=TTL))
+    await started.wait()
+    member.stop()
+    await wait_for_keys(kv, "orders", 1)
+    second = asyncio.create_task(member.run(quick))
+    await topic.publish("second")
+    finish.set()
+    await first
+    await eventually(lambda: handled)
+    member.stop()
+    await second
