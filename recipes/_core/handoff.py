@@ -9,7 +9,7 @@ the lease, and the server rejects the whole txn. So one operation is never appli
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
@@ -31,11 +31,13 @@ class SharedWrite:
 
     Attributes:
         key: Its absolute key.
-        put: The put, as an operation that applies only if the handoff does.
+        when: The conditions under which the handoff applies, with absolute keys.
+        put: The put, as an operation that keeps its namespace.
         rest: The handoff's operations without it.
     """
 
     key: bytes
+    when: Sequence[Compare]
     put: Handoff
     rest: Sequence[Operation]
 
@@ -72,17 +74,42 @@ class Handoff(Txn):
 
     def _merge(self, branch: Sequence[Operation]) -> Sequence[Operation]:
         """Return the branch with each shared write moved to its end, where it applies if any of its handoffs does."""
-        counts = Counter(one._shared.key for one in branch if isinstance(one, Handoff) and one._shared is not None)
-        operations: list[Operation] = []
+        writes = [list(_shared_writes([operation], ())) for operation in branch]
+        counts = Counter(key for found in writes for key in {write.key for write in found})
+        repeated = {key for key, count in counts.items() if count > 1}
         puts: dict[bytes, list[Operation]] = {}
-        for operation in branch:
-            if isinstance(operation, Handoff) and (shared := operation._shared) and counts[shared.key] > 1:
-                operations.append(replace(operation, then=shared.rest, _shared=None))
-                # The two branches of one txn may write the same key.
-                puts[shared.key] = [replace(shared.put, otherwise=puts.get(shared.key, []))]
-            else:
-                operations.append(operation)
-        return operations + [put for (put,) in puts.values()]
+        for found in writes:
+            for write in found:
+                if write.key in repeated:
+                    # The two branches of one txn may write the same key.
+                    puts[write.key] = [Txn(write.when, [write.put], puts.get(write.key, []))]
+        if not puts:
+            return list(branch)
+        return [*_without(repeated, branch), *(put for (put,) in puts.values())]
+
+
+def _shared_writes(operations: Sequence[Operation], when: Sequence[Compare]) -> Iterator[SharedWrite]:
+    """Yield the shared writes of the handoffs at any depth, with the conditions of the txns around them."""
+    for operation in operations:
+        if isinstance(operation, Handoff):
+            if (shared := operation._shared) is not None:
+                yield replace(shared, when=[*when, *shared.when])
+        elif isinstance(operation, Txn):
+            yield from _shared_writes(operation.then, [*when, *operation.when])
+            # Conditions cannot be negated. A needless put may report a gap too many, but never hides one.
+            yield from _shared_writes(operation.otherwise, when)
+
+
+def _without(keys: set[bytes], operations: Sequence[Operation]) -> Iterator[Operation]:
+    """Yield the operations without their shared writes to these keys."""
+    for operation in operations:
+        if isinstance(operation, Handoff):
+            shared = operation._shared
+            yield replace(operation, then=shared.rest, _shared=None) if shared and shared.key in keys else operation
+        elif isinstance(operation, Txn):
+            yield Txn(operation.when, [*_without(keys, operation.then)], [*_without(keys, operation.otherwise)])
+        else:
+            yield operation
 
 
 async def receipt_lease(client: Client, receipts: str, timeout: float | timedelta | None) -> int:
@@ -128,7 +155,8 @@ def compose_handoff(
 ) -> Handoff:
     """Return the operation that applies ``writes`` and ``shared`` once, unless one of the keys in ``unless`` exists."""
     is_new = fence(client, receipt.key, 0)
-    absent = [key == 0 for key in unless]
+    absolute = [CreateRevision(client.namespace + to_bytes(one.key), prefix=one.prefix) for one in unless]
+    absent = [replace(key == 0, absolute=True) for key in absolute]
 
     def with_receipt(operations: Sequence[Operation]) -> list[Operation]:
         # A duplicate gets a receipt too: the keys in ``unless`` may be gone when the txn is retried.
@@ -137,6 +165,6 @@ def compose_handoff(
     handoff = Handoff([is_new], with_receipt(writes), id=id, _namespace=client.namespace)
     if shared is None:
         return handoff
-    put = Handoff([is_new, *absent], [shared], _namespace=client.namespace)
-    write = SharedWrite(client.namespace + to_bytes(shared.key), put, handoff.then)
+    put = Handoff([], [shared], _namespace=client.namespace)
+    write = SharedWrite(client.namespace + to_bytes(shared.key), [is_new, *absent], put, handoff.then)
     return replace(handoff, then=with_receipt([shared, *writes]), _shared=write)

@@ -323,8 +323,8 @@ class Txn:
         try:
             return rpc_pb2.TxnRequest(
                 compare=[compare.encode(namespace) for compare in self.when],
-                success=[operation.encode(namespace) for operation in _merged(self.then)],
-                failure=[operation.encode(namespace) for operation in _merged(self.otherwise)],
+                success=[operation.encode(namespace) for operation in _merged(self.then, self.then)],
+                failure=[operation.encode(namespace) for operation in _merged(self.otherwise, self.otherwise)],
             )
         except (AttributeError, TypeError):
             self._check_element_types()
@@ -333,8 +333,11 @@ class Txn:
     def _merge(self, branch: Sequence[Operation]) -> Sequence[Operation] | None:
         """Return a replacement for the branch that contains this txn, or None to keep it.
 
-        For subclasses whose instances may write the same key, which servers reject within one txn.
+        For subclasses whose instances may write the same key, which servers reject within one txn, at any depth.
         """
+        for operations in (self.then, self.otherwise):
+            if (merged := _merged(branch, operations)) is not branch:
+                return merged
         return None
 
     def _check_element_types(self) -> None:
@@ -361,9 +364,10 @@ class Txn:
         )
 
 
-def _merged(branch: Sequence[Operation]) -> Sequence[Operation]:
-    if isinstance(branch, (list, tuple)):  # the search would exhaust an iterator
-        for operation in branch:
+def _merged(branch: Sequence[Operation], operations: Sequence[Operation]) -> Sequence[Operation]:
+    """Return the branch, or the replacement that one of the operations within it asks for."""
+    if isinstance(operations, (list, tuple)):  # the search would exhaust an iterator
+        for operation in operations:
             if isinstance(operation, Txn) and (merged := operation._merge(branch)) is not None:
                 return merged
     return branch

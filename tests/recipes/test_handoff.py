@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from recipes import Client, Job, LeaseNotFoundError, Put, Queue, QueueFullError, Topic, Version, sync
+from recipes import Client, Job, LeaseNotFoundError, Put, Queue, QueueFullError, Topic, Txn, Version, sync
 from tests.recipes.leases import revoke_all
 
 pytestmark = pytest.mark.asyncio
@@ -189,6 +189,17 @@ async def test_a_consumer_group_gets_the_messages_of_one_key_in_the_order_of_pre
             received.append(delivery.message.text)
             await delivery.ack()
     assert received == NUMBERS
+
+
+async def test_expiring_messages_can_be_published_at_any_depth(kv: Client) -> None:
+    topic = Topic(kv, "steps", keep_seconds=3600)
+    a, b, c, d, e, f = [await topic.prepare_publish(text) for text in "abcdef"]
+    false = [Version("missing") > 0]
+    published = await kv.txn(then=[Txn(then=[a, Txn(then=[b])]), Txn(false, then=[c], otherwise=[d])])
+    await kv.txn(then=[Put("other", ""), a, Txn(false, then=[e]), Txn(false, then=[f])])
+    assert [message.text for message in await topic.messages()] == ["a", "b", "d"]
+    buckets = await kv.range("topics.buckets/", prefix=True)
+    assert max(item.mod_revision for item in buckets) == published.revision
 
 
 async def test_the_time_bucket_records_a_txn_only_if_it_published(kv: Client) -> None:
