@@ -8,8 +8,8 @@ A leader with a blocked event loop keeps its lease, and a dead leader keeps it u
 are standbys: they check the assignment after a delay, and correct it if necessary. They write only if they have seen
 every join; a member that left meanwhile triggers another check.
 
-The cost of a join does not depend on the size of the group. All other candidates watch only their nearest
-predecessors, and the assignment omits members without partitions, so it changes only when a partition moves. Members
+The cost of a join does not depend on the size of the group. All other candidates watch only a few older
+ones, and the assignment omits members without partitions, so it changes only when a partition moves. Members
 of 0.4.0 and earlier are all standbys, and add the omitted members to the record. That is harmless, and is not undone.
 
 Joining, leaving and handover belong in :mod:`recipes.primitives.partitioner.partitioner`.
@@ -20,7 +20,6 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from types import MappingProxyType
 
@@ -33,11 +32,9 @@ from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, ModRevision, Put
 from recipes.client.types import TxnResult
-from recipes.errors import ClientError, CompactedError
-from recipes.locks.contender import Contender
-from recipes.locks.keys import queue_prefix
-from recipes.locks.wait_rules import newest
-from recipes.primitives.keys import ASSIGNMENT, LEADER, MEMBERS
+from recipes.errors import ClientError
+from recipes.primitives.keys import ASSIGNMENT, MEMBERS
+from recipes.primitives.partitioner.candidate import Candidate
 
 logger = get_logger("recipes.partitioner.dealer")
 
@@ -161,9 +158,9 @@ class Assignor:
         """Check the assignment although the membership has not changed."""
         self._changed.set()
 
-    async def run(self, candidate: Contender) -> None:
+    async def run(self, candidate: Candidate) -> None:
         """Wait in the leader's queue, then stand by, then lead, until cancelled."""
-        await self._wait_for_place(candidate, STANDBYS)
+        await candidate.wait_for_place(STANDBYS)
         members = Mirror(
             self._client,
             to_bytes(self._base + MEMBERS),
@@ -174,7 +171,7 @@ class Assignor:
         try:
             await self._retry().call(members.start)
             standby = self._rebalance_on_changes(candidate, members, is_leader=False)
-            await first_of(standby, self._wait_for_place(candidate, 0))
+            await first_of(standby, candidate.wait_for_place(0))
             await self._rebalance_on_changes(candidate, members, is_leader=True)
         finally:
             await members.close()
@@ -182,26 +179,7 @@ class Assignor:
     def _retry(self) -> Retry:
         return Retry(logger, f"group {self._name!r}")
 
-    async def _wait_for_place(self, candidate: Contender, place: int) -> None:
-        """Wait until at most ``place`` candidates precede this one.
-
-        That cannot happen while the ``place + 1`` nearest predecessors remain, so only they are watched. This needs no
-        polling: a standby that misses the leader's deletion still rebalances.
-        """
-        nearest = newest(queue_prefix(self._base + LEADER), candidate.token - 1, place + 1)
-        while True:
-            found = await self._retry().call(lambda: self._client.txn(then=[nearest]))
-            ahead = [item.raw_key for item in found.range(0) if item.lease_id]
-            if len(ahead) <= place:
-                return
-            await first_of(*(self._wait_for_deletion(key, found.revision) for key in ahead))
-
-    async def _wait_for_deletion(self, key: bytes, revision: int) -> None:
-        with suppress(CompactedError):  # the caller reads the queue again
-            async with self._client.watch(key, puts=False, start_revision=revision + 1) as deletions:
-                await deletions.next()
-
-    async def _rebalance_on_changes(self, candidate: Contender, members: Mirror, *, is_leader: bool) -> None:
+    async def _rebalance_on_changes(self, candidate: Candidate, members: Mirror, *, is_leader: bool) -> None:
         """Rebalance after a delay, initially and after each membership change."""
         while True:
             await asyncio.sleep(self._settle if is_leader else self._settle + FALLBACK_SECONDS)

@@ -11,27 +11,32 @@ import asyncio
 from functools import partial
 
 from recipes._base.lifecycle import first_of
+from recipes._base.loggers import get_logger
 from recipes._core.first_write import create_key
 from recipes._core.leased_key import LeasedKey
+from recipes._core.session_share import lease_of
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
+from recipes.client.retry import is_transient
 from recipes.client.session import Attempts, Session
 from recipes.client.txn import Compare, Get, Put
 from recipes.errors import ClientError, SessionLostError
-from recipes.locks.contender import Contender
 from recipes.locks.wait_rules import agree_on_size
 from recipes.primitives.keys import COUNT, LEADER, MEMBERS, partitioner_base
 from recipes.primitives.partitioner.assignor import Assignor
+from recipes.primitives.partitioner.candidate import Candidate
+
+logger = get_logger("recipes.partitioner")
 
 
 class _MemberKey(LeasedKey):
     """The key that tells the assignor that a member is alive."""
 
-    def __init__(self, client: Client, key: str, session: Session) -> None:
-        super().__init__(client, b"", session, "")
-        self.key = to_bytes(key)
+    def __init__(self, client: Client, prefix: str, member: str, session: Session) -> None:
+        super().__init__(client, to_bytes(prefix), session, "")
+        self.key = to_bytes(prefix + member)
 
     async def write(self, guard: Compare) -> None:
         """Write the key if ``guard`` holds, and watch for its deletion."""
@@ -42,14 +47,19 @@ class _MemberKey(LeasedKey):
         self._follow(result.revision)
 
     async def remove(self) -> None:
-        """Delete the key, retrying for as long as the session lives."""
+        """Delete the key, retrying for as long as the lease lives. If that is rejected, close the session."""
         self.stop_following()
-        attempts = Attempts(self._session, self.key, on=lambda error: isinstance(error, ClientError))
-        while self._session.state is not SessionState.LOST and not self._client._core.channel.closed:
+        lease = lease_of(self._session)
+        attempts = Attempts(lease, self.key)
+        while lease.state is not SessionState.LOST and not self._client._core.channel.closed:
             try:
                 await self._client.delete(self.key, timeout=attempts.timeout)
             except ClientError as error:
-                await attempts.after(error)
+                if not is_transient(error):
+                    logger.warning("could not remove %s, closing its session: %s", self.key, error)
+                    await self._session.close()
+                    return
+                await attempts.backoff(error)
             else:
                 return
 
@@ -70,7 +80,7 @@ class Membership:
         self._base = partitioner_base(name)
         self._member = member
         self._partitions = partitions
-        self._candidate: Contender | None = None
+        self._candidate: Candidate | None = None
         self._key: _MemberKey | None = None
         self._deleted = asyncio.Event()
 
@@ -85,10 +95,10 @@ class Membership:
         await self._resign()
         await self._agree_on_count()
         self._deleted.clear()
-        self._candidate = Contender(self._client, self._base + LEADER, session, self._member)
+        self._candidate = Candidate(self._client, self._base + LEADER, session, self._member)
         self._candidate.on_deleted(self._deleted.set)
         await self._candidate.enter(self._client._core.config.timeout_seconds)
-        self._key = _MemberKey(self._client, f"{self._base}{MEMBERS}{self._member}", session)
+        self._key = _MemberKey(self._client, self._base + MEMBERS, self._member, session)
         self._key.on_deleted(self._deleted.set)
         await self._key.write(self._candidate.guard())
 

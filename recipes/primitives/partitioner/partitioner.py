@@ -405,13 +405,9 @@ class Partitioner(Openable):
 
     async def _leave(self) -> None:
         """Notify the partitions' holders, and then delete all keys of this member."""
-        self._session = Session(self._client, ttl=self._ttl)  # not open, so that nothing more is claimed
-        await self._sessions.close()  # a private lease takes all keys with it; a shared one does not
-        self._new.clear()
-        for partition in list(self._owned.values()):
-            partition.lost.set()
-            self._drop(partition)
-        await asyncio.gather(self._stop_claiming(), self._membership.deregister())
+        await self._sessions.close()
+        await self._stop_claiming()
+        await self._membership.deregister()  # a shared lease outlives a write whose response was lost
 
     # lifecycle
 
@@ -495,8 +491,7 @@ class HostedPartitioner(Partitioner):
         super().__init__(client, name, partitions, ttl=ttl)
 
     def _new_sessions(self) -> SessionSource:
-        # No prefixes: the member deletes its keys by name, which costs the same in a group of any size.
-        return self._host.session(self._client, self._ttl)
+        return self._host.session(self._client, self._ttl, self._base)
 
     def withdraw(self) -> None:
         """Leave the group, but keep each owned partition, revoked, until it is released."""

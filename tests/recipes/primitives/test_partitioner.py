@@ -10,9 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from recipes import Client, Partition, Partitioner, Put, SessionLostError, SizeConflictError
-from recipes.primitives.partitioner import assignor
+from recipes import Client, Get, Partition, Partitioner, Put, SessionLostError, SizeConflictError
+from recipes.locks.wait_rules import newest
+from recipes.primitives.partitioner import assignor, candidate
 from recipes.primitives.partitioner.assignor import STANDBYS, Assignment, rebalance
+from recipes.primitives.partitioner.candidate import Candidate
 from recipes.testing import FaultProxy, compact, expire_session
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect
@@ -173,7 +175,7 @@ async def test_member_behind_the_standbys_is_not_involved_in_joins_and_leaves(
             await kv.put("end", "")
             await end.next(SECONDS)
         assert costs.events == 1
-        assert costs.keys <= 10
+        assert costs.keys <= 10  # what its own join read
 
 
 @pytest.mark.asyncio
@@ -193,6 +195,28 @@ async def test_member_moves_up_to_standby_whichever_predecessors_leave(
         await kv.delete(blocked[3])
         await partitioner.next(timeout=SECONDS)
     await kv.revoke_lease(lease)
+
+
+@pytest.mark.asyncio
+async def test_only_the_front_of_the_queue_has_it_sorted(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    sorted_for: set[int] = set()
+
+    def count_sorting(prefix: bytes, revision: int, limit: int) -> Get:
+        sorted_for.add(revision)
+        return newest(prefix, revision, limit)
+
+    async def watch_nothing(self: Candidate, key: bytes, revision: int) -> None:
+        waiting.add(self)
+        await asyncio.Event().wait()
+
+    waiting: set[Candidate] = set()
+    monkeypatch.setattr(candidate, "newest", count_sorting)
+    monkeypatch.setattr(Candidate, "_wait_for_deletion", watch_nothing)
+    async with AsyncExitStack() as stack:
+        for _ in range(10):
+            await stack.enter_async_context(member(kv, 1))
+        await eventually(lambda: len(waiting) == 9)
+    assert len(sorted_for) == 1 + STANDBYS
 
 
 @pytest.mark.asyncio

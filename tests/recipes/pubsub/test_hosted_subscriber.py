@@ -117,14 +117,17 @@ async def test_write_without_a_response_leaves_no_key(
 
 
 async def test_keys_are_deleted_after_an_outage_during_the_stop(kv: Client, endpoint: str, namespace: str) -> None:
-    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=1) as client:
-        async with hosting(client) as host:
-            async with subscribed(host, "orders"):
-                await wait_for_keys(kv, "orders", KEYS_OF_SOLE_MEMBER)
-                proxy.cut()
-            proxy.restore()
-            await wait_for_keys(kv, "orders", 0)
-            host.shared_session.current.check()
+    async with (
+        FaultProxy(endpoint) as proxy,
+        Client(proxy.endpoint, namespace=namespace, timeout=1) as client,
+        hosting(client) as host,
+    ):
+        async with subscribed(host, "orders"):
+            await wait_for_keys(kv, "orders", KEYS_OF_SOLE_MEMBER)
+            proxy.cut()
+        proxy.restore()
+        await wait_for_keys(kv, "orders", 0)
+        host.shared_session.current.check()
 
 
 async def test_every_subscription_recovers_from_a_lost_session(kv: Client) -> None:
@@ -165,9 +168,16 @@ async def test_revoked_access_costs_no_other_subscription_its_claims() -> None:
             async with subscribed(host, "orders"):
                 await wait_for_keys(root, "orders", KEYS_OF_SOLE_MEMBER)
                 await root.auth.revoke_permission("app", denied, prefix=True)
-            await root.auth.grant_permission("app", "readwrite", denied, prefix=True)
-            await wait_for_keys(root, "orders", 0)
+            lease = await host.shared_session.live()
+
+            async def has_moved() -> bool:
+                found = await root.range("partitions/refunds@billing/", prefix=True)
+                return {item.lease_id for item in found} == {0, lease.lease_id}
+
+            await eventually(has_moved)
             assert await leased_keys(root, "refunds") == others
+            denied_leases = {item.lease_id for item in await root.range(denied, prefix=True)}
+            assert lease.lease_id not in denied_leases
 
 
 async def test_subscriptions_share_the_slots_and_an_idle_one_holds_none(kv: Client) -> None:
