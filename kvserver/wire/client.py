@@ -2,7 +2,7 @@
 
 A :class:`GrpcConnection` is one HTTP/2 connection; load balancing, retries and reconnecting are left to the caller. A
 unary call is a single future with no task or timer of its own: one timer per connection serves all deadlines. Output is
-coalesced into one write per loop iteration.
+coalesced into one write per loop iteration, or per :data:`CALLS_PER_WRITE_MAX` calls.
 """
 
 from __future__ import annotations
@@ -34,6 +34,12 @@ CLIENT_MESSAGE_BYTES_MAX = (1 << 31) - 1
 
 FINISH_SECONDS_MAX = 0.3
 """How long ``close`` waits for ``runs_to_end`` calls: enough for a healthy server, short enough for Ctrl-C."""
+
+CALLS_PER_WRITE_MAX = 50
+"""Calls are written once this many are queued, so that the server works on them while the client prepares the next.
+
+Otherwise the calls of concurrent tasks travel as one batch, and client and server take turns to be idle.
+"""
 
 _KEEPALIVE_TIMEOUT_SECONDS = 10.0
 
@@ -350,6 +356,8 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
             if deadline < self._next_deadline:
                 self._arm(deadline)
         self.start_unary(future, path, message, timeout_seconds, tuple(metadata) if metadata else ())
+        if len(self._out) >= CALLS_PER_WRITE_MAX:
+            self._write_early()
         return future
 
     def stream(
@@ -477,6 +485,13 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
 
     def _schedule(self) -> None:
         self._loop.call_soon(self._flush)
+
+    def _write_early(self) -> None:
+        """Write the queued frames now. The flush that they scheduled still does everything else."""
+        if self._transport is not None and not self._transport.is_closing():
+            data = b"".join(self._out)
+            self._out.clear()
+            self._transport.write(data)
 
     def _flush(self) -> None:
         self._dirty = True

@@ -14,7 +14,7 @@ import pytest
 import uvloop
 
 from kvserver.errors import Code
-from kvserver.wire.client import ClientStream, GrpcConnection, GrpcError
+from kvserver.wire.client import CALLS_PER_WRITE_MAX, ClientStream, GrpcConnection, GrpcError
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.server import (
     GrpcServer,
@@ -102,6 +102,22 @@ async def connected(service: Service, **options: object) -> AsyncIterator[GrpcCo
         yield connection
     finally:
         await connection.close()
+
+
+async def _echo_many(client: GrpcConnection, count: int) -> int:
+    """Start calls without yielding to the loop. Return how many were still unwritten after the last."""
+    calls = [client.unary(b"/test.Echo/Echo", b"%d" % number) for number in range(count)]
+    unwritten = len(client._out)
+    assert await asyncio.gather(*calls) == [b"%d" % number for number in range(count)]
+    return unwritten
+
+
+@both_loops
+async def test_a_burst_of_calls_is_written_before_the_loop_iteration_ends() -> None:
+    async with serving() as service, connected(service) as client:
+        await _echo_many(client, 1)
+        assert await _echo_many(client, CALLS_PER_WRITE_MAX - 1) == CALLS_PER_WRITE_MAX - 1
+        assert await _echo_many(client, 2 * CALLS_PER_WRITE_MAX + 3) == 3
 
 
 @both_loops
