@@ -238,7 +238,8 @@ def write_call(
     def handle(conn: Responder, stream_id: int, head: RequestHead, message: bytes) -> None:
         try:
             metadata = head.metadata
-            if HAS_LEADER in metadata or (VERSION in metadata and not metadata[VERSION].isascii()):
+            lacks_leader = HAS_LEADER in metadata and node.is_leaderless
+            if lacks_leader or (VERSION in metadata and not metadata[VERSION].isascii()):
                 error = metadata_error(node, metadata)
                 if error is not None:
                     raise error
@@ -269,7 +270,8 @@ def read_call(
     def handle(conn: Responder, stream_id: int, head: RequestHead, message: bytes) -> None:
         try:
             metadata = head.metadata
-            if HAS_LEADER in metadata or (VERSION in metadata and not metadata[VERSION].isascii()):
+            lacks_leader = HAS_LEADER in metadata and node.is_leaderless
+            if lacks_leader or (VERSION in metadata and not metadata[VERSION].isascii()):
                 error = metadata_error(node, metadata)
                 if error is not None:
                     raise error

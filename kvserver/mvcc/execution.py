@@ -16,10 +16,12 @@ import operator
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import lru_cache
+from itertools import repeat
 from typing import TypeAlias
 
 from kvserver import errors
-from kvserver.mvcc.records import decode, decode_all
+from kvserver.mvcc.columns import Columns
+from kvserver.mvcc.records import decode
 from kvserver.mvcc.requests import (
     Header,
     SerializedResponse,
@@ -33,7 +35,7 @@ from kvserver.mvcc.requests import (
 )
 from kvserver.mvcc.store import Store
 from kvserver.mvcc.txn import BATCH_OPERATIONS, SLICE_OPERATIONS, Operation, Txn
-from kvserver.proto.conventions import EVERY_KEY, varint
+from kvserver.proto.conventions import EVERY_KEY, VARINT_BYTES_MAX, varint
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest
 
@@ -76,7 +78,10 @@ def _evaluate_branch(
 def _may_fail(store: Store, txn: Txn) -> bool:
     """Return whether an operation on any branch may be unable to run, so that the path must be checked."""
     summary = txn.summary
-    return not (summary.is_plain and (not summary.leases or all(map(store.leases.exists, summary.leases))))
+    for lease in summary.leases:
+        if not store.leases.exists(lease):
+            return True
+    return not summary.is_plain
 
 
 def _check_path(store: Store, requests: Iterable[Operation], unbounded: list[bytes], revisions: list[int]) -> None:
@@ -120,14 +125,14 @@ def _check_revisions(store: Store, revisions: list[int], current: int) -> None:
             raise errors.CompactedError
 
 
-_FIELDS: dict[int, Callable[[KeyValue | Compare], int | bytes]] = {
-    Compare.VERSION: operator.attrgetter("version"),
-    Compare.CREATE: operator.attrgetter("create_revision"),
-    Compare.MOD: operator.attrgetter("mod_revision"),
-    Compare.VALUE: operator.attrgetter("value"),
-    Compare.LEASE: operator.attrgetter("lease"),
+_FIELDS: dict[int, str] = {
+    Compare.VERSION: "version",
+    Compare.CREATE: "create_revision",
+    Compare.MOD: "mod_revision",
+    Compare.VALUE: "value",
+    Compare.LEASE: "lease",
 }
-"""Field getters by compare target. Compare and KeyValue use the same field names."""
+"""Field names by compare target. Compare and KeyValue use the same names."""
 
 _VALUE = Compare.VALUE
 _byte_size = RangeRequest.ByteSize
@@ -142,16 +147,24 @@ _RESULTS: dict[int, Callable[[int | bytes, int | bytes], bool]] = {
 
 def _holds(store: Store, compare: Compare, revision: int) -> bool:
     """Evaluate a compare at ``revision``, which must be the current one for a range."""
-    if compare.range_end:
-        return _holds_of(compare, store.range(compare.key, compare.range_end).kvs)
+    if range_end := compare.range_end:
+        return _holds_of(compare, store.records(compare.key, range_end))
     record = store.get(compare.key) if revision == store.revision else store.get_at(compare.key, revision)
     return _compare(compare, None if record is None else decode(record))
 
 
 def _holds_of(compare: Compare, records: Sequence[bytes]) -> bool:
-    if not records:
-        return _compare(compare, None)
-    return all(_compare(compare, message) for message in decode_all(records))
+    """Evaluate a compare for all keys of a range. An empty range counts as one missing key."""
+    # The first key often decides: a lock asks whether any key of its queue has a lease.
+    if not _compare(compare, decode(records[0]) if records else None):
+        return False
+    if len(records) <= 1:
+        return True
+    holds = _RESULTS.get(compare.result)
+    field = _FIELDS.get(compare.target)
+    if holds is None or field is None:
+        return True  # the result does not depend on the key
+    return all(map(holds, Columns(records).of(field), repeat(getattr(compare, field))))
 
 
 def _compare(compare: Compare, current: KeyValue | None) -> bool:
@@ -165,7 +178,7 @@ def _compare(compare: Compare, current: KeyValue | None) -> bool:
     field = _FIELDS.get(target)
     if field is None:
         return holds(0, 0)
-    return holds(0 if current is None else field(current), field(compare))
+    return holds(0 if current is None else getattr(current, field), getattr(compare, field))
 
 
 # -- running ----------------------------------------------------------------------------------------------------------
@@ -218,6 +231,7 @@ def _run(store: Store, requests: Iterable[Operation], outcomes: Iterator[bool], 
         revision: The store revision before the txn.
     """
     parts: list[bytes] = []
+    put_response = _put_response(revision + 1)
     for request in requests:
         if type(request) is Txn:
             if next(outcomes):
@@ -232,13 +246,17 @@ def _run(store: Store, requests: Iterable[Operation], outcomes: Iterator[bool], 
             else:
                 replaced = store.put(request.key, request.value, request.lease)
             if replaced is None or not request.prev_kv:
-                parts.append(_put_response(revision + 1))
+                parts.append(put_response)
                 continue
             response = [_header(revision + 1), replaced]
             field = 0x12
         elif type(request) is DeleteRangeRequest:
-            deleted = store.delete_range(request.key, request.range_end)
-            if len(deleted) == 1 and not request.prev_kv:
+            range_end = request.range_end
+            if range_end or request.prev_kv:
+                deleted = store.delete_range(request.key, range_end)
+            elif store.delete(request.key) is None:
+                deleted = []
+            else:
                 parts.append(_delete_response(revision + 1))
                 continue
             head = _header(revision + 1 if store.txn_changes else revision)
@@ -284,12 +302,16 @@ def _header(revision: int) -> bytes:
     return b"\x0a%c\x18%b" % (1 + len(number), number)
 
 
-@lru_cache(maxsize=1)
+_PUT_RESPONSE_HEADS = tuple(
+    b"\x1a%c\x12%c\x0a%c\x18" % (size + 5, size + 3, size + 1) for size in range(VARINT_BYTES_MAX + 1)
+)
+"""The bytes before the revision in the inner response to a put, by the size of the revision."""
+
+
 def _put_response(revision: int) -> bytes:
     """Encode the inner response to a put without ``prev_kv``."""
     number = varint(revision)
-    size = len(number)
-    return b"\x1a%c\x12%c\x0a%c\x18%b" % (size + 5, size + 3, size + 1, number)
+    return _PUT_RESPONSE_HEADS[len(number)] + number
 
 
 @lru_cache(maxsize=1)
@@ -308,10 +330,11 @@ def touches_more(store: Store, txn: Txn, limit: int) -> bool:
         return True  # estimating thousands of ranges would itself be slow
     keys = 0
     for request in txn.summary.ranges:
-        if type(request) is RangeRequest:
-            keys += store.estimate(request.key, request.range_end, options_of(request))
-        else:
-            keys += store.estimate(request.key, request.range_end)
+        size = store.estimate(request.key, request.range_end)
+        # Unpacking the options costs more than the estimate, and without a revision they can only lower it.
+        if type(request) is RangeRequest and (size or request.revision):
+            size = store.estimate(request.key, request.range_end, options_of(request))
+        keys += size
         if keys > limit:
             break
     return keys > limit

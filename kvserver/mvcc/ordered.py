@@ -225,12 +225,15 @@ class OrderedKeys:
         return keys
 
     def count(self, start: bytes, end: bytes | None) -> int:
-        """Return the number of keys in [start, end)."""
-        if end is not None and end <= start:
+        """Return the number of keys in [start, end). Hot path: several calls for each txn that has a range."""
+        low = bisect_left(self._largest, start)
+        if low == len(self._largest):
             return 0
+        if end is not None and end <= self._largest[low]:  # within one bucket
+            bucket = self._buckets[low]
+            place = bisect_left(bucket, start)
+            return bisect_left(bucket, end, place) - place
         low, low_place, high, high_place = self._bounds(start, end)
-        if low == high:
-            return high_place - low_place
         if low == 0 and low_place == 0 and end is None:
             return self._length
         return sum(map(len, self._buckets[low:high])) - low_place + high_place

@@ -7,15 +7,14 @@ ignoring filters and the limit. ``more`` means that the limit truncated the resu
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
-from operator import attrgetter
 from typing import NamedTuple, TypeAlias, TypeVar
 
 from kvserver.limits import MVCC_SLICE_RECORDS as SLICE_RECORDS
-from kvserver.mvcc.records import decode_all, without_values
-from kvserver.proto.kv_pb2 import KeyValue
+from kvserver.mvcc.columns import Columns
+from kvserver.mvcc.records import without_values
 from kvserver.proto.rpc_pb2 import RangeRequest
 
 # Bound once, because looking up an attribute of a protobuf class is slow.
@@ -80,12 +79,14 @@ def run(slices: Generator[None, None, _Result]) -> _Result:
             return result
 
 
-_SORT_FIELDS: dict[int, Callable[[KeyValue], int | bytes]] = {
-    RangeRequest.VERSION: attrgetter("version"),
-    RangeRequest.CREATE: attrgetter("create_revision"),
-    RangeRequest.MOD: attrgetter("mod_revision"),
-    RangeRequest.VALUE: attrgetter("value"),
+_SORT_FIELDS: dict[int, str] = {
+    RangeRequest.VERSION: "version",
+    RangeRequest.CREATE: "create_revision",
+    RangeRequest.MOD: "mod_revision",
+    RangeRequest.VALUE: "value",
 }
+
+_REVISION_MAX = 2**63 - 1
 
 
 class RangeBuilder:
@@ -95,6 +96,7 @@ class RangeBuilder:
         self._options = options
         self._found: list[bytes] = []
         self._matched = 0
+        self._taken = 0
         # One sorted run of (field, position, record) per slice, at most ``limit`` long and stored in reverse.
         self._runs: list[list[_Item]] = []
         self._descending = options.sort_order == _DESCEND
@@ -114,25 +116,34 @@ class RangeBuilder:
         options = self._options
         if options.count_only:
             return
+        if self._field is not None:
+            self._add_run(records, self._field)
+            return
         if options.filtered:
             records = _filtered(records, options)
-        if self._field is None:
-            self._found += records
-        elif records:
-            self._runs.append(self._run(records, self._field))
+        self._found += records
         self._matched += len(records)
 
-    def _run(self, records: list[bytes], field: Callable[[KeyValue], int | bytes]) -> list[_Item]:
-        # Negate positions for a descending sort, so that ties stay in key order.
+    def _add_run(self, records: list[bytes], field: str) -> None:
+        """Filter, sort and limit one slice."""
+        options = self._options
+        columns = Columns(records)
+        places = _matches(columns, len(records), options)
+        if not places:
+            return
+        values = columns.of(field)
+        if options.limit == 1:  # the holder of a lock, or a waiter's predecessor
+            best = max if self._descending else min
+            kept = [best(places, key=values.__getitem__)]
+        else:
+            kept = sorted(places, key=values.__getitem__, reverse=self._descending)
+            if options.limit > 0:
+                del kept[options.limit :]
+        # Negate positions for a descending sort, so that ties stay in key order when runs are merged.
         step = -1 if self._descending else 1
-        first = self._matched
-        places = range(step * first, step * (first + len(records)), step)
-        items = list(zip(map(field, decode_all(records)), places, records, strict=True))
-        items.sort(reverse=self._descending)
-        if self._options.limit > 0:
-            del items[self._options.limit :]
-        items.reverse()
-        return items
+        self._runs.append([(values[place], step * (self._taken + place), records[place]) for place in reversed(kept)])
+        self._taken += len(records)
+        self._matched += len(places)
 
     def result(self, count: int) -> Generator[None, None, RangeResult]:
         """Build the result incrementally.
@@ -192,17 +203,18 @@ def _drain(run: list[_Item]) -> Iterator[_Item]:
 
 
 def _filtered(records: list[bytes], options: RangeOptions) -> list[bytes]:
-    low_mod, high_mod = options.min_mod_revision, options.max_mod_revision
-    low_create, high_create = options.min_create_revision, options.max_create_revision
-    kept = []
-    for record, message in zip(records, decode_all(records), strict=True):
-        if low_mod and message.mod_revision < low_mod:
-            continue
-        if high_mod and message.mod_revision > high_mod:
-            continue
-        if low_create and message.create_revision < low_create:
-            continue
-        if high_create and message.create_revision > high_create:
-            continue
-        kept.append(record)
-    return kept
+    return list(map(records.__getitem__, _matches(Columns(records), len(records), options)))
+
+
+def _matches(columns: Columns, count: int, options: RangeOptions) -> Sequence[int]:
+    """Return the positions of the records that pass the revision filters."""
+    places: Sequence[int] = range(count)
+    for field, low, high in (
+        ("mod_revision", options.min_mod_revision, options.max_mod_revision),
+        ("create_revision", options.min_create_revision, options.max_create_revision),
+    ):
+        if low or high:
+            revisions = columns.numbers(field)
+            high = high or _REVISION_MAX
+            places = [place for place in places if low <= revisions[place] <= high]
+    return places

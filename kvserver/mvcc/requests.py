@@ -193,9 +193,10 @@ def apply_put(store: Store, request: PutRequest, header: Header) -> bytes:
 
 def apply_delete_range(store: Store, request: DeleteRangeRequest, header: Header) -> SerializedResponse:
     """Execute a delete and return the serialized response."""
+    if not (request.range_end or request.prev_kv):
+        existed = store.delete(request.key) is not None
+        return header(store.revision) + (b"\x10\x01" if existed else b"")
     deleted = store.delete_range(request.key, request.range_end)
-    if len(deleted) == 1 and not request.prev_kv:
-        return header(store.revision) + b"\x10\x01"
     return join_if_small([header(store.revision), *delete_range_body(deleted, request.prev_kv)])
 
 

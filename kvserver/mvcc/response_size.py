@@ -13,7 +13,7 @@ from kvserver.mvcc.ranges import RangeOptions
 from kvserver.mvcc.requests import options_of
 from kvserver.mvcc.store import Store
 from kvserver.mvcc.txn import SLICE_OPERATIONS, Operation, Txn
-from kvserver.proto.rpc_pb2 import DeleteRangeRequest, RangeRequest
+from kvserver.proto.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 
 
 def whole_store_bytes(store: Store) -> int:
@@ -48,7 +48,9 @@ def response_size_slices(store: Store, request: Operation) -> Generator[None, No
 def _branch_size_slices(store: Store, requests: list[Operation]) -> Generator[None, None, int]:
     size = 0
     for number, request in enumerate(requests, 1):
-        size += yield from response_size_slices(store, request)
+        is_bare_write = type(request) is PutRequest or (type(request) is DeleteRangeRequest and not request.prev_kv)
+        if not is_bare_write:  # most operations of a queue's txn are, and a generator for each would be slow
+            size += yield from response_size_slices(store, request)
         if number % SLICE_OPERATIONS == 0:
             yield
     return size

@@ -106,6 +106,13 @@ class Store(Versions):
         count = self._order.count(key, end)
         return (count and options.fetched_of(count)) + changes
 
+    def records(self, key: bytes, range_end: bytes) -> list[bytes]:
+        """Return all current records of a multi-key range, in one step. Hot path: the compare of every lock."""
+        if self._suspended:
+            return self.range(key, range_end).kvs
+        keys = self._order.range(key, exclusive_end(key, range_end))
+        return list(map(self._live.__getitem__, keys)) if keys else []
+
     def range(self, key: bytes, range_end: bytes = b"", options: RangeOptions = _ALL, pinned: int = 0) -> RangeResult:
         r"""Read [key, range_end) in one step.
 
@@ -310,7 +317,8 @@ class Store(Versions):
     def delete_range(self, key: bytes, range_end: bytes = b"") -> list[bytes]:
         """Delete [key, range_end) and return the deleted records in key order."""
         if not range_end:
-            return [self._delete_one(key)] if key in self._live else []
+            record = self.delete(key)
+            return [] if record is None else [record]
         end = exclusive_end(key, range_end)
         keys = self._order.range(key, end)
         if not keys:
@@ -329,12 +337,14 @@ class Store(Versions):
             self._deleted.add(key)
         return self._delete(present)
 
-    def _delete_one(self, key: bytes) -> bytes:
-        """Delete a live key and return its record. Hot path: every lock release and queue acknowledgement."""
+    def delete(self, key: bytes) -> bytes | None:
+        """Delete a key and return its record, if it exists. Hot path: every lock release and queue acknowledgement."""
+        record = self._live.pop(key, None)
+        if record is None:
+            return None
         self._order.remove(key)
         self._deleted.add(key)
         revision = self.revision + 1
-        record = self._live.pop(key)
         self._retire(key, decode(record), revision)
         change = tombstone(key, varint(revision))
         self.size_bytes += len(change)

@@ -212,16 +212,16 @@ def is_long(request: TxnRequest, size: int) -> bool:
     """
     if size <= TXN_BYTES_AT_ONCE:
         return False
+    # Counting a list is much cheaper than searching it for nested txns, so each level is counted before any search.
     operations = 0
-    pending = [request]
-    while pending:
-        txn = pending.pop()
-        success, failure = txn.success, txn.failure
-        operations += len(txn.compare) + len(success) + len(failure)
-        if operations > APPLY_KEYS_AT_ONCE:
-            return True
-        pending += [operation.request_txn for operation in filter(_is_nested, success[:] + failure[:])]
-        operations += 2  # unpacking the txn itself
+    level = [request]
+    while level:
+        for txn in level:
+            operations += len(txn.compare) + len(txn.success) + len(txn.failure)
+            if operations > APPLY_KEYS_AT_ONCE:
+                return True
+            operations += 2  # unpacking the txn itself
+        level = [each.request_txn for txn in level for each in txn.success[:] + txn.failure[:] if _is_nested(each)]
     return False
 
 

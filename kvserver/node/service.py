@@ -815,8 +815,8 @@ class NodeService:
 
     @property
     def is_leaderless(self) -> bool:
-        """Whether there has been no leader for an election timeout."""
-        return self._engine.is_leaderless
+        """Whether there has been no leader for an election timeout. Hot: the library's calls require a leader."""
+        return not self._engine.leader.id and self._engine.is_leaderless
 
     def on_leaderless(self, callback: Callable[[], None]) -> None:
         """Register a callback that runs repeatedly once there has been no leader for three election timeouts."""

@@ -11,6 +11,8 @@ INVALID_WATCH_ID = -1
 EVERY_KEY = b"\0"
 """The range end that selects all keys from the start key on."""
 
+VARINT_BYTES_MAX = 10
+
 _BYTES = [bytes((byte,)) for byte in range(0x100)]
 
 NUMBERS = (*_BYTES[:0x80], *[low + high for high in _BYTES[1:0x80] for low in _BYTES[0x80:]])

@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import lru_cache
 
 from kvserver.limits import LEASE_RENEWALS_CACHED
-from kvserver.proto.conventions import varint
+from kvserver.proto.conventions import VARINT_BYTES_MAX, varint
 from kvserver.proto.rpc_pb2 import LeaseKeepAliveResponse, ResponseHeader
 
 
@@ -25,37 +25,33 @@ class HeaderEncoder:
     Hot: called once per response (benchmarks ``put`` and ``range``).
     """
 
-    __slots__ = ("_cache", "_cached_revision", "_identity", "_suffix", "cluster_id", "member_id", "term")
+    __slots__ = ("_cache", "_cached_revision", "_heads", "_identity", "_suffix", "cluster_id", "member_id", "term")
 
     def __init__(self, cluster_id: int, member_id: int) -> None:
         self.cluster_id = cluster_id
         self.member_id = member_id
         self._identity = b"\x08" + varint(cluster_id) + b"\x10" + varint(member_id)
-        self.term = 0
-        self._suffix = b""
-        self._cached_revision = -1
         self._cache = b""
+        self.set_term(0)
 
     def set_term(self, term: int) -> None:
         """Set the Raft term that later headers carry."""
         self.term = term
         self._suffix = b"\x20" + varint(term) if term else b""
+        self._heads = [self._head(size) for size in range(VARINT_BYTES_MAX + 1)]
         self._cached_revision = -1
+
+    def _head(self, size: int) -> bytes:
+        """Return the bytes before a revision that is encoded in ``size`` bytes. Revision 0 is omitted."""
+        fields = self._identity + (b"\x18" if size else b"")
+        return b"\x0a%c%b" % (len(fields) + size + len(self._suffix), fields)
 
     def framed(self, revision: int) -> bytes:
         """Return ``0x0a length header`` for a store revision; the last one is cached, as reads repeat it."""
         if revision == self._cached_revision:
             return self._cache
-        if revision < 0x80:
-            number = b"\x18%c" % revision if revision else b""
-        elif revision < 0x4000:
-            number = b"\x18%c%c" % (revision & 0x7F | 0x80, revision >> 7)
-        elif revision < 0x200000:
-            number = b"\x18%c%c%c" % (revision & 0x7F | 0x80, revision >> 7 & 0x7F | 0x80, revision >> 14)
-        else:
-            number = b"\x18" + varint(revision)
-        body = self._identity + number + self._suffix
-        self._cache = framed = b"\x0a%c" % len(body) + body
+        number = varint(revision) if revision else b""
+        self._cache = framed = self._heads[len(number)] + number + self._suffix
         self._cached_revision = revision
         return framed
 

@@ -1,0 +1,74 @@
+"""Reading many records at once gives the same results as decoding each."""
+
+from __future__ import annotations
+
+import operator
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvserver.mvcc import Store, records
+from kvserver.mvcc.columns import Columns
+from kvserver.mvcc.execution import execute
+from kvserver.mvcc.ranges import RangeOptions
+from kvserver.mvcc.txn import Txn
+from kvserver.proto.kv_pb2 import KeyValue
+from kvserver.proto.rpc_pb2 import Compare, RangeRequest, TxnRequest, TxnResponse
+
+numbers = st.sampled_from([0, 1, 300, 2**63 - 1])
+key_values = st.builds(
+    KeyValue,
+    key=st.binary(min_size=1, max_size=4),
+    create_revision=numbers,
+    mod_revision=numbers,
+    version=numbers,
+    value=st.sampled_from([b"", b"\x10\x05\x30\x07", bytes(200_000)]),
+    lease=numbers | st.just(-5),
+)
+
+
+def record_of(message: KeyValue) -> bytes:
+    return records.frame_record(message.SerializeToString())
+
+
+@given(st.lists(key_values, max_size=8))
+def test_columns_equal_the_decoded_fields(messages: list[KeyValue]) -> None:
+    columns = Columns(list(map(record_of, messages)))
+    for field in ("create_revision", "mod_revision", "version", "lease", "value"):
+        assert columns.of(field) == [getattr(message, field) for message in messages]
+
+
+@given(st.lists(key_values, max_size=8))
+def test_keys_only_records_equal_those_serialized_one_by_one(messages: list[KeyValue]) -> None:
+    found = records.without_values(list(map(record_of, messages)))
+    for message in messages:
+        message.value = b""
+    assert found == list(map(record_of, messages))
+
+
+@given(st.lists(st.sampled_from([0, 7, 9]), max_size=7), st.sampled_from([0, 7, 8]))
+def test_range_compare_must_hold_for_every_key(leases: list[int], wanted: int) -> None:
+    store = Store()
+    for number, lease in enumerate(leases):
+        store.put(b"k/%d" % number, b"", lease)
+    results = {Compare.EQUAL: operator.eq, Compare.NOT_EQUAL: operator.ne, Compare.LESS: operator.lt}
+    for result, holds in results.items():
+        compare = Compare(key=b"k/", range_end=b"k0", target=Compare.LEASE, result=result, lease=wanted)
+        response = TxnResponse.FromString(execute(store, Txn(TxnRequest(compare=[compare])), lambda revision: b""))
+        assert response.succeeded == all(holds(lease, wanted) for lease in leases or [0])
+
+
+@pytest.mark.parametrize("limit", [1, 2])
+def test_wait_queue_is_read_without_decoding_its_records(limit: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = Store()
+    keys = [b"k/%03d" % (number * 7 % 1000) for number in range(1000)]
+    for key in keys:
+        store.put(key, b"host", 7)
+    monkeypatch.setattr("kvserver.mvcc.columns.decode_all", lambda _: pytest.fail("decoded"))
+    options = RangeOptions(
+        limit=limit, sort_target=RangeRequest.CREATE, sort_order=RangeRequest.DESCEND, max_create_revision=601
+    )
+    result = store.range(b"k/", b"k0", options)
+    assert list(map(records.key_of, result.kvs)) == [keys[599], keys[598]][:limit]
+    assert (result.count, result.more) == (1000, True)
