@@ -59,6 +59,7 @@ from recipes.errors import (
 from recipes.locks.countdown import Countdown, Waiter, is_crowded, waiting_in
 from recipes.locks.keys import queue_prefix
 from recipes.locks.leased_range import compare_leases, leased_keys, oldest_leased
+from recipes.locks.uncontended import remember_uncontended, take_uncontended
 from recipes.locks.wait_rules import UNKNOWN, Before, Blocker, Exclusive, Standby, newest
 
 T = TypeVar("T")
@@ -105,6 +106,7 @@ class Contender(LeasedKey):
         self._blocker: Blocker | None = None
         self._blocker_revision = 0
         self._saw_data = False
+        self._was_uncontended = False
         self._unknown = 0  # join attempts whose response was lost and that may still be applied
         self._entering = False  # whether the key may exist
         self._writing: asyncio.Task[Any] | None = None
@@ -181,21 +183,37 @@ class Contender(LeasedKey):
         before = [RangeResult(read.response_range, cut) for one in responses for read in one.response_txn.responses]
         return UNKNOWN if _has_data(before) else turn.blocker(before, self.token)
 
+    def _join_request(self, *, crowded: bool) -> rpc_pb2.TxnRequest:
+        """Return the txn that reads the queue and puts the key, unless the key exists."""
+        request = self._if_unchanged()
+        for term in self._turn.terms:
+            request.compare.append(term.encode(self._client.namespace))
+        self._add_initial_reads(request.success.add, crowded=crowded)
+        return self._with_put(request)
+
+    def _optimistic_request(self) -> rpc_pb2.TxnRequest:
+        """Return the txn that puts the key only if the queue is empty."""
+        request = rpc_pb2.TxnRequest()
+        start = self._client.namespace + self._prefix
+        compare_leases(request, start, prefix_end(start), leased=False)
+        return self._with_put(request)
+
     async def _enter(self, seconds: float | None) -> bool:
         attempts = Attempts(self._session, self.key, on=is_outage, seconds=seconds, extra=self._fields)
-        turn, namespace = self._turn, self._client.namespace
+        turn = self._turn
         crowded = (self._is_mutex or turn.stride > 0) and is_crowded(self._client, self._prefix)
-        request = self._if_unchanged()
-        for term in turn.terms:
-            request.compare.append(term.encode(namespace))
-        self._add_initial_reads(request.success.add, crowded=crowded)
-        self._with_put(request)
+        optimistic = self._is_mutex and take_uncontended(self._client, self._prefix)
+        request = self._optimistic_request() if optimistic else self._join_request(crowded=crowded)
         while True:
             self._session.check()
             try:
                 result = await self._client.rpc.kv.txn(request, timeout=attempts.timeout)
                 if result.succeeded:
                     break
+                if optimistic:
+                    optimistic = False
+                    request = self._join_request(crowded=crowded)
+                    continue
                 if not request.failure:  # rare, so the reason is only requested now
                     request.failure.add().request_range.key = self._full_key
                     continue
@@ -215,7 +233,8 @@ class Contender(LeasedKey):
                 await attempts.backoff(error)
         if result.succeeded:
             self.token = self._blocker_revision = result.header.revision
-            self._blocker = self._initial_blocker(result.responses[:-1], crowded=crowded)
+            self._blocker = None if optimistic else self._initial_blocker(result.responses[:-1], crowded=crowded)
+            self._was_uncontended = self._is_mutex and self._blocker is None
             return self._blocker is None
         # An earlier attempt whose response was lost created the key; others may already be queued behind it.
         self._unknown -= 1
@@ -500,6 +519,8 @@ class Contender(LeasedKey):
         self._entering = False
         self._existed = result.deleted > 0
         self.deleted = not self._existed
+        if self._was_uncontended:
+            remember_uncontended(self._client, self._prefix)
         return self._existed
 
     async def _leave(self) -> bool:
