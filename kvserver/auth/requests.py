@@ -6,7 +6,7 @@ or the outcome would leak data that the user cannot read.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable
+from collections.abc import Container, Generator, Iterable
 from itertools import chain, islice
 
 from kvserver import errors
@@ -34,11 +34,11 @@ class RequestChecks:
         """Check a read."""
         self.store.check_range(who, request.key, request.range_end)
 
-    def put(self, who: Identity | None, request: PutRequest) -> None:
+    def put(self, who: Identity | None, request: PutRequest, checked_leases: Container[int] = ()) -> None:
         """Check a put. ``prev_kv`` requires read access, and a lease requires permission to revoke it."""
         check = self.store.check_range
         check(who, request.key, b"", write=True)
-        if request.lease:
+        if request.lease and request.lease not in checked_leases:
             self.lease_write(who, request.lease)
         if request.prev_kv:
             check(who, request.key, b"")
@@ -50,11 +50,13 @@ class RequestChecks:
         if request.prev_kv:
             check(who, request.key, request.range_end)
 
-    def txn(self, who: Identity | None, txn: Txn) -> None:
-        """Check a txn recursively. Compares require read access."""
+    def txn(self, who: Identity | None, txn: Txn, checked_leases: set[int] | None = None) -> None:
+        """Check a txn recursively. Compares require read access. Each lease is checked once: it may have many keys."""
+        if checked_leases is None:
+            checked_leases = set()
         self._compares(who, txn.compares)
         for operation in (*txn.success, *txn.failure):
-            self._operation(who, operation)
+            self._operation(who, operation, checked_leases)
 
     def txn_slices(self, who: Identity | None, txn: Txn) -> Generator[None, None, None]:
         """Like :meth:`txn`, but yield after each slice. Users and roles must not change between slices."""
@@ -72,21 +74,22 @@ class RequestChecks:
             if isinstance(operation, Txn) and size > SLICE_OPERATIONS:
                 yield from self.txn_slices(who, operation)
             else:
-                self._operation(who, operation)
+                self._operation(who, operation, set())
 
     def _compares(self, who: Identity | None, compares: Iterable[Compare]) -> None:
         for compare in compares:
             self.store.check_range(who, compare.key, compare.range_end)
 
-    def _operation(self, who: Identity | None, operation: Operation) -> None:
+    def _operation(self, who: Identity | None, operation: Operation, checked_leases: set[int]) -> None:
         if isinstance(operation, RangeRequest):
             self.range(who, operation)
         elif isinstance(operation, PutRequest):
-            self.put(who, operation)
+            self.put(who, operation, checked_leases)
+            checked_leases.add(operation.lease)
         elif isinstance(operation, DeleteRangeRequest):
             self.delete_range(who, operation)
         elif operation is not None:
-            self.txn(who, operation)
+            self.txn(who, operation, checked_leases)
 
     def lease_write(self, who: Identity | None, lease_id: int) -> None:
         """Check that the user may renew, revoke or attach to a lease, which controls the lifetime of all its keys."""

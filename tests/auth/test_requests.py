@@ -103,3 +103,12 @@ def test_nobody_and_old_news_are_refused_for_what_they_are() -> None:
         with pytest.raises(KvError) as caught:
             checks.lease_write(who, 1)
         assert type(caught.value) is error
+
+
+def test_a_txn_checks_the_keys_of_each_lease_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    checks, ann = new_checks()
+    checked: list[int] = []
+    monkeypatch.setattr(checks, "lease_write", lambda _, lease: checked.append(lease))
+    puts = [pb.RequestOp(request_put=pb.PutRequest(key=BOTH, lease=lease)) for lease in (1, 1, 3)]
+    checks.txn(ann, Txn(pb.TxnRequest(success=puts[:1], failure=[pb.RequestOp(request_txn={"success": puts[1:]})])))
+    assert checked == [1, 3]
