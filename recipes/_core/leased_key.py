@@ -15,8 +15,8 @@ from recipes.client.idempotent_writes import fence
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import Attempts, Session
+from recipes.client.tracked_lease_id import TrackedLeaseId
 from recipes.client.txn import Compare
-from recipes.client.types import TrackedLeaseId
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import (
     ClientError,

@@ -18,7 +18,7 @@ from recipes._core.live_scan import live_scan
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import CLOSED, Session, new_lease_id
-from recipes.client.types import TrackedLeaseId
+from recipes.client.tracked_lease_id import TrackedLeaseId
 from recipes.errors import SessionLostError
 
 ATTACHED_KEYS_MAX = 10_000

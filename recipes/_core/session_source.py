@@ -131,6 +131,9 @@ class SharedSession(PrivateSession):
                 await Attempts(lease).call(partial(self._delete_keys, share, lease))
         except ClientError as error:
             await self._replace(lease, error)
+        except RuntimeError:
+            if not self.client._core.channel.closed:  # otherwise the keys expire with the lease
+                raise
         finally:
             self._shares.discard(share)
             self._released.notify_all()

@@ -7,12 +7,13 @@ Keys have the client's namespace stripped.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
-from typing import Protocol, Self, TypeAlias, overload
+from collections.abc import Iterator
+from typing import Protocol, TypeAlias, overload
 
 from kvserver.proto import kv_pb2, rpc_pb2
 from recipes._base.serialization import Model, parse_model
 from recipes.client.key_ranges import to_text
+from recipes.client.tracked_lease_id import TrackedLeaseId
 
 Json: TypeAlias = "str | int | float | bool | list[Json] | dict[str, Json] | None"
 """Any JSON value."""
@@ -33,24 +34,6 @@ LeaseLike: TypeAlias = int | HasLease
 
 unnamed_leases: set[int] = set()
 """Lock leases whose ID the program has never read or used, so it cannot have attached a key to them."""
-
-
-class TrackedLeaseId(int):
-    """The ID of a shared lease as one of its users sees it, which tells that user's keys from those of the others.
-
-    Attributes:
-        attach: Called with each absolute key that is put with this ID.
-    """
-
-    attach: Callable[[bytes], None]
-
-    def __new__(cls, lease_id: int, attach: Callable[[bytes], None]) -> Self:
-        self = super().__new__(cls, lease_id)
-        self.attach = attach
-        return self
-
-    def __reduce__(self) -> tuple[type[int], tuple[int]]:
-        return int, (int(self),)
 
 
 def lease_id_of(lease: LeaseLike | None, key: bytes = b"") -> int:
