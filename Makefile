@@ -87,7 +87,8 @@ test-storage-soak: $(VENV)/.dev ## members write 50 times their budget, and reco
 test-calls: $(VENV)/.dev ## each client library calls instances that are restarted and killed; takes 5 minutes
 	$(BIN)/python -m tests.campaigns.calls
 
-test-frameworks: $(VENV)/.dev ## Celery beat, uvicorn, gunicorn and Django workers under kills, reloads and outages
+test-frameworks: $(VENV)/.dev ## Celery beat and application servers under SIGTERM, kills, reloads and outages
+	$(INSTALL_DEV) -e '.[servers]'
 	$(BIN)/python -m tests.campaigns.frameworks
 
 test-kubernetes: $(VENV)/.dev ## a control plane of Kubernetes on the node and on etcd; needs Go and micromamba

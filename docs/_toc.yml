@@ -22,6 +22,7 @@ subtrees:
               - file: how-to/use-with-django
               - file: how-to/use-with-celery
               - file: how-to/use-with-gunicorn
+              - file: how-to/shut-down-and-deploy
               - file: how-to/call-a-service
               - file: how-to/test-your-code
               - file: how-to/trace-and-monitor-services

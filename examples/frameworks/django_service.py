@@ -40,5 +40,3 @@ class Command(BaseCommand):
 if __name__ == "__main__":  # manage.py
     get_commands()["worker"] = Command()
     execute_from_command_line(sys.argv)
-else:  # wsgi.py
-    svc.start()

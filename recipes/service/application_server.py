@@ -1,11 +1,39 @@
-"""What a service can tell about the application server that runs it. Call these on the thread that starts it."""
+"""What a service can tell about the application server that runs it.
+
+Most of it comes from the call stack. Unless a function says otherwise, call it on the thread that starts the service.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import os
 import sys
+import threading
+from collections.abc import Iterator
+from types import FrameType
 from typing import Any
+
+ASGI_SERVERS = ("uvicorn.", "hypercorn.", "granian.", "daphne.", "gunicorn.workers.gasgi.")
+"""Their modules, as prefixes."""
+
+_ASGI_LOOPS = {
+    ("uvicorn.workers", "run"),
+    ("uvicorn_worker._workers", "run"),
+    ("gunicorn.workers.gasgi", "run"),
+    ("hypercorn.asyncio.run", "_run"),
+    ("granian.server.mp", "_spawn_asgi_worker"),
+    ("granian.server.mp", "_spawn_asgi_lifespan_worker"),
+    ("daphne.server", "run"),
+}
+"""The module and function in which the main thread of an ASGI worker serves."""
+
+_RELOADER_LOOPS = {
+    ("werkzeug._reloader", "restart_with_reloader"),
+    ("django.utils.autoreload", "restart_with_reloader"),
+    ("uvicorn.supervisors.basereload", "run"),
+}
+"""The module and function in which the main thread of a reloader's parent process waits."""
 
 
 def is_worker_process() -> bool:
@@ -23,6 +51,48 @@ def has_reloader() -> bool:
     return "--reload" in sys.argv and not {"hypercorn", "granian"}.isdisjoint(sys.modules)
 
 
+def is_reloader_parent() -> bool:
+    """Return whether this process only restarts a development server whenever a file changes. For any thread."""
+    for frame in _main_thread_stack():
+        location = _location(frame)
+        if location in _RELOADER_LOOPS:
+            return True
+        if location == ("hypercorn.run", "run"):
+            return bool(frame.f_locals["config"].use_reloader)
+    return False
+
+
+def is_asgi_server_imported() -> bool:
+    """Return whether the process has loaded an ASGI server."""
+    return any(prefix.removesuffix(".") in sys.modules for prefix in ASGI_SERVERS)
+
+
+def is_called_by_asgi_server() -> bool:
+    """Return whether an ASGI server is importing the application, or calling it, on this thread."""
+    modules = (_location(frame)[0] for frame in _stack(inspect.currentframe()))
+    return is_asgi_server_imported() and any(f"{module}.".startswith(ASGI_SERVERS) for module in modules)
+
+
+def bypasses_sigterm_handler() -> bool:
+    """Return whether the server will close its port without calling a SIGTERM handler that is installed now."""
+    if not is_called_by_asgi_server():
+        return False
+    installs_its_own_later = asyncio._get_running_loop() is None  # it is still importing the application
+    is_stopped_without_signal = "hypercorn.asyncio.run" in sys.modules and is_worker_process()
+    return installs_its_own_later or is_stopped_without_signal
+
+
+def is_serving_asgi() -> bool:
+    """Return whether the main thread runs an ASGI server; for uvicorn, past its startup. For any thread."""
+    for frame in _main_thread_stack():
+        location = _location(frame)
+        if location == ("uvicorn.server", "run"):
+            return bool(frame.f_locals["self"].started)
+        if location in _ASGI_LOOPS:
+            return True
+    return False
+
+
 def request_limit_option() -> str | None:
     """Return the option that makes this worker exit after a number of requests, if it is set."""
     if (worker := _caller("gunicorn.workers.base", "Worker")) is not None:
@@ -34,9 +104,23 @@ def request_limit_option() -> str | None:
 def _caller(module: str, name: str) -> Any:
     """Return the instance of a class whose method is on the call stack, or None. Servers publish no such object."""
     kind = getattr(sys.modules.get(module), name, None)
-    frame = inspect.currentframe()
-    while kind is not None and frame is not None:
+    if kind is None:
+        return None
+    for frame in _stack(inspect.currentframe()):
         if frame.f_globals.get("__name__") == module and isinstance(found := frame.f_locals.get("self"), kind):
             return found
-        frame = frame.f_back
     return None
+
+
+def _main_thread_stack() -> Iterator[FrameType]:
+    return _stack(sys._current_frames().get(threading.main_thread().ident or 0))
+
+
+def _stack(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _location(frame: FrameType) -> tuple[str, str]:
+    return frame.f_globals.get("__name__", ""), frame.f_code.co_name

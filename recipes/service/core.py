@@ -18,7 +18,9 @@ from recipes.service.deferral import Deferral
 from recipes.service.handler_invocation import invoker
 from recipes.service.handler_signature import HandlerSignature, Invoke
 from recipes.service.http_clients import HttpClients
+from recipes.service.reloader_guard import ReloaderGuard
 from recipes.service.runtime import Runtime
+from recipes.service.start_check import StartCheck
 from recipes.service.startup_report import report_start
 
 KEEP_DEAD_LETTERS = timedelta(days=14)
@@ -55,6 +57,13 @@ class ServiceCore:
         self._topics: dict[str, Callable[[], Topic]] = {}
         self._declared_shards: dict[str, int] = {}
         self._http_clients: HttpClients | None = None
+        if self._is_blocking:
+            self._runtime.resources.append(ReloaderGuard(self._runtime))
+        self._start_check = StartCheck(self.name, self._has_handlers, workers=workers)
+        self._start_check.note_use()
+
+    def _has_handlers(self) -> bool:
+        return bool(self._runtime.declarations or self._include)
 
     def _import_included(self) -> None:
         """Import the modules of ``include``. Not on the background loop, which must never wait for an import lock."""
@@ -67,6 +76,7 @@ class ServiceCore:
 
     def _resolve_declarations(self, *, consume: bool, serving: bool) -> None:
         """Complete and log the list of handlers. Each start calls this first, on its caller's thread."""
+        self._start_check.note_start()
         self._import_included()
         report_start(self.name, self._runtime.declarations, consume=consume, serving=serving)
 

@@ -23,6 +23,7 @@ from recipes.locks.semaphore import Semaphore
 from recipes.service.base import BaseService, ConfigOptions
 from recipes.service.nested_locks import with_callers_locks
 from recipes.service.shutdown import coordinator
+from recipes.service.start_check import on_lookup
 from recipes.service.task import AsyncTask
 
 if TYPE_CHECKING:
@@ -187,6 +188,10 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
             finally:
                 await self.stop()
 
+    def _note_lifespan(self) -> None:
+        self._start_check.note_lifespan()
+
+    @on_lookup(_note_lifespan)
     @asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncIterator[None]:
         """Run the service as the lifespan of a FastAPI, Starlette or Litestar application."""

@@ -6,7 +6,7 @@ import inspect
 import sys
 
 from recipes._base.loggers import get_logger
-from recipes.service.application_server import request_limit_option
+from recipes.service.application_server import bypasses_sigterm_handler, request_limit_option
 from recipes.service.declaration_record import Declaration, Declarations
 from recipes.service.shutdown import coordinator
 from recipes.service.task import Task
@@ -90,7 +90,7 @@ def report_shutdown_limits(service: str, *, has_handlers: bool, drain_delay: flo
             "the service there, or install a SIGTERM handler that exits or calls stop()",
             service,
         )
-    elif drain_delay and not coordinator.holds_sigterm():
+    elif drain_delay and (not coordinator.holds_sigterm() or bypasses_sigterm_handler()):
         logger.warning(
             "service %s: SIGTERM cannot be delayed here, so the port may close before the instance has drained: "
             "start the service on the main thread or in the lifespan, or call drain() before closing the port",

@@ -59,6 +59,7 @@ def browser() -> Iterator[Browser]:
         ("rate limit", "how-to/rate-limiting.html"),
         ("idempotency", "how-to/idempotency.html"),
         ("fencing", "explanation/sessions-and-fencing.html"),
+        ("graceful shutdown", "how-to/shut-down-and-deploy.html"),
         ("Kubernetes", "how-to/run-on-kubernetes.html"),
         ("python-etcd3", "etcd-client.html"),
         ("Lock.acquire", "reference/locks.html#lock-acquire"),

@@ -113,6 +113,7 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
             hook = self._dead_letter_hook(on_dead_letter)
 
             def submit(write: Callable[[Queue], Awaitable[Any]]) -> Enqueued:
+                self._start_check.note_use()
                 return self._submit(self._connection.send(lambda: write(queue())))
 
             def run() -> Awaitable[None]:

@@ -1,4 +1,4 @@
-"""``python -m tests.campaigns.frameworks``: Celery beat, uvicorn, gunicorn and Django as real processes, under faults.
+"""``python -m tests.campaigns.frameworks``: Celery beat and application servers as real processes, under faults.
 
 Exits with 1 if a scenario fails.
 """
@@ -6,6 +6,7 @@ Exits with 1 if a scenario fails.
 from __future__ import annotations
 
 import argparse
+import fnmatch
 import shutil
 import sys
 import tempfile
@@ -13,7 +14,7 @@ import traceback
 from functools import partial
 from pathlib import Path
 
-from tests.campaigns.frameworks import web
+from tests.campaigns.frameworks import servers, web
 from tests.campaigns.frameworks.beat import beat
 from tests.campaigns.frameworks.django_commands import django
 from tests.campaigns.frameworks.stage import staged
@@ -25,16 +26,27 @@ SCENARIOS = {
     "preload": web.preload,
     "one-worker": partial(web.gunicorn, workers=1),
     "django": django,
+    **{f"sigterm/{name}": partial(servers.terminate, server=each) for name, each in servers.SERVERS.items()},
+    **{f"reload/{name}": partial(servers.reload, server=each) for name, each in servers.RELOADERS.items()},
+    **{
+        f"no-lifespan/{name}": partial(servers.skip_lifespan, server=each)
+        for name, each in servers.WITHOUT_LIFESPAN.items()
+    },
 }
 
 
 def main() -> int:
     """Run the scenarios one after the other."""
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.frameworks", description=__doc__)
-    parser.add_argument("--only", nargs="+", choices=SCENARIOS, default=SCENARIOS, help="the scenarios (default: all)")
+    parser.add_argument(
+        "--only", nargs="+", default=["*"], help="names or patterns, such as 'sigterm/*' (default: all)"
+    )
+    patterns = parser.parse_args().only
+    if unknown := [pattern for pattern in patterns if not fnmatch.filter(SCENARIOS, pattern)]:
+        parser.error(f"no scenario matches {unknown[0]!r}; choose from {', '.join(SCENARIOS)}")
     failed = False
-    for name in parser.parse_args().only:
-        directory = Path(tempfile.mkdtemp(prefix=f"frameworks-{name}-"))
+    for name in [name for pattern in patterns for name in fnmatch.filter(SCENARIOS, pattern)]:
+        directory = Path(tempfile.mkdtemp(prefix=f"frameworks-{name.replace('/', '-')}-"))
         try:
             with staged(directory) as stage:
                 print(f"{name}: {SCENARIOS[name](stage)}", flush=True)

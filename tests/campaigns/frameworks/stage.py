@@ -53,6 +53,10 @@ class Stage:
         self.programs.append(program)
         return program
 
+    def log_of(self, program: subprocess.Popen[bytes]) -> str:
+        """Return a program's output so far."""
+        return (self.directory / f"{self.programs.index(program)}.log").read_text(errors="replace")
+
     def kill(self, program: subprocess.Popen[bytes]) -> None:
         """Kill a program and its children."""
         if program.returncode is None:

@@ -1,0 +1,32 @@
+"""The short form of the server matrix; ``make test-frameworks`` is the long form."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.campaigns.frameworks import servers
+from tests.campaigns.frameworks.stage import staged
+from tests.support.platforms import needs_signals
+
+for package in ("fastapi", "flask", "gunicorn", "uvicorn"):
+    pytest.importorskip(package)
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes, needs_signals]
+
+
+@pytest.mark.parametrize("name", ["uvicorn", "gunicorn-gthread", "flask"])
+def test_sigterm_lets_a_running_task_finish_once(tmp_path: Path, name: str) -> None:
+    with staged(tmp_path) as stage:
+        servers.terminate(stage, servers.SERVERS[name], timed=False)
+
+
+def test_the_parent_of_flasks_reloader_runs_no_handlers(tmp_path: Path) -> None:
+    with staged(tmp_path) as stage:
+        servers.reload(stage, servers.RELOADERS["flask"])
+
+
+def test_a_mounted_application_warns_that_its_service_was_not_started(tmp_path: Path) -> None:
+    with staged(tmp_path) as stage:
+        servers.skip_lifespan(stage, servers.WITHOUT_LIFESPAN["uvicorn"])
