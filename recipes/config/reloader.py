@@ -87,6 +87,9 @@ class Reloader(Openable, Generic[Model]):
         self._format = format
         self._binding = binding
         self.store = store
+        self.refused = 0
+        self.last_error: ConfigInvalidError | None = None
+        self.unknown_fields: dict[str, str] = {}
         self._key = key = store.key
         self._default = None if default is None else binding.with_flag_paths(default)
         self._labels = labels
@@ -122,8 +125,8 @@ class Reloader(Openable, Generic[Model]):
         self._callbacks.drop_changes()
         self._was_stored = False  # distinguishes a deleted configuration from one that never existed
         self.refused = 0
-        self.last_error: ConfigInvalidError | None = None
-        self.unknown_fields: dict[str, str] = {}
+        self.last_error = None
+        self.unknown_fields = {}
         self._reports = Reports(self._client, self._key, self._instance, self._shared_schema)
         self._current: Model | None = None
         self._version = 0

@@ -92,6 +92,7 @@ class Discovery(Openable):
         self._format = format if format is not None else Native()
         prefix = to_bytes(self._format.prefix(service))
         self.service = service
+        self.invalid_records = 0
         self._strategy = strategy if strategy is not None else RoundRobin()
         self._tags = frozenset(tags)
         self._ejection = ejection

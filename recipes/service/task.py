@@ -45,18 +45,20 @@ class Task(Generic[P, F, Enqueued]):
         self,
         function: F,
         signature: HandlerSignature,
+        queue: Callable[[], Queue],
         invoke: Invoke,
-        submit: Callable[[Callable[[Queue], Awaitable[Any]]], Enqueued],
+        submit: Callable[[Callable[[], Awaitable[Any]]], Enqueued],
         name: str,
-        deferral: Deferral,
+        deferral: Deferral | None = None,
     ) -> None:
         update_wrapper(self, function, updated=())  # type: ignore[arg-type]
         self.name = name
         self.function = function
         self._arguments = TaskArguments(signature)
+        self._queue = queue
         self._invoke = invoke
         self._submit = submit
-        self._deferral = deferral
+        self._deferral = deferral or Deferral()
         self._options: dict[str, Any] = {"headers": {}}  # so that a custom id does not omit the time
 
     @property
@@ -72,7 +74,7 @@ class Task(Generic[P, F, Enqueued]):
             OutcomeUnknownError: The call may have been queued. Repeat it with ``options(id=error.id)``.
         """
         item = self._arguments.encode(args, kwargs)
-        return self._submit(lambda queue: queue.put(item, **self._options))
+        return self._submit(lambda: self._queue().put(item, **self._options))
 
     @overload
     def prepare(self: Task[P, F, str], /, *args: P.args, **kwargs: P.kwargs) -> Handoff: ...
@@ -88,7 +90,7 @@ class Task(Generic[P, F, Enqueued]):
         Await it in an async service. See :meth:`recipes.Queue.prepare_put`.
         """
         item = self._arguments.encode(args, kwargs)
-        return self._submit(lambda queue: queue.prepare_put(item, **self._options))
+        return self._submit(lambda: self._queue().prepare_put(item, **self._options))
 
     def options(
         self,

@@ -112,9 +112,9 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
             Handler(function, timeout)  # validates the timeout now
             hook = self._dead_letter_hook(on_dead_letter)
 
-            def submit(write: Callable[[Queue], Awaitable[Any]]) -> Enqueued:
+            def submit(write: Callable[[], Awaitable[Any]]) -> Enqueued:
                 self._start_check.note_use()
-                return self._submit(self._connection.send(lambda: write(queue())))
+                return self._submit(self._connection.send(write))
 
             def run() -> Awaitable[None]:
                 return queue()._run_on(
@@ -130,7 +130,7 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
 
             invoke = self._invoker(function, signature)
             task: Task[Any, Any, Enqueued] = self._task_class(
-                function, signature, invoke, submit, task_name, self._deferral
+                function, signature, queue, invoke, submit, task_name, self._deferral
             )
             self._runtime.declare(
                 Declaration(

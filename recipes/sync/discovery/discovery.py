@@ -76,6 +76,11 @@ class Discovery(Openable):
         return self._inner.service
 
     @property
+    def invalid_records(self) -> int:
+        """The number of records that could not be decoded."""
+        return self._inner.invalid_records
+
+    @property
     def instances(self) -> tuple[Instance, ...]:
         """All known instances regardless of status, sorted by ID."""
         return call(lambda: self._inner.instances)
