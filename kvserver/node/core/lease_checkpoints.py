@@ -108,7 +108,8 @@ class LeaseCheckpoints:
 
     def _due(self, lease: Lease, *, at_shutdown: bool) -> int:
         """Return the seconds to record for a lease; 0 if no checkpoint is due."""
-        if lease.expiry is None:
+        is_short = lease.ttl <= limits.LEASE_GRACE_SECONDS and not lease.is_inherited  # nearly every session
+        if is_short or lease.expiry is None:
             return 0
         left = lease.expiry - self._machine.now
         if lease.is_inherited:
