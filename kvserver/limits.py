@@ -579,6 +579,15 @@ GC_YOUNG_OBJECTS_AT_START = 1_000_000
 MVCC_SLICE_RECORDS = 256
 """Records read per slice of long store work (large ranges, sorting, restoring): up to 1 ms."""
 
+CREATE_ORDER_KEYS_MAX = 5000
+"""The longest range whose keys are cached in creation order. Building the order takes one step of up to 2 ms."""
+
+CREATE_ORDER_CHANGES_MAX = 1000
+"""A cached order is dropped if more changes than this were written since its last read: half a millisecond's work."""
+
+CREATE_ORDER_BYTES_MAX = 16 * 1024 * 1024
+"""The memory of all cached orders: enough for 1,000 processes that each wait in 60 queues."""
+
 RESPONSE_PART_BYTES = 512 * 1024
 """Larger responses are sent in parts of about this size instead of being copied into one buffer."""
 

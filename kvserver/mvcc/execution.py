@@ -442,7 +442,7 @@ def _holds_slices(store: Store, compare: Compare, revision: int) -> Generator[No
     """Incrementally evaluate the compare of a range."""
     found = False
     end = None if compare.range_end == EVERY_KEY else compare.range_end
-    with closing(store.record_slices(compare.key, end, revision)) as slices:
+    with closing(store.record_slices(compare.key, end, revision, first_keys=1)) as slices:
         for records in slices:
             if records:
                 found = True

@@ -95,15 +95,15 @@ class RangeReader:
     def __init__(self, store: Versions, start: bytes, end: bytes | None, revision: int, slice_keys: int) -> None:
         self._store = store
         self._log = store.log
-        self._start = start
-        self._end = end
-        self._revision = revision
+        self.start = start
+        self.end = end
+        self.revision = revision
         self._slice_keys = slice_keys
         self._changes = Changes(store, start, end, revision)
         self._log_records_max = LOG_RECORDS_PER_KEY * store.count_kept(start, end)
 
     def __enter__(self) -> RangeReader:
-        self._pin = self._store.pin(self._revision)
+        self._pin = self._store.pin(self.revision)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -113,7 +113,7 @@ class RangeReader:
         """Return the number of keys in the range, or None if counting the output of :meth:`slices` is cheaper."""
         if not (yield from self._catch_up(self._changes)):
             return None
-        return self._store._order.count(self._start, self._end) - self._changes.growth
+        return self._store._order.count(self.start, self.end) - self._changes.growth
 
     def slices(self, wanted: int = 0, backwards: bool = False) -> Iterator[list[bytes]]:
         """Yield the records in key order, in slices that may be empty.
@@ -122,8 +122,8 @@ class RangeReader:
             wanted: The expected number of records needed. Limits the size of the first slice.
             backwards: Whether to start with the last key.
         """
-        store, changes, revision = self._store, self._changes, self._revision
-        start, end = self._start, self._end
+        store, changes, revision = self._store, self._changes, self.revision
+        start, end = self.start, self.end
         take = OrderedKeys.last if backwards else OrderedKeys.range
         size = min(wanted or self._slice_keys, self._slice_keys)
         log_slice = min(self._log_records_max, self._slice_keys)
@@ -151,7 +151,7 @@ class RangeReader:
 
         ``first`` may be compacted, because the log still holds every version visible at the reader's revision.
         """
-        changes = Changes(self._store, self._start, self._end, first - 1)
+        changes = Changes(self._store, self.start, self.end, first - 1)
         if not (yield from self._catch_up(changes)):
             return self.slices(backwards=backwards)
         size = self._slice_keys
@@ -173,7 +173,7 @@ class RangeReader:
 
     def _looked_up(self, keys: list[bytes]) -> list[bytes]:
         self._check_state()
-        get_at, revision = self._store.get_at, self._revision
+        get_at, revision = self._store.get_at, self.revision
         return [record for key in keys if (record := get_at(key, revision)) is not None]
 
     def _check_state(self) -> None:

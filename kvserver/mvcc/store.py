@@ -17,9 +17,11 @@ from typing import Protocol, TypeVar
 
 from kvserver import errors
 from kvserver.errors import KvError
+from kvserver.limits import CREATE_ORDER_KEYS_MAX
 from kvserver.limits import MVCC_SLICE_RECORDS as SLICE_KEYS
 from kvserver.mvcc import snapshot
 from kvserver.mvcc.compaction import CompactionJob
+from kvserver.mvcc.create_order import CreateOrderCache, is_queue_read
 from kvserver.mvcc.hashing import hash_slices
 from kvserver.mvcc.history import MEMBER_BYTES, NATIVE, extended, pack_pair
 from kvserver.mvcc.ranges import RangeBuilder, RangeOptions, RangeResult, run, shaped
@@ -89,6 +91,7 @@ class Store(Versions):
         self.leases: Leases = NoLeases() if leases is None else leases
         self.before_compaction: list[Callable[[], None]] = []
         self._compaction = CompactionJob(self)
+        self._create_order = CreateOrderCache()
 
     # -- reading ----------------------------------------------------------------------------------------------------
 
@@ -104,6 +107,8 @@ class Store(Versions):
                 if changes > SLICE_KEYS // 2:
                     return self.count_kept(key, end)
         count = self._order.count(key, end)
+        if count > SLICE_KEYS and (keys := self._queue_candidates(key, end, options)) is not None:
+            return len(keys)
         return (count and options.fetched_of(count)) + changes
 
     def records(self, key: bytes, range_end: bytes) -> list[bytes]:
@@ -144,6 +149,13 @@ class Store(Versions):
         with RangeReader(self, key, exclusive_end(key, range_end), revision, SLICE_KEYS) as reader:
             return (yield from self._read_slices(reader, options))
 
+    def _queue_candidates(self, key: bytes, end: bytes | None, options: RangeOptions) -> list[bytes] | None:
+        """Return the few current keys that a read of a cached wait queue needs, or None for any other read."""
+        if self._suspended or not is_queue_read(options):
+            return None
+        keys = self._create_order.candidates(self, key, end, options, self._open or [])
+        return keys if keys is not None and len(keys) <= SLICE_KEYS else None
+
     def _small_range(self, key: bytes, range_end: bytes, options: RangeOptions, pinned: int) -> RangeResult | None:
         """Check the revision, and read a single key or one slice of current keys. Return None for any other range."""
         current = self._current
@@ -164,14 +176,18 @@ class Store(Versions):
         wanted = count and options.fetched_of(count)
         if not wanted:
             return RangeResult([], count, False)
-        if wanted > SLICE_KEYS:
+        if wanted <= SLICE_KEYS:
+            take = self._order.last if options.backwards else self._order.range
+            keys = take(key, end, wanted)
+        elif (candidates := self._queue_candidates(key, end, options)) is not None:
+            keys = candidates
+        else:
             return None
-        take = self._order.last if options.backwards else self._order.range
-        return shaped(list(map(self._live.__getitem__, take(key, end, wanted))), count, options)
+        return shaped(list(map(self._live.__getitem__, keys)), count, options)
 
-    @staticmethod
-    def _read_slices(reader: RangeReader, options: RangeOptions) -> Generator[None, None, RangeResult]:
+    def _read_slices(self, reader: RangeReader, options: RangeOptions) -> Generator[None, None, RangeResult]:
         """Fetch only the records that the result needs, unless the keys must be counted one by one."""
+        is_committed = reader.revision <= self.revision  # otherwise the read is part of a txn that has written
         count = yield from reader.count()
         yield
         written_from = max(options.min_mod_revision, options.min_create_revision)
@@ -179,6 +195,8 @@ class Store(Versions):
             slices = reader.slices(backwards=options.backwards)
         elif not (wanted := options.fetched_of(count)):
             return RangeResult([], count, False)
+        elif is_queue_read(options) and SLICE_KEYS < count <= CREATE_ORDER_KEYS_MAX and is_committed:
+            slices = self._create_order.recording(reader.start, reader.end, reader.revision, reader.slices())
         elif written_from > 0:
             slices = yield from reader.written_from(written_from, options.backwards)
         else:
@@ -194,7 +212,9 @@ class Store(Versions):
             yield
         return (yield from builder.result(seen if count is None else count))
 
-    def record_slices(self, key: bytes, end: bytes | None, revision: int) -> Generator[list[bytes], None, None]:
+    def record_slices(
+        self, key: bytes, end: bytes | None, revision: int, first_keys: int = 0
+    ) -> Generator[list[bytes], None, None]:
         """Yield the records of [key, end) at ``revision``, in key order and about SLICE_KEYS at a time.
 
         The revision is pinned from the first step until the generator finishes or is closed. The store may change.
@@ -203,12 +223,13 @@ class Store(Versions):
             key: The first key.
             end: The exclusive end, or None for all keys >= ``key``.
             revision: A revision that the store still retains.
+            first_keys: A smaller size for the first slice, if the caller may need no more.
 
         Raises:
             StateReplacedError: A snapshot replaced the store's state.
         """
         with RangeReader(self, key, end, revision, SLICE_KEYS) as reader:
-            yield from reader.slices()
+            yield from reader.slices(first_keys)
 
     # -- writing ----------------------------------------------------------------------------------------------------
 
