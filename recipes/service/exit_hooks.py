@@ -33,9 +33,9 @@ def add_exit_hooks(*, before_pools: Callable[[], None], at_exit: Callable[[], No
             import_module(module)
         threading._register_atexit(before_pools)  # type: ignore[attr-defined]
     atexit.register(at_exit)
-    processes = sys.modules.get("multiprocessing.process")
-    if processes is not None and processes.parent_process() is not None:
-        # Such a child may skip atexit, and stops the library's loops in a finalizer of lower priority.
+    if "multiprocessing.process" in sys.modules:
+        # A child may skip atexit, and stops the library's loops in a finalizer of lower priority. A spawned one does
+        # not know that it is a child while it imports the main module.
         import_module("multiprocessing.util").Finalize(None, at_exit, exitpriority=100)
 
 

@@ -14,11 +14,15 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import Context
 from types import FrameType
 
 from recipes.client.concurrency import is_gevent_patched
 
 STOP_SIGNALS = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGBREAK") if hasattr(signal, name))
+
+REINSTALL_SECONDS = 0.25
+"""How often to check that an event loop has not taken its wakeup descriptor back; nothing reports that."""
 
 
 class Interception:
@@ -135,6 +139,13 @@ class _WakeupFilter:
         self._writer.setblocking(False)
         loop.add_reader(self._reader.fileno(), self._forward)
         self._target = signal.set_wakeup_fd(self._writer.fileno())
+        self._timer = loop.call_later(REINSTALL_SECONDS, self._reinstall, context=Context())
+
+    def _reinstall(self) -> None:
+        """Take the descriptor again. uvloop resets it whenever it resumes, as under granian after the lifespan."""
+        if self._interception.is_installed and not self.is_installed():
+            self._target = signal.set_wakeup_fd(self._writer.fileno())
+        self._timer = self._loop.call_later(REINSTALL_SECONDS, self._reinstall, context=Context())
 
     def is_installed(self) -> bool:
         """Return False if the loop has taken the descriptor back, as asyncio's ``add_signal_handler`` does."""
@@ -159,6 +170,7 @@ class _WakeupFilter:
 
     def close(self) -> None:
         """Give the descriptor back to the loop."""
+        self._timer.cancel()
         if self.is_installed():
             signal.set_wakeup_fd(-1 if self._loop.is_closed() else self._target)
         if not self._loop.is_closed():

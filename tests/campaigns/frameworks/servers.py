@@ -25,6 +25,9 @@ NOT_DELAYED = "SIGTERM cannot be delayed here"
 
 DRAIN_DELAY_SECONDS = 4
 
+WARM_UP_SECONDS = 1
+"""Under granian, the service can delay the signal only from a fraction of a second after its start."""
+
 TASK_SECONDS = 10
 """How long the task continues after the signal: beyond the drain delay, and the few seconds that servers wait."""
 
@@ -103,6 +106,8 @@ def terminate(stage: Stage, server: Server, *, timed: bool = True) -> str:
         site.queue.put({"number": 1})
         until(lambda: site.runs("began"), site.log)
 
+        if timed:
+            time.sleep(WARM_UP_SECONDS)
         site.program.terminate()
         signalled_at = time.monotonic()
         until(lambda: "running" not in site.workers().values() or site.has_exited(), site.log)

@@ -22,9 +22,10 @@ def test_sigterm_lets_a_running_task_finish_once(tmp_path: Path, name: str) -> N
         servers.terminate(stage, servers.SERVERS[name], timed=False)
 
 
-def test_the_parent_of_flasks_reloader_runs_no_handlers(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["flask", "uvicorn-run"])
+def test_a_reload_finishes_the_running_task_and_leaves_no_old_handlers(tmp_path: Path, name: str) -> None:
     with staged(tmp_path) as stage:
-        servers.reload(stage, servers.RELOADERS["flask"])
+        servers.reload(stage, servers.RELOADERS[name])
 
 
 def test_a_mounted_application_warns_that_its_service_was_not_started(tmp_path: Path) -> None:

@@ -234,6 +234,33 @@ def test_a_handler_of_the_event_loop_gets_sigterm_only_after_the_drain_delay(lau
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
+def test_sigterm_is_held_again_after_the_loop_has_taken_its_descriptor_back(launch, runner):
+    pytest.importorskip(runner)
+    body = f"""
+        import {runner}
+        from tests.support.waiting import eventually
+        loop, stopping = {runner}.new_event_loop(), asyncio.Event()
+        loop.add_signal_handler(signal.SIGTERM, stopping.set)
+        loop.run_until_complete(svc.start())
+        async def main():
+            loop.add_signal_handler(signal.SIGUSR1, int)
+            await eventually(shutdown.coordinator.holds_sigterm)
+            say("holding")
+            await stopping.wait()
+            await svc.stop()
+        loop.run_until_complete(main())
+    """
+    program = launch(body, "recipes")
+    program.expect("working", "holding")
+    program.process.send_signal(signal.SIGTERM)
+    program.expect("draining")
+    assert program.finish_the_task() == (["finished"], 0)
+
+
+@needs_signals
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
 def test_a_loop_handler_that_is_added_after_the_start_gets_sigterm(launch, runner):
     pytest.importorskip(runner)
     body = f"""
