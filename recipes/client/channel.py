@@ -492,6 +492,15 @@ class Channel:
         if self._connection is not None:
             self._connection.abort()
 
+    async def disconnect_if_idle(self) -> None:
+        """Close the connections unless they are in use. The next call connects again."""
+        if self._in_background:  # other threads may be about to send
+            return
+        if self._connection is not None and self._pool.is_idle():
+            self._connection = None
+            self._health_check.stop()
+            await self._pool.close()
+
     async def close(self) -> None:
         """Close all connections; calls in flight fail."""
         if self._closed:

@@ -267,9 +267,16 @@ class Pool:
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)
 
+    def is_idle(self) -> bool:
+        """Return whether no connection has a call or a stream in flight."""
+        return not any(connection.stream_count for connection in self._all())
+
+    def _all(self) -> set[GrpcConnection]:
+        return self._spares | {server.connection for server in self._servers if server.connection is not None}
+
     def take_all(self) -> set[GrpcConnection]:
         """Remove and return all connections."""
-        connections = self._spares | {server.connection for server in self._servers if server.connection is not None}
+        connections = self._all()
         self._spares = set()
         for server in self._servers:
             server.connection = None

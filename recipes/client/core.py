@@ -91,6 +91,7 @@ class Core:
         if self._spare_leases is not None:
             self._spare_leases.revoke()
         await self.watches.end_idle_stream()
+        await self.channel.disconnect_if_idle()  # the application may close its loop without shutting it down
 
     def close_soon(self) -> None:
         """Close in the background. Safe on any thread."""

@@ -1,7 +1,7 @@
 """A service's connection to the cluster. It is independent of the service's work and of its shutdown.
 
 It opens at the first use, from any thread, event loop or forked child, and ends with its loop or with the process
-(:mod:`recipes.client.multi_loop`). Stopping the service leaves it open, because a request on another thread may be
+(:mod:`recipes.client.multi_loop`). Stopping the service does not close it, because a request on another thread may be
 enqueueing or holding a lock at that moment.
 """
 

@@ -137,6 +137,21 @@ def test_a_stop_does_not_disturb_a_lock_on_another_thread(node, namespace, store
     assert sync.Lock(store, "orders").holder() is None
 
 
+@pytest.mark.asyncio
+async def test_a_stop_disconnects_only_if_the_application_is_not_using_the_client(node, namespace):
+    svc = Service("shop", endpoints=node.endpoint, namespace=namespace)
+    async with svc.client.watch("order") as changes:
+        async with svc:
+            pass
+        assert svc.client.connected_to is not None
+        await svc.client.put("order", "1")
+        assert (await anext(changes)).key == "order"
+    async with svc:
+        pass
+    assert svc.client.connected_to is None
+    assert (await svc.client.get("order")).text == "1"
+
+
 @pytest.mark.parametrize("package", [recipes, sync], ids=["async", "blocking"])
 def test_the_environment_is_read_at_the_first_use(node, namespace, store, monkeypatch, package):
     monkeypatch.setenv("KVCTL_ENDPOINTS", f"127.0.0.1:{refusing_port()}")
