@@ -234,6 +234,9 @@ RESPONSE_SMALL_BYTES = 32 * 1024
 RESPONSE_KEY_BYTES = 100
 """Charged for each key of a large response, in addition to its record: the size of the field names in JSON."""
 
+RESPONSE_BOUND_ITEMS_MAX = 4000
+"""Up to this many operations and keys, the size of a response is bounded in one step: about a millisecond."""
+
 RESPONSE_STREAM_BYTES = 512 * 1024
 """Charged for the lifetime of a backup or RangeStream, for the chunk that it is building."""
 

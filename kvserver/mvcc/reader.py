@@ -20,6 +20,9 @@ from kvserver.mvcc.versions import Versions
 LOG_RECORDS_PER_KEY = 2
 """Reading this many log records takes about as long as walking one key."""
 
+FILTERED_KEYS_PER_LOG_RECORD = 4
+"""Filtering this many current keys by revision takes about as long as finding one changed key through the log."""
+
 CHANGED_KEYS_MAX = 40_000
 """The maximum number of changed keys that a reader tracks. Resizing a much larger set takes milliseconds."""
 
@@ -111,7 +114,7 @@ class RangeReader:
 
     def count(self) -> Generator[None, None, int | None]:
         """Return the number of keys in the range, or None if counting the output of :meth:`slices` is cheaper."""
-        if not (yield from self._catch_up(self._changes)):
+        if not (yield from self._catch_up(self._changes, self._log_records_max)):
             return None
         return self._store._order.count(self.start, self.end) - self._changes.growth
 
@@ -146,13 +149,14 @@ class RangeReader:
             start, end = (start, keys[-1]) if backwards else (keys[-1] + b"\0", end)
             size = self._slice_keys
 
-    def written_from(self, first: int, backwards: bool) -> Generator[None, None, Iterator[list[bytes]]]:
+    def written_from(self, first: int, count: int, backwards: bool) -> Generator[None, None, Iterator[list[bytes]]]:
         """Like :meth:`slices`, but may omit keys that were last written before revision ``first``.
 
         ``first`` may be compacted, because the log still holds every version visible at the reader's revision.
+        ``count`` is the result of :meth:`count`.
         """
         changes = Changes(self._store, self.start, self.end, first - 1)
-        if not (yield from self._catch_up(changes)):
+        if not (yield from self._catch_up(changes, count // FILTERED_KEYS_PER_LOG_RECORD)):
             return self.slices(backwards=backwards)
         size = self._slice_keys
         keys = yield from sorted_slices(list(changes.keys), size)
@@ -160,9 +164,9 @@ class RangeReader:
             keys.reverse()
         return (self._looked_up(keys[at : at + size]) for at in range(0, len(keys), size))
 
-    def _catch_up(self, changes: Changes) -> Generator[None, None, bool]:
-        """Read the log incrementally. Return whether its end was reached for less than the cost of a walk."""
-        left = self._log_records_max
+    def _catch_up(self, changes: Changes, records_max: int) -> Generator[None, None, bool]:
+        """Read the log incrementally. Return whether its end was reached within about ``records_max`` records."""
+        left = records_max
         while left > 0 and changes.within_reach(left):
             self._check_state()
             if changes.read(min(left, self._slice_keys)):

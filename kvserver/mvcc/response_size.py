@@ -8,12 +8,15 @@ from __future__ import annotations
 from collections.abc import Generator
 
 from kvserver.errors import KvError
-from kvserver.limits import MVCC_SLICE_RECORDS, RESPONSE_KEY_BYTES, TXN_OPERATIONS_FEW
+from kvserver.limits import MVCC_SLICE_RECORDS, RESPONSE_BOUND_ITEMS_MAX, RESPONSE_KEY_BYTES, TXN_OPERATIONS_FEW
 from kvserver.mvcc.ranges import RangeOptions
 from kvserver.mvcc.requests import options_of
 from kvserver.mvcc.store import Store
 from kvserver.mvcc.txn import SLICE_OPERATIONS, Operation, Txn
-from kvserver.proto.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
+from kvserver.proto.rpc_pb2 import DeleteRangeRequest, RangeRequest
+
+_READ_ITEMS = 16
+"""Finding a range takes as long as adding up this many records."""
 
 
 def whole_store_bytes(store: Store) -> int:
@@ -32,6 +35,36 @@ def may_return_many(txn: Txn) -> bool:
     return False
 
 
+def response_size_bound(store: Store, outermost: Operation) -> int | None:
+    """Return an upper bound on the estimate, or None if it takes more than one step. Hot: every scan of a queue.
+
+    It counts both branches and ignores filters, so it only adds up sizes and parses no record.
+    """
+    size = 0
+    items_left = RESPONSE_BOUND_ITEMS_MAX
+    pending = [outermost]
+    while pending:
+        request = pending.pop()
+        if type(request) is Txn:
+            items_left -= len(request.success) + len(request.failure)
+            if items_left < 0:
+                return None
+            pending += request.success + request.failure
+            continue
+        if type(request) is RangeRequest:
+            options = options_of(request)
+        elif type(request) is DeleteRangeRequest and request.prev_kv:
+            options = RangeOptions()
+        else:
+            continue
+        records = store.fetched(request.key, request.range_end, options, items_left)
+        if records is None:
+            return None
+        items_left -= _READ_ITEMS + len(records)
+        size += sum(map(len, records)) + len(records) * RESPONSE_KEY_BYTES
+    return size
+
+
 def response_size_slices(store: Store, request: Operation) -> Generator[None, None, int]:
     """Incrementally estimate the response to a request. A txn counts with its larger branch."""
     if type(request) is Txn:
@@ -48,9 +81,7 @@ def response_size_slices(store: Store, request: Operation) -> Generator[None, No
 def _branch_size_slices(store: Store, requests: list[Operation]) -> Generator[None, None, int]:
     size = 0
     for number, request in enumerate(requests, 1):
-        is_bare_write = type(request) is PutRequest or (type(request) is DeleteRangeRequest and not request.prev_kv)
-        if not is_bare_write:  # most operations of a queue's txn are, and a generator for each would be slow
-            size += yield from response_size_slices(store, request)
+        size += yield from response_size_slices(store, request)
         if number % SLICE_OPERATIONS == 0:
             yield
     return size

@@ -118,6 +118,18 @@ class Store(Versions):
         keys = self._order.range(key, exclusive_end(key, range_end))
         return list(map(self._live.__getitem__, keys)) if keys else []
 
+    def fetched(self, key: bytes, range_end: bytes, options: RangeOptions, keys_max: int) -> list[bytes] | None:
+        """Return the records that a read would filter and sort, or None if they are historical or too many.
+
+        The records are the newest ones, even of a suspended txn, so they are good only for estimates.
+        """
+        end = exclusive_end(key, range_end)
+        wanted = options.fetched_of(self._order.count(key, end))
+        if options.revision > 0 or wanted > keys_max:
+            return None
+        take = self._order.last if options.backwards else self._order.range
+        return list(map(self._live.__getitem__, take(key, end, wanted))) if wanted else []
+
     def range(self, key: bytes, range_end: bytes = b"", options: RangeOptions = _ALL, pinned: int = 0) -> RangeResult:
         r"""Read [key, range_end) in one step.
 
@@ -198,7 +210,7 @@ class Store(Versions):
         elif is_queue_read(options) and SLICE_KEYS < count <= CREATE_ORDER_KEYS_MAX and is_committed:
             slices = self._create_order.recording(reader.start, reader.end, reader.revision, reader.slices())
         elif written_from > 0:
-            slices = yield from reader.written_from(written_from, options.backwards)
+            slices = yield from reader.written_from(written_from, count, options.backwards)
         else:
             slices = reader.slices(wanted, options.backwards)
         builder = RangeBuilder(options)

@@ -12,8 +12,9 @@ from functools import partial
 
 from kvserver import errors
 from kvserver.errors import KvError
+from kvserver.limits import RESPONSE_PART_BYTES
 from kvserver.mvcc.ranges import run
-from kvserver.mvcc.response_size import response_size_slices, whole_store_bytes
+from kvserver.mvcc.response_size import response_size_bound, response_size_slices, whole_store_bytes
 from kvserver.mvcc.txn import Operation
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.transport import Done, Result
@@ -74,6 +75,11 @@ class LargeResponses:
         """
         if not self._budget.limit_bytes:
             _start(start, done)
+            return
+        # The exact estimate reads everything twice. A modest bound will do as long as it makes no response wait.
+        bound = None if self._budget.is_tight else response_size_bound(self._store, request)
+        if bound is not None and bound <= RESPONSE_PART_BYTES and self._budget.has_room(bound):
+            self._charge(bound, start, done)
             return
         steps = response_size_slices(self._store, request)
         if not in_slices:

@@ -1,0 +1,52 @@
+"""The cheap bound on a response's size is never below the exact estimate."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvserver.limits import RESPONSE_BOUND_ITEMS_MAX
+from kvserver.mvcc import Store
+from kvserver.mvcc.ranges import run
+from kvserver.mvcc.response_size import response_size_bound, response_size_slices
+from kvserver.mvcc.txn import Txn
+from kvserver.proto.rpc_pb2 import DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest
+
+keys = st.sampled_from([b"0", b"3", b"7"])
+ends = st.sampled_from([b"", b"5", b"\0"])
+reads = st.builds(
+    RangeRequest,
+    key=keys,
+    range_end=ends,
+    limit=st.integers(0, 3),
+    sort_order=st.integers(0, 2),
+    sort_target=st.integers(0, 4),
+    keys_only=st.booleans(),
+    min_mod_revision=st.sampled_from([0, 6]),
+)
+deletes = st.builds(DeleteRangeRequest, key=keys, range_end=ends, prev_kv=st.booleans())
+leaves = st.builds(RequestOp, request_range=reads) | st.builds(RequestOp, request_delete_range=deletes)
+branches = st.lists(leaves, max_size=3)
+nested = st.builds(RequestOp, request_txn=st.builds(TxnRequest, success=branches, failure=branches))
+
+
+def store_of(count: int) -> Store:
+    store = Store()
+    for number in range(count):
+        store.put(b"%d" % number, bytes(number * 7 % 10 * 100))
+    return store
+
+
+@given(st.lists(leaves | nested, max_size=3))
+def test_bound_is_at_least_the_estimate(operations: list[RequestOp]) -> None:
+    store = store_of(10)
+    txn = Txn(TxnRequest(success=operations))
+    assert response_size_bound(store, txn) >= run(response_size_slices(store, txn))
+
+
+def test_historical_and_long_reads_have_no_bound() -> None:
+    store = store_of(RESPONSE_BOUND_ITEMS_MAX // 2 + 1)
+    everything = RangeRequest(key=b"0", range_end=b"\0")
+    assert response_size_bound(store, everything) is not None
+    assert response_size_bound(store, Txn(TxnRequest(success=[RequestOp(request_range=everything)] * 2))) is None
+    assert response_size_bound(store, RangeRequest(key=b"0", revision=2)) is None
