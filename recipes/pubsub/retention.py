@@ -24,6 +24,7 @@ import asyncio
 import random
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from contextvars import Context
 from dataclasses import replace
 from datetime import timedelta
@@ -39,7 +40,14 @@ from recipes.client.client import Client
 from recipes.client.lease_clock import now
 from recipes.client.txn import Delete, Get, ModRevision, Put, Version
 from recipes.client.types import KeyValue
-from recipes.errors import NO_SPACE_TEXT, ClientError, OutcomeUnknownError, UnavailableError, is_transient
+from recipes.errors import (
+    NO_SPACE_TEXT,
+    ClientError,
+    CompactedError,
+    OutcomeUnknownError,
+    UnavailableError,
+    is_transient,
+)
 from recipes.pubsub.consumer_group.lost_messages import (
     count_lost,
     count_trimmed,
@@ -99,7 +107,7 @@ class Retention:
         self._relieve_at = 0.0
         self._prepared_check_at = 0.0
         self._recheck: asyncio.TimerHandle | None = None
-        self._rechecks: set[asyncio.Task[None]] = set()
+        self._backlog_check: asyncio.Task[None] | None = None
         self._pending_floor = 0
         """A floor that could not be written because the store was full."""
 
@@ -256,28 +264,39 @@ class Retention:
         """Check again later. A backlog may be handled after the last publish, and would then keep the store full."""
 
         def start() -> None:
-            if not self._client._core.channel.closed:
-                task = start_detached(self._trim_backlog(seconds, limit), name=f"recipes-trim {self._keys.name}")
-                self._rechecks.add(task)
-                task.add_done_callback(self._rechecks.discard, context=Context())
+            is_running = self._backlog_check is not None and not self._backlog_check.done()
+            if not is_running and not self._client._core.channel.closed:
+                check = self._trim_backlog(seconds, limit)
+                self._backlog_check = start_detached(check, name=f"recipes-trim {self._keys.name}")
 
         if self._recheck is not None:
             self._recheck.cancel()
         self._recheck = asyncio.get_running_loop().call_later(seconds, start, context=Context())
 
     async def _trim_backlog(self, waited_seconds: float, limit: HandledLimit) -> None:
-        """Trim handled messages, and schedule another check while the topic has more than the limit keeps."""
+        """Trim handled messages, and schedule another check while the topic has more than the limit keeps.
+
+        A backlog that no group is handling cannot shrink, so then the next check waits for a group's progress.
+        """
         deleted = 0
         try:
             keep = await limit.messages_kept()
-            deleted = await self._trim_handled(keep)
-            if (await self._client.range(self._keys.messages, prefix=True, count_only=True)).count <= keep:
+            stored = await self._client.range(self._keys.messages, prefix=True, count_only=True)
+            if stored.count <= keep:
                 return
+            if not (deleted := await self._trim_handled(keep)):
+                await self._wait_for_progress(stored.revision)
         except (ClientError, RuntimeError) as error:  # a RuntimeError means that the client is already closed
             logger.debug("topic %s: its handled messages are not trimmed: %s", self._keys.name, error)
             if not (isinstance(error, ClientError) and is_transient(error)):
                 return
         self._recheck_after(RECHECK_SECONDS_MIN if deleted else min(2 * waited_seconds, RECHECK_SECONDS_MAX), limit)
+
+    async def _wait_for_progress(self, revision: int) -> None:
+        """Wait until a consumer group has committed, joined or been deleted after a revision, or may have."""
+        with suppress(CompactedError, StopAsyncIteration):
+            async with self._client.watch(self._keys.groups, prefix=True, start_revision=revision + 1) as changes:
+                await changes.next()
 
     # trimming
 

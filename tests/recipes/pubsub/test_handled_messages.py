@@ -1,0 +1,41 @@
+"""Trimming handled messages in the background."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from recipes import Client
+from recipes.pubsub import handled_messages, retention
+from recipes.service.default_topic import DefaultTopic
+from tests.recipes.conftest import Connect
+from tests.recipes.lock_costs import Costs
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.asyncio
+
+
+async def test_publisher_is_silent_until_a_group_handles_its_backlog(
+    kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(handled_messages, "HANDLED_BYTES_MAX", 1)
+    monkeypatch.setattr(retention, "RECHECK_SECONDS_MIN", 0.001)
+    monkeypatch.setattr(retention, "RECHECK_SECONDS_MAX", 0.001)
+    publisher = await connect()
+    topic = DefaultTopic(publisher, "events")
+    for number in range(5):
+        await topic.publish(str(number))
+    costs = Costs(monkeypatch, publisher)
+    for _ in range(100):
+        await kv.get("time passes")
+    assert costs.requests.total() <= 10  # one check may have been in flight
+
+    async def is_trimmed() -> bool:
+        return len(await kv.range("topics/events/", prefix=True)) == 1
+
+    group = DefaultTopic(kv, "events").consume("billing", shards=1)
+    running = asyncio.create_task(group.run(lambda message: None))
+    await eventually(is_trimmed)
+    group.stop()
+    await running
