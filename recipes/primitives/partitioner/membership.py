@@ -1,8 +1,8 @@
 """A member's two leased keys: ``members/<member>``, and its candidacy in the leader's queue.
 
-The lease may outlive the member, because a service shares it among all its handlers. A member key that stayed behind
-would be assigned partitions that are never claimed. So the key is written only while the candidacy exists, and is
-deleted after the candidacy: a write whose response was lost cannot be applied late.
+They are deleted by name when a member withdraws, and a service's lease outlives its members. A member key that stayed
+behind would be assigned partitions that are never claimed. So the key is written only while the candidacy exists, and
+is deleted after the candidacy: a write whose response was lost cannot be applied late.
 """
 
 from __future__ import annotations
@@ -82,6 +82,7 @@ class Membership:
         self._partitions = partitions
         self._candidate: Candidate | None = None
         self._key: _MemberKey | None = None
+        self._session: Session | None = None
         self._deleted = asyncio.Event()
 
     async def register(self, session: Session) -> None:
@@ -92,6 +93,7 @@ class Membership:
             SessionLostError: the session was lost.
             ClientError: the server rejected a request, or is unreachable.
         """
+        was_deleted = self._deleted.is_set() and session is self._session
         await self._resign()
         await self._agree_on_count()
         self._deleted.clear()
@@ -101,6 +103,9 @@ class Membership:
         self._key = _MemberKey(self._client, self._base + MEMBERS, self._member, session)
         self._key.on_deleted(self._deleted.set)
         await self._key.write(self._candidate.guard())
+        self._session = session
+        if was_deleted:  # only now is it certain that the keys did not end with the lease
+            logger.warning("group %r: another client deleted this member's key", self._name)
 
     async def _agree_on_count(self) -> None:
         key = self._base + COUNT
@@ -108,10 +113,11 @@ class Membership:
         agree = partial(agree_on_size, self._client, to_bytes(key), self._partitions, what)
         await create_key(self._client, key, len(str(self._partitions)), agree)
 
-    async def serve(self, assignor: Assignor, session: Session) -> None:
+    async def serve(self, assignor: Assignor) -> None:
         """Take this member's turn as an assignor. Return when the session is lost or one of the keys is deleted."""
         assert self._candidate is not None, "the member is registered"
-        await first_of(assignor.run(self._candidate), session.lost.wait(), self._deleted.wait())
+        assert self._session is not None, "the member is registered"
+        await first_of(assignor.run(self._candidate), self._session.lost.wait(), self._deleted.wait())
 
     async def deregister(self) -> None:
         """Delete the member's keys. Idempotent, and shielded from cancellation."""

@@ -364,9 +364,7 @@ class Partitioner(Openable):
         """Register this member, on a new session if the previous one is lost."""
         session = await self._sessions.live()
         await self._membership.register(session)
-        if session is self._session:
-            logger.warning("group %r: another client deleted this member's key", self.name)
-        else:
+        if session is not self._session:
             await self._stop_claiming()
             self._session = session
 
@@ -381,7 +379,7 @@ class Partitioner(Openable):
                         await self._join()
                         self._reconcile()
                     retry.reset()
-                    await self._membership.serve(self._assignor, self._session)
+                    await self._membership.serve(self._assignor)
                 except SizeConflictError:
                     raise
                 except (RecipeError, OSError) as error:
