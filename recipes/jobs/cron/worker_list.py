@@ -67,6 +67,7 @@ class WorkerList:
         self._ttl = ttl
         self._host = host
         self._key = ""
+        self._unanswered_puts = 0
         self._ahead: list[str] = []  # the nearest predecessors, in order; empty while not listed
 
     @property
@@ -101,23 +102,25 @@ class WorkerList:
 
     async def _hold_entry(self) -> None:
         """Create an entry, and keep its rank current until the entry is gone."""
-        key = self._prefix + secrets.token_hex(POSITION_BYTES)
-        source = self._host.session(self._client, self._ttl, key)
+        if not self._unanswered_puts:  # otherwise a delayed put could leave the previous key behind
+            self._key = self._prefix + secrets.token_hex(POSITION_BYTES)
+        source = self._host.session(self._client, self._ttl, self._key)
         try:
             session = await source.live()
-            await first_of(session.lost.wait(), self._enter_and_follow(key, source, session))
+            await first_of(session.lost.wait(), self._enter_and_follow(source, session))
         finally:
             self._set_predecessors([])
             await source.close()
 
-    async def _enter_and_follow(self, key: str, source: SessionSource, session: Session) -> None:
-        self._key = key
+    async def _enter_and_follow(self, source: SessionSource, session: Session) -> None:
         attempts = Attempts(session, f"job {self._job!r}", extra=self._fields)
         is_entered = False
         while True:
             try:
                 if not is_entered:
-                    await self._client.put(key, default_owner(), lease=session)
+                    self._unanswered_puts += 1
+                    await self._client.put(self._key, default_owner(), lease=session)
+                    self._unanswered_puts -= 1
                     is_entered = True
                 if not await self._follow_predecessors():
                     return

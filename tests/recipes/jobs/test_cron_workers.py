@@ -195,6 +195,25 @@ async def test_an_evicted_worker_rejoins(kv: Client, fleet: Fleet) -> None:
     await fleet.has_workers(1)
 
 
+async def test_a_delayed_entry_is_not_orphaned_by_an_eviction(
+    kv: Client, fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put = Client.put
+    delayed = []
+
+    async def delaying(self: Client, key: str, *args: Any, **options: Any) -> object:
+        if not delayed:
+            delayed.append(key)
+            raise OutcomeUnknownError(Code.UNAVAILABLE, "the connection broke")
+        return await put(self, key, *args, **options)
+
+    monkeypatch.setattr(Client, "put", delaying)
+    await fleet.add()
+    await kv.delete(WORKERS, prefix=True)
+    await fleet.has_workers(1)
+    assert await fleet.keys() == delayed
+
+
 @pytest.mark.parametrize("is_shared", [True, False])
 async def test_a_draining_worker_leaves_the_list_before_its_run_ends(fleet: Fleet, is_shared: bool) -> None:
     fleet.may_end.clear()
