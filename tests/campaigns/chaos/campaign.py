@@ -1,8 +1,9 @@
 """Workers on three members, in rounds of faults.
 
 A round injects each process fault once, in a seeded order, while the proxy keeps dropping responses and delaying
-requests. It ends when every kind of work has made progress, so a slow machine takes longer but checks no less. The seed
-fixes the faults, not the timing of the processes.
+requests. The ``Service`` processes get their faults at the same time. A round ends when they have recovered and every
+kind of work has made progress, so a slow machine takes longer but checks no less. The seed fixes the faults, not the
+timing of the processes.
 """
 
 from __future__ import annotations
@@ -15,19 +16,25 @@ import signal
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from random import Random
 
 from recipes import Client, CompactedError, Get, LeaseNotFoundError, OutcomeUnknownError, Queue
+from tests.campaigns.chaos import service_keys
 from tests.campaigns.chaos.history import (
     EVENTS,
     FILES,
     HANDOFF,
     INTERRUPT_STYLES,
     INTERRUPTED,
-    MAX_TRIES,
+    NEWS,
+    NOTIFY,
     ORDERS,
     POISON,
+    SERVICE,
+    SERVICE_FAULTS,
+    SHIP,
     STYLES,
     WORK,
     DeadLetter,
@@ -46,6 +53,7 @@ POLL_SECONDS = 0.2
 
 WORKERS = [
     *(("all", style) for style in STYLES * 2),
+    *((SERVICE, style) for style in STYLES * 2),
     (FILES, ""),
     *((INTERRUPTED, style) for style in INTERRUPT_STYLES),
 ]
@@ -63,9 +71,16 @@ PATTERNS = (
     "locks/",
     "elections/",
     "fires",
+    f"queues/{SERVICE}.",
+    "leaders/",
+    "partitions/",
     "",
 )
-"""What the proxy aims at: puts, acknowledgements, hand-offs, claims, locks, elections, cron, and any request."""
+"""What the proxy aims at: puts, acknowledgements, hand-offs, claims, locks, elections, cron, the service's tasks,
+leader and consumer group, and any request."""
+
+TASKS = (f"{SERVICE}.{SHIP}", f"{SERVICE}.{NOTIFY}")
+"""The queues of the service."""
 
 PERMANENT = (
     "journal/",
@@ -74,13 +89,16 @@ PERMANENT = (
     "fires.last/",
     "topics/",
     "topics.buckets/",
-    *(f"queues/{name}/voided/puts" for name in MAX_TRIES),
+    "topics.groups/",
+    "services.handlers/",
+    *(f"partitions/{NEWS}@{SERVICE}/{name}" for name in ("assignment", "count")),
+    *(f"queues/{name}/voided/puts" for name in (ORDERS, FILES, *TASKS)),
 )
 """Prefixes of the keys that are meant to stay."""
 
 
 class StalledError(Exception):
-    """The campaign cannot go on."""
+    """The campaign cannot go on. The message is the violation."""
 
 
 class Campaign:
@@ -118,6 +136,10 @@ class Campaign:
         self._slow_proxy = Proxy([member.endpoint for member in self._members])
         self._kv = Client(self._cluster.endpoints, timeout=PATIENCE_SECONDS)
         self._rng = Random(seed)
+        self._service_rng = Random(f"{seed}-{SERVICE}")
+        self._services = [slot for slot, (role, _) in enumerate(workers) if role == SERVICE]
+        self._others = [slot for slot in range(len(workers)) if slot not in self._services]
+        self._terminated: Program | None = None
         self._starts = itertools.count()
         self._workers: dict[int, Program] = {}
         self._events = directory / "events"
@@ -145,7 +167,7 @@ class Campaign:
                 await self._storm(seconds)
                 await self._finish()
             except StalledError as error:
-                self._history.errors.append(str(error))
+                self._history.findings.append(str(error))
                 for worker in self._workers.values():
                     worker.send(signal.SIGUSR2)  # stacks go to its log
             finally:
@@ -167,13 +189,13 @@ class Campaign:
             module = "interrupts"
             arguments += [self._slow_proxy.endpoints, style, seed, self._library]
         else:
-            module = "worker"
+            module = "service_worker" if role == SERVICE else "worker"
             arguments += [role, style, seed, self._planted]
         name = f"{number}-{role}-{style}"
         self._workers[slot] = Program(name, self._directory, f"tests.campaigns.chaos.{module}", *arguments)
 
     def _supervise(self) -> None:
-        """Read new events, and restart the worker that a poison item has killed."""
+        """Read new events, and restart the workers that a poison item has killed or that were terminated."""
         with self._events.open("rb") as events:
             events.seek(self._events_read)
             lines = [line for line in events if line.endswith(b"\n")]
@@ -185,9 +207,9 @@ class Campaign:
                 getattr(self._history, kind).append(value)
         for slot, worker in self._workers.items():
             if worker.returncode is not None:
-                if worker.returncode != CRASH_EXIT_CODE:
+                if worker.returncode != (0 if worker is self._terminated else CRASH_EXIT_CODE):
                     raise StalledError(
-                        f"{worker.name} exited with {worker.returncode}:\n{worker.log.read_text()[-3000:]}"
+                        f"error: {worker.name} exited with {worker.returncode}:\n{worker.log.read_text()[-3000:]}"
                     )
                 self._start(slot)
 
@@ -207,9 +229,9 @@ class Campaign:
             await self._wait(POLL_SECONDS)
         return left
 
-    async def _until(self, pending: Callable[[], Awaitable[list[str]]], failure: str) -> None:
+    async def _until(self, pending: Callable[[], Awaitable[list[str]]], failure: str, check: str = "error") -> None:
         if left := await self._remaining(pending):
-            raise StalledError(f"{failure} in {PATIENCE_SECONDS:g} s: {', '.join(left)}")
+            raise StalledError(f"{check}: {failure} in {PATIENCE_SECONDS:g} s: {', '.join(left)}")
 
     # faults
 
@@ -234,26 +256,62 @@ class Campaign:
     async def _round(self) -> None:
         before = await self._progress()
         await self._put_files()
-        faults = {
-            "worker killed": self._kill_worker,
-            "worker paused": self._pause_worker,
-            "leader killed": self._kill_leader,
-            "compaction": self._compact,
-        }
-        for name in self._rng.sample(list(faults), len(faults)):
-            await self._wait(self._rng.uniform(0.2, 1))
-            await faults[name]()
-            self._history.faults[name] += 1
+        tracks = [asyncio.create_task(track()) for track in (self._disturb_workers, self._disturb_services)]
+        try:
+            await asyncio.gather(*tracks)
+        finally:
+            for track in tracks:
+                track.cancel()
+        await self._check_services()
 
         async def stalled() -> list[str]:
             return [name for name, count in (await self._progress()).items() if count == before[name]]
 
         await self._until(stalled, "no progress")
 
+    async def _inject(self, faults: dict[str, Callable[[], Awaitable[None]]], rng: Random) -> None:
+        for name in rng.sample(list(faults), len(faults)):
+            await self._wait(rng.uniform(0.2, 1))
+            await faults[name]()
+            self._history.faults[name] += 1
+
+    async def _disturb_workers(self) -> None:
+        faults = {
+            "worker killed": partial(self._kill_worker, self._others, self._rng),
+            "worker paused": partial(self._pause_worker, self._others, self._rng),
+            "leader killed": self._kill_leader,
+            "compaction": self._compact,
+        }
+        await self._inject(faults, self._rng)
+
+    async def _disturb_services(self) -> None:
+        faults = (
+            partial(self._kill_worker, self._services, self._service_rng),
+            partial(self._pause_worker, self._services, self._service_rng),
+            self._terminate_service,
+            self._revoke_session,
+        )
+        await self._inject(dict(zip(SERVICE_FAULTS, faults, strict=True)), self._service_rng)
+
+    async def _check_services(self) -> None:
+        """Every process has to get all its keys back, and every claim has to end although its lease lives on."""
+        claims = await service_keys.claims(self._kv)
+
+        async def still_claimed() -> list[str]:
+            return sorted(claims & await service_keys.claims(self._kv))
+
+        pids = [self._workers[slot].pid for slot in self._services]
+        await self._until(lambda: service_keys.unrecovered(self._kv, pids), "not complete", "recovery")
+        await self._until(still_claimed, "not released", "orphaned claim")
+
     async def _progress(self) -> dict[str, int]:
         counts = await self._kv.txn(then=[Get(f"journal/{name}/", prefix=True, count_only=True) for name in WORK])
         writes = {name: counts.range(index).count for index, name in enumerate(WORK)}
-        return {**writes, **{kind: self._proxy.injected[kind] for kind in (DROPPED, LATE)}}
+        return {
+            **writes,
+            **self._history.handled_counts(),
+            **{kind: self._proxy.injected[kind] for kind in (DROPPED, LATE)},
+        }
 
     async def _put_files(self) -> None:
         """Put a poison item among healthy ones, unless the last batch is still there. No member is down now."""
@@ -263,17 +321,53 @@ class Campaign:
         await queue_of(Queue, self._kv, FILES).put_many([PAYLOAD + item for item in items])
         self._history.put += items
 
-    async def _kill_worker(self) -> None:
-        slot = self._rng.randrange(len(self._slots))
+    async def _kill_worker(self, slots: list[int], rng: Random) -> None:
+        slot = rng.choice(slots)
         self._workers[slot].kill()
         self._start(slot)
 
-    async def _pause_worker(self) -> None:
+    async def _pause_worker(self, slots: list[int], rng: Random) -> None:
         """Stop a worker, usually beyond its TTL."""
-        worker = self._workers[self._rng.randrange(len(self._slots))]
+        worker = self._workers[rng.choice(slots)]
         worker.send(signal.SIGSTOP)
-        await self._wait(TTL * self._rng.uniform(0.8, 1.6))
+        await self._wait(TTL * rng.uniform(0.8, 1.6))
         worker.send(signal.SIGCONT)
+
+    async def _running_service(self) -> tuple[Program, int]:
+        """Choose a service process, and return it with its lease once it has one."""
+        worker = self._workers[self._service_rng.choice(self._services)]
+        leases: dict[int, int] = {}
+
+        async def unlisted() -> list[str]:
+            leases.update(await service_keys.leases_by_pid(self._kv))
+            return [] if worker.pid in leases else [worker.name]
+
+        await self._until(unlisted, "no worker record", "recovery")
+        return worker, leases[worker.pid]
+
+    async def _terminate_service(self) -> None:
+        worker, _ = await self._running_service()
+        self._terminated = worker
+        worker.send(signal.SIGTERM)
+
+        async def running() -> list[str]:
+            return [worker.name] if worker in self._workers.values() else []
+
+        await self._until(running, "no exit after SIGTERM", "shutdown")
+
+    async def _revoke_session(self) -> None:
+        _, lease = await self._running_service()
+
+        async def alive() -> list[str]:
+            try:
+                await self._kv.revoke_lease(lease)
+            except OutcomeUnknownError:  # an election
+                return [f"{lease:x}"]
+            except LeaseNotFoundError:
+                pass
+            return []
+
+        await self._until(alive, "the lease was not revoked")
 
     async def _kill_leader(self) -> None:
         leaders = []
@@ -306,6 +400,10 @@ class Campaign:
         await self._until(lambda: self._not_yet("ready"), "workers did not start")
         await self._signal(signal.SIGUSR1, "consuming")
         await self._until(lambda: self._backlog(ORDERS), "the queue did not drain")
+        await self._check_services()
+        for task in TASKS:
+            await self._until(partial(self._backlog, task), "the queue did not drain")
+        await self._remaining(self._unhandled)  # the history reports them
         await self._signal(signal.SIGTERM, "idle")
         await self._take_dead_letters()
         await self._expire_receipts()
@@ -318,11 +416,14 @@ class Campaign:
         await self._until(lambda: self._not_yet(state), f"workers were not {state}")
 
     async def _backlog(self, name: str) -> list[str]:
-        stats = await queue_of(Queue, self._kv, name).stats()
+        stats = await Queue(self._kv, name).stats()
         return [f"{name}: {stats}"] if stats.ready or stats.delayed else []
 
+    async def _unhandled(self) -> list[str]:
+        return self._history.unhandled()
+
     async def _take_dead_letters(self) -> None:
-        for name in MAX_TRIES:
+        for name in (ORDERS, FILES):
             queue = queue_of(Queue, self._kv, name)
             while letters := await queue.dead_letters():
                 for letter in letters:

@@ -21,13 +21,24 @@ THREADS, GEVENT = INTERRUPT_STYLES = ("threads", "gevent")
 OVERFILLED = "exclusion: overfilled"
 """How the violation begins if such a worker finds too many callers inside its semaphore."""
 
-EXCLUSIVE = ("lock", "shared", "nested", "leader", "cron")
+SERVICE = "shop"
+"""The role of the ``Service`` processes, and the service's name."""
+
+SHIP = "ship"
+NOTIFY = "notify"
+NEWS = "news"
+"""Its task with exactly-once writes, its plain task, and the topic that it subscribes to."""
+
+SERVICE_LEADER = "service-leader"
+SERVICE_CRON = "service-cron"
+
+EXCLUSIVE = ("lock", "shared", "nested", "leader", "cron", SERVICE_LEADER, SERVICE_CRON)
 """Activities with one holder at a time: a plain lock, a reentrant lock that tasks share, a lock on the session of
-another lock, a leadership, and the runs of a cron job."""
+another lock, leaderships, and the runs of cron jobs."""
 
 ORDERS, FILES = "orders", "files"
-MAX_TRIES = {ORDERS: 1000, FILES: 3}
-"""The queues. No order can use up its attempts. Among the files are poison items, which kill their worker."""
+MAX_TRIES = {ORDERS: 1000, FILES: 3, SHIP: 1000}
+"""The queues. Only a file can use up its attempts. Among the files are poison items, which kill their worker."""
 
 HANDOFF, EVENTS = "handoff", "events"
 """The activity of a txn that writes state, enqueues an order and publishes an event; and the topic of the events."""
@@ -37,12 +48,13 @@ REVIVED = "revived"
 """The activity of a write that succeeds only if a lost lock is kept alive by the lease of another lock."""
 
 WORK = (
-    *(f"{activity}/{style}" for activity in ("lock", "nested", ORDERS, HANDOFF) for style in STYLES),
-    *("shared", "leader", "cron"),
+    *(f"{activity}/{style}" for activity in ("lock", "nested", ORDERS, HANDOFF, SHIP) for style in STYLES),
+    *("shared", "leader", "cron", SERVICE_LEADER, SERVICE_CRON),
 )
 """Each of these, an activity or an activity in one style, has to make progress in every round of faults."""
 
-FAULTS = ("worker killed", "worker paused", "leader killed", "compaction", DROPPED, LATE)
+SERVICE_FAULTS = ("service killed", "service paused", "service terminated", "session revoked")
+FAULTS = ("worker killed", "worker paused", "leader killed", "compaction", DROPPED, LATE, *SERVICE_FAULTS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,11 +97,13 @@ class History:
         published: The item of each event in the store, as often as it was written.
         put: The items whose ``put`` returned, or whose hand-off succeeded.
         rejected: The items whose ``put`` failed with an error that promises that it had no effect.
-        cron_runs: The scheduled time of each call of the cron handler.
+        sent: The calls of the service's plain task and the messages whose ``enqueue`` or ``publish`` returned.
+        handled: Those whose handler returned, as often as it did.
+        cron_runs: The scheduled time of each call of a cron handler, after the job's name in a service.
         crashes: For each time that a poison item killed its worker, the other items that this worker held.
         leftovers: Keys and leases that remained after the workers had stopped working.
         interrupts: The style and the activity of each interrupted call.
-        findings: Violations that the interrupted workers observed themselves.
+        findings: Violations that were observed during the campaign.
         errors: Unexpected exceptions and exits of workers, and stalls.
         faults: How many of each kind were injected.
         rounds: Completed rounds of faults.
@@ -100,6 +114,8 @@ class History:
     published: list[str] = field(default_factory=list)
     put: list[str] = field(default_factory=list)
     rejected: list[str] = field(default_factory=list)
+    sent: list[str] = field(default_factory=list)
+    handled: list[str] = field(default_factory=list)
     cron_runs: list[str] = field(default_factory=list)
     crashes: list[list[str]] = field(default_factory=list)
     leftovers: list[str] = field(default_factory=list)
@@ -115,6 +131,7 @@ class History:
             *self._exclusion(),
             *self.findings,
             *self._items(),
+            *(f"lost item: {item}" for item in self.unhandled()),
             *self._handoffs(),
             *self._dead_letters(),
             *(f"cron: {time} ran {count} times" for time, count in Counter(self.cron_runs).items() if count > 1),
@@ -128,6 +145,14 @@ class History:
             *self._too_little(),
         ]
 
+    def unhandled(self) -> list[str]:
+        """Return the calls and messages that were accepted, but that no handler has completed."""
+        return sorted(set(self.sent).difference(self.handled))
+
+    def handled_counts(self) -> dict[str, int]:
+        """Return how often the plain task and the subscription have completed."""
+        return {kind: sum(item.startswith(kind) for item in self.handled) for kind in (NOTIFY, NEWS)}
+
     def _exclusion(self) -> Iterator[str]:
         """Critical sections must not interleave, and each has a larger fencing token than the one before."""
         last: dict[str, Write] = {}
@@ -138,7 +163,8 @@ class History:
             before = last.get(write.activity)
             if before is not None and before.subject != write.subject:
                 if write.subject in seen:
-                    yield f"{'one leader' if write.activity == 'leader' else 'exclusion'}: {before} is inside {write}"
+                    check = "one leader" if write.activity in ("leader", SERVICE_LEADER) else "exclusion"
+                    yield f"{check}: {before} is inside {write}"
                 elif write.token <= before.token:
                     yield f"fencing: {write} follows {before}"
             last[write.activity] = write
@@ -171,7 +197,7 @@ class History:
         """A healthy item may use up its attempts through kills and lost sessions, but at most one through poison."""
         crashes = Counter(item for neighbours in self.crashes for item in neighbours)
         for letter in self._healthy_dead_letters():
-            if letter.tries < MAX_TRIES[letter.queue] or letter.queue == ORDERS or crashes[letter.item] > 1:
+            if letter.tries < MAX_TRIES[letter.queue] or letter.queue != FILES or crashes[letter.item] > 1:
                 yield f"healthy dead letter: {letter} was beside a poison item in {crashes[letter.item]} crashes"
 
     def _healthy_dead_letters(self) -> list[DeadLetter]:
@@ -181,8 +207,9 @@ class History:
         done = Counter(name for write in self.writes for name in (write.activity, f"{write.activity}/{write.style}"))
         done.update({"put": len(self.put), "cron run": len(self.cron_runs), "poison crash": len(self.crashes)})
         done.update(self.faults)
+        done.update(self.handled_counts())
         done.update(f"interrupt under {interrupt.partition('/')[0]}" for interrupt in self.interrupts)
-        least = dict.fromkeys((*WORK, "put", "cron run", *FAULTS), self.rounds)
+        least = dict.fromkeys((*WORK, "put", "cron run", NOTIFY, NEWS, *FAULTS), self.rounds)
         least |= dict.fromkeys((FILES, "poison crash"), self.rounds // 10)  # a batch of files takes several rounds
         least |= {f"interrupt under {style}": self.rounds for style in INTERRUPT_STYLES}
         for name, count in least.items():
@@ -195,6 +222,7 @@ class History:
             [
                 f"faults in {self.rounds} rounds: {_listed(self.faults)}, poison crash {len(self.crashes)}",
                 f"critical sections and acknowledged items: {_listed(subjects)}",
+                f"calls and messages of the service: {_listed(Counter(self.handled_counts()))}",
                 f"interrupts: {_listed(Counter(self.interrupts))}",
                 f"dead letters: {len(self.dead_letters)}, of which {len(self._healthy_dead_letters())} are no poison",
             ]

@@ -1,4 +1,4 @@
-"""Bugs that the campaign has to catch, most of release 0.3.0. Each patch reverts one fix, in the workers only."""
+"""Bugs that the campaign has to catch, many of release 0.3.0. Each patch applies in the workers only."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from unittest import mock
 
 from recipes import Version
 from recipes._core import owner
+from recipes.jobs.cron.active_runs import ActiveRuns
+from recipes.jobs.cron.worker_list import WorkerList
 from recipes.jobs.queue.producer import Enqueue
 from recipes.jobs.queue.store import Tries
 
@@ -16,10 +18,11 @@ _decode = Tries.decode
 
 
 class PlantedBug(NamedTuple):
-    """A patch, and how the violation that it has to cause begins."""
+    """A patch, how the violation that it has to cause begins, and whether it is for the ``Service`` processes."""
 
     patch: Any
     check: str
+    in_service: bool = False
 
 
 def _handler_as_caller() -> object:
@@ -44,5 +47,13 @@ BUGS = {
     # The items of a worker that died are retried like any others, so together.
     "crash-buries-neighbours": PlantedBug(
         mock.patch.object(Tries, "decode", lambda item: replace(_decode(item), running=False)), "healthy dead letter"
+    ),
+    # A cron run leaves its claim to the end of the lease, which a service keeps.
+    "claim-left-on-lease": PlantedBug(
+        mock.patch.object(ActiveRuns, "record_end", mock.AsyncMock()), "orphaned claim", in_service=True
+    ),
+    # A cron worker joins its list only once, and not again after a lost session.
+    "worker-does-not-rejoin": PlantedBug(
+        mock.patch.object(WorkerList, "stay_listed", WorkerList._hold_entry), "recovery", in_service=True
     ),
 }

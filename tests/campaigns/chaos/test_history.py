@@ -14,6 +14,9 @@ from tests.campaigns.chaos.history import (
     HANDOFF,
     ORDERS,
     REVIVED,
+    SERVICE_CRON,
+    SERVICE_LEADER,
+    SHIP,
     STYLES,
     DeadLetter,
     History,
@@ -24,7 +27,7 @@ from tests.campaigns.chaos.history import (
 @pytest.fixture
 def history() -> History:
     """A clean history of one round, with tokens and revisions below 100."""
-    kinds = [(activity, style) for activity in (*EXCLUSIVE, ORDERS, FILES) for style in STYLES]
+    kinds = [(activity, style) for activity in (*EXCLUSIVE, SHIP, ORDERS, FILES) for style in STYLES]
     writes = [Write(activity, style, f"handoff-{style}", 50, 50) for activity in (HANDOFF, ORDERS) for style in STYLES]
     writes += [Write(*kind, "-".join(kind), number, number) for number, kind in enumerate(kinds)]
     return History(
@@ -33,6 +36,8 @@ def history() -> History:
         dead_letters=[DeadLetter(FILES, "poison-0", 3)],
         put=["orders-async", "poison-0"],
         rejected=["order-never-sent"],
+        sent=["notify-1", "news-1"],
+        handled=["notify-1", "news-1", "news-1", "news-whose-publish-failed"],
         cron_runs=["03:00", "03:01"],
         crashes=[["a-0"], [], []],
         interrupts=["threads/write", "gevent/write"],
@@ -79,6 +84,9 @@ def test_a_clean_history_passes(history: History) -> None:
         ("leader", [("a", 101), ("b", 102), ("a", 101)], {"one leader"}),
         ("lock", [("a", 102), ("b", 101)], {"fencing"}),
         ("leader", [("a", 101), ("b", 101)], {"fencing"}),
+        (SERVICE_LEADER, [("a", 101), ("b", 102), ("a", 101)], {"one leader"}),
+        (SERVICE_CRON, [("a", 102), ("b", 101)], {"fencing"}),
+        (SHIP, [("order-1", 101), ("order-1", 102)], {"exactly once"}),
         (ORDERS, [("order-1", 102), ("order-2", 101)], set()),
         (ORDERS, [("order-1", 101), ("order-1", 102)], {"exactly once"}),
         (ORDERS, [("order-never-sent", 101)], {"rejected item"}),
@@ -119,6 +127,7 @@ def test_healthy_dead_letters(history: History, letter: DeadLetter, crashes: int
     ("evidence", "value", "check"),
     [
         ("put", "order-1", "lost item"),
+        ("sent", "news-2", "lost item"),
         ("cron_runs", "03:00", "cron"),
         ("leftovers", "lease 7", "leftover"),
         ("errors", "a worker exited", "error"),

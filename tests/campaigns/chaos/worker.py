@@ -38,7 +38,19 @@ from recipes.errors import (
     SessionLostError,
     UnavailableError,
 )
-from tests.campaigns.chaos.history import ASYNC, EVENTS, FILES, HANDOFF, MAX_TRIES, ORDERS, POISON, REVIVED
+from tests.campaigns.chaos.history import (
+    ASYNC,
+    EVENTS,
+    FILES,
+    HANDOFF,
+    MAX_TRIES,
+    ORDERS,
+    POISON,
+    REVIVED,
+    SERVICE,
+    SERVICE_CRON,
+    SERVICE_LEADER,
+)
 from tests.campaigns.soak import stacks
 
 TTL = 3
@@ -50,7 +62,15 @@ PAYLOAD = "payload:"
 NO_EFFECT = (UnavailableError, DeadlineExceededError)
 EXPECTED = (*NO_EFFECT, OutcomeUnknownError, SessionLostError, AcquireTimeoutError)
 
-HOLD_SECONDS = {"lock": 0.1, "shared": 0.05, "nested": 0.05, "leader": 0.7, "cron": 0.2}
+HOLD_SECONDS = {
+    "lock": 0.1,
+    "shared": 0.05,
+    "nested": 0.05,
+    "leader": 0.7,
+    "cron": 0.2,
+    SERVICE_LEADER: 0.7,
+    SERVICE_CRON: 0.2,
+}
 """Between the two writes of a critical section."""
 
 THINK_SECONDS = {"lock": 1.2, "nested": 3.0, "lead": 1.0, "produce": 1.2, "hand_off": 1.2}
@@ -133,6 +153,13 @@ class Worker:
         await kv.txn(when=[held.guard()], then=self.record(activity, subject, held))
         await asyncio.sleep(HOLD_SECONDS[activity])
         await kv.txn(when=[held.guard()], then=self.record(activity, subject, held))
+
+    def blocking_section(self, kv: sync.Client, activity: str, held: Any) -> None:
+        """Like :meth:`section`."""
+        subject = secrets.token_hex(6)
+        kv.txn(when=[held.guard()], then=self.record(activity, subject, held))
+        time.sleep(HOLD_SECONDS[activity])
+        kv.txn(when=[held.guard()], then=self.record(activity, subject, held))
 
 
 def item_of(job: Any) -> str:
@@ -273,28 +300,22 @@ class BlockingWorker(Worker):
                 loop()
             time.sleep(self.think_seconds(loop))
 
-    def _section(self, activity: str, held: Any) -> None:
-        subject = secrets.token_hex(6)
-        self.kv.txn(when=[held.guard()], then=self.record(activity, subject, held))
-        time.sleep(HOLD_SECONDS[activity])
-        self.kv.txn(when=[held.guard()], then=self.record(activity, subject, held))
-
     def lock(self) -> None:
         with sync.Lock(self.kv, "locks/plain", ttl=TTL, timeout=ACQUIRE_SECONDS) as held:
-            self._section("lock", held)
+            self.blocking_section(self.kv, "lock", held)
 
     def nested(self) -> None:
         with sync.Lock(self.kv, f"locks/{os.getpid()}", ttl=TTL) as outer:
             inner = sync.Lock(self.kv, "locks/nested", session=outer.session)
             held = inner.acquire(timeout=ACQUIRE_SECONDS)
-            self._section("nested", held)
+            self.blocking_section(self.kv, "nested", held)
         inner.release()
         with sync.Lock(self.kv, f"locks/{os.getpid()}", ttl=TTL) as later:
             self.kv.txn(when=[Lease(held.key) == later.session.lease_id], then=self.record(REVIVED, "-", held))
 
     def lead(self) -> None:
         with sync.Election(self.kv, "elections/boss", ttl=TTL).lead(timeout=ACQUIRE_SECONDS) as leadership:
-            self._section("leader", leadership)
+            self.blocking_section(self.kv, "leader", leadership)
 
     def produce(self) -> None:
         with self.putting() as value:
@@ -344,16 +365,22 @@ class BlockingWorker(Worker):
     def tick(self, fire: recipes.Fire) -> None:
         self.note("cron_runs", fire.time.isoformat())
         with self.reporting():
-            self._section("cron", fire)
+            self.blocking_section(self.kv, "cron", fire)
 
 
-def main(endpoints: str, events: str, role: str, style: str, seed: str, planted: str = "") -> None:
-    """Run until killed."""
+def prepare_process(role: str, planted: str) -> None:
+    """Set up logging, and plant a bug if it is one for this role."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s %(message)s", level=logging.INFO)
     if planted:
         from tests.campaigns.chaos.planted import BUGS
 
-        BUGS[planted].patch.start()
+        if BUGS[planted].in_service == (role == SERVICE):
+            BUGS[planted].patch.start()
+
+
+def main(endpoints: str, events: str, role: str, style: str, seed: str, planted: str = "") -> None:
+    """Run until killed."""
+    prepare_process(role, planted)
     try:
         (AsyncWorker if style == ASYNC else BlockingWorker)(endpoints, events, role, style, seed).run()
     finally:  # other threads would keep a failed worker alive
