@@ -347,8 +347,9 @@ READ_RETRY_TICKS = 5
 APPLY_LAG_ENTRIES_MAX = 5000
 """Maximum committed but unapplied entries before a member rejects proposals: etcd's value."""
 
-APPLY_KEYS_AT_ONCE = 250
-"""Maximum keys that an entry touches in one step, up to 2 ms. Larger entries are applied in slices."""
+APPLY_KEYS_AT_ONCE = 400
+"""Maximum keys that an entry touches in one step, up to 3 ms: enough for a worker's batch of acknowledgements and
+claims. Larger entries are applied in slices."""
 
 APPLY_ENTRIES_AT_ONCE = 1000
 """Entries applied per batch, up to 4 ms. Smaller batches raise the per-request cost with a thousand writers."""
@@ -361,6 +362,9 @@ TXN_OPERATIONS_FEW = 8
 
 TXN_BYTES_AT_ONCE = 8192
 """A txn up to this size is parsed and validated in one step (up to 2 ms), whatever its operation count."""
+
+TXN_OPERATIONS_AT_ONCE = 1000
+"""A client's larger txn is, too, if it has at most this many compares and operations, like a batch of queue claims."""
 
 TXN_BYTES_COUNTED_MAX = 65_536
 """A txn above this size is parsed and validated in a thread, whatever its operation count."""

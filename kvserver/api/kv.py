@@ -14,9 +14,9 @@ from kvserver.api.streams import TaskCall, checked
 from kvserver.errors import Code, KvError
 from kvserver.limits import TXN_BYTES_AT_ONCE, TXN_BYTES_COUNTED_MAX
 from kvserver.mvcc.requests import check_delete_range, check_put, check_range, options_of
-from kvserver.mvcc.txn import Txn, check_txn, is_long
+from kvserver.mvcc.txn import Txn, check_txn
 from kvserver.node.service import NodeService
-from kvserver.proto.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from kvserver.proto.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest
 from kvserver.wire.server import RequestHead, Responder, StreamMethod, UnaryHandler, UnaryMethod
 
 PREFIX = b"/etcdserverpb.KV/"
@@ -95,18 +95,20 @@ def _txn_call(node: NodeService) -> UnaryHandler:
         check_txn(txn)
         return txn
 
-    def needs_thread(message: bytes) -> bool:
-        size = len(message)
-        try:
-            return size > TXN_BYTES_COUNTED_MAX or is_long(TxnRequest.FromString(message), size)
-        except DecodeError:
-            return False  # the general path reports the error
-
     general = write_call(node, "Txn", parse, check_txn, node.txn)
 
     def handle(conn: Responder, stream_id: int, head: RequestHead, message: bytes) -> None:
-        if len(message) <= TXN_BYTES_AT_ONCE or not needs_thread(message):
+        size = len(message)
+        if size <= TXN_BYTES_AT_ONCE:
             general(conn, stream_id, head, message)
+            return
+        try:
+            txn = Txn.parse_if_short(message, node.txn_operations_max) if size <= TXN_BYTES_COUNTED_MAX else None
+        except DecodeError:
+            general(conn, stream_id, head, message)  # it reports the error
+            return
+        if txn is not None:
+            write_call(node, "Txn", lambda _: txn, check_txn, node.txn)(conn, stream_id, head, message)
             return
 
         def resume(parsed: asyncio.Future[Txn]) -> None:

@@ -232,7 +232,15 @@ def _run(store: Store, requests: Iterable[Operation], outcomes: Iterator[bool], 
     """
     parts: list[bytes] = []
     put_response = _put_response(revision + 1)
+    deleting: dict[bytes, None] = {}  # consecutive deletes of existing keys, which are cheaper together
     for request in requests:
+        if type(request) is DeleteRangeRequest and not (request.range_end or request.prev_kv):
+            key = request.key
+            if key not in deleting and store.get(key) is not None:
+                deleting[key] = None
+                continue
+        if deleting:
+            parts.append(_delete_together(store, deleting, revision))
         if type(request) is Txn:
             if next(outcomes):
                 response = [_EMPTY_HEADER, _SUCCEEDED, *_run(store, request.success, outcomes, revision)]
@@ -251,14 +259,7 @@ def _run(store: Store, requests: Iterable[Operation], outcomes: Iterator[bool], 
             response = [_header(revision + 1), replaced]
             field = 0x12
         elif type(request) is DeleteRangeRequest:
-            range_end = request.range_end
-            if range_end or request.prev_kv:
-                deleted = store.delete_range(request.key, range_end)
-            elif store.delete(request.key) is None:
-                deleted = []
-            else:
-                parts.append(_delete_response(revision + 1))
-                continue
+            deleted = store.delete_range(request.key, request.range_end)
             head = _header(revision + 1 if store.txn_changes else revision)
             response = [head, *delete_range_body(deleted, request.prev_kv)]
             field = 0x1A
@@ -278,7 +279,16 @@ def _run(store: Store, requests: Iterable[Operation], outcomes: Iterator[bool], 
             parts.append(_frame(field, size) + b"".join(response))
         else:
             parts += (_frame(field, size), *response)
+    if deleting:
+        parts.append(_delete_together(store, deleting, revision))
     return parts
+
+
+def _delete_together(store: Store, keys: dict[bytes, None], revision: int) -> bytes:
+    """Delete existing keys in the open txn, empty ``keys``, and return the responses to their deletes."""
+    deleted = store.delete_keys(keys)
+    keys.clear()
+    return _delete_response(revision + 1) * len(deleted)
 
 
 _JOINED_BYTES_MAX = 16_384

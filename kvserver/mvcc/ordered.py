@@ -19,6 +19,22 @@ from itertools import islice
 LOAD = 1000
 """The bucket size after a split. Smaller buckets slow down searches and counts; larger buckets slow down inserts."""
 
+_FEW_KEYS = 64
+"""Up to this many keys, a binary search for each is cheaper than a pass over their bucket."""
+
+
+def _merge(bucket: list[bytes], keys: list[bytes]) -> None:
+    """Insert sorted keys that are below a bucket's largest key."""
+    place = bisect_left(bucket, keys[0])
+    if keys[-1] < bucket[place]:  # they stay contiguous, like the items of a queue
+        bucket[place:place] = keys
+    elif len(keys) <= _FEW_KEYS:
+        for key in keys:
+            insort(bucket, key, place)
+    else:
+        bucket += keys
+        bucket.sort()  # merges two sorted runs
+
 
 def sorted_slices(keys: list[bytes], slice_keys: int) -> Generator[None, None, list[bytes]]:
     """Sort keys incrementally."""
@@ -96,8 +112,8 @@ class OrderedKeys:
                 if until == done:
                     position = bisect_left(largest, keys[done], position)
                     continue
-                bucket = buckets[position] + keys[done:until]
-                bucket.sort()  # merges two sorted runs
+                bucket = buckets[position]
+                _merge(bucket, keys[done:until])
                 end = position + 1
             parts = [bucket]
             if len(bucket) > 2 * LOAD:
@@ -143,6 +159,12 @@ class OrderedKeys:
             place = bisect_left(bucket, keys[done])
             if bucket[place : place + until - done] == keys[done:until]:  # contiguous in the bucket
                 del bucket[place : place + until - done]
+            elif until - done <= _FEW_KEYS:
+                for key in keys[done:until]:
+                    place = bisect_left(bucket, key, place)
+                    if bucket[place] != key:
+                        raise KeyError(key)
+                    del bucket[place]
             else:
                 gone = set(keys[done:until])
                 left = [key for key in bucket if key not in gone]

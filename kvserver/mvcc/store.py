@@ -75,6 +75,9 @@ class NoLeases:
 
 _ALL = RangeOptions()
 
+_FEW_DELETES = 8
+"""Fewer keys are deleted faster one by one."""
+
 
 class Store(Versions):
     """A member's key-values and their history."""
@@ -361,13 +364,15 @@ class Store(Versions):
         return self._delete(keys)
 
     def delete_keys(self, keys: Iterable[bytes]) -> list[bytes]:
-        """Delete keys in the given order as one txn, skipping those that do not exist."""
+        """Delete keys in the given order as one txn, skipping those that do not exist. Hot: acknowledgements."""
         present = [key for key in dict.fromkeys(keys) if key in self._live]
+        if len(present) < _FEW_DELETES and self._open is not None:
+            return [record for key in present if (record := self.delete(key)) is not None]
         if not present:
             return []
-        for key in present:
-            self._order.remove(key)
-            self._deleted.add(key)
+        ordered = sorted(present)
+        self._order.remove_many(ordered)
+        self._deleted.add_many(ordered)
         return self._delete(present)
 
     def delete(self, key: bytes) -> bytes | None:

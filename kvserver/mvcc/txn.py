@@ -12,7 +12,7 @@ from collections.abc import Generator, Iterable
 from typing import TypeAlias
 
 from kvserver import errors
-from kvserver.limits import APPLY_KEYS_AT_ONCE, TXN_BYTES_AT_ONCE
+from kvserver.limits import APPLY_KEYS_AT_ONCE, TXN_BYTES_AT_ONCE, TXN_OPERATIONS_AT_ONCE
 from kvserver.mvcc.requests import check_delete_range, check_put, check_range, has_known_sort
 from kvserver.proto.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 
@@ -20,6 +20,10 @@ from kvserver.proto.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, Rang
 _parse_request = TxnRequest.FromString
 _which_oneof = RequestOp.WhichOneof
 _byte_size = RequestOp.ByteSize
+
+
+class _NoRoomError(Exception):
+    """Ends :meth:`Txn.parse_if_short`."""
 
 
 class Summary:
@@ -31,11 +35,13 @@ class Summary:
         deletes: The deletes.
         ranges: The multi-key compares, reads and deletes.
         is_plain: Whether the txn can only fail for a duplicate key or a missing lease.
+        room: How many more compares and operations may be unpacked.
     """
 
-    __slots__ = ("deletes", "is_plain", "leases", "put_keys", "ranges")
+    __slots__ = ("deletes", "is_plain", "leases", "put_keys", "ranges", "room")
 
-    def __init__(self) -> None:
+    def __init__(self, room: int = sys.maxsize) -> None:
+        self.room = room
         self.put_keys: list[bytes] = []
         self.leases: set[int] = set()
         self.deletes: list[DeleteRangeRequest] = []
@@ -76,6 +82,9 @@ class Txn:
         self.length = count + longest
         left = operations_max - (count if count > longest else longest)
         self.summary = summary = summary or Summary()
+        summary.room -= count + successes + failures + 2  # unpacking the txn itself counts, too
+        if summary.room < 0:
+            raise _NoRoomError
         ranges = len(summary.ranges)
         self.is_nested = False
         self.is_too_long = left < 0
@@ -96,6 +105,14 @@ class Txn:
             DecodeError: The message is malformed.
         """
         return cls(_parse_request(message), operations_max)
+
+    @classmethod
+    def parse_if_short(cls, message: bytes, operations_max: int) -> Txn | None:
+        """Like :meth:`parse`, but give up and return None if that takes too long for one step."""
+        try:
+            return cls(_parse_request(message), operations_max, Summary(TXN_OPERATIONS_AT_ONCE))
+        except _NoRoomError:
+            return None
 
     @property
     def is_long(self) -> bool:

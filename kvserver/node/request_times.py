@@ -75,7 +75,9 @@ class RequestTimes:
 
     def of(self, method: str) -> Durations:
         """Return the durations of a method's requests."""
-        return self._by_method.setdefault(method, Durations(Histogram(), Histogram()))
+        if method not in self._by_method:
+            self._by_method[method] = Durations(Histogram(), Histogram())
+        return self._by_method[method]
 
     def samples(self) -> Mapping[str, Value]:
         """Return the metrics; a source for ``metrics.Metrics``."""

@@ -299,7 +299,7 @@ def test_taken_apart_in_steps_a_txn_is_the_same(seed: int, monkeypatch: pytest.M
             [described(each) if isinstance(each, Txn) else each for each in branch]
             for branch in (txn.success, txn.failure)
         ]
-        summary = [getattr(txn.summary, name) for name in Summary.__slots__]
+        summary = [getattr(txn.summary, name) for name in Summary.__slots__ if name != "room"]
         others = [getattr(txn, name) for name in Txn.__slots__ if name not in ("success", "failure", "summary")]
         return [*branches, *summary, *others]
 
@@ -323,11 +323,32 @@ def test_no_step_carries_out_more_because_operations_are_nested(store: Store, mo
     assert max(puts) <= SLICE_OPERATIONS
 
 
-@pytest.mark.parametrize(("txns", "expected"), [(2, False), (5, True)])
+@pytest.mark.parametrize(("txns", "expected"), [(5, False), (7, True)])
 def test_nested_operations_count_towards_a_long_txn(txns: int, expected: bool) -> None:
     half = [put(b"k", bytes(100))] * 30
     request = TxnRequest(failure=[nested(nested(*half, failure=tuple(half)))] * txns)
     assert is_long(request, request.ByteSize()) is expected
+
+
+@pytest.mark.parametrize(("txns", "is_short"), [(9, True), (10, False)])
+def test_parsing_gives_up_after_many_nested_operations(txns: int, is_short: bool) -> None:
+    request = TxnRequest(failure=[nested(*[get(b"k")] * 100)] * txns)
+    assert (Txn.parse_if_short(request.SerializeToString(), 128) is not None) is is_short
+
+
+def test_consecutive_deletes_equal_separate_ones() -> None:
+    keys = [b"%02d" % (number * 7 % 30) for number in range(20)]
+    together, separate = Store(), Store()
+    for each in (together, separate):
+        for number in range(30):
+            each.put(b"%02d" % number, b"v")
+    deletes = [*keys, keys[0], b"missing", b"01"]
+    answer = execute_checked(together, TxnRequest(success=[*map(delete, deletes), get(b"0", b"\0")]))
+    with separate.txn():
+        counts = [len(separate.delete_range(key)) for key in deletes]
+    assert [one.response_delete_range.deleted for one in answer.responses[:-1]] == counts
+    assert answer.responses[-1].response_range.count == len(separate)
+    assert list(together.snapshot()) == list(separate.snapshot())
 
 
 def test_the_failure_branch(store: Store) -> None:
