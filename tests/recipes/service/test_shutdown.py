@@ -26,6 +26,7 @@ from recipes.service import shutdown
 from tests.support.waiting import until
 
 svc = Service("shop", namespace="{namespace}", ttl=600, drain=3600)
+working = threading.Event()
 
 def say(text):
     os.write(1, f"{{text}}\\n".encode())
@@ -33,6 +34,7 @@ def say(text):
 @svc.task
 def work():
     say("working")
+    working.set()
     until(lambda: not svc._runtime.is_claiming)
     say("draining")
     os.read(0, 1)
@@ -102,6 +104,8 @@ GEVENT = "from gevent import monkey; monkey.patch_all()"
     ids=["blocking", "async", "gevent"],
 )
 def test_an_unhandled_sigterm_kills_the_process_only_after_its_handlers(launch, body, package, first):
+    if first == GEVENT:
+        pytest.importorskip("gevent")
     program = launch(body, package, first)
     program.signal_during_the_task(signal.SIGTERM)
     assert program.finish_the_task() == (["finished"], -signal.SIGTERM)
@@ -114,7 +118,20 @@ def test_at_exit_handlers_finish_while_thread_pools_still_work(launch, start):
         idle_pool = ThreadPoolExecutor(1)
         idle_pool.submit(int)
         {start}
-        until(lambda: svc._runtime._in_handlers)
+        until(working.is_set)
+    """)
+    program.expect("working", "draining")
+    assert program.finish_the_task() == (["finished"], 0)
+
+
+@pytest.mark.processes
+def test_sigterm_ends_a_blocking_serve_after_its_handlers(launch):
+    program = launch("""
+        def terminate():
+            working.wait()
+            signal.raise_signal(signal.SIGTERM)  # also possible on Windows
+        threading.Thread(target=terminate).start()
+        svc.serve()
     """)
     program.expect("working", "draining")
     assert program.finish_the_task() == (["finished"], 0)
@@ -127,7 +144,7 @@ def test_handlers_finish_at_the_exit_of_a_multiprocessing_child(launch):
     program = launch("""
         def main():
             svc.start()
-            until(lambda: svc._runtime._in_handlers)
+            until(working.is_set)
         child = multiprocessing.get_context("fork").Process(target=main)
         child.start()
         child.join()
@@ -178,7 +195,9 @@ def test_a_second_signal_ends_the_wait_for_a_stuck_thread(launch, body, number, 
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    "setup", ["shutdown.DUPLICATE_SECONDS = 3600", "shutdown.DUPLICATE_SECONDS = 0; import gunicorn.arbiter"]
+    "setup",
+    ["shutdown.DUPLICATE_SECONDS = 3600", "shutdown.DUPLICATE_SECONDS = 0; sys.modules['gunicorn.arbiter'] = sys"],
+    ids=["soon", "from a master"],
 )
 def test_a_duplicate_sigterm_is_ignored(launch, setup):
     program = launch(f"""
@@ -213,7 +232,7 @@ def test_a_handler_of_the_event_loop_gets_sigterm_only_after_the_drain_delay(lau
                 loop.add_signal_handler(number, signals.put_nowait, number.name)
             async with svc:
                 await view.wait_for()
-                while not svc._runtime._in_handlers:
+                while not working.is_set():
                     await asyncio.sleep(0.01)
                 signal.raise_signal(signal.SIGTERM)
                 await view.wait_for(lambda view: view.instances[0].status == "draining")
@@ -314,7 +333,7 @@ def test_the_child_of_a_handler_can_be_terminated_immediately(launch):
                 codes.append(child.exitcode)
         with svc:
             render.enqueue()
-            until(lambda: len(codes) == 5 and svc._runtime._in_handlers)
+            until(lambda: len(codes) == 5 and working.is_set())
             assert codes == [-signal.SIGTERM] * 5
     """)
     program.expect("working", "draining")
@@ -325,6 +344,7 @@ def test_the_child_of_a_handler_can_be_terminated_immediately(launch):
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_native_signal_handler_is_left_alone(launch):
+    pytest.importorskip("gevent")
     body = """
         import gevent, gevent.event
         stopping = gevent.event.Event()
