@@ -26,7 +26,7 @@ def make(kv, endpoint, namespace, monkeypatch):
 
 @pytest.mark.parametrize("ending", ["deadline", "cancellation"])
 @pytest.mark.parametrize("kind", ["task", "task with a timeout", "subscription", "cron", "leader"])
-async def test_a_stuck_thread_is_abandoned_and_its_work_goes_to_the_next_instance(make, kind, ending):
+async def test_a_stuck_thread_is_abandoned_and_its_work_goes_to_the_next_instance(make, kind, ending, caplog):
     calls, unstuck = [], threading.Event()
 
     def instance(drain):
@@ -63,6 +63,7 @@ async def test_a_stuck_thread_is_abandoned_and_its_work_goes_to_the_next_instanc
             await eventually(lambda: not first._runtime.is_claiming)
             stopping.cancel()
         await eventually(lambda: stopping.done() and first._runtime.loop is None)
+        await eventually(lambda: "abandoning" in caplog.text)
         await second.start()
         await eventually(lambda: second in calls)
     finally:
