@@ -274,8 +274,11 @@ class Runtime:
 
     async def wait_until_stopped(self) -> None:
         """Wait until a signal or another caller has stopped the service."""
-        if self._run.is_active:
-            await self._run.ended.wait()
+        run = self._run
+        if run.is_active:
+            await run.ended.wait()
+        if run.stopping is not None:  # lets stop() return first: asyncio.run cancels its caller once serve() returns
+            await asyncio.wait({run.stopping})
 
     def __repr__(self) -> str:
         return f"Service({self._name!r})"

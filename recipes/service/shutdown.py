@@ -261,13 +261,14 @@ class Coordinator:
     def _block_on(self, step: Step) -> None:
         notice_fork()
         if not (everyone := self._reachable()):
-            return None
+            return
         done = new_wakeups()
         try:
             self._post(everyone, step, partial(done.put, None))
             while self._reachable():
                 with suppress(Empty):
-                    return done.get(timeout=POLL_SECONDS)
+                    done.get(timeout=POLL_SECONDS)
+                    return
         except (KeyboardInterrupt, SystemExit):  # from a signal handler; the process is exiting anyway
             self._post(everyone, lambda each: each.hurry())
 

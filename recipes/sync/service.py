@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial
 from pathlib import Path
@@ -34,6 +35,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+STOPPER_SECONDS_MAX = 2.0
+"""How long ``serve`` waits for the daemon thread that has stopped it, which the end of the program would cut off."""
+
 
 class Service(BaseService[str]):
     """Declares what a blocking program does in the cluster, and runs it; see :class:`recipes.Service`.
@@ -55,6 +59,8 @@ class Service(BaseService[str]):
     """
 
     _is_blocking = True
+
+    _stopper: threading.Thread | None = None
 
     @property
     def client(self) -> Client:
@@ -139,6 +145,7 @@ class Service(BaseService[str]):
             sys.modules["gevent"].spawn(self.stop)
             return
         try:
+            self._stopper = threading.current_thread()
             finish(self._runtime.stop())
         finally:
             coordinator.uninstall()
@@ -149,11 +156,21 @@ class Service(BaseService[str]):
         It does not register. This is all that a Django management command needs in its ``handle``.
         """
         with coordinator.serving(self._runtime):
+            self._stopper = None
             self._start(consume=True, register=False)
             try:
                 run(self._runtime.wait_until_stopped())
             finally:
                 self.stop()
+        self._wait_for_stopper()
+
+    def _wait_for_stopper(self) -> None:
+        """Let the caller of :meth:`stop` continue. A thread that a handler starts is a daemon, like the handler's."""
+        thread = self._stopper
+        if thread is None or thread is threading.current_thread():
+            return
+        if thread.daemon and not isinstance(thread, threading._DummyThread):  # a greenlet's cannot be joined
+            thread.join(STOPPER_SECONDS_MAX)
 
     def __enter__(self) -> Self:
         statement = statement_in(sys._getframe().f_back, self)

@@ -119,11 +119,13 @@ async def test_stop_ends_serve(make):
     async def lead():
         leading.set()
 
-    serving = asyncio.create_task(svc.serve())
-    await leading.wait()
-    await svc.stop()
-    await eventually(serving.done)
-    serving.result()
+    async def stop():
+        await leading.wait()
+        await svc.stop()
+
+    stopping = asyncio.create_task(stop())
+    await svc.serve()
+    assert stopping.done(), "its caller is not cut off by the end of the program"
 
 
 async def test_slow_cleanup_of_a_cancelled_loop_ends_before_the_session_does(make, kv: Client, monkeypatch, caplog):

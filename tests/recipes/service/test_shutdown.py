@@ -386,6 +386,19 @@ def test_a_start_off_the_main_thread_warns_and_stop_ends_its_serve(svc, caplog):
     assert "SIGTERM will kill running handlers" in caplog.text
 
 
+def test_serve_waits_for_the_thread_that_a_handler_started_to_stop_it(svc, monkeypatch):
+    monkeypatch.setattr("recipes.sync.service.STOPPER_SECONDS_MAX", 60)
+    reports = []
+
+    def stop():
+        svc.stop()
+        reports.append(svc.client.get("missing", timeout=30))
+
+    svc.task(name="last")(lambda: threading.Thread(target=stop).start()).enqueue()
+    svc.serve()
+    assert reports == [None]
+
+
 def test_handlers_in_a_worker_with_a_request_limit_get_a_warning(svc, caplog):
     uvicorn = pytest.importorskip("uvicorn")
 
