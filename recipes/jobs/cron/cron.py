@@ -369,7 +369,8 @@ class Cron(Reader):
         orphan = await self._take_over(worker) if self._runs.detects_crashes else None
         if isinstance(orphan, Run):
             return orphan
-        await self._report_missed(current)
+        if not await self._report_missed(current):
+            wake_at = min(wake_at, self._clock.estimate() + RECHECK_SECONDS)
         if orphan is not None:
             return _Idle(min(wake_at, orphan.not_before), orphan.revision)
         return _Idle(wake_at)
@@ -431,12 +432,14 @@ class Cron(Reader):
         due = self._schedule.latest(max(self._considered, current - self._late), current)
         return None if due is None else due.astimezone(UTC)
 
-    async def _report_missed(self, current: datetime) -> None:
-        """Report the runs whose grace period has passed."""
+    async def _report_missed(self, current: datetime) -> bool:
+        """Report the runs whose grace period has passed. Return False if that has to be repeated."""
         try:
             await self._missed.report(current - self._late, record=self._clock.is_told)
         except ClientError as error:
             self._postpone(error, "checking for missed runs")
+            return False
+        return True
 
     def _postpone(self, error: ClientError, what: str) -> None:
         """Log a transient error of a step that is repeated at the next wake-up; raise a permanent one."""
@@ -478,6 +481,7 @@ class Cron(Reader):
             in_vain = has_waited and current >= patience
             has_waited = False
             try:
+                # Most workers find the time claimed, and need no more than this one key.
                 if await self._premature.read_latest() >= text and self._writing != text:
                     self._missed.checked = due
                     return None

@@ -11,11 +11,12 @@ import pytest
 
 from kvserver.errors import Code
 from recipes import Client, ClientError, Cron, Fire, InUseError, Put, sync
-from recipes.errors import NO_SPACE_TEXT
+from recipes.errors import NO_SPACE_TEXT, UnavailableError
 from recipes.inventory.cron_jobs import runs
 from recipes.jobs.cron import cron as cron_module
 from recipes.jobs.cron.active_runs import ActiveRuns
 from recipes.jobs.cron.held_run import HeldRun
+from recipes.jobs.cron.missed_runs import MissedRuns
 from recipes.jobs.cron.program_cron import ProgramCron
 from recipes.jobs.cron.run_report import RunReport
 from recipes.jobs.cron.workers import Worker
@@ -88,6 +89,24 @@ async def test_the_times_before_the_one_that_is_made_up_for_were_missed(
     assert await states(kv) == [(1, ""), (2, ""), (3, "missed"), (4, "missed"), (5, "")]
     (message,) = cron_messages(caplog)
     assert "runs from 2026-01-03T03:00:00Z to 2026-01-04T03:00:00Z" in message
+
+
+async def test_a_missed_run_is_reported_when_the_cluster_is_reachable_again(
+    kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    report = MissedRuns.report
+
+    async def unreachable_once(*_: object, **__: object) -> None:
+        monkeypatch.setattr(MissedRuns, "report", report)
+        raise UnavailableError(Code.UNAVAILABLE, "no connection")
+
+    clock.now = day(1)
+    await Cron(kv, "report", NIGHTLY).next(timeout=SECONDS)
+    clock.now = day(2, hour=9)
+    monkeypatch.setattr(cron_module, "RECHECK_SECONDS", 0)
+    monkeypatch.setattr(MissedRuns, "report", unreachable_once)
+    await look_once(Cron(kv, "report", NIGHTLY))
+    assert await states(kv) == [(1, ""), (2, "missed")]
 
 
 async def test_neither_a_new_job_nor_the_runs_of_other_processes_were_missed(

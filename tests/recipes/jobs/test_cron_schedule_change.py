@@ -28,9 +28,10 @@ async def claims_nothing(cron: Cron) -> None:
     checked = asyncio.Event()
     report_missed = cron._report_missed
 
-    async def report(*args: object) -> None:
-        await report_missed(*args)
+    async def report(*args: object) -> bool:
+        is_complete = await report_missed(*args)
         checked.set()
+        return is_complete
 
     cron._report_missed = report
     waiting = asyncio.create_task(cron.next())
