@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from recipes import sync
+from recipes.jobs.queue.keys import IDLE_CONSUMERS, queue_base
 from tests.bench.fleet.instances import TASKS, TOPICS
 from tests.bench.fleet.processes import WAIT_SECONDS_MAX, Fleet
 from tests.bench.memory import resident_bytes
@@ -100,10 +101,21 @@ class Scenario:
         fleet.command({number: f"declare {size}" for number, size in enumerate(fleet.sizes)})
         began = time.monotonic()
         fleet.command({0: "start"})
+        self._wait_for_consumers(fleet.sizes[0])
         first_tenth = self._settle() - began
         began = time.monotonic()
         fleet.command(dict.fromkeys(range(1, PROCESSES), "start"))
+        self._wait_for_consumers(self._size)
         self._figures.start = first_tenth + self._settle() - began
+
+    def _wait_for_consumers(self, count: int) -> None:
+        """Wait until each task has this many idle consumers. A busy process may write nothing for a while."""
+        deadline = time.monotonic() + WAIT_SECONDS_MAX
+        for name in TASKS:
+            while self._client.range(queue_base(name) + IDLE_CONSUMERS, prefix=True, limit=1).count < count:
+                if time.monotonic() > deadline:
+                    raise TimeoutError(f"task {name} has fewer than {count} consumers")
+                time.sleep(POLL_SECONDS)
 
     def _idle(self) -> None:
         figures = self._figures
