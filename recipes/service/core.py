@@ -15,8 +15,8 @@ from recipes.pubsub.topic import Topic
 from recipes.service.connection import Connection
 from recipes.service.declaration_site import DeclarationSite
 from recipes.service.deferral import Deferral
-from recipes.service.handler_invocation import invoker
-from recipes.service.handler_signature import HandlerSignature, Invoke
+from recipes.service.handler_invocation import Invoker
+from recipes.service.handler_signature import HandlerSignature
 from recipes.service.http_clients import HttpClients
 from recipes.service.reloader_guard import ReloaderGuard
 from recipes.service.runtime import Runtime
@@ -121,10 +121,10 @@ class ServiceCore:
             raise ValueError(f"{signature.label}: the function has no stable name; give name=")
         return f"{self.name}.{function.__name__}"
 
-    def _invoker(self, function: Callable[..., Any], signature: HandlerSignature) -> Invoke:
+    def _invoker(self, function: Callable[..., Any], signature: HandlerSignature) -> Invoker:
         """Return how to call a handler: an async function on the loop, a plain one on a thread."""
         self._check_handler(signature)
-        return invoker(function, signature, self._runtime, self._expose)
+        return Invoker(function, signature, self._runtime, self._expose)
 
     def __repr__(self) -> str:
         return f"Service({self.name!r})"

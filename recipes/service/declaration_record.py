@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta, tzinfo
 from types import FunctionType, MethodType
-from typing import Literal
+from typing import Any, Literal, Protocol
 
 from recipes.service.declaration_site import DeclarationSite
-from recipes.service.handler_signature import Invoke
 
 Kind = Literal["task", "subscription", "cron", "leader"]
 
@@ -24,6 +23,14 @@ _DUPLICATE_FIXES: dict[Kind, str] = {
     "cron": "give one of them another name=",
     "leader": "give one of them another name",
 }
+
+
+class WrappableInvoke(Protocol):
+    """Calls a handler, to which ``@svc.locked`` may still be applied after its declaration."""
+
+    def wrap(self, decorator: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None: ...
+
+    async def __call__(self, context: object, values: Callable[[], Mapping[str, Any]]) -> object: ...
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -41,18 +48,20 @@ class Declaration:
         schedule: A cron job's expression or interval, as it was declared.
         zone: A cron job's time zone, as it was declared.
         site: Where it was declared.
+        applied_wrappers: The wrappers above the declaration that workers apply too.
     """
 
     kind: Kind
     name: str
     function: Callable[..., object]
-    invoke: Invoke
+    invoke: WrappableInvoke
     run: Callable[[], Awaitable[None]]
     concurrency: int | None = 1
     group: str = ""
     schedule: str | int | timedelta | None = None
     zone: str | tzinfo | None = None
     site: DeclarationSite = field(default_factory=DeclarationSite.current)
+    applied_wrappers: list[object] = field(default_factory=list)
 
     @property
     def description(self) -> str:

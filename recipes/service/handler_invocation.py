@@ -6,10 +6,7 @@ import inspect
 import sys
 from collections.abc import Awaitable, Callable, Mapping
 from functools import wraps
-from typing import (
-    Any,
-    NamedTuple,
-)
+from typing import Any, NamedTuple
 
 from recipes._core.threads import call_on_thread
 from recipes.client.background import on_background_thread
@@ -17,36 +14,60 @@ from recipes.service.handler_signature import HandlerSignature, Invoke
 from recipes.service.runtime import Runtime
 
 
-def invoker(
-    function: Callable[..., Any], signature: HandlerSignature, runtime: Runtime, expose: Callable[[object], object]
-) -> Invoke:
-    """Return how to call a handler. ``expose`` converts a job, lock or leadership to what the handler sees."""
+class Invoker:
+    """Calls a handler; see :data:`~recipes.service.handler_signature.Invoke`.
 
-    def call(context: object, values: Callable[[], Mapping[str, Any]]) -> Any:
-        bound = signature.bind(expose(context) if signature.context else None, values())
-        return function(*bound.args, **bound.kwargs)
+    Args:
+        function: The handler.
+        signature: Its signature.
+        runtime: The service's runtime.
+        expose: Converts a job, lock or leadership to what the handler sees.
+    """
 
-    @wraps(function, updated=())
-    def call_with_fresh_connections(context: object, values: Callable[[], Mapping[str, Any]], defers: bool) -> object:
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        signature: HandlerSignature,
+        runtime: Runtime,
+        expose: Callable[[object], object],
+    ) -> None:
+        self._function = function
+        self._signature = signature
+        self._runtime = runtime
+        self._expose = expose
+
+        @wraps(function, updated=())  # warnings about a thread name the function that it runs
+        def on_thread(context: object, values: Callable[[], Mapping[str, Any]], defers: bool) -> object:
+            return self._call_with_fresh_connections(context, values, defers)
+
+        self._on_thread = on_thread
+
+    def wrap(self, decorator: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
+        """Apply a decorator that keeps the handler's signature."""
+        self._function = decorator(self._function)
+
+    async def __call__(self, context: object, values: Callable[[], Mapping[str, Any]]) -> object:
+        with self._runtime.handling():
+            if self._signature.is_async:
+                return await self._call(context, values)
+            defers = not on_background_thread()
+            result = await call_on_thread(self._on_thread, context, values, defers, deadline=self._runtime.deadline)
+            return await result.coroutine if isinstance(result, _Deferred) else result
+
+    def _call(self, context: object, values: Callable[[], Mapping[str, Any]]) -> Any:
+        bound = self._signature.bind(self._expose(context) if self._signature.context else None, values())
+        return self._function(*bound.args, **bound.kwargs)
+
+    def _call_with_fresh_connections(
+        self, context: object, values: Callable[[], Mapping[str, Any]], defers: bool
+    ) -> object:
         _close_old_connections()
         try:
-            with runtime.handling():
-                result = call(context, values)
+            with self._runtime.handling():
+                result = self._call(context, values)
             return _Deferred(result) if defers and inspect.iscoroutine(result) else result
         finally:
             _close_old_connections()
-
-    async def invoke(context: object, values: Callable[[], Mapping[str, Any]]) -> object:
-        with runtime.handling():
-            if signature.is_async:
-                return await call(context, values)
-            defers = not on_background_thread()
-            result = await call_on_thread(
-                call_with_fresh_connections, context, values, defers, deadline=runtime.deadline
-            )
-            return await result.coroutine if isinstance(result, _Deferred) else result
-
-    return invoke
 
 
 class _Deferred(NamedTuple):

@@ -70,7 +70,8 @@ def _has_bypassed_wrapper(declaration: Declaration) -> bool:
     for attribute in attributes:
         bound = inspect.getattr_static(bound, attribute, None)
     layers = declaration.wrappers_in(bound) or []
-    return not all(issubclass(type(layer), Task | staticmethod) for layer in layers)
+    foreign = [layer for layer in layers if not issubclass(type(layer), Task | staticmethod)]
+    return any(all(layer is not applied for applied in declaration.applied_wrappers) for layer in foreign)
 
 
 def _django_views_are_pending() -> bool:

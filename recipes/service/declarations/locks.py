@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
 from functools import wraps
@@ -21,11 +21,10 @@ from recipes._base.arguments import whole_number
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
 from recipes.service.core import ServiceCore
-from recipes.service.declaration_record import Declaration
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.lock_name import LockNameTemplate
 from recipes.service.nested_locks import LockedCall
-from recipes.service.task import C
+from recipes.service.task import C, Task
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -56,7 +55,7 @@ class LockDeclarations(ServiceCore):
         lock is lost, an async function is cancelled, and either kind of call raises ``SessionLostError``.
 
         The lock is reentrant: a locked function may call another with the same lock name, in the same task or thread.
-        Write this decorator below ``@svc.task``, ``@svc.subscribe``, ``@svc.cron`` and ``@svc.leader``.
+        It may stand above or below ``@svc.task``, ``@svc.subscribe``, ``@svc.cron`` and ``@svc.leader``.
 
         Args:
             name: The lock's name, with placeholders for the function's parameters, such as ``"orders/{id}"``.
@@ -76,10 +75,22 @@ class LockDeclarations(ServiceCore):
         declared_before = set(self._runtime.declarations)
 
         def decorate(function: Any) -> Any:
+            declared_since = set(self._runtime.declarations) - declared_before
+            below = [one for one in declared_since if one.wrappers_in(function) is not None]
+            if below and isinstance(function, Task):  # stays a task, as with the other order
+                function.function = lock(function.function)
+                locked = function
+            else:
+                locked = lock(function)
+            for declaration in below:
+                declaration.invoke.wrap(lock)
+                declaration.applied_wrappers.append(getattr(locked, "__func__", locked))
+            return locked
+
+        def lock(function: Any) -> Any:
             if isinstance(function, staticmethod | classmethod):
-                return type(function)(decorate(function.__func__))
+                return type(function)(lock(function.__func__))
             signature = HandlerSignature(function, "locked")
-            _check_order(function, signature, set(self._runtime.declarations) - declared_before)
             self._check_handler(signature)
             template = LockNameTemplate(name, signature)
             create(name)  # validates the arguments now
@@ -134,13 +145,3 @@ class LockDeclarations(ServiceCore):
             return wrapper
 
         return cast(LockedDecorator, decorate)
-
-
-def _check_order(function: object, signature: HandlerSignature, below: Iterable[Declaration]) -> None:
-    """Raise ``TypeError`` if a worker would call the function without the lock that is being applied."""
-    for declaration in below:
-        if declaration.wrappers_in(function) is not None:
-            raise TypeError(
-                f"{signature.label}: the {declaration.description} would run without the lock; write "
-                f"{declaration.decorator} first and @svc.locked below it"
-            )

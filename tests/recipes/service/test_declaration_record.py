@@ -16,6 +16,7 @@ import pytest
 
 from recipes import Leadership, Service, sync
 from recipes.service.handler_signature import HandlerSignature
+from recipes.service.startup_report import report_start
 
 KINDS = {
     "task": lambda svc: svc.task(name="a"),
@@ -77,11 +78,31 @@ def test_each_handler_has_one_record(svc):
     ]
 
 
+@pytest.mark.asyncio
 @pytest.mark.parametrize("between", [lambda function: function, traced, untraced, staticmethod])
 @pytest.mark.parametrize("kind", KINDS)
-def test_locked_above_a_handler_is_refused_with_the_right_order(svc, kind, between):
-    with pytest.raises(TypeError, match=f"would run without the lock; write @svc.{kind} first and @svc.locked below"):
-        svc.locked("export")(between(KINDS[kind](svc)(handler_for(kind))))
+async def test_locked_above_a_handler_locks_the_workers_calls(kv, endpoint, namespace, kind, between):
+    svc, holders = Service("shop", endpoints=endpoint, namespace=namespace), []
+
+    async def work(event: int = 0):
+        holders.append(len(await kv.range("export/", prefix=True)))
+
+    async def on_event(event: int):
+        await work()
+
+    svc.locked("export")(between(KINDS[kind](svc)(on_event if kind == "subscribe" else work)))
+    (declaration,) = svc._runtime.declarations
+    await declaration.invoke(None, lambda: {"event": 1})
+    assert holders == [1]
+
+
+def test_a_task_below_locked_stays_a_task_and_causes_no_warning(module, caplog):
+    stacks = "".join(f"@svc.locked('x')\n@svc.{kind}\ndef {kind[:4]}(): ...\n" for kind in ("task", "cron(60)"))
+    module("shop_jobs", f"from shop_core import svc\n{stacks}")
+    jobs = import_module("shop_jobs")
+    assert jobs.task.options(delay=1).name == "shop.task"
+    report_start("shop", jobs.svc._runtime.declarations, consume=True, serving=False)
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
 @pytest.mark.parametrize("kind", KINDS)
