@@ -26,8 +26,9 @@ def report(event: str) -> None:
 
 def task_handler(is_doomed: bool) -> Callable[..., Awaitable[None]]:
     async def handle(probe: str, hold: bool = False) -> None:
+        if hold:
+            report(f"claimed {probe}")
         if hold and is_doomed:
-            report(f"holding {probe}")
             await asyncio.Future()
         report(f"task {probe}")
 

@@ -25,6 +25,9 @@ class Fleet:
         size: The number of instances.
         processes: The number of processes.
         library: The directory of an earlier release to run; defaults to this one.
+
+    Attributes:
+        last_sender: The number of the process whose event was consumed last.
     """
 
     def __init__(self, endpoint: str, size: int, processes: int, library: Path | None) -> None:
@@ -34,8 +37,9 @@ class Fleet:
         doomed = max(1, size // 10)
         others = processes - 1
         self.sizes = [doomed, *(len(range(number, size - doomed, others)) for number in range(others))]
-        self._events: queue.SimpleQueue[tuple[str, float]] = queue.SimpleQueue()
-        self._times: dict[str, list[float]] = {}
+        self._events: queue.SimpleQueue[tuple[str, float, int]] = queue.SimpleQueue()
+        self._times: dict[str, list[tuple[float, int]]] = {}
+        self.last_sender = 0
         self._readers: list[threading.Thread] = []
         self.processes: list[subprocess.Popen[str]] = []
         for number in range(processes):
@@ -44,13 +48,13 @@ class Fleet:
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1, env=environment
             )
             self.processes.append(process)
-            self._readers.append(threading.Thread(target=self._read, args=(process,)))
+            self._readers.append(threading.Thread(target=self._read, args=(process, number)))
             self._readers[-1].start()
 
-    def _read(self, process: subprocess.Popen[str]) -> None:
+    def _read(self, process: subprocess.Popen[str], number: int) -> None:
         assert process.stdout is not None
         for line in process.stdout:
-            self._events.put((line.strip(), time.monotonic()))
+            self._events.put((line.strip(), time.monotonic(), number))
 
     def command(self, commands: dict[int, str]) -> None:
         """Send a command to each of some processes, by number, and wait until all are done."""
@@ -65,11 +69,12 @@ class Fleet:
             times = self._times.setdefault(event, [])
             while len(times) < count:
                 try:
-                    received, at = self._events.get(timeout=WAIT_SECONDS_MAX)
+                    received, at, sender = self._events.get(timeout=WAIT_SECONDS_MAX)
                 except queue.Empty:
                     raise TimeoutError(f"no process reported {event!r}") from None
-                self._times.setdefault(received, []).append(at)
-            last = max(last, times[count - 1])
+                self._times.setdefault(received, []).append((at, sender))
+            at, self.last_sender = times[count - 1]
+            last = max(last, at)
             del times[:count]
         return last
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 import urllib.request
 from contextlib import closing
@@ -79,11 +80,9 @@ class Scenario:
     def run(self) -> Figures:
         """Go through all phases."""
         with self._client, closing(self._fleet):
-            self._start()
-            self._idle()
-            self._replace()
-            self._restart_server()
-            self._kill_a_tenth()
+            for phase in (self._start, self._idle, self._replace, self._restart_server, self._kill_a_tenth):
+                print(f"{self._size} instances: {phase.__name__.replace('_', ' ').strip()}", file=sys.stderr)
+                phase()
         return self._figures
 
     def _settle(self) -> float:
@@ -156,16 +155,26 @@ class Scenario:
 
     def _kill_a_tenth(self) -> None:
         fleet, figures = self._fleet, self._figures
-        sync.Queue(self._client, TASKS[0]).put({"probe": "running", "hold": True})
-        fleet.wait_for(["holding running"])
+        held = self._occupy_a_doomed_worker()
         fleet.forget()
         began = time.monotonic()
         fleet.processes[0].kill()
         tasks, messages = self._enqueue("kill"), self._publish("kill")
         figures.new_tasks = fleet.wait_for(tasks) - began
-        figures.running_task = fleet.wait_for(["task running"]) - began
+        figures.running_task = fleet.wait_for([f"task {held}"]) - began
         figures.shards = fleet.wait_for(messages) - began
         figures.leader = fleet.wait_for(["leader"]) - began
+
+    def _occupy_a_doomed_worker(self) -> str:
+        """Enqueue calls until the first process gets one, which it never finishes; return that call's name."""
+        queue = sync.Queue(self._client, TASKS[0])
+        for number in range(self._size):
+            probe = f"running-{number}"
+            queue.put({"probe": probe, "hold": True})
+            self._fleet.wait_for([f"claimed {probe}"])
+            if self._fleet.last_sender == 0:
+                return probe
+        raise RuntimeError("the first process never claimed a call")
 
     def _enqueue(self, phase: str) -> list[str]:
         """Enqueue a call of each task, and return the events that they cause."""
