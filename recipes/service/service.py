@@ -38,8 +38,8 @@ WOULD_BLOCK = "this call would block the service's event loop: use an async def,
 class Service(BaseService[Coroutine[Any, Any, str]]):
     """Declares what a program does in the cluster, and runs it.
 
-    It does no I/O and needs no event loop until it starts, so it can be created at module level. Async handlers run on
-    the event loop and plain functions on threads.
+    It does no I/O and needs no event loop until it is used, so it can be created at module level. Async handlers run
+    on the event loop and plain functions on threads.
 
     Args:
         name: The service's name: for discovery, its consumer groups, and the names of its tasks and cron jobs.

@@ -42,8 +42,8 @@ STOPPER_SECONDS_MAX = 2.0
 class Service(BaseService[str]):
     """Declares what a blocking program does in the cluster, and runs it; see :class:`recipes.Service`.
 
-    It does no I/O and starts no thread until it starts, so it can be created at module level. Handlers are plain
-    functions that run on threads. With Django, stale database connections are closed around each of them.
+    It does no I/O until it is used, so it can be created at module level. Handlers are plain functions
+    that run on threads. With Django, stale database connections are closed around each of them.
 
     A forked child of a running service can enqueue, lock and read settings, but runs no handlers until it calls
     :meth:`start` itself.
