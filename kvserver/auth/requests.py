@@ -6,7 +6,7 @@ or the outcome would leak data that the user cannot read.
 
 from __future__ import annotations
 
-from collections.abc import Container, Generator, Iterable
+from collections.abc import Callable, Container, Generator, Iterable
 from itertools import chain, islice
 
 from kvserver import errors
@@ -24,11 +24,14 @@ class RequestChecks:
     Args:
         store: The users and roles.
         lessor: Provides the keys attached to each lease.
+        checks_every_key: Whether the cluster version has the exact check of a lease's keys. Before data format 5, a
+            range from the key attached first to the one attached last could permit the others. Replicas must agree.
     """
 
-    def __init__(self, store: AuthStore, lessor: Lessor) -> None:
+    def __init__(self, store: AuthStore, lessor: Lessor, checks_every_key: Callable[[], bool] = lambda: True) -> None:
         self.store = store
         self._lessor = lessor
+        self._checks_every_key = checks_every_key
 
     def range(self, who: Identity | None, request: RangeRequest) -> None:
         """Check a read."""
@@ -104,8 +107,9 @@ class RequestChecks:
         if store.is_root(who) or not self._lessor.key_count(lease_id):
             return
         keys = self._lessor.keys(lease_id)
+        first, last = (min(keys), max(keys)) if self._checks_every_key() else (keys[0], keys[-1])
         try:
-            store.check_range(who, keys[0], keys[-1] + b"\0", write=write)  # usually contiguous
+            store.check_range(who, first, last + b"\0", write=write)  # usually contiguous
         except errors.PermissionDeniedError:
             for key in keys:
                 store.check_range(who, key, b"", write=write)

@@ -105,6 +105,17 @@ def test_nobody_and_old_news_are_refused_for_what_they_are() -> None:
         assert type(caught.value) is error
 
 
+@pytest.mark.parametrize("is_upgraded", [True, False])
+def test_a_forbidden_key_between_permitted_ones_counts_once_the_cluster_is_upgraded(is_upgraded: bool) -> None:
+    store, lessor = new_checks()[0].store, Lessor()
+    store.grant_permission("writes", Permission(permType=WRITE, key=b"m/", range_end=b"m0"))
+    lessor.grant(1, 10)
+    for key in (b"m/a", OTHER, b"m/b"):
+        lessor.attach(1, key)
+    checks = RequestChecks(store, lessor, lambda: is_upgraded)
+    assert permitted(lambda: checks.lease_write(Identity("ann", store.revision), 1)) is not is_upgraded
+
+
 def test_a_txn_checks_the_keys_of_each_lease_once(monkeypatch: pytest.MonkeyPatch) -> None:
     checks, ann = new_checks()
     checked: list[int] = []

@@ -273,7 +273,7 @@ class StateMachine:
         self.watchable = WatchableStore(self.store, progress_interval_ticks)
         self.membership = Membership()
         self.auth = AuthStore(token_ttl_seconds)
-        self.checks = RequestChecks(self.auth, self.lessor)
+        self.checks = RequestChecks(self.auth, self.lessor, lambda: knows_format_5(self.membership.cluster_version))
         self.before_notify: Callable[[], None] = lambda: None
         """Called before applying an entry that clients can observe before ``Engine.notify``.
 
