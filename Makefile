@@ -144,6 +144,9 @@ bench-recipes: $(VENV)/.bench ## locks and queues on one member, compared with r
 bench-fleet: $(VENV)/.dev ## what 200 and 1,000 idle services cost one member, and how they recover; takes 5 minutes
 	$(BIN)/python -m tests.bench.fleet
 
+bench-server-cpu: $(VENV)/.dev ## the server's CPU time per lock cycle and queue item, against the last release
+	$(BIN)/python -m tests.bench.workloads.server_cpu
+
 bench-tasks: $(VENV)/.dev ## the cost of a Service task over a bare queue item
 	$(BIN)/python -m tests.bench.tasks
 
@@ -177,4 +180,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-recipes bench-fleet bench-tasks bench-flags bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-recipes bench-server-cpu bench-fleet bench-tasks bench-flags bench-dns bench-transport bench sim proto proxies faces
