@@ -11,11 +11,12 @@ database connection, is kept. After a failure, which may have broken that state,
 from __future__ import annotations
 
 import asyncio
+import math
 import queue
 import threading
 from collections import deque
 from collections.abc import Callable
-from contextvars import Context
+from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -25,6 +26,7 @@ from recipes._core.owner import stand_ins
 from recipes._core.telemetry import in_current_trace
 from recipes.client.concurrency import forward_exit, new_wakeups, start_thread
 from recipes.client.forking import after_fork_in_child
+from recipes.client.lease_clock import now
 
 logger = get_logger("recipes.sync.bridge")
 
@@ -42,6 +44,29 @@ _idle: dict[_Worker, bool] = {}
 """The idle threads, oldest first. Removing one is atomic and gives the remover control of it."""
 
 after_fork_in_child(_idle.clear)
+
+
+class HandlerStopwatch:
+    """Times a handler in the current context, without its hand-offs to and from threads.
+
+    On a saturated machine those take far longer than a short handler, and say nothing about the next one.
+    """
+
+    def __init__(self) -> None:
+        self._began = now()
+        _stopwatch.set(self)
+
+    def exclude(self, seconds: float) -> None:
+        """Subtract a hand-off."""
+        self._began += seconds
+
+    @property
+    def seconds(self) -> float:
+        """The time so far."""
+        return now() - self._began
+
+
+_stopwatch: ContextVar[HandlerStopwatch | None] = ContextVar("recipes_stopwatch", default=None)
 
 
 class _CallOwner(threading.Thread):
@@ -76,13 +101,18 @@ async def call_on_thread(function: Callable[..., T], *args: object, deadline: as
     results: list[T] = []
     errors: list[BaseException] = []
     origin = called_by.get()
+    run_seconds = math.inf
+    submitted_at = now()
 
     def body() -> bool:
+        nonlocal run_seconds
         if results or errors:  # resumed after an interrupt
             return not errors
         called_by.set(origin)
+        began = now()
         try:
             results.append(perform_blocking(function, *args))
+            run_seconds = now() - began
         except BaseException as error:
             errors.append(error)
             forward_exit(error)
@@ -102,6 +132,8 @@ async def call_on_thread(function: Callable[..., T], *args: object, deadline: as
 
     run_on_thread(body, ended)
     await _wait_for_thread(function, done, deadline)
+    if (stopwatch := _stopwatch.get()) is not None:
+        stopwatch.exclude(max(0.0, now() - submitted_at - run_seconds))
     if errors:
         if isinstance(errors[0], Exception):
             raise errors[0]

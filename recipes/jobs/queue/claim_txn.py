@@ -127,6 +127,16 @@ class ClaimTxn:
             then(request_put={"key": claim, "value": self.name, "lease": self.lease})
             then(request_put={"key": record_key, "value": record})
 
+    def undoing(self) -> TxnRequest:
+        """Return a txn that releases whichever items this one has prefetched, for use without its response."""
+        txn = TxnRequest()
+        for place in (place for chain in self.chains[self.slots :] for place in chain):
+            _, claim, _ = self._keys(place)
+            release = txn.success.add().request_txn
+            release.compare.add(key=claim, target=Compare.VALUE, value=self.name)
+            release.success.add().request_delete_range.key = claim
+        return txn
+
     def _keys(self, place: ItemPosition) -> tuple[bytes, bytes, bytes]:
         """Return the keys of an item, its claim and its attempt record."""
         item_id = to_bytes(place.id)
@@ -137,20 +147,18 @@ class ClaimTxn:
             _FIRST_ATTEMPT_RECORD if number < self.slots else _PREFETCHED_RECORD for number in range(len(self.chains))
         ]
 
-    def won(self, responses: Sequence[ResponseOp], tried: set[str]) -> list[Won]:
-        """Return the claimed items. Add their ids to ``tried``, and those of candidates that were unavailable."""
+    def won(self, responses: Sequence[ResponseOp]) -> list[Won]:
+        """Return the claimed items."""
         won = []
         if self.is_flat:
             reads = responses[0].response_txn.responses[: -2 * len(self.chains)]  # none if the txn failed
             values = {item.key: item.value for read in reads for item in read.response_range.kvs[:]}
             for number, (place, *_) in enumerate(self.chains if reads else ()):
-                tried.add(place.id)
                 won.append(Won(place, values[self._namespace + to_bytes(place.key)], number >= self.slots, None))
             return won
         for number, (chain, response) in enumerate(zip(self.chains, responses, strict=False)):
             inner = [response]
             for place in chain:
-                tried.add(place.id)
                 link = inner[0].response_txn
                 inner = link.responses[:]
                 if link.succeeded:

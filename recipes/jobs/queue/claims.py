@@ -3,7 +3,6 @@
 One txn acknowledges finished jobs and claims the next ones::
 
     the acknowledgements, guarded by their claims
-    under contention: read which other candidates are still free
     if nothing more urgent was enqueued since the scan: the claims (see claim_txn)
 
 A prefetched item must not lose an attempt before it starts, and one that crashes its worker must not be retried
@@ -36,7 +35,7 @@ from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import is_transient
 from recipes.client.session import ATTEMPT_SECONDS_MIN, Attempts, Session
 from recipes.client.txn import CreateRevision, Delete, Put, Txn
-from recipes.client.types import KeyValue, RangeResult
+from recipes.client.types import KeyValue
 from recipes.errors import (
     NO_SPACE_TEXT,
     ClientError,
@@ -48,8 +47,8 @@ from recipes.errors import (
 from recipes.jobs.queue.candidates import Candidates
 from recipes.jobs.queue.claim_txn import FIRST_ATTEMPT, ClaimTxn, Won
 from recipes.jobs.queue.job import Claim, Job, QueueItem
-from recipes.jobs.queue.keys import CLAIMS, READY, segment_end
-from recipes.jobs.queue.scan import QueueLike, QueueScanner, ids_of, keys_of
+from recipes.jobs.queue.keys import READY, segment_end
+from recipes.jobs.queue.scan import QueueLike, QueueScanner
 from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries
 
 logger = get_logger("recipes.queue.claims")
@@ -59,14 +58,8 @@ T = TypeVar("T")
 JOBS_MAX = 32
 """Maximum jobs claimed, and acknowledged, per txn. With nesting, this uses about 100 of etcd's 128 operations."""
 
-CONTESTED_JOBS_MAX = 8
-"""The limit under contention: a small txn loses less, and the first slots work while the others are filled."""
-
 UNIQUE_BYTES = 6
 """Random bytes in a claim's value, by which an attempt recognises its own claims."""
-
-CHAINED_TXNS = 16
-"""After an item with an attempt record, this many txns use the chained encoding."""
 
 
 @dataclass(slots=True)
@@ -135,14 +128,12 @@ class Claimer:
         self.isolates = False
         self._jobs_allowed = JOBS_MAX
         self._store_is_full = False
-        self._chained_txns = 0
+        self._expects_records = False
 
     @property
     def jobs_max(self) -> int:
         """The maximum number of jobs that the next txn may claim."""
-        if self._store_is_full:  # the quota reserve may have room for one claim, but not for many
-            return 1
-        return min(self._jobs_allowed, CONTESTED_JOBS_MAX) if self.candidates.is_contended else self._jobs_allowed
+        return 1 if self._store_is_full else self._jobs_allowed  # the quota reserve may have room for only one claim
 
     async def scan(self, wanted: int) -> None:
         """Scan the queue for candidates for ``wanted`` jobs."""
@@ -155,6 +146,7 @@ class Claimer:
         along: Piggyback | None = None,
         rather: Sequence[Claimer] = (),
         slots: int = JOBS_MAX,
+        on_prefetch: Callable[[ClaimTxn], None] | None = None,
     ) -> list[Claimed] | None:
         """Make one attempt to claim candidates. Requires at least one candidate, and must not be cancelled.
 
@@ -164,6 +156,7 @@ class Claimer:
             along: Other txns to send in the same request.
             rather: Claimers of higher-priority queues that were empty at their last scan.
             slots: How many of the jobs start immediately. The others are prefetched.
+            on_prefetch: Called before a txn that prefetches is sent.
 
         Returns:
             The items in order, or None if a more urgent item may have been enqueued.
@@ -178,18 +171,16 @@ class Claimer:
         if self._jobs_allowed == 1:
             del chains[0][1:]
         name = to_bytes(f"{self._owner} {secrets.token_hex(UNIQUE_BYTES)}")
-        is_flat = not (self._chained_txns or candidates.is_contended)
+        is_flat = len(chains[0]) == 1 and not self._expects_records
         if not is_flat and len(chains) > slots:
             slots = 0  # marking all of them spares items with headers the second txn
         claims = ClaimTxn(self._store, chains, slots, name, session.lease_id, is_flat)
         request = TxnRequest() if along is None else along.request
         carried = len(request.success)
-        near = candidates.near(wanted)
-        to_check = candidates.to_check(wanted) if candidates.is_contended else None
-        if to_check is not None:
-            self._read_contention(request, near, to_check)
         self._compose(request.success.add().request_txn, claims, session.lease_id, rather)
-        candidates.sent()
+        candidates.untried = False
+        if on_prefetch is not None and len(chains) > slots:
+            on_prefetch(claims)
         try:
             with fenced_by(session, self._store.voided_key(session.lease_id)):
                 response = await self._client.rpc.kv.txn(request, timeout=self._timeout(session), read_only=False)
@@ -219,19 +210,14 @@ class Claimer:
         self._store_is_full = False
         *responses, last = response.responses[:]
         if along is not None:
-            along.completed(responses[:carried])
+            along.completed(responses)
         if not last.response_txn.succeeded:
             candidates.invalidate()
             return None
         revision = response.header.revision
-        taken, gone = (set(), set()) if to_check is None else self._parse(near, responses[carried:])
-        won = claims.won(last.response_txn.responses[:], gone)
-        self._chained_txns = CHAINED_TXNS if claims.found_records else max(0, self._chained_txns - 1)
-        if is_flat and not won:
-            self._chained_txns = 1
-            candidates.record_conflict()
-        else:
-            candidates.record_txn(near, taken, gone, len(won), revision)
+        won = claims.won(last.response_txn.responses[:])
+        self._expects_records = claims.found_records or (is_flat and not won)  # the next txn shows why this one failed
+        candidates.record_txn(len(chains), len(won), revision)
         return await self._count(session, [(one, revision) for one in won])
 
     def _timeout(self, session: Session) -> float:
@@ -249,8 +235,6 @@ class Claimer:
         for other in rather:
             other._unless_put_before(txn, segment_end(READY).encode())
         claims.compose(txn)
-        if bookmark := self._scanner.to_share():
-            txn.success.append(Put(self._store.bookmark_key, bookmark.encode(), lease=lease).encode(namespace))
 
     def _unless_put_before(self, txn: TxnRequest, end: bytes) -> None:
         """Add the condition that no item with a key before ``end`` was enqueued since the scan."""
@@ -261,34 +245,6 @@ class Claimer:
             result=Compare.LESS,
             create_revision=self.candidates.revision + 1,
         )
-
-    def _read_contention(self, txn: TxnRequest, near: list[ItemPosition], to_check: int) -> None:
-        """Add the reads that show which candidates other consumers have claimed and, optionally, finished."""
-        ids, claims, namespace = [place.id for place in near], self._base + CLAIMS.encode(), self._client.namespace
-        read = txn.success.add().request_range
-        read.key, read.range_end = claims + to_bytes(min(ids)), claims + to_bytes(max(ids)) + b"\0"
-        read.keys_only, read.min_mod_revision = True, self.candidates.heard_revision + 1
-        if to_check:
-            is_ready = near[0].undelayed
-            keys = [place.key for place in near if place.undelayed is is_ready]
-            read = txn.success.add().request_range
-            read.key, read.range_end = namespace + to_bytes(min(keys)), namespace + to_bytes(max(keys)) + b"\0"
-            read.keys_only, read.limit = True, to_check
-
-    def _parse(self, near: list[ItemPosition], responses: list[ResponseOp]) -> tuple[set[str], set[str]]:
-        """Return the ids that the contention reads show as claimed, and the candidate ids that they show as deleted."""
-        claimed = set(ids_of(self._range(responses[0])))
-        if len(responses) == 1:
-            return claimed, set()
-        items = self._range(responses[1])
-        there, is_ready = keys_of(items), near[0].undelayed
-        if items.more:
-            last = max(there)
-            near = [place for place in near if place.key < last]
-        return claimed, {place.id for place in near if place.key not in there and place.undelayed is is_ready}
-
-    def _range(self, response: ResponseOp) -> RangeResult:
-        return RangeResult(response.response_range, len(self._client.namespace))
 
     # after the txn
 

@@ -18,7 +18,6 @@ IDLE_CONSUMERS = "waiting/"
 ADMITTED = "admitted/"
 VOIDED = "voided/"
 RECEIPTS = "receipts/"
-BOOKMARK = "skip"
 
 COUNTED_SEGMENTS = (READY, DELAYED, CLAIMS, DEAD, IDLE_CONSUMERS)
 """The segments that a queue's statistics count, in the order of the counts."""

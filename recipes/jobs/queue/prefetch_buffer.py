@@ -1,8 +1,8 @@
 """The items that a worker has claimed but not started, and the watchdog that releases them when they wait too long.
 
 A handler that blocks the event loop also blocks the loop's timers, while another thread keeps the claims alive. So the
-watchdog runs on that thread too. It makes one attempt to release the items; the worker repeats the release, with
-retries, when its loop runs again.
+watchdog runs on that thread too. It makes one attempt to release the items, and those of a claim whose response the
+loop has not read. The worker repeats the release, with retries, when its loop runs again.
 
 The two threads need no lock. The watchdog closes the buffer *before* it reads the items, and the worker checks that the
 buffer is open *after* it removes one. So no item is both started and released. A closed buffer is never reopened.
@@ -25,6 +25,7 @@ from recipes.client.keepalive import KeepaliveHub
 from recipes.client.lease_clock import now
 from recipes.client.session import Session
 from recipes.errors import ClientError, SessionLostError
+from recipes.jobs.queue.claim_txn import ClaimTxn
 from recipes.jobs.queue.claims import Claimed, Claimer
 
 logger = get_logger("recipes.queue.slots")
@@ -57,6 +58,7 @@ class PrefetchBuffer:
         self._on_expired = on_expired
         self._loop = asyncio.get_running_loop()
         self._items: deque[Prefetched] = deque()
+        self._in_flight: tuple[ClaimTxn, float] | None = None  # and when the loop last ran
         self._timer: asyncio.TimerHandle | None = None  # belongs to the lease loop
         self.is_closed = False
 
@@ -68,12 +70,23 @@ class PrefetchBuffer:
         """The next item."""
         return self._items[0]
 
-    def extend(self, items: Sequence[Prefetched]) -> None:
-        """Add items at the end."""
-        self._items.extend(items)
-        if items and self._hold_seconds is not None:
+    def expect(self, txn: ClaimTxn) -> None:
+        """Record that a claim is in flight, until the next :meth:`extend`."""
+        self._in_flight = (txn, now())
+        if self._hold_seconds is not None:
             hub = self._client._core.keepalives(own_thread=True)
             lease_loop().call_soon_threadsafe(self._watch, hub, self._hold_seconds, context=Context())
+            self._loop.call_later(self._hold_seconds / 2, self._still_expect, txn, context=Context())
+
+    def _still_expect(self, txn: ClaimTxn) -> None:
+        """Show the watchdog that the response is late, not the loop. A release would only add to the server's load."""
+        if self._in_flight is not None and self._in_flight[0] is txn:
+            self.expect(txn)
+
+    def extend(self, items: Sequence[Prefetched]) -> None:
+        """Add the result of a claim at the end."""
+        self._items.extend(items)
+        self._in_flight = None
 
     def pop(self) -> Prefetched | None:
         """Remove and return the next item, or None if the buffer is closed."""
@@ -111,17 +124,24 @@ class PrefetchBuffer:
     def _watch(self, hub: KeepaliveHub, hold_seconds: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        items = self._items.copy()
-        if not items or self.is_closed:
+        in_flight = self._in_flight  # before the items, to which its result moves
+        times = [item.claimed_at for item in self._items.copy()]
+        if in_flight is not None:
+            times.append(in_flight[1])
+        if not times or self.is_closed:
             return
-        if (left := items[0].claimed_at + hold_seconds - now()) > 0:
+        if (left := min(times) + hold_seconds - now()) > 0:
             self._timer = asyncio.get_running_loop().call_later(left, self._watch, hub, hold_seconds)
-            return
+        else:
+            self._expire(hub)
+
+    def _expire(self, hub: KeepaliveHub) -> None:
         self.is_closed = True
+        if (in_flight := self._in_flight) is not None:
+            hub.txn_soon(in_flight[0].undoing())
+        for claimer, _, batch in self._batches():
+            hub.txn_soon(claimer.releasing(batch).message(self._client.namespace))
         try:
             self._loop.call_soon_threadsafe(self._on_expired)
         except RuntimeError:
-            logger.debug("the worker's loop was closed with %d prefetched items", len(items))
-            return
-        for claimer, _, batch in self._batches():
-            hub.txn_soon(claimer.releasing(batch).message(self._client.namespace))
+            logger.debug("the worker's loop was closed with %d prefetched items", len(self._items))

@@ -8,19 +8,26 @@ PREFETCH_MAX = 1000
 """The largest explicit ``prefetch``."""
 
 WORK_SECONDS = 0.05
-"""An adaptive buffer holds this much work for the worker's slots."""
+"""An adaptive buffer holds about this much work: it is filled to twice that when it has fallen to half."""
 
 ADAPTIVE_ITEMS_MAX = 64
 """The largest adaptive buffer: two full claim txns, one to work on while the other is in flight."""
 
 SLOW_SECONDS = 0.2
-"""A job that takes this long gains nothing from a buffer, and predicts nothing good about the next one."""
+"""A job that takes this long gains nothing from a buffer, and the next one may be as slow."""
 
 HOLD_SECONDS = 0.25
 """An adaptive buffer is released once an item has waited this long."""
 
 SHORT_BACKLOG = 32
 """This many free items are always left to other workers."""
+
+QUICK_SECONDS = 0.01
+RETURN_SECONDS = 0.1
+"""Workers with jobs this quick mostly cause contention, so those that were crowded out return one per interval."""
+
+GROWTH = 8
+"""How many items the buffer may grow by with each job."""
 
 AVERAGED_JOBS = 16
 """The number of recent jobs that dominate the moving average."""
@@ -35,7 +42,7 @@ def check_prefetch(prefetch: int | None) -> None:
 class PrefetchPolicy:
     """The size of one worker's prefetch buffer.
 
-    An adaptive buffer starts empty and grows by at most one item per quick job, like TCP's slow start. A slow job
+    An adaptive buffer starts empty and grows with each quick job, like TCP's slow start. A slow job
     empties it again.
 
     Args:
@@ -51,12 +58,18 @@ class PrefetchPolicy:
         self._fixed = 0 if prefetch is None and max_tries == 1 else prefetch
         self._concurrency = concurrency
         self._quick_jobs = 0
-        self._mean_seconds = 0.0
+        self._mean_seconds = SLOW_SECONDS
         self.hold_seconds = HOLD_SECONDS if self._fixed is None else None
 
+    @property
+    def return_seconds(self) -> float:
+        """How long the worker waits at the head of the wait list after it was crowded out."""
+        return RETURN_SECONDS if self._mean_seconds < QUICK_SECONDS else 0
+
     def record(self, seconds: float) -> None:
-        """Record how long a job occupied its slot."""
+        """Record how long a handler ran."""
         if seconds >= SLOW_SECONDS:
+            self._mean_seconds = seconds
             self.reset()
             return
         self._quick_jobs += 1
@@ -66,12 +79,16 @@ class PrefetchPolicy:
         """Forget the jobs so far, because they no longer predict the next ones."""
         self._quick_jobs = 0
 
+    def batch(self, size: int) -> int:
+        """Return the room at which a buffer of this size is refilled."""
+        return max(1, size * 3 // 4 if self._fixed is None else (size + 1) // 2)
+
     def size(self, backlog: int) -> int:
         """Return how many items the buffer may hold while ``backlog`` items are free."""
         if self._fixed is not None:
             return self._fixed
-        most = max(0, min(self._quick_jobs, ADAPTIVE_ITEMS_MAX, backlog - SHORT_BACKLOG))
-        work_seconds = WORK_SECONDS * self._concurrency
+        most = max(0, min(GROWTH * self._quick_jobs, ADAPTIVE_ITEMS_MAX, backlog - SHORT_BACKLOG))
+        work_seconds = 2 * WORK_SECONDS * self._concurrency
         if most * self._mean_seconds <= work_seconds:
             return most
         return int(work_seconds / self._mean_seconds)

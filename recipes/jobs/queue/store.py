@@ -10,7 +10,7 @@ Keys, under ``queues/<name>/``:
   On a full store, an item that has failed or is a dead letter may have none;
 - ``dead/<priority>/<id>``: a dead letter;
 - ``waiting/..``: the wait list of idle or crowded-out consumers (:mod:`recipes.jobs.queue.idle_consumers`);
-- ``skip``: where the claimed items end; leased, and written only if they are many (:mod:`recipes.jobs.queue.scan`);
+- ``skip``: a leased hint that consumers before 0.5.0 share;
 - ``admitted/..``: two counters for producers with ``max_items`` (:mod:`recipes.jobs.queue.capacity`);
 - ``receipts/<id>``: leased proof of a put in the caller's own txn (:mod:`recipes._core.handoff`);
 - ``receipts/``: leased; written to give each such put a revision of its own;
@@ -38,7 +38,6 @@ from recipes.client.server_clock import servers_now
 from recipes.client.txn import Compare, CreateRevision, Put
 from recipes.client.types import KeyValue
 from recipes.jobs.queue.keys import (
-    BOOKMARK,
     CLAIMS,
     DEAD,
     DELAYED,
@@ -187,7 +186,6 @@ class QueueStore:
     Attributes:
         base: The queue's key prefix.
         kept: Writes keys that expire after ``keep``.
-        bookmark_key: The key of the consumers' shared bookmark.
         fence_key: Written to void the puts that are in flight.
         in_use: The prefixes that have keys only while consumers are running.
         hook_call: Returns the write that schedules ``on_dead_letter``, if the consumers have such a hook.
@@ -201,7 +199,6 @@ class QueueStore:
         self.retry_delay = retry_delay
         self.base = queue_base(name)
         self.kept = Expiry(client, keep)
-        self.bookmark_key = self.base + BOOKMARK
         self.fence_key = f"{self.base}{VOIDED}puts"
         self.in_use = (self.base + CLAIMS, self.base + IDLE_CONSUMERS)
         self.hook_call: Callable[[str, int], Put] | None = None
@@ -255,11 +252,6 @@ class QueueStore:
     def voided_key(self, lease_id: int) -> str:
         """Return the key that fences a consumer's in-flight claims."""
         return f"{self.base}{VOIDED}{lease_id:x}"
-
-    def lane(self, key: str) -> str:
-        """Return the prefix of an item's lane: its priority, or all delayed items."""
-        cut = len(self.base)
-        return key[: cut + len(f"{READY}000/" if key.startswith(READY, cut) else DELAYED)]
 
     def place(self, key: str, create_revision: int) -> ItemPosition | None:
         """Return the position encoded in a key, or None if it is not an item key."""

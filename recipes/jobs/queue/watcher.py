@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from kvserver.proto import kv_pb2
-from recipes.client.key_ranges import to_bytes
+from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.lease_clock import SessionState, now
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import ClientError, CompactedError
@@ -63,7 +63,7 @@ class QueueWatcher(WatchSink):
             return None
         free: list[ItemPosition] = []
         for item in self._arrived.values():
-            key = item.key[cut:].decode("utf-8", "surrogateescape")
+            key = to_text(item.key[cut:])
             if item.mod_revision > empty.revision and (place := self._store.place(key, item.create_revision)):
                 free.append(place)
         return QueueScan(sorted(free), False, due, self._revision, time) if free else None

@@ -25,14 +25,14 @@ from recipes._base.loggers import get_logger
 from recipes._core.crash_isolation import POLL_SECONDS, Suspect, is_isolating, worker_loop
 from recipes._core.dispatcher import Lane
 from recipes._core.handler_runner import drain_jobs, handle_one
+from recipes._core.threads import HandlerStopwatch
 from recipes.client.cancellation import closing, opening
 from recipes.client.idempotent_writes import Shield, shielded
 from recipes.client.lease_clock import SessionState, now
 from recipes.client.session import Session
 from recipes.errors import ClientError, OutcomeUnknownError, SessionLostError
 from recipes.jobs.queue.ack_batcher import AckBatcher
-from recipes.jobs.queue.candidates import Candidates, PrefetchCandidates
-from recipes.jobs.queue.claims import CONTESTED_JOBS_MAX, JOBS_MAX, Claimed, Claimer
+from recipes.jobs.queue.claims import JOBS_MAX, Claimed, Claimer
 from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.prefetch_buffer import PrefetchBuffer, Prefetched
@@ -42,11 +42,8 @@ from recipes.jobs.queue.scan import QueueScan
 
 logger = get_logger("recipes.queue.slots")
 
-LINGER_SECONDS = 0.05
+LINGER_SECONDS = 0.1
 """While prefetched jobs are waiting, acknowledgements wait this long after a request for the next claim."""
-
-QUICK_SECONDS = 0.02
-"""Jobs shorter than this mostly cause contention, so a worker that was crowded out does not return immediately."""
 
 
 class _Source:
@@ -98,7 +95,7 @@ class WorkerLoop:
         self._buffer = self._new_buffer()
         self._running: dict[asyncio.Task[None], Job] = {}
         self._acks = AckBatcher(self._client, self._start, self._drop_buffer)
-        self._started_at: dict[asyncio.Task[None], float] = {}  # the running tasks that hold a slot of the lane
+        self._in_slots: set[asyncio.Task[None]] = set()  # the running tasks that hold a slot of the lane
         self._suspects: set[Job] = set()  # running jobs that are waiting to run in isolation
         self._claiming = self._starting = False
         self._waiters: set[asyncio.Task[None]] = set()
@@ -107,7 +104,6 @@ class WorkerLoop:
         self._round_ended = asyncio.Event()
         self._is_stopping: Callable[[], bool] = lambda: False
         self._linger: asyncio.TimerHandle | None = None
-        self._jobs_are_quick = False
         self._stopped = False
         self._error: Exception | None = None  # from another task, raised by the next round
 
@@ -191,8 +187,8 @@ class WorkerLoop:
                 if not await self._claim(source, session):
                     break
                 self._start_lingering()
-                if (candidates := source.claimer.candidates).crowded:
-                    self._rest(source, session, candidates.return_seconds if self._jobs_are_quick else 0)
+                if source.claimer.candidates.crowded:
+                    self._rest(source, session, self._policy.return_seconds)
                 return True
             self._rest(source, session)
         if not (self._acks.finished or self._acks.counts) or (self._linger and self._buffer):
@@ -214,11 +210,6 @@ class WorkerLoop:
 
     async def _has_candidates(self, source: _Source) -> bool:
         claimer = source.claimer
-        kind = PrefetchCandidates if self._buffer_size > CONTESTED_JOBS_MAX else Candidates
-        if type(claimer.candidates) is not kind and claimer.candidates.backlog:
-            backlog = claimer.candidates.backlog
-            claimer.candidates = kind()
-            claimer.candidates._unlisted = backlog
         news, source.news = source.news, None
         if news is not None:
             claimer.candidates.learn(news)
@@ -241,8 +232,7 @@ class WorkerLoop:
     def _wants_jobs(self) -> bool:
         if self._slots.is_waiting:
             return False
-        refill = min(JOBS_MAX, (self._buffer_size + 1) // 2) if self._buffer else 1  # the buffer is filled in batches
-        return self._room >= max(1, refill)
+        return self._room >= (min(JOBS_MAX, self._policy.batch(self._buffer_size)) if self._buffer else 1)
 
     def _wanted(self, source: _Source) -> int:
         return max(1, min(source.claimer.jobs_max, self._room))
@@ -259,14 +249,16 @@ class WorkerLoop:
         if wanted <= 0:
             return False
         before = self._sources[: self._sources.index(source)]
+        rather = [other.claimer for other in before]
         immediate: list[Claimed] = []
         try:
             with self._shield:
                 await self._acks.load(claimer.jobs_max)
-                claimed = await claimer.claim(session, wanted, self._acks, [other.claimer for other in before], slots)
+                claimed = await claimer.claim(session, wanted, self._acks, rather, slots, self._buffer.expect)
                 immediate = [one for one in claimed or () if one.to_count is None]
                 self._buffer.extend([Prefetched(one, claimer, session, now()) for one in claimed or () if one.to_count])
         except BaseException:
+            self._buffer.extend([])
             await shielded(release_jobs([source.consumer._job(one, session) for one in immediate]))
             raise
         for one in immediate:
@@ -343,10 +335,8 @@ class WorkerLoop:
             self._changed.set()
 
     def _free_slot(self, task: asyncio.Task[None]) -> None:
-        if (started_at := self._started_at.pop(task, None)) is not None:
-            seconds = now() - started_at
-            self._policy.record(seconds)
-            self._jobs_are_quick = seconds < QUICK_SECONDS
+        if task in self._in_slots:
+            self._in_slots.remove(task)
             self._lane.release()
         self._start_prefetched()
 
@@ -385,7 +375,7 @@ class WorkerLoop:
             task = self._start(job, self._handle_alone(job, suspect, claimer, claimed))
             task.add_done_callback(lambda _: suspect.close())
         self._slots.count -= 1
-        self._started_at[task] = now()
+        self._in_slots.add(task)
 
     async def _handle_alone(self, job: Job, suspect: Suspect, claimer: Claimer, claimed: Claimed) -> None:
         while not (self._stopped or job.lost.is_set() or suspect.try_start()):  # noqa: ASYNC110
@@ -419,7 +409,11 @@ class WorkerLoop:
         await handle_one(job, self._perform)
 
     async def _perform(self, job: Job) -> None:
-        await self._handler(job)
+        stopwatch = HandlerStopwatch()
+        try:
+            await self._handler(job)
+        finally:
+            self._policy.record(stopwatch.seconds)
         job._batch_ack = self._batch_ack  # only now: a handler may exit its own `async with job` and continue
 
     def _batch_ack(self, job: Job) -> bool:

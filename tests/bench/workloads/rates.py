@@ -55,6 +55,7 @@ class Rate:
         processes: The number of client processes.
         backlog: The number of items in the queue at the start.
         item_seconds: How long a handler takes.
+        start_seconds: Extra warm-up, for processes that take long to start all their workers.
     """
 
     name: str
@@ -63,6 +64,7 @@ class Rate:
     processes: int = 1
     backlog: int = 0
     item_seconds: float = 0.0
+    start_seconds: float = 0.0
 
 
 def _tasks(step: programs.Step, tasks: int) -> Program:
@@ -92,9 +94,21 @@ QUEUE_10 = _workers("queue, 10 processes, empty handler, defaults", 10, BACKLOG)
 QUEUE_PREFETCH = Rate(
     "queue, 10 processes, empty handler, `prefetch=64`", partial(QUEUE_10.program, prefetch=64), None, 10, BACKLOG
 )
-QUEUE_SERVICE = Rate("`@svc.task`, 10 processes, empty handler, defaults", programs.blocking_service, None, 10, BACKLOG)
+QUEUE_SERVICE = Rate(
+    "`@svc.task`, 10 processes, empty handler, defaults",
+    programs.blocking_service,
+    None,
+    10,
+    BACKLOG,
+    start_seconds=0.5,
+)
 QUEUE_100 = Rate(
-    "queue, 10 processes x 10 workers, empty handler", partial(programs.blocking_workers, workers=10), None, 10, BACKLOG
+    "queue, 10 processes x 10 workers, empty handler",
+    partial(programs.blocking_workers, workers=10),
+    None,
+    10,
+    BACKLOG,
+    start_seconds=1.5,
 )
 QUEUE_THREADS = _workers("queue, 10 processes x 10 threads, 100 ms an item", 10, 4_000, 10, 0.1)
 QUEUE_TASKS = Rate(
@@ -149,7 +163,7 @@ def measure(
         if not watch(START_SECONDS_MAX, 1)[0]:
             raise LoadError(f"nothing was done in {START_SECONDS_MAX:.0f} s")
         most = BACKLOG_SHARE * rate.backlog or math.inf
-        before, began = watch(WARM_UP_SECONDS + rate.item_seconds, most)
+        before, began = watch(WARM_UP_SECONDS + rate.start_seconds + rate.item_seconds, most)
         if before >= most:
             raise LoadError(f"the backlog of {rate.backlog:,} was done before the run began")
         after, ended = watch(seconds, most)

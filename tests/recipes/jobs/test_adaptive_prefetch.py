@@ -20,10 +20,10 @@ from recipes._core.host import Host
 from recipes.client.channel import Channel
 from recipes.jobs.queue import ack_batcher, prefetch_policy, worker_loop
 from recipes.jobs.queue.claims import JOBS_MAX
-from recipes.jobs.queue.prefetch_policy import ADAPTIVE_ITEMS_MAX, SHORT_BACKLOG
+from recipes.jobs.queue.prefetch_policy import ADAPTIVE_ITEMS_MAX, GROWTH, SHORT_BACKLOG
 from tests.recipes.jobs.test_queue_load import fill, working
 from tests.recipes.jobs.test_queue_prefetch import HEADERS, attempts, claimed
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, until
 
 pytestmark = pytest.mark.asyncio
 
@@ -148,6 +148,33 @@ async def test_a_handler_that_blocks_the_event_loop_does_not_block_the_buffer(
 
     await queue.run(handle, ttl=SECONDS)
     assert taken[-1] == (str(len(started)), 1)
+
+
+@pytest.mark.usefixtures("_buffers_expire")
+async def test_a_blocked_event_loop_does_not_hold_the_items_of_an_unread_response(
+    kv: Client, endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, original, blocked = Queue(kv, "mail"), Channel.unary, list[bool]()
+    ids = await fill(queue, ITEMS)
+
+    def wait_for_the_release(claim: str) -> None:
+        with sync.Client(endpoint, namespace=namespace, timeout=SECONDS) as other:
+            until(lambda: other.get(claim) is None)
+        blocked.append(True)
+
+    async def block(self: Channel, path: bytes, message: bytes, *args: Any, **options: Any) -> bytes:
+        response = await original(self, path, message, *args, **options)
+        claims = [key for key in map(queue._store.claim_key, ids[:20]) if key.encode() in message]
+        if self is kv._core.channel and len(claims) >= GROWTH and not blocked:
+            thread = threading.Thread(target=wait_for_the_release, args=(claims[-1],))
+            thread.start()
+            thread.join()
+        return response
+
+    monkeypatch.setattr(Channel, "unary", block)
+    async with working([queue]) as following:
+        assert [(job.id, job.tries) for job in await following(ITEMS)] == [(one, 1) for one in ids]
+    assert blocked
 
 
 @pytest.mark.usefixtures("_buffers_expire")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from recipes.jobs.queue.prefetch_policy import ADAPTIVE_ITEMS_MAX, SHORT_BACKLOG, PrefetchPolicy
+from recipes.jobs.queue.prefetch_policy import ADAPTIVE_ITEMS_MAX, GROWTH, SHORT_BACKLOG, PrefetchPolicy
 
 BACKLOG = 10_000
 
@@ -18,15 +18,17 @@ def after(seconds: float, jobs: int = 100, *, concurrency: int = 1, max_tries: i
 
 @pytest.mark.parametrize(
     ("seconds", "concurrency", "size"),
-    [(0.0, 1, ADAPTIVE_ITEMS_MAX), (0.004, 1, 12), (0.004, 3, 37), (0.06, 1, 0), (0.11, 10, 4), (0.2, 100, 0)],
+    [(0.0, 1, ADAPTIVE_ITEMS_MAX), (0.006, 1, 16), (0.007, 3, 42), (0.11, 1, 0), (0.11, 10, 9), (0.2, 100, 0)],
 )
-def test_buffer_holds_50_ms_of_work_unless_handlers_are_slow(seconds: float, concurrency: int, size: int) -> None:
+def test_buffer_is_filled_to_100_ms_of_work_unless_handlers_are_slow(
+    seconds: float, concurrency: int, size: int
+) -> None:
     assert after(seconds, concurrency=concurrency).size(BACKLOG) == size
 
 
 @pytest.mark.parametrize("jobs", [0, 1, 7])
-def test_buffer_grows_by_one_item_per_quick_job(jobs: int) -> None:
-    assert after(0.0001, jobs).size(BACKLOG) == jobs
+def test_buffer_grows_with_each_quick_job(jobs: int) -> None:
+    assert after(0.0001, jobs).size(BACKLOG) == GROWTH * jobs
 
 
 def test_one_slow_job_restarts_the_growth_without_distorting_the_average() -> None:
@@ -34,19 +36,30 @@ def test_one_slow_job_restarts_the_growth_without_distorting_the_average() -> No
     policy.record(10)
     assert policy.size(BACKLOG) == 0
     policy.record(0.0001)
-    assert policy.size(BACKLOG) == 1
+    assert policy.size(BACKLOG) == GROWTH
 
 
 def test_buffer_shrinks_when_handlers_slow_down() -> None:
     policy = after(0.0001)
     for _ in range(4):
         policy.record(0.1)
-    assert policy.size(BACKLOG) <= 2
+    assert policy.size(BACKLOG) <= 4
 
 
 @pytest.mark.parametrize(("backlog", "size"), [(0, 0), (SHORT_BACKLOG, 0), (SHORT_BACKLOG + 3, 3)])
 def test_a_short_backlog_is_left_to_other_workers(backlog: int, size: int) -> None:
     assert after(0.0001).size(backlog) == size
+
+
+def test_buffer_is_refilled_when_a_quarter_is_left() -> None:
+    assert [after(0.001).batch(size) for size in (1, 8, 60)] == [1, 6, 45]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "jobs", "waits"), [(0.001, 1, True), (0.001, 0, False), (0.1, 1, False), (9, 1, False)]
+)
+def test_only_a_worker_with_quick_jobs_waits_after_it_was_crowded_out(seconds: float, jobs: int, waits: bool) -> None:
+    assert bool(after(seconds, jobs).return_seconds) is waits
 
 
 def test_nothing_is_prefetched_with_a_single_attempt() -> None:

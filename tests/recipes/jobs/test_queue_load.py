@@ -20,6 +20,7 @@ from recipes.client.channel import Channel
 from recipes.jobs.queue import ack_batcher
 from recipes.jobs.queue import candidates as queue_candidates
 from recipes.jobs.queue import scan as queue_head
+from recipes.jobs.queue.claims import JOBS_MAX
 from recipes.jobs.queue.store import ItemPosition
 from recipes.jobs.queue.watcher import QueueWatcher
 from tests.recipes.conftest import Connect
@@ -119,7 +120,7 @@ async def test_cost_and_memory_of_one_worker_whatever_the_backlog(
         )
     assert requests <= requests_max
     assert keys <= 5
-    assert remembered <= queue_candidates.REMEMBERED_MAX + slots
+    assert remembered <= 2 * queue_candidates.SCANNED_CLAIMS * JOBS_MAX + slots
 
 
 @pytest.mark.parametrize("workers", [8, 80])
@@ -130,8 +131,8 @@ async def test_cost_whatever_the_number_of_workers(kv: Client, meter: Meter, wor
         meter.each(1)
         jobs += await following(400)
         requests, keys = meter.each(400)
-    assert requests <= 2
-    assert keys <= 100
+    assert requests <= 4
+    assert keys <= 200
     numbers = [int(job.text) for job in sorted(jobs, key=lambda job: job.fencing_token)]
     assert len(set(numbers)) == len(numbers)
     assert max(number - turn for turn, number in enumerate(numbers)) <= queue_candidates.CHOICES + workers
@@ -143,24 +144,23 @@ async def test_cost_whatever_the_number_of_claims(kv: Client, meter: Meter, clai
     for first in range(0, claims, 100):
         await kv.txn(then=[Put(f"queues/mail/claims/{one}", "busy") for one in ids[first : first + 100]])
     takers = [Queue(kv, "mail").consumer(ttl=SECONDS) for _ in range(consumers)]
-    for turn in range(consumers + 40):
-        if turn == consumers:  # each has listed all claims once
+    for turn in range(2 * consumers + 40):
+        if turn == 2 * consumers:  # each has a bookmark, and knows how many claims follow it
             meter.each(1)
         assert (await takers[turn % consumers].claim()).id == ids[claims + turn]
     requests, keys = meter.each(40)
     for taker in takers:
         await taker.close()
     assert requests <= 3
-    assert keys <= 55
+    assert keys <= 80 + 2 * consumers
 
 
 @pytest.mark.parametrize("seed", range(2))
-async def test_a_look_with_bookmarks_finds_what_a_full_listing_does(
+async def test_a_scan_with_a_bookmark_finds_what_a_full_listing_does(
     kv: Client, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     for name, small in (("MARKED_CLAIMS_MIN", 3), ("UNMARKED_CLAIMS", 1), ("LONG_BACKLOG", 5), ("REACH", 1)):
         monkeypatch.setattr(queue_head, name, small)
-    monkeypatch.setattr(queue_head, "RARE_REVISIONS", 32 if seed % 2 else 0)
     rng = random.Random(seed)
     store = Queue(kv, "mail")._store
     heads = [queue_head.QueueScanner(store) for _ in range(3)]
@@ -170,7 +170,7 @@ async def test_a_look_with_bookmarks_finds_what_a_full_listing_does(
     for step in range(250):
         action = rng.choices(["put", "claim", "finish", "lose"], [2, 8, 3, 1])[0]
         if action == "put":
-            lane = rng.choice([0, 1, 2, 3, 3])
+            lane = rng.choice([0, 1, 2, 3, 3] if seed % 2 else [0, *[3] * 8])
             new = {
                 store.ready_key(lane, step, one) if lane else store.delayed_key(step, 1, one): one
                 for one in (rng.randbytes(4).hex() for _ in range(rng.randint(1, 10)))
@@ -190,10 +190,8 @@ async def test_a_look_with_bookmarks_finds_what_a_full_listing_does(
         outlook = await head.scan(3)
         found = [place.key for place in outlook.free]
         assert found == sorted(free)[: max(1, len(found)) if outlook.more else None], step
-        if bookmark := head.to_share():
-            marked += 1
-            await kv.put(store.bookmark_key, bookmark.encode() if marked % 20 else "[nonsense]")
-    assert marked, "bookmarks were shared"
+        marked += head._bookmark is not None
+    assert marked, "bookmarks were used"
 
 
 async def test_what_is_urgent_or_given_back_goes_before_what_a_worker_remembers(kv: Client, connect: Connect) -> None:
