@@ -168,11 +168,14 @@ class BlockingService(ServiceWorker):
         faulthandler.register(signal.SIGUSR2, all_threads=True)
         self.declare(sync.Service, ship, handle, read, tick, lead)
         self.ready()
-        threading.Thread(target=self._produce, daemon=True).start()
+        producer = threading.Thread(target=self._produce, daemon=True)
+        producer.start()
         self.svc.serve()
         if self.stopping:
             self.note("idle", os.getpid())
             threading.Event().wait()
+        self._stop_producing()
+        producer.join()  # the client is closed when the interpreter exits
 
     def _produce(self) -> None:
         for context, send in self.sends():
