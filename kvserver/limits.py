@@ -364,7 +364,7 @@ TXN_BYTES_AT_ONCE = 8192
 """A txn up to this size is parsed and validated in one step (up to 2 ms), whatever its operation count."""
 
 TXN_OPERATIONS_AT_ONCE = 1000
-"""A client's larger txn is, too, if it has at most this many compares and operations, like a batch of queue claims."""
+"""A client's larger txn is parsed in one step if it has at most this many compares and operations."""
 
 TXN_BYTES_COUNTED_MAX = 65_536
 """A txn above this size is parsed and validated in a thread, whatever its operation count."""
@@ -587,7 +587,7 @@ MVCC_SLICE_RECORDS = 256
 """Records read per slice of long store work (large ranges, sorting, restoring): up to 1 ms."""
 
 CREATE_ORDER_KEYS_MAX = 5000
-"""The longest range whose keys are cached in creation order. Building the order takes one step of up to 2 ms."""
+"""The longest range whose keys are cached in creation order. The order is built in one step."""
 
 CREATE_ORDER_CHANGES_MAX = 1000
 """A cached order is dropped if more changes than this were written since its last read: half a millisecond's work."""
