@@ -30,6 +30,9 @@ from recipes.jobs.queue.claims import Claimed, Claimer
 
 logger = get_logger("recipes.queue.slots")
 
+MOVING_FACTOR = 4
+"""While items keep starting, they may wait this many times as long: on an overloaded machine a release adds load."""
+
 
 class Prefetched(NamedTuple):
     """A claimed item that has not started."""
@@ -45,7 +48,7 @@ class PrefetchBuffer:
 
     Args:
         client: The worker's client.
-        hold_seconds: How long an item may wait before the buffer closes itself, or None for no limit.
+        hold_seconds: How long the buffer may stand still before it closes itself, or None for no limit.
         on_expired: Called on the worker's loop when it has.
 
     Attributes:
@@ -59,6 +62,7 @@ class PrefetchBuffer:
         self._loop = asyncio.get_running_loop()
         self._items: deque[Prefetched] = deque()
         self._in_flight: tuple[ClaimTxn, float] | None = None  # and when the loop last ran
+        self._popped_at = 0.0
         self._timer: asyncio.TimerHandle | None = None  # belongs to the lease loop
         self.is_closed = False
 
@@ -94,6 +98,7 @@ class PrefetchBuffer:
         if self.is_closed:
             self._items.appendleft(item)
             return None
+        self._popped_at = now()
         return item
 
     def close(self) -> None:
@@ -130,7 +135,9 @@ class PrefetchBuffer:
             times.append(in_flight[1])
         if not times or self.is_closed:
             return
-        if (left := min(times) + hold_seconds - now()) > 0:
+        oldest = min(times)
+        deadline = min(max(oldest, self._popped_at) + hold_seconds, oldest + MOVING_FACTOR * hold_seconds)
+        if (left := deadline - now()) > 0:
             self._timer = asyncio.get_running_loop().call_later(left, self._watch, hub, hold_seconds)
         else:
             self._expire(hub)

@@ -17,7 +17,7 @@ SLOW_SECONDS = 0.2
 """A job that takes this long gains nothing from a buffer, and the next one may be as slow."""
 
 HOLD_SECONDS = 0.25
-"""An adaptive buffer is released once an item has waited this long."""
+"""An adaptive buffer is released once none of its items has started for this long."""
 
 SHORT_BACKLOG = 32
 """This many free items are always left to other workers."""
@@ -51,7 +51,7 @@ class PrefetchPolicy:
         max_tries: The queue's limit. With one attempt nothing is prefetched, since a crash could repeat that attempt.
 
     Attributes:
-        hold_seconds: How long an item may wait in the buffer, or None for no limit.
+        hold_seconds: How long the buffer may stand still, or None for no limit.
     """
 
     def __init__(self, prefetch: int | None, concurrency: int, max_tries: int) -> None:
