@@ -30,7 +30,7 @@ from recipes._core.redelivery import is_store_full
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
 from recipes.client.lease_clock import now
-from recipes.client.retry import is_transient
+from recipes.client.retry import Retry, is_transient
 from recipes.client.session import Attempts
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put
 from recipes.client.types import KeyValue
@@ -106,6 +106,7 @@ class ActiveRuns:
         self._client = client
         self._job = job
         self._fields = {"cron_job": job}
+        self._watch_retry = Retry(logger, f"job {job!r}", extra=self._fields)
         self._name = name
         self._ttl = ttl
         self._open = f"{OPEN_RUNS}{job}/"
@@ -207,7 +208,8 @@ class ActiveRuns:
 
     async def wait_for_end(self, revision: int) -> None:
         """Wait until a claim is deleted after ``revision``."""
-        await wait_for_change(self._client.watch(self._claims, prefix=True, start_revision=revision + 1, puts=False))
+        events = self._client.watch(self._claims, prefix=True, start_revision=revision + 1, puts=False)
+        await wait_for_change(events, self._watch_retry)
 
     # completion
 

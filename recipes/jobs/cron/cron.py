@@ -48,7 +48,6 @@ from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision
 from recipes.client.types import TxnResult
 from recipes.errors import ClientError
 from recipes.jobs.cron.active_runs import SKIPPED, ActiveRuns, Orphan, Run
-from recipes.jobs.cron.changes import RECHECK_SECONDS
 from recipes.jobs.cron.held_run import HeldRun
 from recipes.jobs.cron.history import delete_job, trim
 from recipes.jobs.cron.keys import LAST_RUN, RUNS
@@ -73,6 +72,9 @@ TURN_SECONDS = 0.2
 
 SPREAD_SECONDS = 0.05
 """Maximum jitter after a scheduled time, which spreads out the processes' requests."""
+
+RECHECK_SECONDS = 2.0
+"""The longest sleep while a check that failed has to be repeated."""
 
 SLEEP_SECONDS_MAX = 60.0
 """Maximum sleep between clock reads, because the clock may be adjusted."""

@@ -5,7 +5,6 @@ Once such a time has come, its claim looks like any other. So the workers on dut
 
 from __future__ import annotations
 
-import asyncio
 from datetime import timedelta
 from typing import NoReturn
 
@@ -13,12 +12,11 @@ from kvserver.proto.conventions import prefix_end
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
-from recipes.client.retry import is_transient
+from recipes.client.retry import Retry
 from recipes.client.server_clock import ServersClock
 from recipes.client.txn import Delete, ModRevision, Put
 from recipes.client.types import KeyValue
-from recipes.errors import ClientError
-from recipes.jobs.cron.changes import RECHECK_SECONDS, wait_for_change
+from recipes.jobs.cron.changes import wait_for_change
 from recipes.jobs.cron.keys import LAST_RUN, RUNS
 from recipes.jobs.cron.schedule import from_timestamp, time_text
 
@@ -85,16 +83,10 @@ class PrematureClaims:
 
     async def monitor(self) -> NoReturn:
         """Delete premature claims as they appear, until cancelled."""
+        retry = Retry(logger, f"job {self._job!r}", extra=self._fields)
         while True:
-            try:
-                if not self._checked_revision:
-                    await self.read_latest()
-            except ClientError as error:
-                if not is_transient(error):
-                    raise
-                logger.info("job %r: %s; checking for premature claims later", self._job, error, extra=self._fields)
-                await asyncio.sleep(RECHECK_SECONDS)
-                continue
+            if not self._checked_revision:
+                await retry.call(self.read_latest)
             events = self._client.watch(self._last, start_revision=self._checked_revision + 1, deletes=False)
-            await wait_for_change(events, lambda event: self.is_future(event.text))
+            await wait_for_change(events, retry, lambda event: self.is_future(event.text))
             self._checked_revision = 0
