@@ -26,12 +26,12 @@ WARNING_INTERVAL_SECONDS = 60.0
 """A deploy may defer thousands of calls, all for the same reason."""
 
 
-def backoff_seconds(age_seconds: float, limit_seconds: float) -> float | None:
+def delay_seconds(age_seconds: float, limit_seconds: float) -> float | None:
     """Return how long to defer a call of this age, or None if it has waited long enough.
 
     The age is negative if the producer's clock is ahead. The same limit applies, or the wait would have no bound.
 
-    >>> [backoff_seconds(age, 900) for age in (0, 10, 600, 900, -5, -3600)]
+    >>> [delay_seconds(age, 900) for age in (0, 10, 600, 900, -5, -3600)]
     [1.0, 5.0, 60.0, None, 2.5, None]
     """
     if abs(age_seconds) >= limit_seconds:
@@ -55,7 +55,7 @@ class Deferral:
         delay = None
         if job.enqueued_at is not None:  # Task.enqueue always records the time
             age = datetime.now(UTC) - job.enqueued_at
-            delay = backoff_seconds(age.total_seconds(), self.limit_seconds)
+            delay = delay_seconds(age.total_seconds(), self.limit_seconds)
         if delay is None:
             await job.reject(error)
             return

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from recipes import Client, Job, Queue, Service
-from recipes.service.deferral import BACKOFF_SECONDS_MIN, DEFERRAL_SECONDS, backoff_seconds
+from recipes.service.deferral import BACKOFF_SECONDS_MIN, DEFERRAL_SECONDS, delay_seconds
 from tests.support.waiting import eventually
 
 
@@ -21,7 +21,7 @@ def make(kv, endpoint, namespace, monkeypatch):
 def test_a_call_is_deferred_a_bounded_number_of_times(skew):
     age = -skew
     delays = []
-    while (delay := backoff_seconds(age, DEFERRAL_SECONDS)) is not None:
+    while (delay := delay_seconds(age, DEFERRAL_SECONDS)) is not None:
         delays.append(delay)
         age += delay
     assert all(delay >= BACKOFF_SECONDS_MIN for delay in delays)
