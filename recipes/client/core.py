@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NoReturn, Protocol
 
+from recipes.client.background import lease_loop
 from recipes.client.background_cleanup import CLOSE_SECONDS_MAX, BackgroundTasks
 from recipes.client.channel import Channel
 from recipes.client.forking import keep, notice_fork, register_after_fork
@@ -96,6 +97,13 @@ class Core:
     def close_soon(self) -> None:
         """Close in the background. Safe on any thread."""
         _close_on(self.open_on, [self])
+
+    def abandon(self) -> None:
+        """Close what runs on the lease loop, after the core's own loop was closed without a shutdown."""
+        if self._spare_leases is not None:
+            self._spare_leases.close()
+        if self._thread_keepalives is not None:
+            _close_on(lease_loop(), [self._thread_keepalives])
 
     async def close(self) -> None:
         """Close the connections and all watches. Sessions that are still open are left to expire.

@@ -68,8 +68,8 @@ class CorePerLoop:
         from recipes.client.core import Core  # late, so that importing a recipe does not load the network stack
 
         for other in list(self._cores):
-            if other is not None and other.is_closed():
-                self._cores.pop(other, None)
+            if other is not None and other.is_closed() and (orphan := self._cores.pop(other, None)) is not None:
+                orphan.abandon()
         core = None
         if loop is not None and not on_background_thread():
             # In a forked child, inherited views wait on that core for the application's first loop.

@@ -86,6 +86,27 @@ def test_an_async_service_works_on_consecutive_and_concurrent_loops(endpoint, na
     assert all(connection.closed for connection in connections), "each is closed with its loop"
 
 
+@pytest.mark.processes
+def test_a_loop_that_is_closed_without_a_shutdown_leaves_no_keepalive_connection(node, namespace):
+    script = """
+import asyncio, os, recipes
+from tests.support.waiting import until
+svc = recipes.Service("shop", namespace=os.environ["NAMESPACE"])
+
+@svc.locked("orders")
+async def use():
+    return svc.client._core.keepalives(own_thread=True)
+
+loop = asyncio.new_event_loop()
+hub = loop.run_until_complete(use())
+loop.close()
+asyncio.run(use())
+until(lambda: hub._channel.closed)
+"""
+    done = run_script(script, node, namespace)
+    assert done.returncode == 0, done.stderr
+
+
 def test_short_lived_loops_share_the_lease_of_their_receipts(node, namespace, store):
     task = Service("shop", endpoints=node.endpoint, namespace=namespace).task(ship)
     for order in range(3):
