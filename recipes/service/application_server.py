@@ -73,6 +73,11 @@ def is_called_by_asgi_server() -> bool:
     return is_asgi_server_imported() and any(f"{module}.".startswith(ASGI_SERVERS) for module in modules)
 
 
+def is_called_by_server() -> bool:
+    """Return whether gunicorn or an ASGI server runs the caller. They all exit at Ctrl-C."""
+    return "gunicorn.arbiter" in sys.modules or is_called_by_asgi_server()
+
+
 def bypasses_sigterm_handler() -> bool:
     """Return whether the server will close its port without calling a SIGTERM handler that is installed now."""
     if not is_called_by_asgi_server():

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from recipes._core.threads import call_on_thread
 from recipes.client.background import on_background_thread
+from recipes.service.forked_handler import ForkBoundary
 from recipes.service.handler_signature import HandlerSignature, Invoke
 from recipes.service.runtime import Runtime
 
@@ -47,7 +48,7 @@ class Invoker:
         self._function = decorator(self._function)
 
     async def __call__(self, context: object, values: Callable[[], Mapping[str, Any]]) -> object:
-        with self._runtime.handling():
+        with self._runtime.handling(), ForkBoundary():
             if self._signature.is_async:
                 return await self._call(context, values)
             defers = not on_background_thread()
@@ -63,7 +64,7 @@ class Invoker:
     ) -> object:
         _close_old_connections()
         try:
-            with self._runtime.handling():
+            with self._runtime.handling(), ForkBoundary():
                 result = self._call(context, values)
             return _Deferred(result) if defers and inspect.iscoroutine(result) else result
         finally:

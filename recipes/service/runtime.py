@@ -12,12 +12,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Protocol
 
-from recipes._base.lifecycle import result_of
+from recipes._base.callables import run_in_background
+from recipes._base.lifecycle import first_of, result_of, start_detached
 from recipes._core.host import STANDALONE, Host
 from recipes._core.owner import current_caller
 from recipes.client.client import Client
@@ -52,6 +53,7 @@ class _Run:
     loops: HandlerLoops | None = None
     stopping: asyncio.Task[None] | None = None
     starting: asyncio.Lock = field(default_factory=asyncio.Lock)  # a stop waits for it
+    hurried: asyncio.Event = field(default_factory=asyncio.Event)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -95,6 +97,11 @@ class Runtime:
     def is_claiming(self) -> bool:
         """Whether the service takes new work."""
         return self._run.loops is not None and self._run.loops.is_claiming
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether the shutdown has begun."""
+        return self._run.is_draining
 
     @property
     def deadline(self) -> asyncio.Future[None] | None:
@@ -180,6 +187,7 @@ class Runtime:
                 raise
             self.loop = asyncio.get_running_loop()
             self.connection.attach()
+            run_in_background(start_detached(self._stop_with_loop(run), name="recipes-service"))
             if run.is_draining:
                 return
             if register and self.announcer is not None:
@@ -188,6 +196,15 @@ class Runtime:
             if consume:
                 run.loops = HandlerLoops(self._name, self.client, self.declarations, self._ttl, self._drain)
                 run.loops.start()
+
+    async def _stop_with_loop(self, run: _Run) -> None:
+        """Stop the service if ``asyncio.run`` ends without ``stop()``. The exit hooks would find its loop closed."""
+        try:
+            await run.ended.wait()
+        except asyncio.CancelledError:
+            if run is self._run:
+                await self.stop()
+            raise
 
     async def _open(self) -> None:
         self.connection.reconfigure()
@@ -232,6 +249,7 @@ class Runtime:
         """End the drain delay and the drain period now."""
         run = self._run
         run.is_draining = True
+        run.hurried.set()
         if run.loops is not None:
             run.loops.hurry()
         if run.announcer is not None:
@@ -271,6 +289,14 @@ class Runtime:
             self._run = _Run()
             coordinator.leave(self)
             run.ended.set()
+
+    async def wait_for_stop(self, seconds: float) -> None:
+        """Wait until the service is stopped or hurried, or until the time is over."""
+        run = self._run
+        if run.is_active:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await first_of(run.ended.wait(), run.hurried.wait())
 
     async def wait_until_stopped(self) -> None:
         """Wait until a signal or another caller has stopped the service."""

@@ -11,6 +11,9 @@ Who takes steps 3 and 4 depends on the program. If it handles the signal, they h
 exit: step 3 while thread pools still accept work, and step 4 in ``atexit``. If the signal would kill the process, it is
 held back until after step 4. If ``serve()`` is waiting for it, that returns instead.
 
+If its handler raises ``SystemExit`` on a service's event loop, that is held back until after step 3, since the end of
+the loop cancels the handlers. Ctrl-C starts no shutdown if the application handles it: it may mean something else.
+
 A second signal ends the waiting, and a third is passed on immediately.
 
 The coordinator has no thread and takes no lock, because it runs in signal handlers. It posts each step to the services'
@@ -30,16 +33,17 @@ from dataclasses import dataclass
 from functools import partial
 from queue import Empty
 from types import FrameType
-from typing import Protocol
+from typing import NoReturn, Protocol
 
 from recipes._base.callables import run_in_background
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
+from recipes.client.background import on_background_thread
 from recipes.client.concurrency import new_wakeups
 from recipes.client.forking import after_fork_in_child, keep, notice_fork
 from recipes.client.lease_clock import now
 from recipes.service.announcer import Cause
-from recipes.service.application_server import is_worker_process
+from recipes.service.application_server import is_called_by_server, is_worker_process
 from recipes.service.exit_hooks import add_exit_hooks, has_other_threads, limit_wait_for_pools
 from recipes.service.stop_signals import STOP_SIGNALS, Interception, is_out_of_reach, restore_defaults
 
@@ -47,6 +51,9 @@ logger = get_logger(__name__)
 
 DUPLICATE_SECONDS = 1.0
 """A SIGTERM this soon after the first signal is the same request: wrappers forward what the process group also gets."""
+
+CHAINED_SECONDS = 25.0
+"""How long a program that chains to the coordinator gets to stop by itself. Less than Kubernetes waits by default."""
 
 POLL_SECONDS = 0.5
 """How often a blocked main thread wakes up: on Windows a signal does not interrupt a wait."""
@@ -62,6 +69,14 @@ class Participant(Protocol):
     def drain_delay(self) -> float:
         """The seconds for which SIGTERM should be held back."""
         ...
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether its shutdown has begun."""
+        ...
+
+    async def wait_for_stop(self, seconds: float) -> None:
+        """Wait for the program to stop the service. Not a step: it starts nothing."""
 
     async def drain(self, cause: Cause) -> None:
         """Stop claiming work, and wait for the drain delay."""
@@ -88,6 +103,7 @@ class _Request:
     repeats: int = 0
     has_overrun: bool = False
     due: Interception | None = None  # has been resent, in order to be passed on
+    holds_exit: bool = False
 
 
 class Coordinator:
@@ -99,6 +115,7 @@ class Coordinator:
         self._interceptions: dict[int, Interception] = {}
         self._request: _Request | None = None
         self._has_exit_hooks = False
+        self._is_in_server = False
 
     @property
     def has_abandoned_handlers(self) -> bool:
@@ -132,6 +149,7 @@ class Coordinator:
     def install(self) -> None:
         """Install the exit hooks and, on the main thread, the signal handlers. Idempotent."""
         notice_fork()
+        self._is_in_server = self._is_in_server or is_called_by_server()
         if not self._has_exit_hooks:
             add_exit_hooks(before_pools=self._before_pools_end, at_exit=self._at_exit)
             self._has_exit_hooks = True
@@ -197,10 +215,14 @@ class Coordinator:
         request = self._request
         if request is not None and request.due is interception:
             request.due = None
-            interception.pass_on(frame)
+            self._pass_on(request, interception, frame)
         elif request is not None and self._is_duplicate(request, interception.number):
             return
         elif not self._reachable():
+            interception.pass_on(frame)
+        elif request is None and self._is_left_to_program(interception):
+            # If the program has reacted to an earlier one with stop(), this is the second signal.
+            self._post([each for each in self._reachable() if each.is_draining], lambda each: each.hurry())
             interception.pass_on(frame)
         elif request is None:
             self._begin(interception, frame)
@@ -209,6 +231,10 @@ class Coordinator:
             self._post(self._reachable(), lambda each: each.hurry())
             if interception.is_handled or request.repeats > 1:
                 interception.pass_on(frame)
+
+    def _is_left_to_program(self, interception: Interception) -> bool:
+        """Return whether this is a Ctrl-C after which the program may continue, as at a prompt."""
+        return interception.number == signal.SIGINT and not self._serving and not self._is_in_server
 
     def _is_duplicate(self, request: _Request, number: int) -> bool:
         if number == signal.SIGINT:
@@ -223,6 +249,8 @@ class Coordinator:
         everyone = self._reachable()
         serving = [each for each in everyone if each in self._serving]
         is_fatal = interception.is_fatal and not serving
+        # A later handler that calls its predecessor either stops the program itself, or relies on the default action.
+        is_chained = is_fatal and not interception.is_installed
         has_delay = request.cause == "sigterm" and any(each.drain_delay for each in everyone)
         is_delayed = interception.is_handled and has_delay and interception.can_hold
 
@@ -233,15 +261,44 @@ class Coordinator:
         def drained() -> None:
             if is_delayed and not request.repeats:  # a second signal was passed on immediately
                 resend()
-            if is_fatal or serving:
+            if is_chained:
+                self._post(everyone, lambda each: each.wait_for_stop(CHAINED_SECONDS), finish_the_rest)
+            elif is_fatal or serving:
+                self._post(everyone, lambda each: each.finish(), finished)
+
+        def finish_the_rest() -> None:
+            if self._reachable():
                 self._post(everyone, lambda each: each.finish(), finished)
 
         def finished() -> None:  # only now, since the handlers of one service may use another
-            self._post(serving or everyone, lambda each: each.stop(), resend if is_fatal else None)
+            if not request.holds_exit:  # otherwise serve() would return, as if there had been no exit
+                self._post(serving or everyone, lambda each: each.stop(), resend if is_fatal else None)
 
         self._post(everyone, lambda each: each.drain(request.cause), drained)
         if interception.is_handled and not is_delayed:
+            self._pass_on(request, interception, frame)
+
+    def _pass_on(self, request: _Request, interception: Interception, frame: FrameType | None) -> None:
+        """Pass the first signal on. An exit that would end a service's loop waits for the running handlers."""
+        try:
             interception.pass_on(frame)
+        except (SystemExit, KeyboardInterrupt) as error:
+            loop = asyncio._get_running_loop()
+            # With gevent the background loop shares the main thread, but outlives the exit.
+            if loop is None or loop not in self._participants.copy().values() or on_background_thread():
+                raise
+            request.holds_exit = True
+            self._exit_after_handlers(request, loop, error)
+
+    def _exit_after_handlers(self, request: _Request, loop: asyncio.AbstractEventLoop, error: BaseException) -> None:
+        def exit_loop() -> NoReturn:
+            raise error
+
+        def finished() -> None:
+            if not request.repeats and not loop.is_closed():  # the exit of a second signal was not held back
+                loop.call_soon_threadsafe(exit_loop)
+
+        self._post(self._reachable(), lambda each: each.finish(), finished)
 
     # Exit
 

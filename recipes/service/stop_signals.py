@@ -46,7 +46,9 @@ class Interception:
 
     @property
     def is_handled(self) -> bool:
-        """Whether the program has a handler of its own. Those that Python and ``asyncio.run`` install do not count."""
+        """Whether the program has a handler of its own. Ctrl-C's from Python and ``asyncio.run`` do not count."""
+        if self.number != signal.SIGINT:  # a program may reuse those for SIGTERM
+            return callable(self._previous)
         is_from_runner = getattr(getattr(self._previous, "func", None), "__module__", "") == "asyncio.runners"
         return callable(self._previous) and self._previous is not signal.default_int_handler and not is_from_runner
 

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 from contextlib import ExitStack
-from textwrap import dedent
+from textwrap import dedent, indent
 
 import pytest
 
@@ -109,6 +109,111 @@ def test_an_unhandled_sigterm_kills_the_process_only_after_its_handlers(launch, 
     program = launch(body, package, first)
     program.signal_during_the_task(signal.SIGTERM)
     assert program.finish_the_task() == (["finished"], -signal.SIGTERM)
+
+
+@needs_signals
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("handler", "body", "package"),
+    [
+        ("lambda *_: sys.exit(3)", ASYNC, "recipes"),
+        ("lambda *_: sys.exit(3)", "asyncio.run(svc.serve())", "recipes"),
+        ("signal.default_int_handler", ASYNC, "recipes"),
+        ("signal.default_int_handler", BLOCKING, "recipes.sync"),
+    ],
+    ids=["exit", "exit in serve", "interrupt", "blocking interrupt"],
+)
+def test_a_sigterm_handler_that_raises_ends_the_program_after_its_handlers(launch, handler, body, package):
+    install = f"signal.signal(signal.SIGTERM, {handler})"
+    program = launch(f"{install}\ntry:\n{indent(body, '    ')}\nexcept KeyboardInterrupt:\n    sys.exit(3)", package)
+    program.signal_during_the_task(signal.SIGTERM)
+    assert program.finish_the_task() == (["finished"], 3)
+
+
+CHAINING = """
+    svc.start()
+    stopping = []
+    def on_sigterm(number, frame):
+        stopping.append(True)
+        previous(number, frame)
+    previous = signal.signal(signal.SIGTERM, on_sigterm)
+    say("chained")
+"""
+
+
+@needs_signals
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_program_that_chains_to_the_coordinator_completes_its_own_shutdown(launch):
+    program = launch(f"""{CHAINING}
+    shutdown.CHAINED_SECONDS = 3600
+    say("ready")
+    until(lambda: stopping)
+    svc.stop()
+    svc.client.put("cleanup", "done")
+    say(len(stopping))
+    """)
+    program.expect("working", "chained", "ready")
+    program.process.terminate()
+    program.expect("draining")
+    assert program.finish_the_task() == (["finished", "1"], 0)
+
+
+@needs_signals
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_program_that_chains_and_does_not_stop_is_killed_after_its_handlers(launch):
+    program = launch(f"""
+    shutdown.CHAINED_SECONDS = 0{CHAINING}
+    sleep_forever()
+    """)
+    program.expect("working", "chained")
+    program.process.terminate()
+    program.expect("draining")
+    assert program.finish_the_task() == (["finished"], -signal.SIGTERM)
+
+
+@pytest.mark.processes
+def test_an_async_service_is_released_when_its_loop_ends_without_stop(launch):
+    body = """
+        svc = Service("other", namespace=svc.client.namespace.decode(), ttl=600)
+        idle = svc.task(name="idle")(lambda: None)
+        async def main():
+            await svc.start()
+            while not await svc.client.range("services.processes/", prefix=True):
+                await asyncio.sleep(0.01)
+        asyncio.run(main())
+        svc.from_thread(idle.enqueue())
+        asyncio.run(main())
+    """
+    assert launch(body, "recipes").process.wait(120) == 0
+
+
+@needs_fork
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("kind", ["def", "async def"])
+def test_the_child_of_a_handler_exits_when_it_leaves_the_handler(launch, kind):
+    body = f"""
+        svc = Service("other", namespace=svc.client.namespace.decode(), ttl=600)
+        codes = []
+        @svc.task
+        {kind} render():
+            for leave in (lambda: sys.exit(3), lambda: None, lambda: 1 / 0):
+                if not (child := os.fork()):
+                    return leave()
+                codes.append(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+        async def main():
+            async with svc:
+                await render.enqueue()
+                await asyncio.to_thread(until, lambda: len(codes) == 3)
+        asyncio.run(main())
+        say(codes)
+    """
+    program = launch(body, "recipes")
+    program.expect("[3, 0, 1]")
+    assert program.process.wait(120) == 0
 
 
 @pytest.mark.processes
@@ -371,6 +476,39 @@ def test_the_signal_handlers_are_restored_after_the_last_service(svc, node):
             pass
         assert isinstance(signal.getsignal(signal.SIGTERM), Interception)
     assert [signal.getsignal(number) for number in shutdown.STOP_SIGNALS] == before
+
+
+def test_a_ctrl_c_that_the_application_handles_starts_no_shutdown(svc):
+    interrupts = []
+    handled = threading.Event()
+    task = svc.task(name="later")(lambda: handled.set())
+    previous = signal.signal(signal.SIGINT, lambda *_: interrupts.append(True))
+    try:
+        with svc:
+            signal.raise_signal(signal.SIGINT)
+            signal.raise_signal(signal.SIGINT)
+            task.enqueue()
+            assert svc._runtime.is_claiming
+            assert handled.wait(60)
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert len(interrupts) == 2
+
+
+@needs_signals
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_second_ctrl_c_ends_the_wait_of_the_applications_own_stop(launch):
+    program = launch("""
+        stopping = []
+        signal.signal(signal.SIGINT, lambda *_: stopping.append(True))
+        with svc:
+            until(lambda: stopping)
+    """)
+    program.signal_during_the_task(signal.SIGINT)
+    program.process.send_signal(signal.SIGINT)
+    assert program.process.wait(120) == 0
+    assert program.queue.pop(timeout=60).json() == {}
 
 
 def test_a_start_off_the_main_thread_warns_and_stop_ends_its_serve(svc, caplog):
