@@ -52,6 +52,10 @@ logger = get_logger(__name__)
 
 _WATCH = b"/etcdserverpb.Watch/Watch"
 
+RESUMING_MAX = 4
+"""How many watches are resumed concurrently. After a restart every client resumes all its watches, and lease renewals
+would otherwise wait behind them for longer than their TTL."""
+
 LEARN_SECONDS = 1.0
 """The delay before fetching a record to identify the store, so that short-lived watches skip the request."""
 
@@ -265,8 +269,14 @@ class WatchHub:
         else:
             self._ensure_running()
 
+    def _may_create(self, subscription: Subscription) -> bool:
+        """Return whether a create request may be sent beside those in flight."""
+        if self._one_at_a_time:
+            return not self._creating
+        return not subscription._started or len(self._creating) < RESUMING_MAX
+
     def _send_create(self, stream: ClientStream, subscription: Subscription) -> None:
-        if self._one_at_a_time and self._creating:
+        if not self._may_create(subscription):
             self._unsent[subscription] = None
             return
         self._last_id += 1
@@ -441,8 +451,7 @@ class WatchHub:
             return
         if watch_id == asked and not response.canceled:
             self._one_at_a_time = False
-        while self._unsent and not (self._one_at_a_time and self._creating):
-            following = next(iter(self._unsent))
+        while self._unsent and self._may_create(following := next(iter(self._unsent))):
             del self._unsent[following]
             self._send_create(stream, following)
         if not is_wanted:

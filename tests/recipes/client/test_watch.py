@@ -7,6 +7,7 @@ import pytest
 from kvserver.errors import Code
 from recipes import Client, ClientError, CompactedError, Put, WatchEvent
 from recipes.client import watcher
+from recipes.client.watch import RESUMING_MAX
 from recipes.testing import FaultProxy, compact, drop_connection
 from tests.recipes.conftest import THROUGH_PROXY, Connect
 
@@ -180,6 +181,26 @@ async def test_many_watches_share_one_stream(kv: Client) -> None:
     for number in range(50):
         await kv.put(f"k{number}", str(number))
     assert [(await each.next(SECONDS)).text for each in watchers] == [str(number) for number in range(50)]
+    for each in watchers:
+        each.close()
+
+
+async def test_watches_resume_a_few_at_a_time(kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    writer, hub = await connect(), kv._core.watches
+    watchers = [kv.watch(f"k{number}") for number in range(20)]
+    for each in watchers:
+        await each.started()
+    in_flight, receive = [], hub._receive_created
+
+    def record(response: object) -> None:
+        in_flight.append(len(hub._creating))
+        receive(response)
+
+    monkeypatch.setattr(hub, "_receive_created", record)
+    drop_connection(kv)
+    await writer.txn(then=[Put(f"k{number}", str(number)) for number in range(20)])
+    assert [(await each.next(SECONDS)).text for each in watchers] == [str(number) for number in range(20)]
+    assert 1 <= max(in_flight) <= RESUMING_MAX
     for each in watchers:
         each.close()
 
