@@ -32,6 +32,10 @@ logger = get_logger("recipes.session")
 RECOVERY_SECONDS = 5.0
 """For this long after a lease was replaced, a denied request may have been sent with the old one."""
 
+SHARES_PER_ROUND_TRIP = 3
+"""How many shares open before the next ones wait for a response from the server. At its start, or after an outage, a
+fleet would otherwise send the requests of all its handlers at once, and renewals would expire behind them."""
+
 
 class SessionSource(Protocol):
     """Provides a live session. Closing that session deletes only this user's keys, and the next one starts empty."""
@@ -97,6 +101,8 @@ class SharedSession(PrivateSession):
         self._released = Condition()
         self._check: asyncio.Task[None] | None = None
         self._replaced_at = -math.inf
+        self._pacing = asyncio.Lock()
+        self._unpaced = 0
 
     def share(self, *prefixes: str) -> SessionSource:
         """Return a source for one user, whose leased keys are under ``prefixes``."""
@@ -104,6 +110,7 @@ class SharedSession(PrivateSession):
 
     async def open_share(self, prefixes: tuple[str, ...]) -> SessionShare:
         """Return a new share, once the deletion of earlier keys under these prefixes cannot hit its keys."""
+        await self._pace()
         while True:
             lease = await self.live()
             if not any(share.is_closed and set(share.prefixes).intersection(prefixes) for share in self._shares):
@@ -112,6 +119,15 @@ class SharedSession(PrivateSession):
         share = SessionShare(lease, prefixes, self._release)
         self._shares.add(share)
         return share
+
+    async def _pace(self) -> None:
+        """Wait for a turn. The probe queues behind the requests of earlier shares, so a busy server slows them down."""
+        async with self._pacing:
+            lease = await self.live()
+            if self._unpaced >= SHARES_PER_ROUND_TRIP:
+                await self.client.rpc.lease.time_to_live(LeaseTimeToLiveRequest(ID=lease.lease_id))
+                self._unpaced = 0
+            self._unpaced += 1
 
     async def _open(self) -> Session:
         lease = await super()._open()
