@@ -22,7 +22,7 @@ ROWS = {
     "lost_restart": ("leases lost in that restart", "{}"),
     "new_tasks": ("after a tenth is killed, new calls of every task run", "{:.1f} s"),
     "running_task": ("a call that was running runs again", "{:.1f} s"),
-    "shards": ("every shard is consumed again", "{:.1f} s"),
+    "shards": ("every shard has a new owner", "{:.1f} s"),
     "leader": ("there is a new leader", "{:.1f} s"),
 }
 

@@ -17,6 +17,8 @@ TASKS = [f"{SERVICE}.task{number}" for number in range(30)]
 CRON_JOBS = [f"{SERVICE}.job{number}" for number in range(10)]
 TOPICS = [f"topic{number}" for number in range(5)]
 
+JOIN_ROUND_TRIPS = 3
+
 LEAP_DAY = "0 3 29 2 *"
 
 
@@ -60,6 +62,16 @@ def declare(endpoint: str, is_doomed: bool) -> Service:
     return service
 
 
+async def start(service: Service) -> None:
+    """Start an instance, and wait about as long as its handlers take to join their lists.
+
+    Hundreds of instances share this event loop. Started together, they would time out waiting for it.
+    """
+    await service.start()
+    for _ in range(JOIN_ROUND_TRIPS):
+        await service.client.get("probe", timeout=600)
+
+
 async def main(endpoint: str, is_doomed: bool) -> None:
     declared: list[Service] = []
     while words := (await asyncio.to_thread(sys.stdin.readline)).split():
@@ -68,7 +80,7 @@ async def main(endpoint: str, is_doomed: bool) -> None:
                 declared = [declare(endpoint, is_doomed) for _ in range(int(count))]
             case ["start"]:
                 for service in declared:
-                    await service.start()
+                    await start(service)
             case ["replace"]:
                 await declared.pop(0).stop()
                 declared.append(declare(endpoint, is_doomed))
@@ -77,5 +89,7 @@ async def main(endpoint: str, is_doomed: bool) -> None:
 
 
 if __name__ == "__main__":
+    # The thread that renews leases waits this long for the GIL at each system call, and serves hundreds here.
+    sys.setswitchinterval(0.0005)
     logging.basicConfig(level=logging.ERROR)  # every instance warns of the outage that the benchmark causes
     asyncio.run(main(sys.argv[1], sys.argv[2] == "doomed"))

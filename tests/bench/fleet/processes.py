@@ -44,8 +44,15 @@ class Fleet:
         self.processes: list[subprocess.Popen[str]] = []
         for number in range(processes):
             command = [sys.executable, "-P", str(PROGRAM), endpoint, "survivor" if number else "doomed"]
+            # In a session of its own, as on a machine of its own. It exits when its input closes.
             process = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1, env=environment
+                command,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                text=True,
+                bufsize=1,
+                env=environment,
+                start_new_session=True,
             )
             self.processes.append(process)
             self._readers.append(threading.Thread(target=self._read, args=(process, number)))

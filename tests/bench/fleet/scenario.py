@@ -11,7 +11,10 @@ from pathlib import Path
 
 from recipes import sync
 from recipes.jobs.queue.keys import IDLE_CONSUMERS, queue_base
-from tests.bench.fleet.instances import TASKS, TOPICS
+from recipes.primitives.keys import PARTITION_CLAIMS, partitioner_base
+from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.topic import SHARDS
+from tests.bench.fleet.instances import SERVICE, TASKS, TOPICS
 from tests.bench.fleet.processes import WAIT_SECONDS_MAX, Fleet
 from tests.bench.memory import resident_bytes
 from tests.bench.versions import cpu_seconds
@@ -160,10 +163,24 @@ class Scenario:
         began = time.monotonic()
         fleet.processes[0].kill()
         tasks, messages = self._enqueue("kill"), self._publish("kill")
+        figures.shards = self._wait_for_shard_owners() - began
         figures.new_tasks = fleet.wait_for(tasks) - began
         figures.running_task = fleet.wait_for([f"task {held}"]) - began
-        figures.shards = fleet.wait_for(messages) - began
+        # Not timed: a shard's first message after a crash runs alone in its process, which hundreds share here.
+        fleet.wait_for(messages)
         figures.leader = fleet.wait_for(["leader"]) - began
+
+    def _wait_for_shard_owners(self) -> float:
+        """Wait until a surviving process has claimed every shard, and return the time."""
+        dead = f":{self._fleet.processes[0].pid}-".encode()
+        deadline = time.monotonic() + WAIT_SECONDS_MAX
+        for name in TOPICS:
+            claims = partitioner_base(TopicKeys(name).partitioner(SERVICE)) + PARTITION_CLAIMS
+            while sum(dead not in claim.value for claim in self._client.range(claims, prefix=True)) < SHARDS:
+                if time.monotonic() > deadline:
+                    raise TimeoutError(f"topic {name} has shards without an owner")
+                time.sleep(POLL_SECONDS / 5)
+        return time.monotonic()
 
     def _occupy_a_doomed_worker(self) -> str:
         """Enqueue calls until the first process gets one, which it never finishes; return that call's name."""
