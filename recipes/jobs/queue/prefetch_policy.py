@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from recipes._base.arguments import whole_number
 
 PREFETCH_MAX = 1000
@@ -12,6 +14,9 @@ WORK_SECONDS = 0.05
 
 ADAPTIVE_ITEMS_MAX = 64
 """The largest adaptive buffer: two full claim txns, one to work on while the other is in flight."""
+
+ADAPTIVE_BYTES_MAX = 4 * 1024 * 1024
+"""The payloads in an adaptive buffer. Batches of large items save no time, and cost the worker and the server memory."""
 
 SLOW_SECONDS = 0.2
 """A job that takes this long gains nothing from a buffer, and the next one may be as slow."""
@@ -59,6 +64,7 @@ class PrefetchPolicy:
         self._concurrency = concurrency
         self._quick_jobs = 0
         self._mean_seconds = SLOW_SECONDS
+        self._item_bytes = 1
         self.hold_seconds = HOLD_SECONDS if self._fixed is None else None
 
     @property
@@ -75,6 +81,11 @@ class PrefetchPolicy:
         self._quick_jobs += 1
         self._mean_seconds += (seconds - self._mean_seconds) / min(self._quick_jobs, AVERAGED_JOBS)
 
+    def record_claim(self, sizes: Sequence[int]) -> None:
+        """Record the payload sizes of claimed items. The estimate rises immediately, and falls by half per claim."""
+        if sizes:
+            self._item_bytes = max(1, sum(sizes) // len(sizes), self._item_bytes // 2)
+
     def reset(self) -> None:
         """Forget the jobs so far, because they no longer predict the next ones."""
         self._quick_jobs = 0
@@ -87,7 +98,8 @@ class PrefetchPolicy:
         """Return how many items the buffer may hold while ``backlog`` items are free."""
         if self._fixed is not None:
             return self._fixed
-        most = max(0, min(GROWTH * self._quick_jobs, ADAPTIVE_ITEMS_MAX, backlog - SHORT_BACKLOG))
+        fitting = min(ADAPTIVE_ITEMS_MAX, ADAPTIVE_BYTES_MAX // self._item_bytes)
+        most = max(0, min(GROWTH * self._quick_jobs, fitting, backlog - SHORT_BACKLOG))
         work_seconds = 2 * WORK_SECONDS * self._concurrency
         if most * self._mean_seconds <= work_seconds:
             return most

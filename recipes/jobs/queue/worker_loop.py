@@ -261,6 +261,7 @@ class WorkerLoop:
             self._buffer.extend([])
             await shielded(release_jobs([source.consumer._job(one, session) for one in immediate]))
             raise
+        self._policy.record_claim([len(one.value) for one in claimed or ()])
         for one in immediate:
             self._launch(one, claimer, session)
         if claimed is None:

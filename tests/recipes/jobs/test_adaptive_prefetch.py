@@ -81,6 +81,13 @@ async def test_quick_handlers_fill_a_bounded_buffer(kv: Client, kind: type[Queue
     assert JOBS_MAX <= await most_claims(kind(kv, "mail"), 100) <= 1 + ADAPTIVE_ITEMS_MAX
 
 
+async def test_the_buffer_is_bounded_in_bytes(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prefetch_policy, "ADAPTIVE_BYTES_MAX", 4000)
+    queue = Queue(kv, "mail")
+    await queue.put_many(["x" * 1000] * 100)
+    assert 1 < await most_claims(queue, 30) <= 1 + 4
+
+
 @pytest.mark.parametrize("reason", ["slow handlers", "short backlog", "one attempt"])
 async def test_nothing_is_prefetched(kv: Client, monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
     queue = Queue(kv, "mail", max_tries=1 if reason == "one attempt" else 5)

@@ -46,6 +46,15 @@ def test_buffer_shrinks_when_handlers_slow_down() -> None:
     assert policy.size(BACKLOG) <= 4
 
 
+def test_large_items_shrink_the_buffer_immediately_and_small_ones_restore_it_gradually() -> None:
+    policy = after(0.0001)
+    sizes = []
+    for claim in ([1_000_000] * 3, [], [0], [0], [0], [0]):
+        policy.record_claim(claim)
+        sizes.append(policy.size(BACKLOG))
+    assert sizes == [4, 4, 8, 16, 33, ADAPTIVE_ITEMS_MAX]
+
+
 @pytest.mark.parametrize(("backlog", "size"), [(0, 0), (SHORT_BACKLOG, 0), (SHORT_BACKLOG + 3, 3)])
 def test_a_short_backlog_is_left_to_other_workers(backlog: int, size: int) -> None:
     assert after(0.0001).size(backlog) == size
