@@ -16,7 +16,7 @@ ADAPTIVE_ITEMS_MAX = 64
 """The largest adaptive buffer: two full claim txns, one to work on while the other is in flight."""
 
 ADAPTIVE_BYTES_MAX = 4 * 1024 * 1024
-"""The payloads in an adaptive buffer. Batches of large items save no time, and cost the worker and the server memory."""
+"""The payloads in an adaptive buffer. Batching large items saves no time, and costs the worker and server memory."""
 
 SLOW_SECONDS = 0.2
 """A job that takes this long gains nothing from a buffer, and the next one may be as slow."""
