@@ -35,6 +35,9 @@ class CorePerLoop:
     Args:
         settings: Returns the current settings. It is asked until the first call connects, and by :meth:`reconfigure`.
         blocking: Whether ``recipes.sync`` uses the client. One core on the background loop then serves every caller.
+
+    Attributes:
+        pinned: The core of a running service, which :meth:`close_current` leaves open.
     """
 
     def __init__(self, settings: Callable[[], ChannelConfig], *, blocking: bool) -> None:
@@ -43,11 +46,13 @@ class CorePerLoop:
         self._config: ChannelConfig | None = None
         self._was_used = False
         self._cores: dict[Loop, Core] = {}
+        self.pinned: Core | None = None
         register_after_fork(self)
 
     def after_fork(self) -> None:
         """Forget the cores of the parent's loops. The one without a loop resets itself."""
         keep(self._cores)
+        self.pinned = None
         self._cores = {loop: core for loop, core in self._cores.items() if loop is None}
 
     def current(self) -> Core:
@@ -97,6 +102,8 @@ class CorePerLoop:
     async def close_current(self) -> None:
         """Close the caller's core. The next call opens a new one."""
         core = self.current()
+        if core is self.pinned:
+            return
         try:
             await core.close()
         finally:
@@ -141,5 +148,5 @@ class MultiLoopClient(Client):
         return MultiLoopClient(self._cores, self._prefix + to_bytes(prefix))
 
     async def close(self) -> None:
-        """Close the running loop's connection and its watches. A later call connects again."""
+        """Close the running loop's connection, unless a service runs on it. A later call connects again."""
         await self._cores.close_current()

@@ -105,8 +105,10 @@ class Connection:
     def attach(self) -> None:
         """Note that the service has started on the running loop."""
         self.service_loop = asyncio.get_running_loop()
+        self._cores.pinned = self._cores.current()  # `with svc.client:` must not cost the handlers their lease
 
     async def detach(self) -> None:
         """Note that the service has stopped, and let its cleanup finish."""
         self.service_loop = None
+        self._cores.pinned = None
         await self._cores.current().settle()

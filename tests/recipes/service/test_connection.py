@@ -107,6 +107,18 @@ until(lambda: hub._channel.closed)
     assert done.returncode == 0, done.stderr
 
 
+def test_closing_the_client_of_a_running_service_keeps_its_connection(node, namespace):
+    svc = sync.Service("shop", endpoints=node.endpoint, namespace=namespace)
+    svc.task(ship)
+    with svc:
+        channel = svc._runtime.client._core.channel
+        with svc.client as kv:
+            kv.put("order", "1")
+        assert not channel.closed
+    svc.client.close()
+    assert channel.closed
+
+
 def test_short_lived_loops_share_the_lease_of_their_receipts(node, namespace, store):
     task = Service("shop", endpoints=node.endpoint, namespace=namespace).task(ship)
     for order in range(3):
