@@ -9,9 +9,10 @@ The order is the same whatever ends the process:
 
 Who takes steps 3 and 4 depends on the program. If it handles the signal, they happen in its ``stop()``, or else at
 exit: step 3 while thread pools still accept work, and step 4 in ``atexit``. If the signal would kill the process, it is
-held back until after step 4. If ``serve()`` is waiting for it, that returns instead.
+held back until after step 4. If ``serve()`` is waiting for it, that takes all steps, calls the program's handler, and
+returns.
 
-If its handler raises ``SystemExit`` on a service's event loop, that is held back until after step 3, since the end of
+If a handler raises ``SystemExit`` on a service's event loop, that is held back until after step 3, since the end of
 the loop cancels the handlers. Ctrl-C starts no shutdown if the application handles it: it may mean something else.
 
 A second signal ends the waiting, and a third is passed on immediately.
@@ -23,6 +24,7 @@ event loops, and the last service to complete the step posts the next.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import signal
 import threading
@@ -103,7 +105,7 @@ class _Request:
     repeats: int = 0
     has_overrun: bool = False
     due: Interception | None = None  # has been resent, in order to be passed on
-    holds_exit: bool = False
+    after_serve: Interception | None = None  # is passed on when the last serve() ends
 
 
 class Coordinator:
@@ -166,8 +168,18 @@ class Coordinator:
                 self._serving.add(participant)
             yield
         finally:
+            was_serving = participant in self._serving
             self._serving.discard(participant)
             self.uninstall()
+            if was_serving and not self._serving:
+                self._pass_on_after_serve()
+
+    def _pass_on_after_serve(self) -> None:
+        request = self._request
+        if request is not None and request.after_serve is not None and not request.repeats:
+            interception = request.after_serve
+            request.after_serve = None
+            interception.pass_on(inspect.currentframe())
 
     def _intercept(self, *, is_serving: bool) -> None:
         for number in STOP_SIGNALS:
@@ -252,7 +264,11 @@ class Coordinator:
         # A later handler that calls its predecessor either stops the program itself, or relies on the default action.
         is_chained = is_fatal and not interception.is_installed
         has_delay = request.cause == "sigterm" and any(each.drain_delay for each in everyone)
-        is_delayed = interception.is_handled and has_delay and interception.can_hold
+        if serving and interception.is_handled and not interception.is_loop_handler:
+            # That handler may end the process, as uvicorn's does, and nothing would make it wait for serve().
+            request.after_serve = interception
+        is_passed_on = interception.is_handled and request.after_serve is None
+        is_delayed = is_passed_on and has_delay and interception.can_hold
 
         def resend() -> None:
             request.due = interception
@@ -271,11 +287,10 @@ class Coordinator:
                 self._post(everyone, lambda each: each.finish(), finished)
 
         def finished() -> None:  # only now, since the handlers of one service may use another
-            if not request.holds_exit:  # otherwise serve() would return, as if there had been no exit
-                self._post(serving or everyone, lambda each: each.stop(), resend if is_fatal else None)
+            self._post(serving or everyone, lambda each: each.stop(), resend if is_fatal else None)
 
         self._post(everyone, lambda each: each.drain(request.cause), drained)
-        if interception.is_handled and not is_delayed:
+        if is_passed_on and not is_delayed:
             self._pass_on(request, interception, frame)
 
     def _pass_on(self, request: _Request, interception: Interception, frame: FrameType | None) -> None:
@@ -287,7 +302,6 @@ class Coordinator:
             # With gevent the background loop shares the main thread, but outlives the exit.
             if loop is None or loop not in self._participants.copy().values() or on_background_thread():
                 raise
-            request.holds_exit = True
             self._exit_after_handlers(request, loop, error)
 
     def _exit_after_handlers(self, request: _Request, loop: asyncio.AbstractEventLoop, error: BaseException) -> None:

@@ -60,11 +60,11 @@ class Interception:
     @property
     def can_hold(self) -> bool:
         """Whether the signal waits for :meth:`pass_on`. Otherwise it reaches an event loop's handler immediately."""
-        return not self._is_loop_handler or (self._filter is not None and self._filter.is_installed())
+        return not self.is_loop_handler or (self._filter is not None and self._filter.is_installed())
 
     @property
-    def _is_loop_handler(self) -> bool:
-        # The placeholder that add_signal_handler() of asyncio and uvloop installs.
+    def is_loop_handler(self) -> bool:
+        """Whether the previous handler is the placeholder of ``add_signal_handler()``, in asyncio or uvloop."""
         return "sighandler" in getattr(self._previous, "__name__", "")
 
     def install(self) -> None:
@@ -75,7 +75,7 @@ class Interception:
         """
         signal.signal(self.number, self)
         loop = asyncio._get_running_loop()
-        if self._is_loop_handler and loop is not None and self.number != signal.SIGINT:  # Ctrl-C is never delayed
+        if self.is_loop_handler and loop is not None and self.number != signal.SIGINT:  # Ctrl-C is never delayed
             self._filter = _WakeupFilter(loop, self)
 
     def remove(self) -> None:

@@ -118,15 +118,26 @@ def test_an_unhandled_sigterm_kills_the_process_only_after_its_handlers(launch, 
     ("handler", "body", "package"),
     [
         ("lambda *_: sys.exit(3)", ASYNC, "recipes"),
-        ("lambda *_: sys.exit(3)", "asyncio.run(svc.serve())", "recipes"),
         ("signal.default_int_handler", ASYNC, "recipes"),
         ("signal.default_int_handler", BLOCKING, "recipes.sync"),
     ],
-    ids=["exit", "exit in serve", "interrupt", "blocking interrupt"],
+    ids=["exit", "interrupt", "blocking interrupt"],
 )
 def test_a_sigterm_handler_that_raises_ends_the_program_after_its_handlers(launch, handler, body, package):
     install = f"signal.signal(signal.SIGTERM, {handler})"
     program = launch(f"{install}\ntry:\n{indent(body, '    ')}\nexcept KeyboardInterrupt:\n    sys.exit(3)", package)
+    program.signal_during_the_task(signal.SIGTERM)
+    assert program.finish_the_task() == (["finished"], 3)
+
+
+@needs_signals
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("body", "package"), [("svc.serve()", "recipes.sync"), ("asyncio.run(svc.serve())", "recipes")]
+)
+def test_serve_calls_the_programs_signal_handler_after_its_shutdown(launch, body, package):
+    program = launch(f"signal.signal(signal.SIGTERM, lambda *_: os._exit(3))\n{body}", package)
     program.signal_during_the_task(signal.SIGTERM)
     assert program.finish_the_task() == (["finished"], 3)
 
