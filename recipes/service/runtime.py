@@ -182,19 +182,20 @@ class Runtime:
             try:
                 if self.loop is None:
                     await self._open()
+                self.connection.attach()
+                if consume and not run.is_draining:
+                    run.loops = HandlerLoops(self._name, self.client, self.declarations, self._ttl, self._drain)
             except BaseException:
                 await self._close(run)
                 raise
             self.loop = asyncio.get_running_loop()
-            self.connection.attach()
             run_in_background(start_detached(self._stop_with_loop(run), name="recipes-service"))
             if run.is_draining:
                 return
             if register and self.announcer is not None:
                 run.announcer = self.announcer
                 run.announcer.start(self.client)
-            if consume:
-                run.loops = HandlerLoops(self._name, self.client, self.declarations, self._ttl, self._drain)
+            if run.loops is not None:
                 run.loops.start()
 
     async def _stop_with_loop(self, run: _Run) -> None:

@@ -522,6 +522,14 @@ def test_a_second_ctrl_c_ends_the_wait_of_the_applications_own_stop(launch):
     assert program.queue.pop(timeout=60).json() == {}
 
 
+def test_a_start_that_fails_leaves_the_service_stopped(node):
+    service = sync.Service("shop", endpoints=node.endpoint, ttl=0)
+    service.task(name="idle")(lambda: None)
+    for _ in range(2):
+        with pytest.raises(ValueError, match="ttl"):
+            service.start()
+
+
 def test_a_start_off_the_main_thread_warns_and_stop_ends_its_serve(svc, caplog):
     previous = signal.signal(signal.SIGTERM, signal.SIG_DFL)
     serving = threading.Thread(target=svc.serve)
