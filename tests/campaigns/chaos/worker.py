@@ -56,6 +56,7 @@ from tests.campaigns.soak import stacks
 TTL = 3
 ACQUIRE_SECONDS = 5
 CRASH_EXIT_CODE = 99
+BURST_ITEMS = 150
 PAYLOAD = "payload:"
 """Begins the value of each item, so that the proxy can aim at puts."""
 
@@ -73,7 +74,7 @@ HOLD_SECONDS = {
 }
 """Between the two writes of a critical section."""
 
-THINK_SECONDS = {"lock": 1.2, "nested": 3.0, "lead": 1.0, "produce": 1.2, "hand_off": 1.2}
+THINK_SECONDS = {"burst": 8.0, "lock": 1.2, "nested": 3.0, "lead": 1.0, "produce": 1.2, "hand_off": 1.2}
 """The mean wait between two iterations of each loop; it keeps the campaign well under one core."""
 
 SHARED_EVERY_SECONDS = 5
@@ -186,7 +187,9 @@ class AsyncWorker(Worker):
         async def produce() -> None:
             if self.role != FILES:
                 async with cron:
-                    loops = map(self._repeat, (self.lock, self.nested, self.lead, self.produce, self.hand_off))
+                    loops = map(
+                        self._repeat, (self.lock, self.nested, self.lead, self.produce, self.burst, self.hand_off)
+                    )
                     await asyncio.gather(cron.run(self.tick), *loops)
             self.note("consuming", os.getpid())
 
@@ -225,6 +228,13 @@ class AsyncWorker(Worker):
     async def produce(self) -> None:
         with self.putting() as value:
             await self.queue.put(value)
+
+    async def burst(self) -> None:
+        """Create a backlog, without which default workers never prefetch."""
+        results = await asyncio.gather(*(self.produce() for _ in range(BURST_ITEMS)), return_exceptions=True)
+        for result in results:
+            if isinstance(result, BaseException) and not isinstance(result, EXPECTED):
+                raise result
 
     async def hand_off(self) -> None:
         item = f"{HANDOFF}-{secrets.token_hex(6)}"
