@@ -394,6 +394,17 @@ async def test_it_starts_while_the_cluster_is_down_and_joins_when_it_returns(nod
             await orders.wait_for()
 
 
+async def test_a_start_whose_handler_loops_cannot_be_created_can_be_repeated(make, monkeypatch):
+    svc = make()
+    svc.task(name="work")(lambda: None)
+    with monkeypatch.context() as patch:
+        patch.setattr("recipes.service.runtime.HandlerLoops", lambda *_: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            await svc.start()
+    async with svc:
+        assert svc._runtime.is_claiming
+
+
 async def test_settings_without_a_default_fail_the_start_and_leave_nothing_running(monkeypatch, node):
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "100ms")
     async with FaultProxy(node.endpoint) as proxy:
