@@ -9,6 +9,7 @@ import pytest
 from kvserver import __version__
 from recipes import Client, Service
 from recipes.inventory.key_classifier import role_of
+from recipes.testing import expire_session
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -79,9 +80,9 @@ async def test_a_late_declaration_moves_the_record(make, kv: Client):
 
 
 async def test_the_record_returns_after_a_lost_session(make, kv: Client):
-    async with make("a"):
+    async with make("a") as svc:
         (before,) = await records(kv, 1)
-        await kv.revoke_lease(before.lease_id)
+        await expire_session(svc._runtime.host.shared_session.current)
         (after,) = await records(kv, 1)
         assert after.lease_id != before.lease_id
         assert after.value == before.value
