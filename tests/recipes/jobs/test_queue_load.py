@@ -31,11 +31,15 @@ pytestmark = pytest.mark.asyncio
 SECONDS = 60
 
 
-@pytest.fixture(autouse=True)
-def _time_stands_still(monkeypatch: pytest.MonkeyPatch) -> None:
+def freeze_worker_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     """What a worker remembers does not age, so that counts do not depend on the machine."""
     monkeypatch.setattr(queue_candidates, "now", lambda: 1.0)
     monkeypatch.setattr(ack_batcher, "ACK_WAIT_SECONDS", 3600)
+
+
+@pytest.fixture(autouse=True)
+def _time_stands_still(monkeypatch: pytest.MonkeyPatch) -> None:
+    freeze_worker_timers(monkeypatch)
 
 
 @dataclass
@@ -58,6 +62,7 @@ def keys_in(answer: TxnResponse) -> int:
 
 @pytest.fixture
 def meter(monkeypatch: pytest.MonkeyPatch) -> Meter:
+    freeze_worker_timers(monkeypatch)  # also for the other files that use this fixture
     meter, original = Meter(), Channel.unary
 
     async def count(self: Channel, path: bytes, *args: Any, **options: Any) -> bytes:
