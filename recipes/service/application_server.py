@@ -1,6 +1,8 @@
 """What a service can tell about the application server that runs it.
 
 Most of it comes from the call stack. Unless a function says otherwise, call it on the thread that starts the service.
+
+No generator is left unfinished here: Python discards a ``KeyboardInterrupt`` that arrives while it closes one.
 """
 
 from __future__ import annotations
@@ -10,7 +12,6 @@ import inspect
 import os
 import sys
 import threading
-from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
@@ -64,13 +65,17 @@ def is_reloader_parent() -> bool:
 
 def is_asgi_server_imported() -> bool:
     """Return whether the process has loaded an ASGI server."""
-    return any(prefix.removesuffix(".") in sys.modules for prefix in ASGI_SERVERS)
+    imported = [prefix for prefix in ASGI_SERVERS if prefix.removesuffix(".") in sys.modules]
+    return bool(imported)
 
 
 def is_called_by_asgi_server() -> bool:
     """Return whether an ASGI server is importing the application, or calling it, on this thread."""
-    modules = (_location(frame)[0] for frame in _stack(inspect.currentframe()))
-    return is_asgi_server_imported() and any(f"{module}.".startswith(ASGI_SERVERS) for module in modules)
+    if not is_asgi_server_imported():
+        return False
+    modules = [_location(frame)[0] for frame in _stack(inspect.currentframe())]
+    callers = [module for module in modules if f"{module}.".startswith(ASGI_SERVERS)]
+    return bool(callers)
 
 
 def is_called_by_server() -> bool:
@@ -117,14 +122,16 @@ def _caller(module: str, name: str) -> Any:
     return None
 
 
-def _main_thread_stack() -> Iterator[FrameType]:
+def _main_thread_stack() -> list[FrameType]:
     return _stack(sys._current_frames().get(threading.main_thread().ident or 0))
 
 
-def _stack(frame: FrameType | None) -> Iterator[FrameType]:
+def _stack(frame: FrameType | None) -> list[FrameType]:
+    frames = []
     while frame is not None:
-        yield frame
+        frames.append(frame)
         frame = frame.f_back
+    return frames
 
 
 def _location(frame: FrameType) -> tuple[str, str]:

@@ -7,6 +7,7 @@ import itertools
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, suppress
+from importlib import import_module
 from operator import attrgetter
 from typing import Any
 
@@ -249,6 +250,9 @@ async def test_a_cancelled_task_frees_only_its_own_permit(node: EmbeddedNode, na
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["with", "start"])
 def test_an_interrupt_leaves_no_service_running(node: EmbeddedNode, namespace: str, how: str) -> None:
+    with suppress(ImportError):  # the start does more beside a server, which other tests may or may not have imported
+        import_module("uvicorn")
+
     def is_stopped() -> bool:
         return svc._runtime.loop is None
 
