@@ -54,24 +54,13 @@ async def shielded(work: Coroutine[Any, Any, T]) -> T:
     For steps inside :func:`~recipes.client.cancellation.opening` and :func:`~recipes.client.cancellation.closing`.
     ``work`` must be bounded in time, and must record on an object whatever the caller needs to undo it.
     """
-    task = asyncio.get_running_loop().create_task(work)
-    cancelled: asyncio.CancelledError | None = None
-    while not task.done():
-        try:
-            await asyncio.wait({task})
-        except asyncio.CancelledError as error:
-            cancelled = error
-            if error.args == (CUT_OFF,):
-                task.cancel(CUT_OFF)
-    if cancelled is not None:
-        if not task.cancelled():
-            task.exception()  # mark retrieved; cancellation takes precedence
-        raise cancelled
-    return task.result()
+    shield = Shield()
+    with shield:
+        return await shield.run(work)
 
 
 class Shield:
-    """:func:`shielded` for a loop that writes continuously, without the cost of a task per write.
+    """Defers cancellation. A loop that writes continuously uses it directly, to save a task per write.
 
     Within :meth:`run`, ``with shield:`` defers cancellation until the end of the block.
     """

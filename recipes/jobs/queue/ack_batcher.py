@@ -29,7 +29,7 @@ GROUP_JOBS = 16
 
 
 class AckBatcher:
-    """The pending acknowledgements of one worker: a :class:`~recipes.jobs.queue.claims.Piggyback`.
+    """The pending acknowledgements of one worker.
 
     Args:
         client: The client.

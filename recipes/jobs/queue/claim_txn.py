@@ -23,6 +23,7 @@ from typing import NamedTuple
 
 from kvserver.proto.rpc_pb2 import Compare, ResponseOp, TxnRequest
 from recipes.client.key_ranges import to_bytes
+from recipes.client.txn import Delete, Txn, Value, Version
 from recipes.client.types import KeyValue, RangeResult
 from recipes.jobs.queue.keys import CLAIMS, TRIES
 from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries
@@ -76,6 +77,7 @@ class ClaimTxn:
         self.is_flat = is_flat
         self.found_records = False
         self.lease = lease
+        self._store = store
         self._namespace = store.client.namespace
         base = self._namespace + to_bytes(store.base)
         self._claims, self._tries = base + CLAIMS.encode(), base + TRIES.encode()
@@ -127,15 +129,10 @@ class ClaimTxn:
             then(request_put={"key": claim, "value": self.name, "lease": self.lease})
             then(request_put={"key": record_key, "value": record})
 
-    def undoing(self) -> TxnRequest:
-        """Return a txn that releases whichever items this one has prefetched, for use without its response."""
-        txn = TxnRequest()
-        for place in (place for chain in self.chains[self.slots :] for place in chain):
-            _, claim, _ = self._keys(place)
-            release = txn.success.add().request_txn
-            release.compare.add(key=claim, target=Compare.VALUE, value=self.name)
-            release.success.add().request_delete_range.key = claim
-        return txn
+    def undoing(self) -> Txn:
+        """Return the txn that releases whichever items this one has prefetched, for use without its response."""
+        prefetched = [place for chain in self.chains[self.slots :] for place in chain]
+        return Txn(then=[releasing(self._store, place, self.name) for place in prefetched])
 
     def _keys(self, place: ItemPosition) -> tuple[bytes, bytes, bytes]:
         """Return the keys of an item, its claim and its attempt record."""
@@ -169,3 +166,10 @@ class ClaimTxn:
                     won.append(Won(place, inner[0].response_range.kvs[0].value, number >= self.slots, record))
                     break
         return won
+
+
+def releasing(store: QueueStore, place: ItemPosition, name: bytes) -> Txn:
+    """Return the idempotent txn that releases a prefetched item, and deletes its record if the claim created it."""
+    claim, record = store.claim_key(place.id), store.tries_key(place.id)
+    unmark = Txn([Version(record) == 1, Value(record) == _PREFETCHED_RECORD], [Delete(record)])
+    return Txn([Value(claim) == name], [Delete(claim), unmark])

@@ -23,18 +23,18 @@ import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Literal, Protocol, TypeVar
+from typing import Literal, TypeVar
 
 from kvserver.errors import TooManyOperationsError
-from kvserver.proto.rpc_pb2 import Compare, ResponseOp, TxnRequest
+from kvserver.proto.rpc_pb2 import Compare, TxnRequest
 from recipes._base.loggers import get_logger
 from recipes._core.redelivery import is_too_large
 from recipes._core.session_share import fenced_by
 from recipes.client.idempotent_writes import fence
 from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import is_transient
-from recipes.client.session import ATTEMPT_SECONDS_MIN, Attempts, Session
-from recipes.client.txn import CreateRevision, Delete, Put, Txn
+from recipes.client.session import Attempts, Session
+from recipes.client.txn import Put, Txn
 from recipes.client.types import KeyValue
 from recipes.errors import (
     NO_SPACE_TEXT,
@@ -44,11 +44,12 @@ from recipes.errors import (
     SessionLostError,
     may_have_written,
 )
+from recipes.jobs.queue.ack_batcher import AckBatcher
 from recipes.jobs.queue.candidates import Candidates
 from recipes.jobs.queue.claim_txn import FIRST_ATTEMPT, ClaimTxn, Won
 from recipes.jobs.queue.job import Claim, Job, QueueItem
 from recipes.jobs.queue.keys import READY, segment_end
-from recipes.jobs.queue.scan import QueueLike, QueueScanner
+from recipes.jobs.queue.scan import QueueScanner
 from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries
 
 logger = get_logger("recipes.queue.claims")
@@ -67,6 +68,9 @@ class Claimed:
     """A claimed item.
 
     Attributes:
+        claimer: The claimer of its queue.
+        session: The session that holds the claim.
+        name: The value of the claim.
         place: The item's position in the queue.
         value: The payload.
         token: The create revision of the claim.
@@ -75,6 +79,9 @@ class Claimed:
         was_running: Whether the item's previous consumer died, before or after starting it.
     """
 
+    claimer: Claimer
+    session: Session
+    name: bytes
     place: ItemPosition
     value: bytes
     token: int
@@ -87,39 +94,29 @@ class Claimed:
         """Whether a consumer died during the item's previous attempt."""
         return self.was_running and self.tries.count > 1
 
-    def job(self, kind: type[Job], queue: QueueLike, session: Session) -> Job:
+    def job(self) -> Job:
         """Return the job for this item."""
-        place, tries = self.place, self.tries
-        claim = Claim(session.client, queue._store.claim_key(place.id), self.token)
-        job = kind(queue, claim, session, place, QueueItem._of(place.id, self.value, place.priority, tries))
+        place, store = self.place, self.claimer.store
+        claim = Claim(store.client, store.claim_key(place.id), self.token)
+        item = QueueItem._of(place.id, self.value, place.priority, self.tries)
+        job = self.claimer.kind(store, claim, self.session, place, item)
         job._was_running = self.was_running
         return job
-
-
-class Piggyback(Protocol):
-    """Operations that are sent in the same request as a claim, with callbacks for their outcome."""
-
-    request: TxnRequest
-
-    def completed(self, responses: Sequence[ResponseOp]) -> None:
-        """Handle the responses to the operations."""
-        ...
-
-    def failed(self, error: ClientError) -> None:
-        """Handle a failure of the whole request, which another txn may have caused."""
-        ...
 
 
 class Claimer:
     """Claims items from one queue. Not safe for concurrent tasks.
 
     Attributes:
+        store: The queue.
+        kind: The class of its jobs.
         candidates: The items to try next.
         isolates: Whether the caller counts the attempts of suspects itself, with :meth:`start`.
     """
 
-    def __init__(self, store: QueueStore, scanner: QueueScanner, owner: str) -> None:
-        self._store = store
+    def __init__(self, store: QueueStore, scanner: QueueScanner, owner: str, kind: type[Job]) -> None:
+        self.store = store
+        self.kind = kind
         self._scanner = scanner
         self._client = store.client
         self._owner = owner
@@ -143,7 +140,7 @@ class Claimer:
         self,
         session: Session,
         wanted: int,
-        along: Piggyback | None = None,
+        along: AckBatcher | None = None,
         rather: Sequence[Claimer] = (),
         slots: int = JOBS_MAX,
         on_prefetch: Callable[[ClaimTxn], None] | None = None,
@@ -153,7 +150,7 @@ class Claimer:
         Args:
             session: The session that holds the claims.
             wanted: The maximum number of items.
-            along: Other txns to send in the same request.
+            along: Acknowledgements to send in the same request.
             rather: Claimers of higher-priority queues that were empty at their last scan.
             slots: How many of the jobs start immediately. The others are prefetched.
             on_prefetch: Called before a txn that prefetches is sent.
@@ -174,7 +171,7 @@ class Claimer:
         is_flat = len(chains[0]) == 1 and not self._expects_records
         if not is_flat and len(chains) > slots:
             slots = 0  # marking all of them spares items with headers the second txn
-        claims = ClaimTxn(self._store, chains, slots, name, session.lease_id, is_flat)
+        claims = ClaimTxn(self.store, chains, slots, name, session.lease_id, is_flat)
         request = TxnRequest() if along is None else along.request
         carried = len(request.success)
         self._compose(request.success.add().request_txn, claims, session.lease_id, rather)
@@ -182,8 +179,8 @@ class Claimer:
         if on_prefetch is not None and len(chains) > slots:
             on_prefetch(claims)
         try:
-            with fenced_by(session, self._store.voided_key(session.lease_id)):
-                response = await self._client.rpc.kv.txn(request, timeout=self._timeout(session), read_only=False)
+            with fenced_by(session, self.store.voided_key(session.lease_id)):
+                response = await self._client.rpc.kv.txn(request, timeout=Attempts(session).timeout, read_only=False)
         except ClientError as error:
             candidates.invalidate()
             self._store_is_full = error.message == NO_SPACE_TEXT
@@ -191,16 +188,11 @@ class Claimer:
                 along.failed(error)
             if may_have_written(error):
                 if found := await self._recover(session, claims, error):
-                    return await self._count(session, found)
+                    return await self._count(session, name, found)
             elif (error.message == TooManyOperationsError.message or is_too_large(error)) and self._jobs_allowed > 1:
                 self._jobs_allowed //= 2
-                logger.info(
-                    "queue %r: %s; claiming %d at a time",
-                    self._store.name,
-                    error,
-                    self._jobs_allowed,
-                    extra={"queue": self._store.name},
-                )
+                queue = self.store.name
+                logger.info("queue %r: %s; claiming %d at a time", queue, error, self.jobs_max, extra={"queue": queue})
                 return []
             elif carried and not is_transient(error):
                 return []  # the next txn shows which part caused the error
@@ -218,16 +210,13 @@ class Claimer:
         won = claims.won(last.response_txn.responses[:])
         self._expects_records = claims.found_records or (is_flat and not won)  # the next txn shows why this one failed
         candidates.record_txn(len(chains), len(won), revision)
-        return await self._count(session, [(one, revision) for one in won])
-
-    def _timeout(self, session: Session) -> float:
-        return max(ATTEMPT_SECONDS_MIN, min(self._client._core.config.timeout_seconds, session.remaining))
+        return await self._count(session, name, [(one, revision) for one in won])
 
     # request and response
 
     def _compose(self, txn: TxnRequest, claims: ClaimTxn, lease: int, rather: Sequence[Claimer]) -> None:
         namespace = self._client.namespace
-        voided = namespace + to_bytes(self._store.voided_key(lease))
+        voided = namespace + to_bytes(self.store.voided_key(lease))
         txn.compare.add(key=voided, target=Compare.MOD, result=Compare.LESS, mod_revision=self.candidates.revision + 1)
         if not self.candidates.untried:
             priority = max([chain[-1].priority for chain in claims.chains])
@@ -250,7 +239,7 @@ class Claimer:
 
     async def _recover(self, session: Session, txn: ClaimTxn, error: ClientError) -> list[tuple[Won, int]]:
         """Return the items that a failed txn claimed, with their tokens, and fence it against claiming any later."""
-        store, client = self._store, self._client
+        store, client = self.store, self._client
         if isinstance(error, OutcomeUnknownError):
             voided = store.voided_key(txn.lease)
             with fenced_by(session, voided):
@@ -269,17 +258,19 @@ class Claimer:
                 claimed.append((Won(place, item.value, is_prefetched, None if is_counted else record), token))
         return claimed
 
-    async def _count(self, session: Session, won: list[tuple[Won, int]]) -> list[Claimed]:
+    async def _count(self, session: Session, name: bytes, won: list[tuple[Won, int]]) -> list[Claimed]:
         """Write the records that the claim txn could not. Return the items that have attempts left, in order."""
         left, writes = [], []
         for (place, value, is_prefetched, record), token in sorted(won):
-            one = Claimed(place, value, token, FIRST_ATTEMPT, "after start" if is_prefetched else None)
-            remembered = self._store.recall_tries(place.key)
+            one = Claimed(
+                self, session, name, place, value, token, FIRST_ATTEMPT, "after start" if is_prefetched else None
+            )
+            remembered = self.store.recall_tries(place.key)
             if record is not None or remembered:
                 stored = Tries.decode(record)
                 one.tries = stored = replace(stored, count=max(stored.count, remembered))
-                if stored.count >= self._store.max_tries:
-                    await self._dead_letter(session, one)
+                if stored.count >= self.store.max_tries:
+                    await self._dead_letter(one)
                     continue
                 one.was_running = stored.running
                 one.tries = replace(stored, count=stored.count + 1, running=True)
@@ -295,32 +286,23 @@ class Claimer:
             await self._retry_call(session, partial(self._client.txn, then=writes))
         return left
 
-    async def start(self, session: Session, claimed: Claimed) -> bool:
+    async def start(self, claimed: Claimed) -> bool:
         """Count the attempt of a job that is about to run. Return whether its claim still exists."""
         txn = self.counting(claimed)
-        return bool(await self._retry_call(session, partial(self._client.txn, txn.when, txn.then)))
+        return bool(await self._retry_call(claimed.session, partial(self._client.txn, txn.when, txn.then)))
 
     def counting(self, claimed: Claimed) -> Txn:
         """Return the txn that stores an item's attempt record while it is claimed."""
-        store, item_id = self._store, claimed.place.id
+        store, item_id = self.store, claimed.place.id
         guard = fence(self._client, store.claim_key(item_id), claimed.token)
         return Txn([guard], [Put(store.tries_key(item_id), claimed.tries.encode())])
 
-    async def release(self, session: Session, items: Sequence[Claimed]) -> None:
-        """Release up to :attr:`jobs_max` prefetched items."""
-        await self._retry_call(session, partial(self._client.txn, then=self.releasing(items).then))
+    async def release(self, session: Session, txn: Txn) -> None:
+        """Send a txn that releases prefetched items."""
+        await self._retry_call(session, partial(self._client.txn, then=txn.then))
         self.candidates.invalidate()
 
-    def releasing(self, items: Sequence[Claimed]) -> Txn:
-        """Return the idempotent txn that releases prefetched items, and deletes the records that their claims added."""
-        releases = []
-        for one in items:
-            claim, record = self._store.claim_key(one.place.id), self._store.tries_key(one.place.id)
-            unmark = Txn([CreateRevision(record) == one.token], [Delete(record)])
-            releases.append(Txn([fence(self._client, claim, one.token)], [Delete(claim), unmark]))
-        return Txn(then=releases)
-
-    async def _dead_letter(self, session: Session, claimed: Claimed) -> None:
+    async def _dead_letter(self, claimed: Claimed) -> None:
         """Dead-letter an item that has no attempts left because its consumers died."""
         error, died = claimed.tries.error, "its consumers died or lost their sessions"
         if error and claimed.tries.running:
@@ -328,16 +310,16 @@ class Claimer:
         elif not (error or claimed.tries.running):
             error = f"no error was recorded: the store was full, or {died}"
         try:
-            await claimed.job(Job, self, session).reject(error or died)
+            await claimed.job().reject(error or died)
         except SessionLostError:
-            session.check()  # otherwise only this claim was deleted, and the others are still held
+            claimed.session.check()  # otherwise only this claim was deleted, and the others are still held
         except ClientError:
-            await session.close()
+            await claimed.session.close()
             raise
 
     async def _retry_call(self, session: Session, call: Callable[..., Awaitable[T]]) -> T:
         """Retry ``call(timeout=)`` until it succeeds. On a permanent error, close the session to release its claims."""
-        attempts = Attempts(session, f"queue {self._store.name!r}", extra={"queue": self._store.name})
+        attempts = Attempts(session, f"queue {self.store.name!r}", extra={"queue": self.store.name})
         while True:
             session.check()
             try:
@@ -352,4 +334,4 @@ class Claimer:
 
     def _lease_gone(self, session: Session) -> SessionLostError:
         session.probe()
-        return SessionLostError(f"queue {self._store.name!r}: the consumer's lease expired or was revoked")
+        return SessionLostError(f"queue {self.store.name!r}: the consumer's lease expired or was revoked")

@@ -9,9 +9,7 @@ a consumer that loses all its candidates to competing consumers. So only about a
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import Sequence
 from datetime import timedelta
 from typing import Self
 
@@ -26,20 +24,12 @@ from recipes.client.idempotent_writes import shielded
 from recipes.client.retry import Retry
 from recipes.client.session import Session
 from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError
-from recipes.jobs.queue.claims import Claimed, Claimer
+from recipes.jobs.queue.claims import Claimer
 from recipes.jobs.queue.idle_consumers import IdleConsumers
 from recipes.jobs.queue.job import Job
-from recipes.jobs.queue.scan import FREE_ITEMS, QueueLike, QueueScan
-from recipes.jobs.queue.watcher import QueueWatcher
-from recipes.locks.contender import Contender
+from recipes.jobs.queue.scan import FREE_ITEMS, QueueLike
 
 logger = get_logger("recipes.queue.consumer")
-
-RESCAN_SECONDS_MAX = 60.0
-"""Maximum interval between scans while a delayed item is pending, because the clock may be adjusted."""
-
-IDLE_RESCAN_SECONDS = 600.0
-"""The interval otherwise. Old releases of etcd can omit a deletion from a watch that starts at a compaction."""
 
 
 class Consumer(Openable):
@@ -67,16 +57,16 @@ class Consumer(Openable):
         kind: type[Job] | None = None,
         sessions: SessionSource | None = None,
     ) -> None:
-        self._queue = queue
+        self._scanner = queue._scanner
         self._store = queue._store
         self._kind = Job if kind is None else kind
         self._client = client
         self._owner = default_owner() if owner is None else owner
         self._sessions = PrivateSession(client, ttl) if sessions is None else sessions
-        self._line = IdleConsumers(queue, self._owner, self._until_free)
+        self._line = IdleConsumers(self._store, self._scanner, self._owner)
         self._origin: Origin | None = None
         self._closed = False
-        self._spare: Claimer | None = None  # reused, to keep its contention estimate
+        self._spare: Claimer | None = None  # reused, to keep what it has learned about competitors
 
     @undone_by(lambda _, job: job.release())
     async def claim(self, *, timeout: float | timedelta | None = None) -> Job:
@@ -102,14 +92,7 @@ class Consumer(Openable):
         Raises:
             ClientError: the request was rejected or the cluster is unreachable.
         """
-
-        async def take() -> Job | None:
-            return await self._take(await self._live_session(), insist=True)
-
-        async def undo(job: Job | None) -> None:
-            await release_jobs([] if job is None else [job])
-
-        return await opening(self._client, take(), undo)
+        return await opening(self._client, self._take(waits=False), release_job)
 
     def __aiter__(self) -> Self:
         return self
@@ -124,14 +107,14 @@ class Consumer(Openable):
             raise
 
     async def _next(self) -> Job:
-        return await opening(self._client, self._claim(), lambda job: release_jobs([job]))
+        return await opening(self._client, self._claim(), release_job)
 
     async def _claim(self) -> Job:
         backoff = ErrorBackoff(self)
         while True:
             try:
-                session = await self._live_session()
-                return await self._take(session, insist=False) or await self._wait_in_line(session)
+                if job := await self._take(waits=True):
+                    return job
             except (SessionLostError, ClientError) as error:
                 await backoff.wait_out(error)
 
@@ -146,88 +129,41 @@ class Consumer(Openable):
     # claiming
 
     def _new_claimer(self) -> Claimer:
-        return Claimer(self._store, self._queue._scanner, self._owner)
+        return Claimer(self._store, self._scanner, self._owner, self._kind)
 
-    def _job(self, claimed: Claimed, session: Session) -> Job:
-        return claimed.job(self._kind, self._queue, session)
-
-    async def _take(self, session: Session, scan: QueueScan | None = None, *, insist: bool) -> Job | None:
-        """Claim the next item, or return None if there is none.
-
-        Args:
-            session: The session that holds the claim.
-            scan: The result of a fresh scan, if there is one.
-            insist: Keep trying under heavy contention instead of returning None.
-        """
+    async def _take(self, *, waits: bool) -> Job | None:
+        """Claim the next item. If there is none, join the wait list or return None."""
+        session = await self._live_session()
         claimer, self._spare = self._spare or self._new_claimer(), None
         candidates = claimer.candidates
-        taken: list[Job] = []
+        job: Job | None = None
 
         async def attempt() -> None:
-            taken.extend(self._job(claimed, session) for claimed in await claimer.claim(session, 1) or ())
+            nonlocal job
+            for claimed in await claimer.claim(session, 1) or ():
+                job = claimed.job()
 
-        if scan is None:
-            await claimer.scan(1)
-        else:
-            candidates.learn(scan)
-        while candidates.free:
-            try:
+        async def compete(*, insists: bool) -> None:
+            while candidates.free:
                 await shielded(attempt())
-            except BaseException:
-                await shielded(release_jobs(taken))
-                raise
-            if taken or (candidates.crowded and not insist):
-                break
-            if not candidates.suffice(1):
-                await claimer.scan(1)
-        self._spare = claimer
-        return taken[0] if taken else None
+                if job is not None or (candidates.crowded and not insists):
+                    return
+                if not candidates.suffice(1):
+                    await claimer.scan(1)
 
-    # waiting
-
-    async def _wait_in_line(self, session: Session) -> Job:
-        line = self._line.place(session)
-        taken: list[Job] = []
         try:
-            await self._line.wait_until_first(line, session)
-            while not taken:
-                if job := await self._take(session, await self._until_free(session, FREE_ITEMS), insist=True):
-                    taken.append(job)
-            await line.leave()
+            await claimer.scan(1)
+            await compete(insists=not waits)
+            if waits and job is None:
+                async with self._line.turn(session):
+                    while job is None:
+                        candidates.learn(await self._line.until_free(session, FREE_ITEMS))
+                        await compete(insists=True)
         except BaseException:
-            await shielded(release_jobs(taken, line))
+            await shielded(release_job(job))
             raise
-        return taken[0]
-
-    async def _until_free(self, session: Session, to_read: int, pause: float = 0) -> QueueScan:
-        """Watch the queue until an item is free. After a change, wait ``pause`` seconds for another to claim it."""
-        watcher = QueueWatcher(self._store)
-        session.add_listener(watcher.session_changed)
-        try:
-            while True:
-                session.check()
-                watcher.reset()
-                scan = await self._queue._scanner.scan(to_read)
-                if scan.free:
-                    return scan
-                watcher.follow(scan.revision + 1)
-                seconds = IDLE_RESCAN_SECONDS
-                if scan.due_seconds is not None:
-                    seconds = min(RESCAN_SECONDS_MAX, scan.due_seconds + 0.001)
-                try:
-                    async with asyncio.timeout(seconds):
-                        await watcher.changed.wait()
-                except TimeoutError:
-                    pass  # an item is due, or it is time to rescan
-                if pause:
-                    await asyncio.sleep(pause)
-                if watcher.error is not None:
-                    raise watcher.error
-                if (news := watcher.next_scan(scan)) is not None:
-                    return news
-        finally:
-            session.remove_listener(watcher.session_changed)
-            watcher.close()
+        self._spare = claimer
+        return job
 
     # lifecycle
 
@@ -270,15 +206,10 @@ class ErrorBackoff(Retry):
             await self.backoff()
 
 
-async def release_jobs(jobs: Sequence[Job], line: Contender | None = None) -> None:
-    """Release jobs that will not be delivered, and leave the wait list."""
-
-    async def release(job: Job) -> None:
+async def release_job(job: Job | None) -> None:
+    """Release a job that will not be delivered, if there is one."""
+    if job is not None:
         try:
             await job.release()
         except (SessionLostError, ClientError) as error:
             logger.info("%s; the job is released when its lease expires", error, extra=job._attempt.fields)
-
-    await asyncio.gather(*map(release, jobs))
-    if line is not None:
-        await line.abandon(end_session=False)

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
@@ -18,7 +19,9 @@ from recipes.client.session import Session
 from recipes.client.txn import CreateRevision, Delete
 from recipes.errors import ClientError, SessionLostError
 from recipes.jobs.queue.keys import IDLE_CONSUMERS
-from recipes.jobs.queue.scan import QueueLike
+from recipes.jobs.queue.scan import QueueScan, QueueScanner
+from recipes.jobs.queue.store import QueueStore
+from recipes.jobs.queue.watcher import QueueWatcher
 from recipes.locks.contender import Contender
 from recipes.locks.keys import queue_prefix
 from recipes.locks.wait_rules import Standby
@@ -52,30 +55,32 @@ class Place(Contender):
 class IdleConsumers:
     """One consumer's handle on the wait list. Several of its tasks may wait concurrently."""
 
-    def __init__(
-        self, queue: QueueLike, owner: str, until_free: Callable[[Session, int, float], Awaitable[object]]
-    ) -> None:
-        self._store = queue._store
-        self._scanner = queue._scanner
-        self._client = queue._store.client
-        self._name = queue._store.base + IDLE_CONSUMERS.removesuffix("/")
+    def __init__(self, store: QueueStore, scanner: QueueScanner, owner: str) -> None:
+        self._store = store
+        self._scanner = scanner
+        self._client = store.client
+        self._name = store.base + IDLE_CONSUMERS.removesuffix("/")
         self._owner = owner
-        self._until_free = until_free
         self._checking = asyncio.Lock()  # one task checks on behalf of the whole consumer
 
-    def place(self, session: Session) -> Place:
-        """Return a new entry that has not joined the list yet."""
-        return Place(self._name, session, self._owner)
-
-    async def wait_until_first(self, place: Place, session: Session) -> None:
-        """Join the list and wait to reach its head."""
-        if await place.enter():
-            return
-        checks = start_detached(self._check_first(place.rule, session), name="recipes-line-check")
+    @asynccontextmanager
+    async def turn(self, session: Session) -> AsyncIterator[None]:
+        """Join the list and wait to reach its head. Leave it at the end of the block."""
+        place = Place(self._name, session, self._owner)
         try:
-            await place.wait_until_first()
+            if not await place.enter():
+                checks = start_detached(self._check_first(place.rule, session), name="recipes-line-check")
+                try:
+                    await place.wait_until_first()
+                finally:
+                    checks.cancel()
+            yield
         finally:
-            checks.cancel()
+            await place.abandon(end_session=False)
+
+    async def until_free(self, session: Session, to_read: int, pause: float = 0) -> QueueScan:
+        """Watch the queue until an item is free."""
+        return await QueueWatcher(self._store).until_free(self._scanner, session, to_read, pause)
 
     async def _check_first(self, rule: Standby, session: Session) -> None:
         async with self._checking:
@@ -96,7 +101,7 @@ class IdleConsumers:
         except TimeoutError:
             return bool((await self._scanner.scan(1)).free)
         await asyncio.sleep(STALL_SECONDS)  # in a busy queue, the wait ends before anything is sent
-        await self._until_free(session, 1, STALL_SECONDS / 2)
+        await self.until_free(session, 1, STALL_SECONDS / 2)
         return True
 
     async def _evict_if_stalled(self, session: Session) -> bool:

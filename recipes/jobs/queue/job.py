@@ -53,8 +53,7 @@ from recipes.errors import (
     SessionLostError,
     may_have_written,
 )
-from recipes.jobs.queue.scan import QueueLike
-from recipes.jobs.queue.store import ItemPosition, Tries, time_ms_in
+from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries, time_ms_in
 from recipes.locks.fencing import Held
 from recipes.locks.lock_loss import LossScope
 
@@ -182,11 +181,11 @@ class Job(Held):
 
     _contender: Claim
 
-    def __init__(self, queue: QueueLike, claim: Claim, session: Session, place: ItemPosition, item: QueueItem) -> None:
-        super().__init__(claim, session, what=f"job {item.id} of queue {queue._store.name!r}")
+    def __init__(self, store: QueueStore, claim: Claim, session: Session, place: ItemPosition, item: QueueItem) -> None:
+        super().__init__(claim, session, what=f"job {item.id} of queue {store.name!r}")
         self.item = item
         self._client = session.client
-        self._store = queue._store
+        self._store = store
         self._attempt = Attempt({"queue": self._store.name, "job_id": item.id, "attempt": item.tries}, item)
         self._place = place
         self._settled = ""

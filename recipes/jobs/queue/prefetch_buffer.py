@@ -12,11 +12,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextvars import Context
 from itertools import groupby
 from operator import attrgetter
-from typing import NamedTuple
 
 from recipes._base.loggers import get_logger
 from recipes.client.background import lease_loop
@@ -24,23 +23,15 @@ from recipes.client.client import Client
 from recipes.client.keepalive import KeepaliveHub
 from recipes.client.lease_clock import now
 from recipes.client.session import Session
+from recipes.client.txn import Txn
 from recipes.errors import ClientError, SessionLostError
-from recipes.jobs.queue.claim_txn import ClaimTxn
+from recipes.jobs.queue.claim_txn import ClaimTxn, releasing
 from recipes.jobs.queue.claims import Claimed, Claimer
 
 logger = get_logger("recipes.queue.slots")
 
 MOVING_FACTOR = 4
 """While items keep starting, they may wait this many times as long: on an overloaded machine a release adds load."""
-
-
-class Prefetched(NamedTuple):
-    """A claimed item that has not started."""
-
-    claimed: Claimed
-    claimer: Claimer
-    session: Session
-    claimed_at: float
 
 
 class PrefetchBuffer:
@@ -60,7 +51,7 @@ class PrefetchBuffer:
         self._hold_seconds = hold_seconds
         self._on_expired = on_expired
         self._loop = asyncio.get_running_loop()
-        self._items: deque[Prefetched] = deque()
+        self._items: deque[tuple[Claimed, float]] = deque()  # each with the time of its claim
         self._in_flight: tuple[ClaimTxn, float] | None = None  # and when the loop last ran
         self._popped_at = 0.0
         self._timer: asyncio.TimerHandle | None = None  # belongs to the lease loop
@@ -70,9 +61,9 @@ class PrefetchBuffer:
         return len(self._items)
 
     @property
-    def first(self) -> Prefetched:
+    def first(self) -> Claimed:
         """The next item."""
-        return self._items[0]
+        return self._items[0][0]
 
     def expect(self, txn: ClaimTxn) -> None:
         """Record that a claim is in flight, until the next :meth:`extend`."""
@@ -87,16 +78,17 @@ class PrefetchBuffer:
         if self._in_flight is not None and self._in_flight[0] is txn:
             self.expect(txn)
 
-    def extend(self, items: Sequence[Prefetched]) -> None:
+    def extend(self, items: Sequence[Claimed]) -> None:
         """Add the result of a claim at the end."""
-        self._items.extend(items)
+        claimed_at = now()
+        self._items.extend([(item, claimed_at) for item in items])
         self._in_flight = None
 
-    def pop(self) -> Prefetched | None:
+    def pop(self) -> Claimed | None:
         """Remove and return the next item, or None if the buffer is closed."""
-        item = self._items.popleft()
+        item, claimed_at = self._items.popleft()
         if self.is_closed:
-            self._items.appendleft(item)
+            self._items.appendleft((item, claimed_at))
             return None
         self._popped_at = now()
         return item
@@ -109,20 +101,18 @@ class PrefetchBuffer:
     async def release(self) -> None:
         """Return the items to their queues, retrying while their session lives."""
         self.close()
-        for claimer, session, batch in self._batches():
+        for claimer, session, txn in self._releases():
             try:
-                await claimer.release(session, batch)
+                await claimer.release(session, txn)
             except (SessionLostError, ClientError) as error:
-                logger.info("%s; %d prefetched items are released with their session", error, len(batch))
+                logger.info("%s; %d prefetched items are released with their session", error, len(txn.then))
         self._items.clear()
 
-    def _batches(self) -> list[tuple[Claimer, Session, list[Claimed]]]:
-        batches = []
-        for (claimer, session), run in groupby(self._items.copy(), attrgetter("claimer", "session")):
-            items = [item.claimed for item in run]
-            size = claimer.jobs_max
-            batches += [(claimer, session, items[start : start + size]) for start in range(0, len(items), size)]
-        return batches
+    def _releases(self) -> Iterator[tuple[Claimer, Session, Txn]]:
+        """Yield one release for the items of each claim txn, which the server's limits therefore allow too."""
+        items = [item for item, _ in self._items.copy()]
+        for (claimer, session, name), batch in groupby(items, attrgetter("claimer", "session", "name")):
+            yield claimer, session, Txn(then=[releasing(claimer.store, item.place, name) for item in batch])
 
     # on the lease loop
 
@@ -130,7 +120,7 @@ class PrefetchBuffer:
         if self._timer is not None:
             self._timer.cancel()
         in_flight = self._in_flight  # before the items, to which its result moves
-        times = [item.claimed_at for item in self._items.copy()]
+        times = [claimed_at for _, claimed_at in self._items.copy()]
         if in_flight is not None:
             times.append(in_flight[1])
         if not times or self.is_closed:
@@ -145,9 +135,9 @@ class PrefetchBuffer:
     def _expire(self, hub: KeepaliveHub) -> None:
         self.is_closed = True
         if (in_flight := self._in_flight) is not None:
-            hub.txn_soon(in_flight[0].undoing())
-        for claimer, _, batch in self._batches():
-            hub.txn_soon(claimer.releasing(batch).message(self._client.namespace))
+            hub.txn_soon(in_flight[0].undoing().message(self._client.namespace))
+        for _, _, txn in self._releases():
+            hub.txn_soon(txn.message(self._client.namespace))
         try:
             self._loop.call_soon_threadsafe(self._on_expired)
         except RuntimeError:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 from recipes._base.loggers import get_logger
@@ -50,7 +50,6 @@ class Enqueue:
         id: The caller's id for the items, or the generated id of an earlier call that is being retried.
         headers: The headers of each item.
         timeout: Deadline in seconds.
-        result_key: For a worker pool, maps an item id to its result key.
     """
 
     def __init__(
@@ -60,7 +59,6 @@ class Enqueue:
         id: str | None,
         headers: Mapping[str, str] | None,
         timeout: float,
-        result_key: Callable[[str], str] | None = None,
     ) -> None:
         self._store = store
         self._client = store.client
@@ -71,7 +69,6 @@ class Enqueue:
         self._metadata = encode_metadata(headers, in_id=not self._is_named)
         self._seconds = timeout
         self._deadline = now() + timeout
-        self._result_key = result_key
         self._name = ""  # the id of the call
         self._ids: list[str] = []
         self._puts: list[Operation] = []
@@ -159,7 +156,7 @@ class Enqueue:
         puts: list[Operation] = [
             Put(store.origin_key(origin, item_id), value) for item_id, value in zip(ids, values, strict=True)
         ]
-        self._traces = [] if self._result_key is None else [self._result_key(name)]
+        self._traces = [] if store.result_key is None else [store.result_key(name)]
         if self._is_named:  # a custom id determines the key of the attempt record, but not of the item
             self._marker = store.tries_key(ids[0])
         else:

@@ -7,6 +7,7 @@ This module has the producer and administration API; consumers are in :mod:`reci
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -113,6 +114,7 @@ class Queue:
         self._client = client
         self._keep = keep
         self._runs = Stoppable()
+        self._host = STANDALONE
         self._store = QueueStore(client, name, max_tries=max_tries, retry_delay=retry_delay, keep=in_seconds(keep))
         self._scanner = QueueScanner(self._store)
         self._capacity = None if max_items is None else Capacity(self._store, whole_number("max_items", max_items))
@@ -168,7 +170,18 @@ class Queue:
             values: Up to 100 payloads.
             priority: See :meth:`put`, also for the other arguments. ``id`` and ``headers`` cover the whole batch.
         """
-        return await self._put(values, priority, delay, id, headers, timeout)
+        delay = _delay_seconds(priority, delay)
+        if isinstance(values, str | bytes | dict) or not 0 < len(values) <= BATCH_ITEMS_MAX:
+            raise ValueError(f"expected a list of 1 to {BATCH_ITEMS_MAX} items")
+        if self._capacity is not None and len(values) > self._capacity.max_items:
+            raise ValueError(
+                f"a batch of {len(values)} items exceeds max_items={self._capacity.max_items}: use a smaller batch"
+            )
+        with Sending(destination_of(self.name), headers, len(values)) as send:
+            enqueue = self._enqueue(id, send.headers, timeout)
+            ids = await enqueue.run(list(map(to_value, values)), priority, delay)
+            send.id = ids[0]
+        return ids
 
     async def prepare_put(
         self,
@@ -199,41 +212,11 @@ class Queue:
             send.id = handoff.id
         return handoff
 
-    async def _put(
-        self,
-        values: Sequence[Storable],
-        priority: int,
-        delay: float | timedelta,
-        id: str | None,
-        headers: Mapping[str, str] | None,
-        timeout: float | timedelta | None,
-        result_key: Callable[[str], str] | None = None,
-    ) -> list[str]:
-        """Put items, unless they were put before or have a result."""
-        delay = _delay_seconds(priority, delay)
-        if isinstance(values, str | bytes | dict) or not 0 < len(values) <= BATCH_ITEMS_MAX:
-            raise ValueError(f"expected a list of 1 to {BATCH_ITEMS_MAX} items")
-        if self._capacity is not None and len(values) > self._capacity.max_items:
-            raise ValueError(
-                f"a batch of {len(values)} items exceeds max_items={self._capacity.max_items}: use a smaller batch"
-            )
-        with Sending(destination_of(self.name), headers, len(values)) as send:
-            enqueue = self._enqueue(id, send.headers, timeout, result_key)
-            ids = await enqueue.run(list(map(to_value, values)), priority, delay)
-            send.id = ids[0]
-        return ids
-
-    def _enqueue(
-        self,
-        id: str | None,
-        headers: Mapping[str, str] | None,
-        timeout: float | timedelta | None,
-        result_key: Callable[[str], str] | None = None,
-    ) -> Enqueue:
+    def _enqueue(self, id: str | None, headers: Mapping[str, str] | None, timeout: float | timedelta | None) -> Enqueue:
         if id is not None and len(to_bytes(plain_name("item", id))) > ID_BYTES_MAX:
             raise ValueError(f"id={id[:40]!r}...: must be at most {ID_BYTES_MAX} bytes")
         seconds = self._client._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
-        return Enqueue(self._store, self._capacity, id, headers, seconds, result_key)
+        return Enqueue(self._store, self._capacity, id, headers, seconds)
 
     async def cancel(self, item_id: str, *, timeout: float | timedelta | None = None) -> bool:
         """Remove a ready or delayed item from the queue. Return whether it was found.
@@ -319,34 +302,7 @@ class Queue:
 
             await queue.run(send, concurrency=10)
         """
-        await self._run_on(
-            STANDALONE,
-            handler,
-            concurrency=concurrency,
-            prefetch=prefetch,
-            retry_delay=retry_delay,
-            ttl=ttl,
-            owner=owner,
-            drain=drain,
-            timeout=timeout,
-            on_dead_letter=on_dead_letter,
-        )
-
-    async def _run_on(
-        self,
-        host: Host,
-        handler: Callable[[Job], Awaitable[None] | None],
-        *,
-        concurrency: int,
-        prefetch: int | None,
-        retry_delay: float | timedelta | None = None,
-        ttl: int | timedelta,
-        owner: str | None = None,
-        drain: float | timedelta,
-        timeout: float | timedelta | None,
-        on_dead_letter: Callable[[QueueItem], Awaitable[None] | None] | None,
-    ) -> None:
-        """Like :meth:`run`, with the session and the slots of ``host``. The entry point for a service."""
+        host = self._host
         checked = Handler(handler, timeout)
         whole_number("concurrency", concurrency)
         check_prefetch(prefetch)
@@ -365,6 +321,12 @@ class Queue:
             await self._runs.run(loop())
         finally:
             await jobs.close()
+
+    def _on(self, host: Host) -> Queue:
+        """Return this queue with the session and the slots of ``host`` for :meth:`run`: a service's entry point."""
+        hosted = copy(self)
+        hosted._host = host
+        return hosted
 
     def _hook(
         self, function: Callable[[QueueItem], object] | None, timeout: float | timedelta | None

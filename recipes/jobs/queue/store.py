@@ -37,16 +37,7 @@ from recipes.client.client import Client
 from recipes.client.server_clock import servers_now
 from recipes.client.txn import Compare, CreateRevision, Put
 from recipes.client.types import KeyValue
-from recipes.jobs.queue.keys import (
-    CLAIMS,
-    DEAD,
-    DELAYED,
-    IDLE_CONSUMERS,
-    READY,
-    TRIES,
-    VOIDED,
-    queue_base,
-)
+from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, IDLE_CONSUMERS, READY, TRIES, VOIDED, queue_base
 
 logger = get_logger("recipes.queue.store")
 
@@ -189,6 +180,7 @@ class QueueStore:
         fence_key: Written to void the puts that are in flight.
         in_use: The prefixes that have keys only while consumers are running.
         hook_call: Returns the write that schedules ``on_dead_letter``, if the consumers have such a hook.
+        result_key: For a worker pool, maps an item id to its result key.
         full_until: Until this monotonic time, the store is assumed to have no room for error texts.
     """
 
@@ -202,6 +194,7 @@ class QueueStore:
         self.fence_key = f"{self.base}{VOIDED}puts"
         self.in_use = (self.base + CLAIMS, self.base + IDLE_CONSUMERS)
         self.hook_call: Callable[[str, int], Put] | None = None
+        self.result_key: Callable[[str], str] | None = None
         self.full_until = 0.0
         self._unrecorded: dict[str, int] = {}
 

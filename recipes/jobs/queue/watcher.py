@@ -4,15 +4,23 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 
 from kvserver.proto import kv_pb2
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.lease_clock import SessionState, now
+from recipes.client.session import Session
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import ClientError, CompactedError
 from recipes.jobs.queue.keys import CLAIMS, DELAYED, READY, segment_end
-from recipes.jobs.queue.scan import QueueScan
+from recipes.jobs.queue.scan import QueueScan, QueueScanner
 from recipes.jobs.queue.store import ItemPosition, QueueStore
+
+RESCAN_SECONDS_MAX = 60.0
+"""Maximum interval between scans while a delayed item is pending, because the clock may be adjusted."""
+
+IDLE_RESCAN_SECONDS = 600.0
+"""The interval otherwise. Old releases of etcd can omit a deletion from a watch that starts at a compaction."""
 
 _READY, _DELAYED, _CLAIMS = (segment[:-1].encode() for segment in (READY, DELAYED, CLAIMS))
 
@@ -22,10 +30,6 @@ class QueueWatcher(WatchSink):
 
     Events arrive in whole revisions. That distinguishes an acknowledgement, which deletes a claim together with its
     item, from a release, which deletes only the claim.
-
-    Attributes:
-        changed: Set when an item may be free.
-        error: The error, if the server rejected the watch.
     """
 
     def __init__(self, store: QueueStore) -> None:
@@ -36,14 +40,38 @@ class QueueWatcher(WatchSink):
         self._arrived: dict[bytes, kv_pb2.KeyValue] = {}  # the new ready items that are still free, by id
         self._revision = 0
         self._needs_scan = False
-        self.changed = asyncio.Event()
-        self.error: ClientError | None = None
+        self._changed = asyncio.Event()  # an item may be free
+        self._error: ClientError | None = None
 
-    def reset(self) -> None:
-        """Forget the events so far. Call this before a scan."""
-        self.changed.clear()
-        self._arrived.clear()
-        self._needs_scan = False
+    async def until_free(self, scanner: QueueScanner, session: Session, to_read: int, pause: float) -> QueueScan:
+        """Return a scan with a free item. After a change, wait ``pause`` seconds for another consumer to claim it."""
+        session.add_listener(self._session_changed)
+        try:
+            while True:
+                session.check()
+                self._changed.clear()
+                self._arrived.clear()
+                self._needs_scan = False
+                scan = await scanner.scan(to_read)
+                if scan.free:
+                    return scan
+                self.follow(scan.revision + 1)
+                seconds = IDLE_RESCAN_SECONDS
+                if scan.due_seconds is not None:
+                    seconds = min(RESCAN_SECONDS_MAX, scan.due_seconds + 0.001)
+                with suppress(TimeoutError):  # an item is due, or it is time to rescan
+                    async with asyncio.timeout(seconds):
+                        await self._changed.wait()
+                if pause:
+                    await asyncio.sleep(pause)
+                if self._error is not None:
+                    raise self._error
+                if (news := self._next_scan(scan)) is not None:
+                    return news
+        finally:
+            session.remove_listener(self._session_changed)
+            if self._subscription is not None:
+                self._subscription.close()
 
     def follow(self, revision: int) -> None:
         """Start watching at ``revision``, unless the watch is already running."""
@@ -51,7 +79,7 @@ class QueueWatcher(WatchSink):
             spec = WatchSpec(self._base + CLAIMS.encode(), self._base + segment_end(READY).encode(), progress=True)
             self._subscription = self._client._core.watches.add(spec, self, start_revision=revision)
 
-    def next_scan(self, empty: QueueScan) -> QueueScan | None:
+    def _next_scan(self, empty: QueueScan) -> QueueScan | None:
         """Derive the next scan from the events since an empty one, which saves a request.
 
         Returns:
@@ -68,17 +96,11 @@ class QueueWatcher(WatchSink):
                 free.append(place)
         return QueueScan(sorted(free), False, due, self._revision, time) if free else None
 
-    def close(self) -> None:
-        """Stop watching."""
-        if self._subscription is not None:
-            self._subscription.close()
-
     def _request_scan(self) -> None:
         self._needs_scan = True
-        self.changed.set()
+        self._changed.set()
 
-    def session_changed(self, state: SessionState) -> None:
-        """Wake the consumer when its session is lost."""
+    def _session_changed(self, state: SessionState) -> None:
         if state is SessionState.LOST:
             self._request_scan()
 
@@ -100,7 +122,7 @@ class QueueWatcher(WatchSink):
                 self._arrived.pop(item_id, None)
             elif kind == _READY:
                 self._arrived[item_id] = item
-                self.changed.set()
+                self._changed.set()
             elif kind == _DELAYED:
                 self._request_scan()
         if unclaimed - deleted:
@@ -108,5 +130,5 @@ class QueueWatcher(WatchSink):
 
     def on_failed(self, error: ClientError) -> None:
         if not isinstance(error, CompactedError):
-            self.error = error
+            self._error = error
         self._request_scan()

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import AsyncExitStack
 from contextvars import copy_context
 from functools import partial
 from typing import Any
@@ -28,14 +29,14 @@ from recipes._core.handler_runner import drain_jobs, handle_one
 from recipes._core.threads import HandlerStopwatch
 from recipes.client.cancellation import closing, opening
 from recipes.client.idempotent_writes import Shield, shielded
-from recipes.client.lease_clock import SessionState, now
+from recipes.client.lease_clock import SessionState
 from recipes.client.session import Session
 from recipes.errors import ClientError, OutcomeUnknownError, SessionLostError
 from recipes.jobs.queue.ack_batcher import AckBatcher
-from recipes.jobs.queue.claims import JOBS_MAX, Claimed, Claimer
-from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
+from recipes.jobs.queue.claims import JOBS_MAX, Claimed
+from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_job
 from recipes.jobs.queue.job import Job
-from recipes.jobs.queue.prefetch_buffer import PrefetchBuffer, Prefetched
+from recipes.jobs.queue.prefetch_buffer import PrefetchBuffer
 from recipes.jobs.queue.prefetch_policy import PrefetchPolicy
 from recipes.jobs.queue.reserved_slots import ReservedSlots
 from recipes.jobs.queue.scan import QueueScan
@@ -256,14 +257,14 @@ class WorkerLoop:
                 await self._acks.load(claimer.jobs_max)
                 claimed = await claimer.claim(session, wanted, self._acks, rather, slots, self._buffer.expect)
                 immediate = [one for one in claimed or () if one.to_count is None]
-                self._buffer.extend([Prefetched(one, claimer, session, now()) for one in claimed or () if one.to_count])
+                self._buffer.extend([one for one in claimed or () if one.to_count])
         except BaseException:
             self._buffer.extend([])
-            await shielded(release_jobs([source.consumer._job(one, session) for one in immediate]))
+            await shielded(_release_all(immediate))
             raise
         self._policy.record_claim([len(one.value) for one in claimed or ()])
         for one in immediate:
-            self._launch(one, claimer, session)
+            self._launch(one)
         if claimed is None:
             for other in before:
                 other.awake = True
@@ -298,22 +299,18 @@ class WorkerLoop:
             waiter.add_done_callback(self._waiters.discard)
 
     async def _wait(self, source: _Source, session: Session, pause: float) -> None:
-        consumer = source.consumer
-        line = consumer._line.place(session)
-        try:
+        line = source.consumer._line
+        async with AsyncExitStack() as stack:
             try:
-                await consumer._line.wait_until_first(line, session)
+                await stack.enter_async_context(line.turn(session))
                 await asyncio.sleep(pause)
-                to_read = source.claimer.candidates.to_read(self._wanted(source))
-                source.news = await consumer._until_free(session, to_read)
+                source.news = await line.until_free(session, source.claimer.candidates.to_read(self._wanted(source)))
             except Exception as error:
                 self._error = error
             source.awake, source.in_line = True, False
             self._changed.set()
             self._round_ended.clear()
             await self._round_ended.wait()  # leaving the list would delay the claim, and wake the next worker in vain
-        finally:
-            await line.abandon(end_session=False)
 
     # jobs
 
@@ -351,49 +348,49 @@ class WorkerLoop:
         while self._has_job_to_start and not self._is_stopping():
             self._starting = True  # before the check: see crash_isolation
             try:
-                if is_isolating() and not self._buffer.first.claimed.is_suspect:  # a suspect waits in its slot
+                if is_isolating() and not self._buffer.first.is_suspect:  # a suspect waits in its slot
                     return
                 if not self._slots.reserve(1) or (item := self._buffer.pop()) is None:
                     return
                 if item.session.state is not SessionState.LOST:
-                    self._launch(item.claimed, item.claimer, item.session)
+                    self._launch(item)
             finally:
                 self._starting = False
 
-    def _launch(self, claimed: Claimed, claimer: Claimer, session: Session) -> None:
+    def _launch(self, claimed: Claimed) -> None:
         """Start a job in a reserved slot."""
-        job = next(source for source in self._sources if source.claimer is claimer).consumer._job(claimed, session)
+        job = claimed.job()
         if claimed.to_count != "before start":
             if claimed.to_count == "after start":
-                self._acks.counts[job] = partial(claimer.counting, claimed)
+                self._acks.counts[job] = partial(claimed.claimer.counting, claimed)
             task = self._start(job, self._handle(job))
         elif not claimed.is_suspect:
-            task = self._start(job, self._count_and_handle(job, claimer, claimed))
+            task = self._start(job, self._count_and_handle(job, claimed))
         else:
             suspect = Suspect(is_last=job.tries >= job._store.max_tries)
             self._suspects.add(job)
             job.lost.add_callback(suspect.close)
-            task = self._start(job, self._handle_alone(job, suspect, claimer, claimed))
+            task = self._start(job, self._handle_alone(job, suspect, claimed))
             task.add_done_callback(lambda _: suspect.close())
         self._slots.count -= 1
         self._in_slots.add(task)
 
-    async def _handle_alone(self, job: Job, suspect: Suspect, claimer: Claimer, claimed: Claimed) -> None:
+    async def _handle_alone(self, job: Job, suspect: Suspect, claimed: Claimed) -> None:
         while not (self._stopped or job.lost.is_set() or suspect.try_start()):  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
         self._suspects.remove(job)
-        await (self._count_and_handle(job, claimer, claimed) if suspect.is_started else release_jobs([job]))
+        await (self._count_and_handle(job, claimed) if suspect.is_started else release_job(job))
 
-    async def _count_and_handle(self, job: Job, claimer: Claimer, claimed: Claimed) -> None:
+    async def _count_and_handle(self, job: Job, claimed: Claimed) -> None:
         try:
-            if not await claimer.start(job.session, claimed):
+            if not await claimed.claimer.start(claimed):
                 self._drop_buffer()
                 return
         except (SessionLostError, ClientError) as error:
             self._error = error
             return
         except asyncio.CancelledError:
-            await closing(self._client, release_jobs([job]))  # the attempt may have been counted
+            await closing(self._client, release_job(job))  # the attempt may have been counted
             raise
         if claimed.is_suspect:
             logger.info("%r runs alone: the worker of its previous attempt died", job, extra=job._attempt.fields)
@@ -429,3 +426,7 @@ class WorkerLoop:
         if self._wants_jobs or not (self._linger and self._buffer):
             self._changed.set()
         return True
+
+
+async def _release_all(items: Sequence[Claimed]) -> None:
+    await asyncio.gather(*[release_job(item.job()) for item in items])

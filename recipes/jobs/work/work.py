@@ -39,7 +39,7 @@ from recipes.client.session import check_ttl
 from recipes.client.txn import Delete, Operation, Put
 from recipes.client.types import KeyValue
 from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError
-from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
+from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_job
 from recipes.jobs.queue.job import Job, QueueItem
 from recipes.jobs.queue.keys import hook_base
 from recipes.jobs.queue.prefetch_policy import check_prefetch
@@ -167,6 +167,7 @@ class Work:
         self._keep = keep
         self._max_items = max_items
         self._runs = Stoppable()
+        self._submissions = self._job_queue(name)
 
     async def submit(
         self,
@@ -194,9 +195,8 @@ class Work:
             QueueFullError: the queue or the inbox has reached ``max_items``.
             OutcomeUnknownError: the job may or may not have been submitted. Retry safely with the error's ``id``.
         """
-        queue = self.queue if worker is None else self._inbox(worker)
-        (job_id,) = await queue._put([value], priority, 0, id, headers, timeout, self._result_key)
-        return job_id
+        queue = self._submissions if worker is None else self._inbox(worker)
+        return await queue.put(value, priority=priority, id=id, headers=headers, timeout=timeout)
 
     async def result(self, job_id: str, *, timeout: float | timedelta | None = None) -> bytes:
         """Wait for a job to finish and return its result.
@@ -338,8 +338,11 @@ class Work:
         return WorkView(self._client, self.name)
 
     def _inbox(self, worker: str) -> Queue:
-        name = f"{self.name}@{_name('worker', worker)}"
-        return Queue(
+        return self._job_queue(f"{self.name}@{_name('worker', worker)}")
+
+    def _job_queue(self, name: str) -> Queue:
+        """Return a queue that does not enqueue an id again while the pool has its result."""
+        queue = Queue(
             self._client,
             name,
             max_tries=self.max_tries,
@@ -347,6 +350,8 @@ class Work:
             keep=self._keep,
             max_items=self._max_items,
         )
+        queue._store.result_key = self._result_key
+        return queue
 
     def _result_key(self, job_id: str) -> str:
         return f"{results_prefix(self.name)}{job_id}"
@@ -397,7 +402,7 @@ class Worker(Openable):
     async def __anext__(self) -> WorkJob:
         if self._origin is not None:
             self._origin.check(f"worker {self.name!r}")
-        return await opening(self._client, self._next(), lambda job: release_jobs([job]))
+        return await opening(self._client, self._next(), release_job)
 
     async def _next(self) -> WorkJob:
         backoff = ErrorBackoff(self._shared)
@@ -419,7 +424,7 @@ class Worker(Openable):
         try:
             await job.report(0)
         except BaseException:
-            await closing(self._client, release_jobs([job]))
+            await closing(self._client, release_job(job))
             raise
 
     async def _claim(self) -> WorkJob:
@@ -526,4 +531,5 @@ async def _cancel_claims(claims: Sequence[asyncio.Task[Job]]) -> None:
         claim.cancel()
     if claims:
         await asyncio.wait(claims)
-    await release_jobs([claim.result() for claim in claims if not claim.cancelled() and claim.exception() is None])
+    jobs = [claim.result() for claim in claims if not claim.cancelled() and claim.exception() is None]
+    await asyncio.gather(*map(release_job, jobs))

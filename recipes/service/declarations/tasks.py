@@ -117,8 +117,8 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
                 return self._submit(self._connection.send(write))
 
             def run() -> Awaitable[None]:
-                return queue()._run_on(
-                    self._runtime.host,
+                hosted = queue()._on(self._runtime.host)
+                return hosted.run(
                     task._handle,
                     concurrency=concurrency,
                     prefetch=prefetch,

@@ -336,7 +336,7 @@ async def test_an_item_that_crashes_its_worker_is_dead_lettered_and_its_neighbou
 
 
 def run_on(host: Host, queue: Queue, handler: Callable[[Job], Awaitable[None]], **options: Any) -> Awaitable[None]:
-    return queue._run_on(host, handler, ttl=SECONDS, drain=SECONDS, timeout=None, on_dead_letter=None, **options)
+    return queue._on(host).run(handler, ttl=SECONDS, drain=SECONDS, **options)
 
 
 @pytest.mark.parametrize("prefetch", [0, None])

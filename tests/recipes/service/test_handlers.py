@@ -354,13 +354,13 @@ async def test_a_handler_declared_after_the_start_runs(make):
 
 @pytest.mark.parametrize("error", [ZeroDivisionError, asyncio.CancelledError])
 async def test_a_handler_loop_that_fails_is_logged_and_restarted(make, monkeypatch, caplog, error):
-    svc, ran, run = make(), asyncio.Event(), Queue._run_on
+    svc, ran, run = make(), asyncio.Event(), Queue.run
 
     async def fail_once(*args, **kwargs):
-        monkeypatch.setattr(Queue, "_run_on", run)
+        monkeypatch.setattr(Queue, "run", run)
         raise error
 
-    monkeypatch.setattr(Queue, "_run_on", fail_once)
+    monkeypatch.setattr(Queue, "run", fail_once)
 
     @svc.task
     async def work():
