@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from typing import Protocol, TypeAlias, overload
+from typing import TYPE_CHECKING, Protocol, TypeAlias, overload
 
 from kvserver.proto import kv_pb2, rpc_pb2
+from recipes._base.lifecycle import any_thread
 from recipes._base.serialization import Model, parse_model
 from recipes.client.key_ranges import to_text
 from recipes.client.tracked_lease_id import TrackedLeaseId
@@ -47,7 +48,50 @@ def lease_id_of(lease: LeaseLike | None, key: bytes = b"") -> int:
     return lease_id
 
 
-class KeyValue:
+class Payload:
+    """Decodes the ``value`` of a key, a job or a message."""
+
+    __slots__ = ()
+
+    if TYPE_CHECKING:  # at run time, a dataclass would take the property for its field's default
+
+        @property
+        def value(self) -> bytes:
+            """The value as bytes."""
+
+    @property
+    @any_thread
+    def text(self) -> str:
+        """The value decoded as UTF-8.
+
+        Raises:
+            UnicodeDecodeError: the value is not valid UTF-8.
+        """
+        return self.value.decode()
+
+    @overload
+    def json(self) -> Json: ...
+
+    @overload
+    def json(self, model: type[Model]) -> Model: ...
+
+    @any_thread
+    def json(self, model: type[Model] | None = None) -> Json | Model:
+        """Return the value parsed as JSON.
+
+        Args:
+            model: A pydantic model or dataclass to parse into, instead of dicts and lists.
+
+        Raises:
+            ValueError: the value is not valid JSON or does not match the model.
+        """
+        if model is not None:
+            return parse_model(self.value, model)
+        parsed: Json = json.loads(self.value)
+        return parsed
+
+
+class KeyValue(Payload):
     """A key with its value, revisions and lease."""
 
     __slots__ = ("_cut", "_raw")
@@ -70,32 +114,6 @@ class KeyValue:
     def value(self) -> bytes:
         """The value as bytes."""
         return self._raw.value
-
-    @property
-    def text(self) -> str:
-        """The value decoded as UTF-8.
-
-        Raises:
-            UnicodeDecodeError: the value is not valid UTF-8.
-        """
-        return self._raw.value.decode()
-
-    @overload
-    def json(self) -> Json: ...
-
-    @overload
-    def json(self, model: type[Model]) -> Model: ...
-
-    def json(self, model: type[Model] | None = None) -> Json | Model:
-        """Parse the value as JSON, optionally into a pydantic model or a dataclass.
-
-        Raises:
-            ValueError: the value is not valid JSON, or fails validation.
-        """
-        if model is not None:
-            return parse_model(self._raw.value, model)
-        parsed: Json = json.loads(self._raw.value)
-        return parsed
 
     @property
     def create_revision(self) -> int:

@@ -9,25 +9,23 @@ those that the subscriber has seen. This is also a gap, and delivery restarts fr
 
 from __future__ import annotations
 
-import json
 import re
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, NoReturn, Self, overload
+from typing import TYPE_CHECKING, NoReturn, Self
 
 from recipes._base.arguments import TimeLimit
 from recipes._base.callables import check_function, perform
 from recipes._base.lifecycle import Reader
 from recipes._base.loggers import get_logger
-from recipes._base.serialization import Model, parse_model
 from recipes._core.metadata import TIME_PATTERN, headers_in, key_in, sequence_in, time_in
 from recipes.client.client import Client
 from recipes.client.forking import Origin
 from recipes.client.retry import Retry
 from recipes.client.txn import Get
-from recipes.client.types import Json, KeyValue
+from recipes.client.types import KeyValue, Payload
 from recipes.client.watcher import Watcher
 from recipes.errors import ClientError, CompactedError, StoreReplacedError
 from recipes.pubsub.keys import Span, TopicKeys
@@ -47,7 +45,7 @@ _GENERATED_ID = re.compile(rf"[0-9a-f]{{24}}({TIME_PATTERN})-\d\d")
 
 
 @dataclass(frozen=True, slots=True)
-class Message:
+class Message(Payload):
     """A message in a topic.
 
     Attributes:
@@ -96,28 +94,6 @@ class Message:
     def key(self) -> str | None:
         """The ordering key. None if unset, longer than 256 bytes URL-encoded, or :attr:`published_at` is None."""
         return key_in(self._metadata)
-
-    @property
-    def text(self) -> str:
-        """The value as UTF-8 text."""
-        return self.value.decode()
-
-    @overload
-    def json(self) -> Json: ...
-
-    @overload
-    def json(self, model: type[Model]) -> Model: ...
-
-    def json(self, model: type[Model] | None = None) -> Json | Model:
-        """Return the value parsed as JSON, or as an instance of ``model`` (a pydantic model or dataclass).
-
-        Raises:
-            ValueError: the value is not valid JSON or does not match the model.
-        """
-        if model is not None:
-            return parse_model(self.value, model)
-        parsed: Json = json.loads(self.value)
-        return parsed
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,21 +18,19 @@ and dead-lettered later.
 
 from __future__ import annotations
 
-import json
 import math
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from types import TracebackType
-from typing import Any, Self, TypeVar, overload
+from typing import Any, Self, TypeVar
 
 from kvserver.proto.rpc_pb2 import Compare as CompareMessage
 from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
 from recipes._base.loggers import get_logger
-from recipes._base.serialization import Model, parse_model
 from recipes._core.metadata import headers_in, time_in, to_datetime
 from recipes._core.redelivery import SHORT_ERROR_CHARS, fits, is_store_full, is_too_large, retry_seconds
 from recipes._core.telemetry import Attempt
@@ -44,7 +42,7 @@ from recipes.client.lease_clock import SessionState, now
 from recipes.client.retry import is_transient
 from recipes.client.session import Attempts, Session
 from recipes.client.txn import Compare, CreateRevision, Delete, Operation, Put, Txn
-from recipes.client.types import Json
+from recipes.client.types import Payload
 from recipes.errors import (
     ClientError,
     LeaseNotFoundError,
@@ -90,7 +88,7 @@ def _bare(tries: Tries) -> Tries:
 
 
 @dataclass(frozen=True, slots=True)
-class QueueItem:
+class QueueItem(Payload):
     """An item in a queue.
 
     Attributes:
@@ -125,31 +123,6 @@ class QueueItem:
         """
         return to_datetime(time_ms) if (time_ms := time_ms_in(self.id)) else time_in(self._metadata)
 
-    @property
-    def text(self) -> str:
-        """The value as UTF-8 text."""
-        return self.value.decode()
-
-    @overload
-    def json(self) -> Json: ...
-
-    @overload
-    def json(self, model: type[Model]) -> Model: ...
-
-    def json(self, model: type[Model] | None = None) -> Json | Model:
-        """Return the value parsed as JSON.
-
-        Args:
-            model: A pydantic model or dataclass to parse into, instead of dicts and lists.
-
-        Raises:
-            ValueError: the value is not valid JSON or does not match the model.
-        """
-        if model is not None:
-            return parse_model(self.value, model)
-        parsed: Json = json.loads(self.value)
-        return parsed
-
 
 class Claim:
     """The key that marks an item as claimed: the :class:`~recipes.locks.fencing.HeldKey` of a job."""
@@ -168,7 +141,7 @@ class Claim:
         """Do nothing: watching each claim would cost more than claiming it, and the ack detects the loss."""
 
 
-class Job(Held):
+class Job(Held, Payload):
     """A claimed queue item. Created by :class:`~recipes.jobs.queue.consumer.Consumer`.
 
     ``async with job:`` acknowledges the item when the body succeeds. If the body raises, the item is retried with
@@ -205,30 +178,6 @@ class Job(Held):
     def value(self) -> bytes:
         """The payload."""
         return self.item.value
-
-    @property
-    @any_thread
-    def text(self) -> str:
-        """The payload as UTF-8 text."""
-        return self.item.text
-
-    @overload
-    def json(self) -> Json: ...
-
-    @overload
-    def json(self, model: type[Model]) -> Model: ...
-
-    @any_thread
-    def json(self, model: type[Model] | None = None) -> Json | Model:
-        """Return the payload parsed as JSON.
-
-        Args:
-            model: A pydantic model or dataclass to parse into, instead of dicts and lists.
-
-        Raises:
-            ValueError: the payload is not valid JSON or does not match the model.
-        """
-        return self.item.json() if model is None else self.item.json(model)
 
     @property
     @any_thread

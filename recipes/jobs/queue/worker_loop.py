@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any
 
 from kvserver.errors import Code
-from recipes._base.lifecycle import start_detached
+from recipes._base.lifecycle import first_of, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.crash_isolation import POLL_SECONDS, Suspect, is_isolating, worker_loop
 from recipes._core.dispatcher import Lane
@@ -38,7 +38,6 @@ from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_job
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.prefetch_buffer import PrefetchBuffer
 from recipes.jobs.queue.prefetch_policy import PrefetchPolicy
-from recipes.jobs.queue.reserved_slots import ReservedSlots
 from recipes.jobs.queue.scan import QueueScan
 
 logger = get_logger("recipes.queue.slots")
@@ -90,7 +89,8 @@ class WorkerLoop:
         self._prepare = prepare
         self._lane = lane
         self._changed = asyncio.Event()
-        self._slots = ReservedSlots(lane, self._changed.set)
+        self._reserved = 0  # slots taken from the lane, but not yet given to a job
+        self._is_starved = False  # whether other lanes use all slots of the process
         self._policy = PrefetchPolicy(prefetch, lane.concurrency, consumers[0]._store.max_tries)
         # A job that the worker holds is in one of these three.
         self._buffer = self._new_buffer()
@@ -99,6 +99,7 @@ class WorkerLoop:
         self._in_slots: set[asyncio.Task[None]] = set()  # the running tasks that hold a slot of the lane
         self._suspects: set[Job] = set()  # running jobs that are waiting to run in isolation
         self._claiming = self._starting = False
+        self._is_held_up = False  # whether a suspect kept the last round from claiming
         self._waiters: set[asyncio.Task[None]] = set()
         self._shield = Shield()
         self._context = copy_context()  # a job may be started from the task of the previous one
@@ -133,35 +134,25 @@ class WorkerLoop:
         try:
             while True:
                 self._changed.clear()
+                self._is_starved = False
                 if self._buffer.is_closed:
                     await self._release_buffer()
                 self._start_prefetched()
-                self._claiming = True
-                may_claim = not is_isolating()
-                self._claiming = may_claim
                 try:
-                    busy = await self._round(may_claim)
+                    busy = await self._round()
                 except (SessionLostError, ClientError) as error:
-                    self._claiming = False
-                    self._round_ended.set()
                     self._acks.failed()
-                    self._slots.release()
+                    self._return_slots()
                     await backoff.wait_out(error)
                     continue
-                self._claiming = False
-                self._round_ended.set()
                 if busy:
                     backoff.reset()
-                elif not may_claim or self._has_job_to_start:  # held up by a suspect, perhaps of another thread
-                    self._slots.release()
-                    await asyncio.sleep(POLL_SECONDS)
                 elif not self._changed.is_set():
-                    self._slots.release()
-                    await self._changed.wait()
+                    self._return_slots()
+                    await self._idle()
         finally:
-            self._claiming = False
             self._stopped = True
-            self._slots.close()
+            self._return_slots()
             for waiter in self._waiters:
                 waiter.cancel()
             if self._buffer:
@@ -169,18 +160,37 @@ class WorkerLoop:
             if self._waiters:
                 await asyncio.wait(self._waiters)
 
+    async def _idle(self) -> None:
+        """Wait until another round may have something to do."""
+        if self._is_starved:
+            await first_of(self._changed.wait(), self._wait_for_slot())
+        elif self._is_held_up or self._has_job_to_start:  # by a suspect, perhaps of another thread
+            await asyncio.sleep(POLL_SECONDS)
+        else:
+            await self._changed.wait()
+
     def _is_busy(self) -> bool:
         """Return whether a crash of the process would cost a job of this loop an attempt."""
         if self._claiming or self._starting or self._acks:
             return True
         return any(job not in self._suspects and not job.lost.is_set() for job in self._running.copy().values())
 
-    async def _round(self, may_claim: bool) -> bool:
+    async def _round(self) -> bool:
         """Acknowledge and claim once; return whether there was anything to do."""
-        if self._error is not None:
-            error, self._error = self._error, None
-            raise error
-        for source in self._sources if may_claim else ():
+        self._claiming = True  # before the check: see crash_isolation
+        self._is_held_up = is_isolating()
+        self._claiming = not self._is_held_up
+        try:
+            if self._error is not None:
+                error, self._error = self._error, None
+                raise error
+            return (self._claiming and await self._claim_next()) or await self._acknowledge()
+        finally:
+            self._claiming = False
+            self._round_ended.set()
+
+    async def _claim_next(self) -> bool:
+        for source in self._sources:
             if not (source.awake and self._wants_jobs):
                 continue
             session = await source.consumer._live_session()
@@ -192,6 +202,9 @@ class WorkerLoop:
                     self._rest(source, session, self._policy.return_seconds)
                 return True
             self._rest(source, session)
+        return False
+
+    async def _acknowledge(self) -> bool:
         if not (self._acks.finished or self._acks.counts) or (self._linger and self._buffer):
             return False
         with self._shield:
@@ -231,7 +244,7 @@ class WorkerLoop:
 
     @property
     def _wants_jobs(self) -> bool:
-        if self._slots.is_waiting:
+        if self._is_starved:
             return False
         return self._room >= (min(JOBS_MAX, self._policy.batch(self._buffer_size)) if self._buffer else 1)
 
@@ -245,7 +258,7 @@ class WorkerLoop:
         wanted = min(claimer.jobs_max, self._room - left_over)
         slots = 0
         if not self._buffer:
-            slots = self._slots.reserve(min(wanted, self._lane.concurrency - len(self._running)))
+            slots = self._reserve(min(wanted, self._lane.concurrency - len(self._running)))
             wanted = min(wanted, slots + self._buffer_size)
         if wanted <= 0:
             return False
@@ -270,6 +283,22 @@ class WorkerLoop:
                 other.awake = True
                 other.claimer.candidates.invalidate()
         return True
+
+    # slots
+
+    def _reserve(self, wanted: int) -> int:
+        """Return how many of ``wanted`` slots are reserved."""
+        self._reserved += self._lane.try_acquire(wanted - self._reserved)
+        self._is_starved = wanted > 0 and not self._reserved
+        return max(0, min(wanted, self._reserved))
+
+    async def _wait_for_slot(self) -> None:
+        await self._lane.acquire()
+        self._reserved += 1
+
+    def _return_slots(self) -> None:
+        self._lane.release(self._reserved)
+        self._reserved = 0
 
     # the buffer
 
@@ -340,7 +369,7 @@ class WorkerLoop:
 
     @property
     def _has_job_to_start(self) -> bool:
-        has_slot = len(self._running) < self._lane.concurrency and not self._slots.is_waiting
+        has_slot = len(self._running) < self._lane.concurrency and not self._is_starved
         return has_slot and bool(self._buffer) and not self._buffer.is_closed
 
     def _start_prefetched(self) -> None:
@@ -350,7 +379,7 @@ class WorkerLoop:
             try:
                 if is_isolating() and not self._buffer.first.is_suspect:  # a suspect waits in its slot
                     return
-                if not self._slots.reserve(1) or (item := self._buffer.pop()) is None:
+                if not self._reserve(1) or (item := self._buffer.pop()) is None:
                     return
                 if item.session.state is not SessionState.LOST:
                     self._launch(item)
@@ -372,7 +401,7 @@ class WorkerLoop:
             job.lost.add_callback(suspect.close)
             task = self._start(job, self._handle_alone(job, suspect, claimed))
             task.add_done_callback(lambda _: suspect.close())
-        self._slots.count -= 1
+        self._reserved -= 1
         self._in_slots.add(task)
 
     async def _handle_alone(self, job: Job, suspect: Suspect, claimed: Claimed) -> None:
@@ -423,7 +452,7 @@ class WorkerLoop:
         task.remove_done_callback(self._ended)
         self._acks.add(job)
         self._free_slot(task)
-        if self._wants_jobs or not (self._linger and self._buffer):
+        if self._is_starved or self._wants_jobs or not (self._linger and self._buffer):
             self._changed.set()
         return True
 

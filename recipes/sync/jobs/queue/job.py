@@ -52,28 +52,6 @@ class Job(Held):
         return self._inner.value
 
     @property
-    def text(self) -> str:
-        """The payload as UTF-8 text."""
-        return self._inner.text
-
-    @overload
-    def json(self) -> Json: ...
-
-    @overload
-    def json(self, model: type[Model]) -> Model: ...
-
-    def json(self, model: type[Model] | None = None) -> Json | Model:
-        """Return the payload parsed as JSON.
-
-        Args:
-            model: A pydantic model or dataclass to parse into, instead of dicts and lists.
-
-        Raises:
-            ValueError: the payload is not valid JSON or does not match the model.
-        """
-        return cast("Json | Model", cast("Callable[..., object]", self._inner.json)(model))
-
-    @property
     def tries(self) -> int:
         """The attempt number, starting at 1."""
         return self._inner.tries
@@ -154,3 +132,29 @@ class Job(Held):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         leave(self._inner, kind, error, traceback)
+
+    @property
+    def text(self) -> str:
+        """The value decoded as UTF-8.
+
+        Raises:
+            UnicodeDecodeError: the value is not valid UTF-8.
+        """
+        return self._inner.text
+
+    @overload
+    def json(self) -> Json: ...
+
+    @overload
+    def json(self, model: type[Model]) -> Model: ...
+
+    def json(self, model: type[Model] | None = None) -> Json | Model:
+        """Return the value parsed as JSON.
+
+        Args:
+            model: A pydantic model or dataclass to parse into, instead of dicts and lists.
+
+        Raises:
+            ValueError: the value is not valid JSON or does not match the model.
+        """
+        return cast("Json | Model", cast("Callable[..., object]", self._inner.json)(model))
