@@ -76,7 +76,7 @@ class Candidates:
         self.untried = True
         self._unlisted = scan.unlisted
         self._is_contended = scan.claimed_at > self._won_at
-        self._until = scan.at + min(SCAN_TTL_SECONDS, scan.due_seconds or SCAN_TTL_SECONDS)
+        self._until = now() + min(SCAN_TTL_SECONDS, scan.due_seconds or SCAN_TTL_SECONDS)
 
     def invalidate(self) -> None:
         """Force a scan before the next claim."""

@@ -50,7 +50,7 @@ from recipes.jobs.queue.claim_txn import FIRST_ATTEMPT, ClaimTxn, Won
 from recipes.jobs.queue.job import Claim, Job, QueueItem
 from recipes.jobs.queue.keys import READY, segment_end
 from recipes.jobs.queue.scan import QueueScanner
-from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries
+from recipes.jobs.queue.store import ItemPosition, Tries
 
 logger = get_logger("recipes.queue.claims")
 
@@ -114,13 +114,13 @@ class Claimer:
         isolates: Whether the caller counts the attempts of suspects itself, with :meth:`start`.
     """
 
-    def __init__(self, store: QueueStore, scanner: QueueScanner, owner: str, kind: type[Job]) -> None:
-        self.store = store
+    def __init__(self, scanner: QueueScanner, owner: str, kind: type[Job]) -> None:
+        self.store = scanner.store
         self.kind = kind
         self._scanner = scanner
-        self._client = store.client
+        self._client = self.store.client
         self._owner = owner
-        self._base = store.client.namespace + to_bytes(store.base)
+        self._base = self._client.namespace + to_bytes(self.store.base)
         self.candidates = Candidates()
         self.isolates = False
         self._jobs_allowed = JOBS_MAX

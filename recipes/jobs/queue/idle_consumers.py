@@ -20,7 +20,6 @@ from recipes.client.txn import CreateRevision, Delete
 from recipes.errors import ClientError, SessionLostError
 from recipes.jobs.queue.keys import IDLE_CONSUMERS
 from recipes.jobs.queue.scan import QueueScan, QueueScanner
-from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.queue.watcher import QueueWatcher
 from recipes.locks.contender import Contender
 from recipes.locks.keys import queue_prefix
@@ -55,11 +54,11 @@ class Place(Contender):
 class IdleConsumers:
     """One consumer's handle on the wait list. Several of its tasks may wait concurrently."""
 
-    def __init__(self, store: QueueStore, scanner: QueueScanner, owner: str) -> None:
-        self._store = store
+    def __init__(self, scanner: QueueScanner, owner: str) -> None:
+        self._store = scanner.store
         self._scanner = scanner
-        self._client = store.client
-        self._name = store.base + IDLE_CONSUMERS.removesuffix("/")
+        self._client = scanner.store.client
+        self._name = scanner.store.base + IDLE_CONSUMERS.removesuffix("/")
         self._owner = owner
         self._checking = asyncio.Lock()  # one task checks on behalf of the whole consumer
 

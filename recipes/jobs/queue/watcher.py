@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from kvserver.proto import kv_pb2
-from recipes.client.key_ranges import to_bytes, to_text
-from recipes.client.lease_clock import SessionState, now
+from recipes.client.key_ranges import to_bytes
+from recipes.client.lease_clock import SessionState
 from recipes.client.session import Session
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import ClientError, CompactedError
 from recipes.jobs.queue.keys import CLAIMS, DELAYED, READY, segment_end
 from recipes.jobs.queue.scan import QueueScan, QueueScanner
-from recipes.jobs.queue.store import ItemPosition, QueueStore
+from recipes.jobs.queue.store import QueueStore
 
 RESCAN_SECONDS_MAX = 60.0
 """Maximum interval between scans while a delayed item is pending, because the clock may be adjusted."""
@@ -37,9 +37,6 @@ class QueueWatcher(WatchSink):
         self._client = client = store.client
         self._base = client.namespace + to_bytes(store.base)
         self._subscription: Subscription | None = None
-        self._arrived: dict[bytes, kv_pb2.KeyValue] = {}  # the new ready items that are still free, by id
-        self._revision = 0
-        self._needs_scan = False
         self._changed = asyncio.Event()  # an item may be free
         self._error: ClientError | None = None
 
@@ -50,8 +47,6 @@ class QueueWatcher(WatchSink):
             while True:
                 session.check()
                 self._changed.clear()
-                self._arrived.clear()
-                self._needs_scan = False
                 scan = await scanner.scan(to_read)
                 if scan.free:
                     return scan
@@ -66,8 +61,6 @@ class QueueWatcher(WatchSink):
                     await asyncio.sleep(pause)
                 if self._error is not None:
                     raise self._error
-                if (news := self._next_scan(scan)) is not None:
-                    return news
         finally:
             session.remove_listener(self._session_changed)
             if self._subscription is not None:
@@ -79,56 +72,26 @@ class QueueWatcher(WatchSink):
             spec = WatchSpec(self._base + CLAIMS.encode(), self._base + segment_end(READY).encode(), progress=True)
             self._subscription = self._client._core.watches.add(spec, self, start_revision=revision)
 
-    def _next_scan(self, empty: QueueScan) -> QueueScan | None:
-        """Derive the next scan from the events since an empty one, which saves a request.
-
-        Returns:
-            The scan, or None if it would be empty or the events are insufficient.
-        """
-        time, cut = now(), len(self._client.namespace)
-        due = None if empty.due_seconds is None else empty.at + empty.due_seconds - time
-        if self._needs_scan or (due is not None and due <= 0):
-            return None
-        free: list[ItemPosition] = []
-        for item in self._arrived.values():
-            key = to_text(item.key[cut:])
-            if item.mod_revision > empty.revision and (place := self._store.place(key, item.create_revision)):
-                free.append(place)
-        return QueueScan(sorted(free), False, due, self._revision, time) if free else None
-
-    def _request_scan(self) -> None:
-        self._needs_scan = True
-        self._changed.set()
-
     def _session_changed(self, state: SessionState) -> None:
         if state is SessionState.LOST:
-            self._request_scan()
+            self._changed.set()
 
     def on_resumed(self) -> None:
-        self._request_scan()  # the server may omit deletions that were compacted meanwhile (etcd #18089)
+        self._changed.set()  # the server may omit deletions that were compacted meanwhile (etcd #18089)
 
     def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
         unclaimed: set[bytes] = set()
         deleted: set[bytes] = set()
         for event in events:
-            item = event.kv
-            kind, _, rest = item.key[len(self._base) :].partition(b"/")
-            item_id = rest.rpartition(b"/")[2]
-            self._revision = item.mod_revision
+            kind, _, rest = event.kv.key[len(self._base) :].partition(b"/")
             if event.type == kv_pb2.Event.DELETE:
-                (unclaimed if kind == _CLAIMS else deleted).add(item_id)
-                self._arrived.pop(item_id, None)
-            elif kind == _CLAIMS:
-                self._arrived.pop(item_id, None)
-            elif kind == _READY:
-                self._arrived[item_id] = item
+                (unclaimed if kind == _CLAIMS else deleted).add(rest.rpartition(b"/")[2])
+            elif kind in (_READY, _DELAYED):
                 self._changed.set()
-            elif kind == _DELAYED:
-                self._request_scan()
         if unclaimed - deleted:
-            self._request_scan()
+            self._changed.set()
 
     def on_failed(self, error: ClientError) -> None:
         if not isinstance(error, CompactedError):
             self._error = error
-        self._request_scan()
+        self._changed.set()

@@ -389,18 +389,16 @@ class WorkerLoop:
     def _launch(self, claimed: Claimed) -> None:
         """Start a job in a reserved slot."""
         job = claimed.job()
-        if claimed.to_count != "before start":
-            if claimed.to_count == "after start":
-                self._acks.counts[job] = partial(claimed.claimer.counting, claimed)
-            task = self._start(job, self._handle(job))
-        elif not claimed.is_suspect:
-            task = self._start(job, self._count_and_handle(job, claimed))
-        else:
+        if claimed.to_count == "after start":
+            self._acks.counts[job] = partial(claimed.claimer.counting, claimed)
+        if claimed.to_count == "before start" and claimed.is_suspect:
             suspect = Suspect(is_last=job.tries >= job._store.max_tries)
             self._suspects.add(job)
             job.lost.add_callback(suspect.close)
             task = self._start(job, self._handle_alone(job, suspect, claimed))
             task.add_done_callback(lambda _: suspect.close())
+        else:
+            task = self._start(job, self._handle(job, claimed))
         self._reserved -= 1
         self._in_slots.add(task)
 
@@ -408,14 +406,17 @@ class WorkerLoop:
         while not (self._stopped or job.lost.is_set() or suspect.try_start()):  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
         self._suspects.remove(job)
-        await (self._count_and_handle(job, claimed) if suspect.is_started else release_job(job))
+        await (self._handle(job, claimed) if suspect.is_started else release_job(job))
 
-    async def _count_and_handle(self, job: Job, claimed: Claimed) -> None:
+    async def _handle(self, job: Job, claimed: Claimed) -> None:
         try:
-            if not await claimed.claimer.start(claimed):
+            if claimed.to_count == "before start" and not await claimed.claimer.start(claimed):
                 self._drop_buffer()
                 return
+            if self._prepare is not None:
+                await self._prepare(job)
         except (SessionLostError, ClientError) as error:
+            self._drop_buffer()
             self._error = error
             return
         except asyncio.CancelledError:
@@ -423,16 +424,6 @@ class WorkerLoop:
             raise
         if claimed.is_suspect:
             logger.info("%r runs alone: the worker of its previous attempt died", job, extra=job._attempt.fields)
-        await self._handle(job)
-
-    async def _handle(self, job: Job) -> None:
-        if self._prepare is not None:
-            try:
-                await self._prepare(job)
-            except (SessionLostError, ClientError) as error:
-                self._drop_buffer()
-                self._error = error
-                return
         await handle_one(job, self._perform)
 
     async def _perform(self, job: Job) -> None:

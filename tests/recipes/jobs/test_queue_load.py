@@ -299,7 +299,7 @@ async def slow_to_end(job: Job) -> None:
         await job.session.client.get(job.key)
 
 
-async def test_an_idle_worker_claims_a_new_item_with_its_first_request(
+async def test_an_idle_worker_claims_a_new_item_after_one_scan(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     producer, original, follow = Queue(await connect(), "mail"), Channel.unary, QueueWatcher.follow
@@ -316,4 +316,4 @@ async def test_an_idle_worker_claims_a_new_item_with_its_first_request(
         await watching.wait()
         item_id = await producer.put("x")
         await following(1)
-    assert f"claims/{item_id}".encode() in requests[0]
+    assert f"claims/{item_id}".encode() in requests[1]
