@@ -24,7 +24,7 @@ from recipes._base.arguments import default_owner, plain_name
 from recipes._base.lifecycle import undone_by
 from recipes._base.loggers import get_logger
 from recipes._core.expiry import Expiry
-from recipes._core.redelivery import SHORT_ERROR_CHARS, fits
+from recipes._core.redelivery import SHORT_ERROR_CHARS, describe_error, fits
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
@@ -275,7 +275,7 @@ class Once:
             elif isinstance(error, NotBegunError):
                 await closing(self._client, self._roll_back())
             else:
-                await closing(self._client, self._write_failure(f"{type(error).__name__}: {error}"))
+                await closing(self._client, self._write_failure(describe_error(error)))
         except (SessionLostError, ClientError) as late:
             if error is None:
                 raise

@@ -1,6 +1,6 @@
 """Chooses the items that a consumer tries to claim next. No I/O; see :mod:`recipes.jobs.queue.claims`.
 
-A consumer without competitors takes the items of its last scan in order. Under contention, it scans before each claim,
+A consumer without competitors takes the items of its last scan in order. Under contention, it rescans often,
 and gives each wanted job a *chain* of candidates, of which the server claims the first free one. A chain starts at the
 head of the queue, and continues at random so that consumers that have made the same scan do not collide again.
 """
@@ -16,8 +16,15 @@ from recipes.jobs.queue.store import ItemPosition
 CHOICES = 32
 """Competing consumers choose among this many leading free items."""
 
+PREFETCH_CHOICES = 128
+"""The same while they prefetch. Their batches would overlap in fewer, so that only one could win per round trip."""
+
 LINKS_MAX = 3
-"""Maximum candidates per chain."""
+CANDIDATES_MAX = 48
+"""Maximum candidates per chain, and per txn. A full batch has no spares, so it keeps the flat encoding."""
+
+FRESH_SECONDS = 0.02
+"""Lifetime of a cached scan under contention."""
 
 SCANNED_CLAIMS = 4
 """Without contention, a scan finds the items for this many claim txns."""
@@ -36,12 +43,14 @@ class Candidates:
         free: The items, in delivery order.
         revision: The revision of the scan.
         untried: Whether no claim was attempted since the scan.
+        prefetches: Whether the consumer claims beyond its free slots.
     """
 
     def __init__(self) -> None:
         self.free: list[ItemPosition] = []
         self.revision = 0
         self.untried = False
+        self.prefetches = False
         self._unlisted = 0
         self._until = 0.0
         self._is_contended = False
@@ -65,7 +74,10 @@ class Candidates:
 
     def to_read(self, wanted: int) -> int:
         """Return how many free items the next scan should find."""
-        return CHOICES if self._is_contended else max(FREE_ITEMS, SCANNED_CLAIMS * wanted)
+        return self._choices(wanted) if self._is_contended else max(FREE_ITEMS, SCANNED_CLAIMS * wanted)
+
+    def _choices(self, wanted: int) -> int:
+        return PREFETCH_CHOICES if self.prefetches and 2 * wanted <= CANDIDATES_MAX else CHOICES
 
     def learn(self, scan: QueueScan) -> None:
         """Replace the candidates with the result of a scan."""
@@ -76,7 +88,8 @@ class Candidates:
         self.untried = True
         self._unlisted = scan.unlisted
         self._is_contended = scan.claimed_at > self._won_at
-        self._until = now() + min(SCAN_TTL_SECONDS, scan.due_seconds or SCAN_TTL_SECONDS)
+        seconds = FRESH_SECONDS if self._is_contended else SCAN_TTL_SECONDS
+        self._until = now() + min(seconds, scan.due_seconds or seconds)
 
     def invalidate(self) -> None:
         """Force a scan before the next claim."""
@@ -86,19 +99,23 @@ class Candidates:
         """Return one chain per wanted job, while items last. No id appears twice."""
         chosen = self.free[:wanted]
         if self._is_contended:
+            rest = self.free[wanted : self._choices(wanted)]
+            links = min(LINKS_MAX, CANDIDATES_MAX // wanted)
             # A spare must not overtake a more urgent item that stays free.
-            spares = [place for place in self.free[wanted:CHOICES] if place.priority == self.free[wanted].priority]
-            links = min(LINKS_MAX, CHOICES // wanted)
+            spares = [place for place in rest if place.priority == rest[0].priority]
             chosen += sorted(random.sample(spares, min(len(spares), wanted * (links - 1))))
         if len({place.id for place in chosen}) < len(chosen):
             chosen = sorted({place.id: place for place in reversed(chosen)}.values())
         return [chosen[start::wanted] for start in range(min(wanted, len(chosen)))]
 
-    def record_txn(self, tried: int, won: int, revision: int) -> None:
-        """Record that a txn with ``tried`` chains has claimed ``won`` items."""
-        del self.free[:tried]
+    def record_txn(self, chains: list[list[ItemPosition]], won: set[ItemPosition], revision: int) -> None:
+        """Record which items a txn has claimed."""
+        del self.free[: len(chains)]
         self._losses = 0 if won else self._losses + 1
         if won:
             self._won_at = revision
-        if self._is_contended or won < tried:
+        self.untried = False
+        if len(won) < len(chains) or (self._is_contended and len(chains) > 1):
             self.invalidate()
+        elif self._is_contended:
+            self.free = [place for place in self.free if place not in won]

@@ -175,7 +175,6 @@ class Claimer:
         request = TxnRequest() if along is None else along.request
         carried = len(request.success)
         self._compose(request.success.add().request_txn, claims, session.lease_id, rather)
-        candidates.untried = False
         if on_prefetch is not None and len(chains) > slots:
             on_prefetch(claims)
         try:
@@ -209,7 +208,7 @@ class Claimer:
         revision = response.header.revision
         won = claims.won(last.response_txn.responses[:])
         self._expects_records = claims.found_records or (is_flat and not won)  # the next txn shows why this one failed
-        candidates.record_txn(len(chains), len(won), revision)
+        candidates.record_txn(chains, {one.place for one in won}, revision)
         return await self._count(session, name, [(one, revision) for one in won])
 
     # request and response

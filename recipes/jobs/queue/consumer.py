@@ -9,6 +9,7 @@ a consumer that loses all its candidates to competing consumers. So only about a
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from datetime import timedelta
 from typing import Self
@@ -81,7 +82,7 @@ class Consumer(Openable):
         async with TimeLimit(
             timeout, lambda time: f"queue {name!r} had no job available in {time}", AcquireTimeoutError
         ):
-            return await self._next()
+            return await opening(self._client, self._claim(), release_jobs)
 
     @undone_by(lambda _, job: job.release())
     async def try_claim(self) -> Job | None:
@@ -90,7 +91,7 @@ class Consumer(Openable):
         Raises:
             ClientError: the request was rejected or the cluster is unreachable.
         """
-        return await opening(self._client, self._take(waits=False), release_job)
+        return await opening(self._client, self._take(waits=False), release_jobs)
 
     def __aiter__(self) -> Self:
         return self
@@ -98,14 +99,11 @@ class Consumer(Openable):
     @undone_by(lambda _, job: job.release())
     async def __anext__(self) -> Job:
         try:
-            return await self._next()
+            return await opening(self._client, self._claim(), release_jobs)
         except RuntimeError:
             if self._closed:
                 raise StopAsyncIteration from None
             raise
-
-    async def _next(self) -> Job:
-        return await opening(self._client, self._claim(), release_job)
 
     async def _claim(self) -> Job:
         backoff = ErrorBackoff(self)
@@ -158,7 +156,7 @@ class Consumer(Openable):
                         candidates.learn(await self._line.until_free(session, FREE_ITEMS))
                         await compete(insists=True)
         except BaseException:
-            await shielded(release_job(job))
+            await shielded(release_jobs(job))
             raise
         self._spare = claimer
         return job
@@ -204,10 +202,13 @@ class ErrorBackoff(Retry):
             await self.backoff()
 
 
-async def release_job(job: Job | None) -> None:
-    """Release a job that will not be delivered, unless there is none or it is settled."""
-    if job is not None and not job._settled:
+async def release_jobs(*jobs: Job | None) -> None:
+    """Release jobs that will not be delivered, unless they are settled."""
+
+    async def release(job: Job) -> None:
         try:
             await job.release()
         except (SessionLostError, ClientError) as error:
             logger.info("%s; the job is released when its lease expires", error, extra=job._attempt.fields)
+
+    await asyncio.gather(*[release(job) for job in jobs if job is not None and not job._settled])

@@ -20,9 +20,10 @@ from recipes._core.telemetry import HasHeaders, continuing
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.client.txn import Get, Put
+from recipes.client.types import KeyValue
 from recipes.jobs.queue.consumer import Consumer
 from recipes.jobs.queue.job import Job, QueueItem
-from recipes.jobs.queue.keys import DEAD, HOOK_QUEUE, TRIES
+from recipes.jobs.queue.keys import DEAD, HOOK_QUEUE, TRIES, id_in
 from recipes.jobs.queue.scan import QueueScanner
 from recipes.jobs.queue.store import ID_BYTES, QueueStore, Tries
 from recipes.jobs.queue.worker_loop import WorkerLoop
@@ -95,10 +96,15 @@ async def read_dead_item(client: Client, key: str) -> QueueItem | None:
     Raises:
         RuntimeError: the item is so large that it is dead-lettered in several txns, and the last one is missing.
     """
-    base, _, rest = key.rpartition(f"/{DEAD}")
-    priority, _, item_id = rest.partition("/")
-    found = await client.txn(then=[Get(key), Get(f"{base}/{TRIES}{item_id}")])
+    base = key.rpartition(f"/{DEAD}")[0]
+    found = await client.txn(then=[Get(key), Get(f"{base}/{TRIES}{id_in(key)}")])
     letter, tries = found.range(0).first, Tries.decode(found.range(1).first)
     if letter is None and tries.dead_at:
         raise RuntimeError(f"{key} has not been written yet")
-    return None if letter is None else QueueItem._of(item_id, letter.value, int(priority), tries)
+    return None if letter is None else dead_item(letter, tries)
+
+
+def dead_item(letter: KeyValue, tries: Tries) -> QueueItem:
+    """Return the item that a dead letter's key and attempt record describe."""
+    priority, item_id = letter.key.split("/")[-2:]
+    return QueueItem._of(item_id, letter.value, int(priority), tries)

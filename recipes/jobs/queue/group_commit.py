@@ -1,9 +1,9 @@
 """Group commit: a client's concurrent puts to one queue share one revision read and one txn.
 
-A put runs directly, unless another is doing so. Then it joins the group of the current event loop iteration. A group
-closes before its read, so the revision is as fresh for each put as if it had read its own. The FIFO order and the
-recovery in :mod:`recipes.jobs.queue.producer` rely on that. A revision remembered from an earlier call is not safe,
-even with a compare: its history may be compacted, and a retry by id would overtake earlier items.
+A put joins the group of the current event loop iteration. A group closes before its read, so the revision is as fresh
+for each put as if it had read its own. The FIFO order and the recovery in :mod:`recipes.jobs.queue.producer` rely on
+that. A revision remembered from an earlier call is not safe, even with a compare: its history may be compacted, and a
+retry by id would overtake earlier items.
 
 Only the first attempt is shared. Unless it succeeds, each put continues alone.
 """
@@ -11,7 +11,7 @@ Only the first attempt is shared. Unless it succeeds, each put continues alone.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 
 from recipes.client.idempotent_writes import seconds_until
 from recipes.client.lease_clock import now
@@ -31,7 +31,6 @@ Compose = Callable[[int], Sequence[Operation]]
 Outcome = bool | ClientError
 """True if the writes were applied, False if they never will be, or the error of the txn."""
 
-_direct: set[object] = set()
 _open: dict[object, _Group] = {}
 
 
@@ -41,20 +40,13 @@ async def commit_in_group(store: QueueStore, compose: Compose, items: int, size:
     Raises:
         ClientError: the read failed; nothing was written.
     """
-    loop = asyncio.get_running_loop()
-    key = loop, store.client, store.base, timeout
-    if key not in _direct:
-        _direct.add(key)
-        try:
-            return await _attempt(store, [compose], now() + timeout)
-        finally:
-            _direct.remove(key)
+    key = asyncio.get_running_loop(), store.client, store.base, timeout
     group = _open.get(key)
     if group is None or group.items + items > GROUP_ITEMS_MAX or group.size + size > GROUP_BYTES_MAX:
         group = _open[key] = _Group(key, store, now() + timeout)
     group.items += items
     group.size += size
-    outcome: asyncio.Future[Outcome] = loop.create_future()
+    outcome = asyncio.shield(group.task)
     group.puts[outcome] = compose
     try:
         return await outcome
@@ -66,16 +58,6 @@ async def commit_in_group(store: QueueStore, compose: Compose, items: int, size:
         raise
 
 
-async def _attempt(store: QueueStore, puts: Iterable[Compose], deadline: float) -> Outcome:
-    since = (await store.client.range(store.base, timeout=seconds_until(deadline))).revision
-    writes = [write for compose in puts for write in compose(since)]
-    unfenced = ModRevision(store.fence_key) < since + 1
-    try:
-        return (await store.client.txn([unfenced], writes, timeout=seconds_until(deadline))).succeeded
-    except ClientError as error:
-        return error
-
-
 class _Group:
     """Runs the attempt in its own task, so that cancelling one put does not affect the others."""
 
@@ -84,7 +66,7 @@ class _Group:
         self.items = self.size = 0
         self.puts: dict[asyncio.Future[Outcome], Compose] = {}
         self.task = asyncio.Task(self._commit(store, deadline))  # a task factory could start it eagerly
-        self.task.add_done_callback(self._finish)
+        self.task.add_done_callback(lambda _: self.close())
 
     def close(self) -> None:
         if _open.get(self._key) is self:
@@ -92,22 +74,13 @@ class _Group:
 
     async def _commit(self, store: QueueStore, deadline: float) -> Outcome:
         self.close()
-        result = await _attempt(store, self._waiting(), deadline)
-        if isinstance(result, ClientError) and not is_transient(result):
-            return False  # the cause may be another put, or the size of the group
-        return result
-
-    def _waiting(self) -> Iterable[Compose]:
-        """Yield the puts lazily, to omit those that are cancelled during the read."""
-        yield from (compose for outcome, compose in self.puts.items() if not outcome.done())
-
-    def _finish(self, task: asyncio.Task[Outcome]) -> None:
-        self.close()
-        error = None if task.cancelled() else task.exception()
-        for outcome in self.puts:
-            if outcome.done() or task.cancelled():
-                outcome.cancel()
-            elif error is not None:
-                outcome.set_exception(error)
-            else:
-                outcome.set_result(task.result())
+        since = (await store.client.range(store.base, timeout=seconds_until(deadline))).revision
+        waiting = [compose for outcome, compose in self.puts.items() if not outcome.done()]  # others were cancelled
+        writes = [write for compose in waiting for write in compose(since)]
+        unfenced = ModRevision(store.fence_key) < since + 1
+        try:
+            return (await store.client.txn([unfenced], writes, timeout=seconds_until(deadline))).succeeded
+        except ClientError as error:
+            if len(waiting) > 1 and not is_transient(error):
+                return False  # the cause may be another put, or the size of the group
+            return error

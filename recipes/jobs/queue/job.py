@@ -32,7 +32,7 @@ from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
 from recipes._base.loggers import get_logger
 from recipes._core.metadata import headers_in, time_in, to_datetime
-from recipes._core.redelivery import SHORT_ERROR_CHARS, fits, is_store_full, is_too_large, retry_seconds
+from recipes._core.redelivery import SHORT_ERROR_CHARS, describe_error, fits, is_store_full, is_too_large, retry_seconds
 from recipes._core.telemetry import Attempt
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
@@ -72,14 +72,6 @@ FULL_SECONDS = 1.0
 _ACKNOWLEDGED = "acknowledged"
 _RETURNED = "returned"
 _NOT_RETURNED = "%s could not be returned to the queue; it is released when its consumer closes: %s"
-
-
-def _describe(error: BaseException) -> str:
-    """Return an exception's type and text, even if its ``__str__`` raises."""
-    try:
-        return f"{type(error).__name__}: {error}"
-    except Exception:
-        return f"{type(error).__name__}: <str() failed>"
 
 
 def _bare(tries: Tries) -> Tries:
@@ -225,7 +217,7 @@ class Job(Held, Payload):
         except (OutcomeUnknownError, SessionLostError):
             raise
         except Exception as error:
-            cause = f"the acknowledgement failed: {_describe(error)}"
+            cause = f"the acknowledgement failed: {describe_error(error)}"
             if is_too_large(error):
                 cause += f" ({Txn(then=[*then, *outcome]).message(b'').ByteSize()} bytes)"
             self._settled = _RETURNED
@@ -548,7 +540,7 @@ class Job(Held, Payload):
             return
         try:
             if isinstance(error, Exception):
-                await closing(self._client, self.nack(_describe(error), delay=self._retry_seconds))
+                await closing(self._client, self.nack(describe_error(error), delay=self._retry_seconds))
             else:
                 await closing(self._client, self.release())
         except (SessionLostError, ClientError) as late:

@@ -29,9 +29,9 @@ from recipes.client.types import DeleteResult
 from recipes.errors import ClientError, CompactedError, NotHeldError
 from recipes.jobs.queue.capacity import BATCH_ITEMS_MAX, Capacity
 from recipes.jobs.queue.consumer import Consumer
-from recipes.jobs.queue.dead_letter_hook import DeadLetterHook, read_dead_item
+from recipes.jobs.queue.dead_letter_hook import DeadLetterHook, dead_item, read_dead_item
 from recipes.jobs.queue.job import DELAY_SECONDS_MAX, Job, QueueItem
-from recipes.jobs.queue.keys import COUNTED_SEGMENTS, DEAD, hook_base
+from recipes.jobs.queue.keys import COUNTED_SEGMENTS, DEAD, hook_base, id_in
 from recipes.jobs.queue.prefetch_policy import check_prefetch
 from recipes.jobs.queue.producer import Enqueue
 from recipes.jobs.queue.scan import QueueScanner
@@ -379,15 +379,9 @@ class Queue:
         dead = await self._client.range(self._store.base + DEAD, prefix=True, limit=DEAD_ITEMS_MAX, timeout=timeout)
         if not dead:
             return []
-        items = []
-        for item in dead:
-            priority, item_id = item.key.split("/")[-2:]
-            items.append(QueueItem(item_id, item.value, int(priority)))
-        records = await self._client.txn(then=[Get(self._store.tries_key(item.id)) for item in items], timeout=timeout)
-        counted = [Tries.decode(records.range(place).first) for place in range(len(items))]
-        return [
-            QueueItem._of(one.id, one.value, one.priority, tries) for one, tries in zip(items, counted, strict=True)
-        ]
+        reads = [Get(self._store.tries_key(id_in(letter.key))) for letter in dead]
+        records = await self._client.txn(then=reads, timeout=timeout)
+        return [dead_item(letter, Tries.decode(records.range(place).first)) for place, letter in enumerate(dead)]
 
     async def revive(self, item: QueueItem, *, timeout: float | timedelta | None = None) -> None:
         """Requeue a dead letter behind the other items of its priority, and reset its attempt count.
@@ -420,11 +414,10 @@ class Queue:
         """
         count = 0
         async for letter in live_scan(self._client, self._store.base + DEAD, timeout):
-            priority, item_id = letter.key.split("/")[-2:]
-            if ids and item_id not in ids:
+            if ids and id_in(letter.key) not in ids:
                 continue
             try:
-                await self.revive(QueueItem(item_id, letter.value, int(priority)), timeout=timeout)
+                await self.revive(dead_item(letter, Tries()), timeout=timeout)
             except NotHeldError:
                 continue  # another client got there first
             count += 1

@@ -33,9 +33,8 @@ class QueueWatcher(WatchSink):
     """
 
     def __init__(self, store: QueueStore) -> None:
-        self._store = store
-        self._client = client = store.client
-        self._base = client.namespace + to_bytes(store.base)
+        self._client = store.client
+        self._base = store.client.namespace + to_bytes(store.base)
         self._subscription: Subscription | None = None
         self._changed = asyncio.Event()  # an item may be free
         self._error: ClientError | None = None

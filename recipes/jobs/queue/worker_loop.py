@@ -34,7 +34,7 @@ from recipes.client.session import Session
 from recipes.errors import ClientError, OutcomeUnknownError, SessionLostError
 from recipes.jobs.queue.ack_batcher import AckBatcher
 from recipes.jobs.queue.claims import JOBS_MAX, Claimed
-from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_job
+from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.prefetch_buffer import PrefetchBuffer
 from recipes.jobs.queue.prefetch_policy import PrefetchPolicy
@@ -96,7 +96,6 @@ class WorkerLoop:
         self._buffer = self._new_buffer()
         self._running: dict[asyncio.Task[None], Job] = {}
         self._acks = AckBatcher(self._client, self._start, self._drop_buffer)
-        self._in_slots: set[asyncio.Task[None]] = set()  # the running tasks that hold a slot of the lane
         self._suspects: set[Job] = set()  # running jobs that are waiting to run in isolation
         self._claiming = self._starting = False
         self._is_held_up = False  # whether a suspect kept the last round from claiming
@@ -228,6 +227,7 @@ class WorkerLoop:
         if news is not None:
             claimer.candidates.learn(news)
             claimer.candidates.untried = False
+        claimer.candidates.prefetches = self._buffer_size > 0
         wanted = self._wanted(source)
         if not claimer.candidates.suffice(wanted):
             await claimer.scan(wanted)
@@ -273,7 +273,7 @@ class WorkerLoop:
                 self._buffer.extend([one for one in claimed or () if one.to_count])
         except BaseException:
             self._buffer.extend([])
-            await shielded(_release_all(immediate))
+            await shielded(release_jobs(*[one.job() for one in immediate]))
             raise
         self._policy.record_claim([len(one.value) for one in claimed or ()])
         for one in immediate:
@@ -350,21 +350,17 @@ class WorkerLoop:
         return task
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        job = self._running.pop(task, None)
-        if job is not None:
-            self._acks.counts.pop(job, None)
-            if job._is_claim_deleted:
-                self._drop_buffer()
-            self._free_slot(task)
-            if not job._is_acknowledged:  # it may be free again, ahead of all cached candidates
-                for source in self._sources:
-                    source.claimer.candidates.invalidate()
-            self._changed.set()
+        job = self._running.pop(task)
+        self._acks.counts.pop(job, None)
+        if job._is_claim_deleted:
+            self._drop_buffer()
+        if not job._is_acknowledged:  # it may be free again, ahead of all cached candidates
+            for source in self._sources:
+                source.claimer.candidates.invalidate()
+        self._changed.set()
 
-    def _free_slot(self, task: asyncio.Task[None]) -> None:
-        if task in self._in_slots:
-            self._in_slots.remove(task)
-            self._lane.release()
+    def _free_slot(self, _: asyncio.Task[None]) -> None:
+        self._lane.release()
         self._start_prefetched()
 
     @property
@@ -400,13 +396,13 @@ class WorkerLoop:
         else:
             task = self._start(job, self._handle(job, claimed))
         self._reserved -= 1
-        self._in_slots.add(task)
+        task.add_done_callback(self._free_slot)
 
     async def _handle_alone(self, job: Job, suspect: Suspect, claimed: Claimed) -> None:
         while not (self._stopped or job.lost.is_set() or suspect.try_start()):  # noqa: ASYNC110
             await asyncio.sleep(POLL_SECONDS)
         self._suspects.remove(job)
-        await (self._handle(job, claimed) if suspect.is_started else release_job(job))
+        await (self._handle(job, claimed) if suspect.is_started else release_jobs(job))
 
     async def _handle(self, job: Job, claimed: Claimed) -> None:
         try:
@@ -420,7 +416,7 @@ class WorkerLoop:
             self._error = error
             return
         except asyncio.CancelledError:
-            await closing(self._client, release_job(job))  # the attempt may have been counted
+            await closing(self._client, release_jobs(job))  # the attempt may have been counted
             raise
         if claimed.is_suspect:
             logger.info("%r runs alone: the worker of its previous attempt died", job, extra=job._attempt.fields)
@@ -441,12 +437,9 @@ class WorkerLoop:
             return False
         del self._running[task]
         task.remove_done_callback(self._ended)
+        task.remove_done_callback(self._free_slot)
         self._acks.add(job)
         self._free_slot(task)
         if self._is_starved or self._wants_jobs or not (self._linger and self._buffer):
             self._changed.set()
         return True
-
-
-async def _release_all(items: Sequence[Claimed]) -> None:
-    await asyncio.gather(*[release_job(item.job()) for item in items])

@@ -39,7 +39,7 @@ from recipes.client.session import check_ttl
 from recipes.client.txn import Delete, Operation, Put
 from recipes.client.types import KeyValue
 from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError
-from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_job
+from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
 from recipes.jobs.queue.job import Job, QueueItem
 from recipes.jobs.queue.keys import hook_base
 from recipes.jobs.queue.prefetch_policy import check_prefetch
@@ -402,7 +402,7 @@ class Worker(Openable):
     async def __anext__(self) -> WorkJob:
         if self._origin is not None:
             self._origin.check(f"worker {self.name!r}")
-        return await opening(self._client, self._next(), release_job)
+        return await opening(self._client, self._next(), release_jobs)
 
     async def _next(self) -> WorkJob:
         backoff = ErrorBackoff(self._shared)
@@ -424,7 +424,7 @@ class Worker(Openable):
         try:
             await job.report(0)
         except BaseException:
-            await closing(self._client, release_job(job))
+            await closing(self._client, release_jobs(job))
             raise
 
     async def _claim(self) -> WorkJob:
@@ -532,4 +532,4 @@ async def _cancel_claims(claims: Sequence[asyncio.Task[Job]]) -> None:
     if claims:
         await asyncio.wait(claims)
     jobs = [claim.result() for claim in claims if not claim.cancelled() and claim.exception() is None]
-    await asyncio.gather(*map(release_job, jobs))
+    await release_jobs(*jobs)

@@ -25,17 +25,6 @@ pytestmark = pytest.mark.asyncio
 TEXTS = ["to ada", "to bob", "to eve"]
 
 
-@pytest.fixture
-def _grouped(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make every put of ``kv`` join a group, as if another were running directly."""
-
-    class Busy(set):
-        def __contains__(self, key: Any) -> bool:
-            return any(getattr(part, "_core", None) is kv._core for part in key)
-
-    monkeypatch.setattr(group_commit, "_direct", Busy())
-
-
 def after_first_read(monkeypatch: pytest.MonkeyPatch, action: Callable[[], Awaitable[object]]) -> None:
     """Run ``action`` after the server has responded to the next read, and before the client sees the response."""
     original, actions = Channel.unary, [action]
@@ -52,21 +41,19 @@ def after_first_read(monkeypatch: pytest.MonkeyPatch, action: Callable[[], Await
 async def test_concurrent_puts_share_two_requests_per_group(kv: Client, meter: Meter) -> None:
     puts = (Queue(kv, "mail").put(str(n), priority=n, headers={"n": str(n)}) for n in range(101))
     ids = await asyncio.gather(*puts)
-    assert meter.requests == 2 * 3  # one direct put and two groups
+    assert meter.requests == 2 * 3  # three groups
     for number in range(3):
         item = await Queue(kv, "mail").pop()
         assert (item.id, item.text, item.headers) == (ids[number], str(number), {"n": str(number)})
     assert (await Queue(kv, "mail").stats()).ready == 98
 
 
-@pytest.mark.usefixtures("_grouped")
 async def test_queues_and_namespaces_do_not_share_a_group(kv: Client) -> None:
     queues = [Queue(kv, "mail"), Queue(kv, "post"), Queue(kv.namespaced("other/"), "mail")]
     await asyncio.gather(*map(Queue.put, queues, TEXTS))
     assert [await take_all(queue) for queue in queues] == [[text] for text in TEXTS]
 
 
-@pytest.mark.usefixtures("_grouped")
 async def test_a_put_never_uses_a_read_that_began_before_it(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -85,7 +72,6 @@ async def test_a_put_never_uses_a_read_that_began_before_it(
 
 
 @pytest.mark.parametrize("arrives", ["before the retry", "after the retry"])
-@pytest.mark.usefixtures("_grouped")
 async def test_a_group_is_put_once(kv: Client, monkeypatch: pytest.MonkeyPatch, arrives: str) -> None:
     queue, taken = Queue(kv, "mail"), []
 
@@ -102,7 +88,6 @@ async def test_a_group_is_put_once(kv: Client, monkeypatch: pytest.MonkeyPatch, 
     assert sorted(taken + await take_all(queue)) == TEXTS
 
 
-@pytest.mark.usefixtures("_grouped")
 async def test_each_put_of_a_group_reports_its_own_outcome(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     queue, popped = Queue(kv, "mail"), []
 
@@ -117,7 +102,6 @@ async def test_each_put_of_a_group_reports_its_own_outcome(kv: Client, monkeypat
     assert sum(isinstance(outcome, str) for outcome in outcomes) == len(await take_all(queue)) == 2
 
 
-@pytest.mark.usefixtures("_grouped")
 async def test_a_voided_group_is_retried(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     queue = Queue(kv, "mail")
     after_first_read(monkeypatch, lambda: kv.put(queue._store.fence_key, ""))
@@ -125,7 +109,6 @@ async def test_a_voided_group_is_retried(kv: Client, monkeypatch: pytest.MonkeyP
     assert sorted(await take_all(queue)) == TEXTS
 
 
-@pytest.mark.usefixtures("_grouped")
 async def test_a_failed_read_fails_every_put(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     async def deny() -> None:
         raise ClientError(Code.PERMISSION_DENIED, "denied")
@@ -137,7 +120,6 @@ async def test_a_failed_read_fails_every_put(kv: Client, monkeypatch: pytest.Mon
     assert await take_all(queue) == []
 
 
-@pytest.mark.usefixtures("_grouped")
 async def test_a_forbidden_put_does_not_fail_its_group(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     queue, original = Queue(kv, "mail"), Channel.unary
 
@@ -153,7 +135,6 @@ async def test_a_forbidden_put_does_not_fail_its_group(kv: Client, monkeypatch: 
 
 
 @pytest.mark.parametrize(("count", "size"), [(129, 1), (2, 1_000_000)])
-@pytest.mark.usefixtures("_grouped")
 async def test_a_group_above_the_server_limits_is_split(
     kv: Client, monkeypatch: pytest.MonkeyPatch, count: int, size: int
 ) -> None:
@@ -167,7 +148,6 @@ async def test_a_group_above_the_server_limits_is_split(
 
 @pytest.mark.parametrize("cancelled", [1, 3])
 @pytest.mark.parametrize("moment", ["before the read", "during the read"])
-@pytest.mark.usefixtures("_grouped")
 async def test_a_cancelled_put_leaves_its_group(
     kv: Client, monkeypatch: pytest.MonkeyPatch, cancelled: int, moment: str
 ) -> None:

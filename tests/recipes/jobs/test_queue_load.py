@@ -128,16 +128,16 @@ async def test_cost_and_memory_of_one_worker_whatever_the_backlog(
     assert remembered <= 2 * queue_candidates.SCANNED_CLAIMS * JOBS_MAX + slots
 
 
-@pytest.mark.parametrize("workers", [8, 80])
-async def test_cost_whatever_the_number_of_workers(kv: Client, meter: Meter, workers: int) -> None:
+@pytest.mark.parametrize(("workers", "requests_max"), [(8, 2), (80, 4)])
+async def test_cost_whatever_the_number_of_workers(kv: Client, meter: Meter, workers: int, requests_max: int) -> None:
     await fill(Queue(kv, "mail"), 1000)
     async with working([Queue(kv, "mail") for _ in range(workers)], prefetch=0) as following:
         jobs = await following(300)
         meter.each(1)
         jobs += await following(400)
         requests, keys = meter.each(400)
-    assert requests <= 4
-    assert keys <= 200
+    assert requests <= requests_max
+    assert keys <= 100
     numbers = [int(job.text) for job in sorted(jobs, key=lambda job: job.fencing_token)]
     assert len(set(numbers)) == len(numbers)
     assert max(number - turn for turn, number in enumerate(numbers)) <= queue_candidates.CHOICES + workers
