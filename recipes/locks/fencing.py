@@ -11,7 +11,9 @@ from collections.abc import Callable
 from typing import Protocol
 
 from recipes._base.lifecycle import any_thread
-from recipes.client.key_ranges import to_text
+from recipes.client.client import Client
+from recipes.client.idempotent_writes import fence
+from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import LostEvent, Session
 from recipes.client.txn import Compare
@@ -43,6 +45,23 @@ class HeldKey(Protocol):
     def on_deleted(self, callback: Callable[[], None]) -> None:
         """Call ``callback()`` once when the key's deletion is detected."""
         ...
+
+
+class Claim:
+    """The key that marks a queue item or a cron run as claimed: a :class:`HeldKey` without a watch."""
+
+    def __init__(self, client: Client, key: str, token: int) -> None:
+        self._client = client
+        self.key = to_bytes(key)
+        self.token = token
+        self.deleted = False
+
+    def guard(self) -> Compare:
+        """Return the condition that the claim still exists."""
+        return fence(self._client, self.key, self.token)
+
+    def on_deleted(self, callback: Callable[[], None]) -> None:
+        """Do nothing: watching each claim would cost more than claiming it, and the ack detects the loss."""
 
 
 class Held:

@@ -81,9 +81,7 @@ async def test_an_operation_that_found_a_duplicate_is_not_applied_by_a_retry(kv:
     assert await queue.pop() is None
 
 
-async def test_a_full_queue_rejects_only_new_operations(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("recipes.jobs.queue.capacity.RECOUNT_ITEMS", 0)  # as for a long queue
-    monkeypatch.setattr("recipes.jobs.queue.capacity.RECOUNT_SECONDS", 3600)
+async def test_a_full_queue_rejects_only_new_operations(kv: Client) -> None:
     queue = Queue(kv, "ship", max_items=1)
     await kv.txn(then=[ship := await queue.prepare_put("a")])
     with pytest.raises(QueueFullError):

@@ -10,8 +10,7 @@ from recipes._core.telemetry import Attempt
 from recipes.client.cancellation import closing
 from recipes.jobs.cron.active_runs import ActiveRuns, Run
 from recipes.jobs.cron.run_report import RunReport
-from recipes.jobs.queue.job import Claim
-from recipes.locks.fencing import Held
+from recipes.locks.fencing import Claim, Held
 from recipes.locks.lock_loss import LossScope
 
 

@@ -1,7 +1,7 @@
 """Chooses the items that a consumer tries to claim next. No I/O; see :mod:`recipes.jobs.queue.claims`.
 
-A consumer without competitors takes the items of its last scan in order. Under contention, it rescans often,
-and gives each wanted job a *chain* of candidates, of which the server claims the first free one. A chain starts at the
+A consumer without competitors takes the items of its last scan in order. Under contention, it scans more often, and
+gives each wanted job a *chain* of candidates, of which the server claims the first free one. A chain starts at the
 head of the queue, and continues at random so that consumers that have made the same scan do not collide again.
 """
 
@@ -89,7 +89,7 @@ class Candidates:
         self._unlisted = scan.unlisted
         self._is_contended = scan.claimed_at > self._won_at
         seconds = FRESH_SECONDS if self._is_contended else SCAN_TTL_SECONDS
-        self._until = now() + min(seconds, scan.due_seconds or seconds)
+        self._until = scan.at + min(seconds, scan.due_seconds or seconds)
 
     def invalidate(self) -> None:
         """Force a scan before the next claim."""

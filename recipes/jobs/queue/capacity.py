@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from recipes.client.lease_clock import now
 from recipes.client.txn import Compare, Get, Put, Version
 from recipes.errors import QueueFullError
 from recipes.jobs.queue.keys import ADMITTED, DELAYED, READY
@@ -19,10 +18,6 @@ from recipes.jobs.queue.store import QueueStore
 
 BATCH_ITEMS_MAX = 100
 """Maximum items per batch, within the limit of 128 operations per txn."""
-
-RECOUNT_ITEMS = 1000
-RECOUNT_SECONDS = 1.0
-"""etcd visits every key to count it, so the count of a longer queue is reused for this long while it leaves room."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +28,6 @@ class Usage:
     singles: int
     batches: int
     revision: int
-    read_at: float
 
 
 class Capacity:
@@ -44,14 +38,6 @@ class Capacity:
         self._store = store
         self._singles = f"{store.base}{ADMITTED}singles"
         self._batches = f"{store.base}{ADMITTED}batches"
-        self._last: Usage | None = None
-
-    def recent(self, count: int) -> Usage | None:
-        """Return the last reading if it is worth reusing for ``count`` more items."""
-        last = self._last
-        if last is None or now() - last.read_at > RECOUNT_SECONDS:
-            return None
-        return last if RECOUNT_ITEMS <= last.items <= self.max_items - count else None
 
     async def read(self, timeout: float) -> Usage:
         """Count the unfinished items."""
@@ -59,8 +45,7 @@ class Capacity:
         counts = [Get(store.base + part, prefix=True, count_only=True) for part in (READY, DELAYED)]
         found = await store.client.txn(then=[*counts, Get(self._singles), Get(self._batches)], timeout=timeout)
         singles, batches = (sum(counter.version for counter in found.range(index)) for index in (2, 3))
-        self._last = Usage(found.range(0).count + found.range(1).count, singles, batches, found.revision, now())
-        return self._last
+        return Usage(found.range(0).count + found.range(1).count, singles, batches, found.revision)
 
     def admission(self, usage: Usage, count: int) -> tuple[list[Compare], Put] | None:
         """Return the conditions and the write that admit ``count`` more items; None if there is no room."""

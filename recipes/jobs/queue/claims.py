@@ -47,10 +47,11 @@ from recipes.errors import (
 from recipes.jobs.queue.ack_batcher import AckBatcher
 from recipes.jobs.queue.candidates import Candidates
 from recipes.jobs.queue.claim_txn import FIRST_ATTEMPT, ClaimTxn, Won
-from recipes.jobs.queue.job import Claim, Job, QueueItem
+from recipes.jobs.queue.job import Job, QueueItem
 from recipes.jobs.queue.keys import READY, segment_end
-from recipes.jobs.queue.scan import QueueScanner
+from recipes.jobs.queue.scan import QueueLike
 from recipes.jobs.queue.store import ItemPosition, Tries
+from recipes.locks.fencing import Claim
 
 logger = get_logger("recipes.queue.claims")
 
@@ -94,30 +95,20 @@ class Claimed:
         """Whether a consumer died during the item's previous attempt."""
         return self.was_running and self.tries.count > 1
 
-    def job(self) -> Job:
-        """Return the job for this item."""
-        place, store = self.place, self.claimer.store
-        claim = Claim(store.client, store.claim_key(place.id), self.token)
-        item = QueueItem._of(place.id, self.value, place.priority, self.tries)
-        job = self.claimer.kind(store, claim, self.session, place, item)
-        job._was_running = self.was_running
-        return job
-
 
 class Claimer:
     """Claims items from one queue. Not safe for concurrent tasks.
 
     Attributes:
         store: The queue.
-        kind: The class of its jobs.
         candidates: The items to try next.
         isolates: Whether the caller counts the attempts of suspects itself, with :meth:`start`.
     """
 
-    def __init__(self, scanner: QueueScanner, owner: str, kind: type[Job]) -> None:
-        self.store = scanner.store
-        self.kind = kind
-        self._scanner = scanner
+    def __init__(self, queue: QueueLike, owner: str, kind: type[Job]) -> None:
+        self.store = queue._store
+        self._kind = kind
+        self._queue = queue
         self._client = self.store.client
         self._owner = owner
         self._base = self._client.namespace + to_bytes(self.store.base)
@@ -134,7 +125,7 @@ class Claimer:
 
     async def scan(self, wanted: int) -> None:
         """Scan the queue for candidates for ``wanted`` jobs."""
-        self.candidates.learn(await self._scanner.scan(self.candidates.to_read(wanted)))
+        self.candidates.learn(await self._queue._scanner.scan(self.candidates.to_read(wanted)))
 
     async def claim(
         self,
@@ -285,6 +276,15 @@ class Claimer:
             await self._retry_call(session, partial(self._client.txn, then=writes))
         return left
 
+    def job(self, claimed: Claimed) -> Job:
+        """Return the job for a claimed item."""
+        place = claimed.place
+        claim = Claim(self._client, self.store.claim_key(place.id), claimed.token)
+        item = QueueItem._of(place.id, claimed.value, place.priority, claimed.tries)
+        job = self._kind(self._queue, claim, claimed.session, place, item)
+        job._was_running = claimed.was_running
+        return job
+
     async def start(self, claimed: Claimed) -> bool:
         """Count the attempt of a job that is about to run. Return whether its claim still exists."""
         txn = self.counting(claimed)
@@ -309,7 +309,7 @@ class Claimer:
         elif not (error or claimed.tries.running):
             error = f"no error was recorded: the store was full, or {died}"
         try:
-            await claimed.job().reject(error or died)
+            await self.job(claimed).reject(error or died)
         except SessionLostError:
             claimed.session.check()  # otherwise only this claim was deleted, and the others are still held
         except ClientError:

@@ -19,6 +19,7 @@ from recipes._base.lifecycle import Openable, undone_by
 from recipes._base.loggers import get_logger
 from recipes._core.session_source import PrivateSession, SessionSource
 from recipes.client.cancellation import opening
+from recipes.client.client import Client
 from recipes.client.forking import Origin
 from recipes.client.idempotent_writes import shielded
 from recipes.client.retry import Retry
@@ -27,7 +28,7 @@ from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError
 from recipes.jobs.queue.claims import Claimer
 from recipes.jobs.queue.idle_consumers import IdleConsumers
 from recipes.jobs.queue.job import Job
-from recipes.jobs.queue.scan import FREE_ITEMS, QueueScanner
+from recipes.jobs.queue.scan import FREE_ITEMS, QueueLike
 
 logger = get_logger("recipes.queue.consumer")
 
@@ -49,20 +50,21 @@ class Consumer(Openable):
 
     def __init__(
         self,
-        scanner: QueueScanner,
+        queue: QueueLike,
+        client: Client,
         *,
         ttl: int | timedelta,
         owner: str | None,
-        kind: type[Job] = Job,
+        kind: type[Job] | None = None,
         sessions: SessionSource | None = None,
     ) -> None:
-        self._scanner = scanner
-        self._store = scanner.store
-        self._kind = kind
-        self._client = scanner.store.client
+        self._queue = queue
+        self._store = queue._store
+        self._kind = Job if kind is None else kind
+        self._client = client
         self._owner = default_owner() if owner is None else owner
-        self._sessions = PrivateSession(self._client, ttl) if sessions is None else sessions
-        self._line = IdleConsumers(self._scanner, self._owner)
+        self._sessions = PrivateSession(client, ttl) if sessions is None else sessions
+        self._line = IdleConsumers(queue, self._owner)
         self._origin: Origin | None = None
         self._closed = False
         self._spare: Claimer | None = None  # reused, to keep what it has learned about competitors
@@ -125,7 +127,7 @@ class Consumer(Openable):
     # claiming
 
     def _new_claimer(self) -> Claimer:
-        return Claimer(self._scanner, self._owner, self._kind)
+        return Claimer(self._queue, self._owner, self._kind)
 
     async def _take(self, *, waits: bool) -> Job | None:
         """Claim the next item. If there is none, join the wait list or return None."""
@@ -137,7 +139,7 @@ class Consumer(Openable):
         async def attempt() -> None:
             nonlocal job
             for claimed in await claimer.claim(session, 1) or ():
-                job = claimed.job()
+                job = claimer.job(claimed)
 
         async def compete(*, insists: bool) -> None:
             while candidates.free:

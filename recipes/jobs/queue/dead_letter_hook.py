@@ -62,6 +62,7 @@ class DeadLetterHook(Generic[L]):
         self._store = QueueStore(
             client, HOOK_QUEUE + name, max_tries=HOOK_TRIES, retry_delay=HOOK_RETRY_SECONDS, keep=in_seconds(keep)
         )
+        self._scanner = QueueScanner(self._store)
 
     def call(self, key: str, revision: int) -> Put:
         """Return the write that schedules a call for the dead letter ``key``. Calls are ordered by ``revision``."""
@@ -77,8 +78,8 @@ class DeadLetterHook(Generic[L]):
         host: Host = STANDALONE,
     ) -> None:
         """Run ``work`` and the pending calls, until either fails or the caller is cancelled."""
-        sessions = host.session(self._store.client, ttl, *self._store.in_use)
-        calls = Consumer(QueueScanner(self._store), ttl=ttl, owner=None, sessions=sessions)
+        client = self._store.client
+        calls = Consumer(self, client, ttl=ttl, owner=None, sessions=host.session(client, ttl, *self._store.in_use))
         try:
             await first_of(work(), WorkerLoop([calls], self._handle, host.lane(concurrency)).run(drain))
         finally:

@@ -19,7 +19,7 @@ from recipes.client.session import Session
 from recipes.client.txn import CreateRevision, Delete
 from recipes.errors import ClientError, SessionLostError
 from recipes.jobs.queue.keys import IDLE_CONSUMERS
-from recipes.jobs.queue.scan import QueueScan, QueueScanner
+from recipes.jobs.queue.scan import QueueLike, QueueScan
 from recipes.jobs.queue.watcher import QueueWatcher
 from recipes.locks.contender import Contender
 from recipes.locks.keys import queue_prefix
@@ -54,11 +54,11 @@ class Place(Contender):
 class IdleConsumers:
     """One consumer's handle on the wait list. Several of its tasks may wait concurrently."""
 
-    def __init__(self, scanner: QueueScanner, owner: str) -> None:
-        self._store = scanner.store
-        self._scanner = scanner
-        self._client = scanner.store.client
-        self._name = scanner.store.base + IDLE_CONSUMERS.removesuffix("/")
+    def __init__(self, queue: QueueLike, owner: str) -> None:
+        self._store = queue._store
+        self._scanner = queue._scanner
+        self._client = queue._store.client
+        self._name = queue._store.base + IDLE_CONSUMERS.removesuffix("/")
         self._owner = owner
         self._checking = asyncio.Lock()  # one task checks on behalf of the whole consumer
 

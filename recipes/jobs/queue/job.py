@@ -35,13 +35,12 @@ from recipes._core.metadata import headers_in, time_in, to_datetime
 from recipes._core.redelivery import SHORT_ERROR_CHARS, describe_error, fits, is_store_full, is_too_large, retry_seconds
 from recipes._core.telemetry import Attempt
 from recipes.client.cancellation import closing, opening
-from recipes.client.client import Client
-from recipes.client.idempotent_writes import fence, shielded
+from recipes.client.idempotent_writes import shielded
 from recipes.client.key_ranges import to_bytes
-from recipes.client.lease_clock import SessionState, now
+from recipes.client.lease_clock import SessionState
 from recipes.client.retry import is_transient
 from recipes.client.session import Attempts, Session
-from recipes.client.txn import Compare, CreateRevision, Delete, Operation, Put, Txn
+from recipes.client.txn import CreateRevision, Delete, Operation, Put, Txn
 from recipes.client.types import Payload
 from recipes.errors import (
     ClientError,
@@ -51,8 +50,9 @@ from recipes.errors import (
     SessionLostError,
     may_have_written,
 )
-from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries, time_ms_in
-from recipes.locks.fencing import Held
+from recipes.jobs.queue.scan import QueueLike
+from recipes.jobs.queue.store import ItemPosition, Tries, time_ms_in
+from recipes.locks.fencing import Claim, Held
 from recipes.locks.lock_loss import LossScope
 
 logger = get_logger("recipes.queue.job")
@@ -62,12 +62,8 @@ T = TypeVar("T")
 DELAY_SECONDS_MAX = 10 * 365 * 86_400.0
 """The maximum delay. A longer one is probably a unit mistake."""
 
-
 PARK_SECONDS = 60
 """How long an item that cannot be dead-lettered is parked before the next attempt."""
-
-FULL_SECONDS = 1.0
-"""Once a failure has fit only without its error text, later ones omit theirs for this long, to avoid rejections."""
 
 _ACKNOWLEDGED = "acknowledged"
 _RETURNED = "returned"
@@ -116,23 +112,6 @@ class QueueItem(Payload):
         return to_datetime(time_ms) if (time_ms := time_ms_in(self.id)) else time_in(self._metadata)
 
 
-class Claim:
-    """The key that marks an item as claimed: the :class:`~recipes.locks.fencing.HeldKey` of a job."""
-
-    def __init__(self, client: Client, key: str, token: int) -> None:
-        self._client = client
-        self.key = to_bytes(key)
-        self.token = token
-        self.deleted = False
-
-    def guard(self) -> Compare:
-        """Return the condition that the claim still exists."""
-        return fence(self._client, self.key, self.token)
-
-    def on_deleted(self, callback: Callable[[], None]) -> None:
-        """Do nothing: watching each claim would cost more than claiming it, and the ack detects the loss."""
-
-
 class Job(Held, Payload):
     """A claimed queue item. Created by :class:`~recipes.jobs.queue.consumer.Consumer`.
 
@@ -146,11 +125,11 @@ class Job(Held, Payload):
 
     _contender: Claim
 
-    def __init__(self, store: QueueStore, claim: Claim, session: Session, place: ItemPosition, item: QueueItem) -> None:
-        super().__init__(claim, session, what=f"job {item.id} of queue {store.name!r}")
+    def __init__(self, queue: QueueLike, claim: Claim, session: Session, place: ItemPosition, item: QueueItem) -> None:
+        super().__init__(claim, session, what=f"job {item.id} of queue {queue._store.name!r}")
         self.item = item
         self._client = session.client
-        self._store = store
+        self._store = queue._store
         self._attempt = Attempt({"queue": self._store.name, "job_id": item.id, "attempt": item.tries}, item)
         self._place = place
         self._settled = ""
@@ -350,21 +329,17 @@ class Job(Held, Payload):
 
     async def _requeue_as_space_allows(self, tries: Tries, delay: float | None) -> None:
         """Requeue the item with as much bookkeeping as the store accepts."""
-        is_known_full = now() < self._store.full_until
-        if not is_known_full:
-            if await fits(self._put_back(tries, delay)):
-                return
-            shortened = replace(tries, error=tries.error[:SHORT_ERROR_CHARS])
-            if shortened != tries and await fits(self._put_back(shortened, delay)):
-                return
+        if await fits(self._put_back(tries, delay)):
+            return
+        shortened = replace(tries, error=tries.error[:SHORT_ERROR_CHARS])
+        if shortened != tries and await fits(self._put_back(shortened, delay)):
+            return
         is_deferrable = delay is None and self._store.hook_call is not None
         if not is_deferrable:
             await self._put_back(tries, delay, is_bare=True)
         elif not await fits(self._put_back(tries, None, is_bare=True)):
             exhausted = replace(tries, count=max(tries.count, self._store.max_tries))
             await self._put_back(exhausted, PARK_SECONDS, is_bare=True)
-        if not is_known_full:
-            self._store.full_until = now() + FULL_SECONDS
 
     async def _put_back(self, tries: Tries, delay: float | None, *, is_bare: bool = False) -> None:
         """Write a failure. If ``is_bare``, omit the error, and delete a record that came with the claim."""

@@ -27,10 +27,6 @@ HOLD_SECONDS = 0.25
 SHORT_BACKLOG = 32
 """This many free items are always left to other workers."""
 
-QUICK_SECONDS = 0.01
-RETURN_SECONDS = 0.1
-"""Workers with jobs this quick mostly cause contention, so those that were crowded out return one per interval."""
-
 GROWTH = 8
 """How many items the buffer may grow by with each job."""
 
@@ -67,15 +63,9 @@ class PrefetchPolicy:
         self._item_bytes = 1
         self.hold_seconds = HOLD_SECONDS if self._fixed is None else None
 
-    @property
-    def return_seconds(self) -> float:
-        """How long the worker waits at the head of the wait list after it was crowded out."""
-        return RETURN_SECONDS if self._mean_seconds < QUICK_SECONDS else 0
-
     def record(self, seconds: float) -> None:
         """Record how long a handler ran."""
         if seconds >= SLOW_SECONDS:
-            self._mean_seconds = seconds
             self.reset()
             return
         self._quick_jobs += 1

@@ -93,9 +93,9 @@ class Enqueue:
             self._compose(self._earlier, values)
             if await self._earlier_call_succeeded(self._name, self._earlier.revision):
                 return self._ids
-            since, usage = await self._read(len(values))
+            since, usage = await self._read()
         elif self._is_named or delay or self._capacity is not None or size > SHARED_BYTES_MAX:
-            since, usage = await self._read(len(values))
+            since, usage = await self._read()
             self._compose(Origin(priority, since, await store.due_ms(delay) if delay else 0), values)
         else:
             outcome = await commit_in_group(store, compose, len(values), size, self._seconds)
@@ -129,7 +129,7 @@ class Enqueue:
                 raise full
             if now() >= self._deadline:
                 raise DeadlineExceededError(f"queue {store.name!r}: the put timed out; nothing was stored")
-            since, usage = await self._read(None)
+            since, usage = await self._read()
             failed = None
 
     async def prepare(self, value: bytes, priority: int, delay: float) -> Handoff:
@@ -141,7 +141,7 @@ class Enqueue:
         unless = [] if self._id is None else [CreateRevision(key) for key in (self._marker, *self._traces)]
         receipt = f"{store.base}{RECEIPTS}{name}"
         if (capacity := self._capacity) is not None:
-            usage = await capacity.read(self._timeout)  # operations write no counter, so a cached count would miss them
+            usage = await capacity.read(self._timeout)
             if not capacity.admission(usage, 1) and not await self._find_trace(receipt):
                 raise capacity.full(usage)
         if delay:
@@ -172,13 +172,12 @@ class Enqueue:
         self._name, self._ids, self._puts = name, ids, puts
         return puts
 
-    async def _read(self, count: int | None) -> tuple[int, Usage | None]:
-        """Return the revision and, for a bounded queue, its usage: cached if that has room for ``count`` items."""
-        usage = None
-        if self._capacity is not None and (count is None or (usage := self._capacity.recent(count)) is None):
+    async def _read(self) -> tuple[int, Usage | None]:
+        """Return the revision and, for a bounded queue, its usage."""
+        if self._capacity is not None:
             usage = await self._capacity.read(self._timeout)
             return usage.revision, usage
-        return (await self._client.range(self._store.base, timeout=self._timeout)).revision, usage
+        return (await self._client.range(self._store.base, timeout=self._timeout)).revision, None
 
     async def _find_trace(self, *others: str) -> int | None:
         """Return the current revision if a key shows that the items were put."""

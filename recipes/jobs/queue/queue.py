@@ -253,7 +253,7 @@ class Queue:
             ttl: Seconds until the consumer's jobs are redelivered if this process dies.
             owner: An informational name stored in claims. Defaults to the host name and process id.
         """
-        return Consumer(self._scanner, ttl=ttl, owner=owner)
+        return Consumer(self, self._client, ttl=ttl, owner=owner)
 
     async def run(
         self,
@@ -312,7 +312,7 @@ class Queue:
             retry_delay = self._store.retry_delay if retry_delay is None else retry_delay
             queue = Queue(self._client, self.name, max_tries=self.max_tries, retry_delay=retry_delay, keep=self._keep)
         sessions = host.session(self._client, ttl, *self._store.in_use)
-        jobs = Consumer(queue._scanner, ttl=ttl, owner=owner, sessions=sessions)
+        jobs = Consumer(queue, self._client, ttl=ttl, owner=owner, sessions=sessions)
         loop = partial(WorkerLoop([jobs], checked, host.lane(concurrency), prefetch=prefetch).run, drain_seconds)
         if hook is not None:
             queue._store.hook_call = hook.call

@@ -12,8 +12,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import takewhile
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
+from recipes.client.lease_clock import now
 from recipes.client.txn import Get
 from recipes.client.types import RangeResult
 from recipes.jobs.queue.delayed_items import DelayedItemIndex
@@ -22,9 +23,6 @@ from recipes.jobs.queue.store import ItemPosition, QueueStore
 
 FREE_ITEMS = 16
 """The default number of free items to find per scan."""
-
-MARKED_CLAIMS_MIN = 32
-"""A scan leaves a bookmark once the queue starts with this many claimed items. Fewer are cheaper to list."""
 
 UNMARKED_CLAIMS = 8
 """Claimed items left after a bookmark, because concurrent producers may still insert items between them."""
@@ -45,6 +43,7 @@ class QueueScan:
         more: Whether more items may follow.
         due_seconds: Seconds until the next delayed item is due, or None if there is none.
         revision: The revision of the scan.
+        at: When the response arrived, on the monotonic clock.
         unlisted: An estimate of the number of free items beyond ``free``.
         claimed_at: The revision of the newest claim that the scan listed, or 0.
     """
@@ -53,6 +52,7 @@ class QueueScan:
     more: bool
     due_seconds: float | None
     revision: int
+    at: float
     unlisted: int
     claimed_at: int
 
@@ -75,7 +75,7 @@ class QueueScanner:
     """Scans the head of a queue for one process. Safe for concurrent tasks."""
 
     def __init__(self, store: QueueStore) -> None:
-        self.store = store
+        self._store = store
         self._bookmark: Bookmark | None = None
         self._overdue = DelayedItemIndex(store)
         self._claims_listed = 0
@@ -88,7 +88,7 @@ class QueueScanner:
         while True:
             if bookmark is not None and horizon <= bookmark.key:
                 horizon = ""
-            result = await self.store.client.txn(then=self._reads(bookmark, horizon, limit), timeout=timeout)
+            result = await self._store.client.txn(then=self._reads(bookmark, horizon, limit), timeout=timeout)
             delayed, ready = result.range(1), result.range(2)
             claims = {id_in(key): revision for key, revision in _keys_of(result.range(0)).items()}
             claimed = set(claims)
@@ -113,10 +113,10 @@ class QueueScanner:
             # Delayed items count only if all that were listed are due.
             items = ready.count + (delayed.count if due_seconds is None else 0) + (LONG_BACKLOG if horizon else 0)
             unlisted = max(0, items - len(claimed) - len(free)) if more else 0
-            return QueueScan(free, more, due_seconds, result.revision, unlisted, max(claims.values(), default=0))
+            return QueueScan(free, more, due_seconds, result.revision, now(), unlisted, max(claims.values(), default=0))
 
     def _reads(self, bookmark: Bookmark | None, horizon: str, limit: int) -> list[Get]:
-        claims, delayed, ready = self.store.claim_key(""), self.store.base + DELAYED, self.store.base + READY
+        claims, delayed, ready = self._store.claim_key(""), self._store.base + DELAYED, self._store.base + READY
         start, revision = (ready, 0) if bookmark is None else (bookmark.key, bookmark.revision)
         reads = [
             Get(claims, prefix=True, keys_only=True, min_create_revision=revision),
@@ -132,7 +132,7 @@ class QueueScanner:
     ) -> tuple[list[ItemPosition], bool, float | None]:
         """Return the first fields of a scan. Its items end where an unlisted item could come first."""
         waiting = self._free(_keys_of(delayed), claimed)
-        time_ms = await self.store.due_ms(0) if waiting or delayed.more else 0
+        time_ms = await self._store.due_ms(0) if waiting or delayed.more else 0
         due = [place for place in waiting if place.position <= time_ms]
         later = (waiting[len(due)].position - time_ms) / 1000 if len(due) < len(waiting) else None
         ready = self._free(ready_keys, claimed)
@@ -148,23 +148,28 @@ class QueueScanner:
         return free, bool(unfinished), later
 
     def _free(self, keys: dict[str, int], claimed: set[str]) -> list[ItemPosition]:
-        places = [self.store.place(key, revision) for key, revision in keys.items() if id_in(key) not in claimed]
+        places = [self._store.place(key, revision) for key, revision in keys.items() if id_in(key) not in claimed]
         return [place for place in places if place is not None]
 
     def _reach(self, found: RangeResult) -> str:
         """Return a range end within which the next scan will probably find enough items, or "" if unknown."""
-        first, last = (self.store.place(found[end].key, 0) if found else None for end in (len(found) // 2, -1))
+        first, last = (self._store.place(found[end].key, 0) if found else None for end in (len(found) // 2, -1))
         if first is None or last is None or first.priority != last.priority:
             return ""
         revisions = 2 * (last.position - first.position + 1)  # use the later half: an old item may linger at the head
-        return self.store.ready_key(last.priority, last.position + REACH * revisions, "")
+        return self._store.ready_key(last.priority, last.position + REACH * revisions, "")
+
+
+class QueueLike(Protocol):
+    """The part of a queue that consumers need."""
+
+    _store: QueueStore
+    _scanner: QueueScanner
 
 
 def _advanced(bookmark: Bookmark | None, keys: list[str], claims: dict[str, int]) -> Bookmark | None:
     """Return the bookmark moved past the claimed items at the start of ``keys``, given the claims' revisions by id."""
     run = list(takewhile(lambda key: id_in(key) in claims, keys))
-    if bookmark is None and len(run) < MARKED_CLAIMS_MIN:
-        return None
     if len(run) <= UNMARKED_CLAIMS:
         return bookmark
     before = set(map(id_in, run[:-UNMARKED_CLAIMS])).union(() if bookmark is None else bookmark.newer)

@@ -181,7 +181,6 @@ class QueueStore:
         in_use: The prefixes that have keys only while consumers are running.
         hook_call: Returns the write that schedules ``on_dead_letter``, if the consumers have such a hook.
         result_key: For a worker pool, maps an item id to its result key.
-        full_until: Until this monotonic time, the store is assumed to have no room for error texts.
     """
 
     def __init__(self, client: Client, name: str, *, max_tries: int, retry_delay: float, keep: float | None) -> None:
@@ -195,7 +194,6 @@ class QueueStore:
         self.in_use = (self.base + CLAIMS, self.base + IDLE_CONSUMERS)
         self.hook_call: Callable[[str, int], Put] | None = None
         self.result_key: Callable[[str], str] | None = None
-        self.full_until = 0.0
         self._unrecorded: dict[str, int] = {}
 
     # attempts that a full store could not record

@@ -45,6 +45,9 @@ logger = get_logger("recipes.queue.slots")
 LINGER_SECONDS = 0.1
 """While prefetched jobs are waiting, acknowledgements wait this long after a request for the next claim."""
 
+RETURN_SECONDS = 0.1
+"""Workers that claim full batches mostly cause contention, so those that were crowded out return one per interval."""
+
 
 class _Source:
     """A queue that a worker consumes.
@@ -198,7 +201,7 @@ class WorkerLoop:
                     break
                 self._start_lingering()
                 if source.claimer.candidates.crowded:
-                    self._rest(source, session, self._policy.return_seconds)
+                    self._rest(source, session, RETURN_SECONDS if self._buffer_size >= JOBS_MAX else 0)
                 return True
             self._rest(source, session)
         return False
@@ -273,7 +276,7 @@ class WorkerLoop:
                 self._buffer.extend([one for one in claimed or () if one.to_count])
         except BaseException:
             self._buffer.extend([])
-            await shielded(release_jobs(*[one.job() for one in immediate]))
+            await shielded(release_jobs(*map(claimer.job, immediate)))
             raise
         self._policy.record_claim([len(one.value) for one in claimed or ()])
         for one in immediate:
@@ -384,7 +387,7 @@ class WorkerLoop:
 
     def _launch(self, claimed: Claimed) -> None:
         """Start a job in a reserved slot."""
-        job = claimed.job()
+        job = claimed.claimer.job(claimed)
         if claimed.to_count == "after start":
             self._acks.counts[job] = partial(claimed.claimer.counting, claimed)
         if claimed.to_count == "before start" and claimed.is_suspect:

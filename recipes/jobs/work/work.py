@@ -375,8 +375,8 @@ class Worker(Openable):
         self._client = client
         self._origin: Origin | None = None
         self._membership = Membership(client, pool.name, name, data, check_ttl(ttl), _format())
-        self._inbox = Consumer(inbox._scanner, ttl=ttl, owner=name, kind=WorkJob)
-        self._shared = Consumer(pool._scanner, ttl=ttl, owner=name, kind=WorkJob)
+        self._inbox = Consumer(inbox, client, ttl=ttl, owner=name, kind=WorkJob)
+        self._shared = Consumer(pool, client, ttl=ttl, owner=name, kind=WorkJob)
         self._closed = False
 
     @undone_by(lambda _, job: job.release())

@@ -15,7 +15,7 @@ FREE = [ItemPosition(100, True, number, str(number), f"ready/{number}", 1) for n
 def contended(*, prefetches: bool = False) -> Candidates:
     candidates = Candidates()
     candidates.prefetches = prefetches
-    candidates.learn(QueueScan(FREE, True, None, revision=2, unlisted=1000, claimed_at=2))
+    candidates.learn(QueueScan(FREE, True, None, revision=2, at=0.0, unlisted=1000, claimed_at=2))
     return candidates
 
 

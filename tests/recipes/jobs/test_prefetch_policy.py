@@ -64,13 +64,6 @@ def test_buffer_is_refilled_when_a_quarter_is_left() -> None:
     assert [after(0.001).batch(size) for size in (1, 8, 60)] == [1, 6, 45]
 
 
-@pytest.mark.parametrize(
-    ("seconds", "jobs", "waits"), [(0.001, 1, True), (0.001, 0, False), (0.1, 1, False), (9, 1, False)]
-)
-def test_only_a_worker_with_quick_jobs_waits_after_it_was_crowded_out(seconds: float, jobs: int, waits: bool) -> None:
-    assert bool(after(seconds, jobs).return_seconds) is waits
-
-
 def test_nothing_is_prefetched_with_a_single_attempt() -> None:
     assert after(0.0001, max_tries=1).size(BACKLOG) == 0
 

@@ -8,7 +8,6 @@ from contextlib import suppress
 import pytest
 
 from recipes import Client, Queue, QueueFullError, Work
-from recipes.jobs.queue import capacity
 from tests.recipes.inventory.test_commands import kvctl
 from tests.recipes.jobs.test_queue_load import Meter, meter
 from tests.recipes.unreliable import lose_response
@@ -37,11 +36,8 @@ async def test_unfinished_items_count_and_dead_letters_do_not(kv: Client) -> Non
     assert (stats.ready, stats.delayed, stats.dead) == (2, 1, 1)
 
 
-@pytest.mark.parametrize(("most", "batch", "recount"), [(30, 1, 1000), (30, 1, 1), (450, 100, 1000), (450, 7, 1)])
-async def test_concurrent_producers_fill_it_exactly(
-    kv: Client, monkeypatch: pytest.MonkeyPatch, most: int, batch: int, recount: int
-) -> None:
-    monkeypatch.setattr(capacity, "RECOUNT_ITEMS", recount)
+@pytest.mark.parametrize(("most", "batch"), [(30, 1), (450, 100), (450, 7)])
+async def test_concurrent_producers_fill_it_exactly(kv: Client, most: int, batch: int) -> None:
     stored: list[str] = []
 
     async def produce(count: int) -> None:

@@ -164,7 +164,7 @@ async def test_cost_whatever_the_number_of_claims(kv: Client, meter: Meter, clai
 async def test_a_scan_with_a_bookmark_finds_what_a_full_listing_does(
     kv: Client, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    for name, small in (("MARKED_CLAIMS_MIN", 3), ("UNMARKED_CLAIMS", 1), ("LONG_BACKLOG", 5), ("REACH", 1)):
+    for name, small in (("UNMARKED_CLAIMS", 1), ("LONG_BACKLOG", 5), ("REACH", 1)):
         monkeypatch.setattr(queue_head, name, small)
     rng = random.Random(seed)
     store = Queue(kv, "mail")._store
