@@ -23,6 +23,7 @@ from kvserver import errors
 from kvserver.mvcc.columns import Columns
 from kvserver.mvcc.records import decode
 from kvserver.mvcc.requests import (
+    ONE_DELETED,
     Header,
     SerializedResponse,
     delete_range_body,
@@ -327,7 +328,7 @@ def _put_response(revision: int) -> bytes:
 @lru_cache(maxsize=1)
 def _delete_response(revision: int) -> bytes:
     """Encode the inner response to a delete of one key without ``prev_kv``."""
-    response = _header(revision) + b"\x10\x01"
+    response = _header(revision) + ONE_DELETED
     return _frame(0x1A, len(response)) + response
 
 

@@ -28,6 +28,9 @@ Header = Callable[[int], bytes]
 ChargePart = Callable[[int], None]
 """Called with the memory estimate of each part of a response. It may raise :class:`KvError` to abandon the response."""
 
+ONE_DELETED = b"\x10\x01"
+"""The fields after the header of a DeleteRangeResponse for one key without ``prev_kv``."""
+
 _ORDER_MAX, _TARGET_MAX = RangeRequest.DESCEND, RangeRequest.VALUE
 
 
@@ -195,7 +198,7 @@ def apply_delete_range(store: Store, request: DeleteRangeRequest, header: Header
     """Execute a delete and return the serialized response."""
     if not (request.range_end or request.prev_kv):
         existed = store.delete(request.key) is not None
-        return header(store.revision) + (b"\x10\x01" if existed else b"")
+        return header(store.revision) + (ONE_DELETED if existed else b"")
     deleted = store.delete_range(request.key, request.range_end)
     return join_if_small([header(store.revision), *delete_range_body(deleted, request.prev_kv)])
 

@@ -129,16 +129,9 @@ async def commit_once(
     if variants:
         markers = [Get(variants, keys_only=True), Get(f"{variants}/", prefix=True, keys_only=True)]
     absent = [CreateRevision(read.key, prefix=read.prefix) == 0 for read in markers]
+    error = failed
     while True:
-        try:
-            if failed is not None:
-                first, failed = failed, None
-                raise first
-            if unverified and verify is not None and (revision := await verify()) is not None:
-                return revision
-            unverified = False
-            result = await client.txn([*absent, *when], then, markers, timeout=seconds_until(deadline))
-        except ClientError as error:
+        if error is not None:
             if isinstance(error, OutcomeUnknownError):
                 doubt, unverified = error, True
             elif error.message == NO_SPACE_TEXT:
@@ -155,13 +148,21 @@ async def commit_once(
                     if (revision := _created_at(done)) is not None:
                         return revision
             if doubt is None:
-                raise
-            if is_outage(error):
-                retry = retry or Retry(logger, marker, seconds=deadline - now())
-                await retry.backoff(error)
-                if retry.remaining > 0:
-                    continue
-            raise _unknown(doubt, id, error) from error
+                raise error
+            if not is_outage(error):
+                raise _unknown(doubt, id, error) from error
+            retry = retry or Retry(logger, marker, seconds=deadline - now())
+            await retry.backoff(error)
+            if retry.remaining <= 0:
+                raise _unknown(doubt, id, error) from error
+        try:
+            if unverified and verify is not None and (revision := await verify()) is not None:
+                return revision
+            unverified = False
+            result = await client.txn([*absent, *when], then, markers, timeout=seconds_until(deadline))
+        except ClientError as caught:
+            error = caught
+            continue
         if result.succeeded:
             return result.revision
         return _created_at(map(result.range, range(len(markers))))
