@@ -13,6 +13,7 @@ import pytest
 import recipes
 import recipes.sync
 from recipes._base.wrapper import Wrapper
+from recipes.client.types import Payload
 from recipes.sync.bridge import BlockingProxy, Event
 from tests.codegen.__main__ import TARGET, formatted, write_all, written
 from tests.codegen.sources import HIDDEN
@@ -98,4 +99,5 @@ def test_events_are_of_the_bridge() -> None:
 def test_proxies_inherit_as_their_originals_do(name: str) -> None:
     original, proxy = getattr(recipes, name), getattr(recipes.sync, name)
     inherited = [kind.__name__ for kind in proxy.__mro__ if kind not in (BlockingProxy, Wrapper)]
-    assert inherited == [kind.__name__ for kind in original.__mro__]
+    # A mixin has no proxy of its own: its members are generated into each class.
+    assert inherited == [kind.__name__ for kind in original.__mro__ if kind is not Payload]
