@@ -24,7 +24,7 @@ from recipes._base.callables import ABANDONED, DRAINED, called_by, perform_block
 from recipes._base.loggers import get_logger
 from recipes._core.owner import stand_ins
 from recipes._core.telemetry import in_current_trace
-from recipes.client.concurrency import forward_exit, new_wakeups, start_thread
+from recipes.client.concurrency import forward_exit, new_pool_wakeups, start_thread
 from recipes.client.forking import after_fork_in_child
 from recipes.client.lease_clock import now
 
@@ -207,7 +207,7 @@ class _Worker:
 
     def __init__(self) -> None:
         self._jobs: deque[_Job] = deque()
-        self._wakeups = new_wakeups()
+        self._wakeups = new_pool_wakeups()
 
     def submit(self, job: _Job) -> None:
         self._jobs.append(job)

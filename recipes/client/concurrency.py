@@ -5,6 +5,7 @@ gevent is detected on each use, because a process may be patched after the impor
 
 from __future__ import annotations
 
+import _queue
 import _thread
 import queue
 import sys
@@ -84,12 +85,21 @@ def new_latch() -> Latch:
 
 
 def new_wakeups() -> Wakeups:
-    """Return wakeups for threads of :func:`start_thread`, or for the calling thread or greenlet."""
+    """Return wakeups for the calling thread or greenlet."""
     if _runs_greenlets():
         from recipes.client.gevent_loops import GreenletWakeups
 
         return GreenletWakeups()
     return queue.SimpleQueue[None]()
+
+
+def new_pool_wakeups() -> Wakeups:
+    """Return wakeups for idle threads of :func:`start_thread`.
+
+    An OS thread waits natively. In a hub of its own it would poll, and so wake up while the interpreter exits, which
+    kills it. greenlet may then crash the process.
+    """
+    return new_wakeups() if is_gevent_patched() else _queue.SimpleQueue[None]()
 
 
 def start_thread(target: Callable[[], object], name: str) -> None:

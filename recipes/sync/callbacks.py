@@ -18,7 +18,7 @@ from functools import cache, partial
 
 from recipes._base.callables import perform_blocking
 from recipes._base.loggers import get_logger
-from recipes.client.concurrency import forward_exit, is_gevent_patched, new_wakeups, start_os_thread, start_thread
+from recipes.client.concurrency import forward_exit, is_gevent_patched, new_pool_wakeups, start_os_thread, start_thread
 from recipes.client.forking import after_fork_in_child
 
 logger = get_logger(__name__)
@@ -56,7 +56,7 @@ class ListenerPool:
     def __init__(self) -> None:
         self._lock = _thread.RLock()  # native: gevent's belongs to one OS thread, and an interrupt can leave it held
         self._waiting: deque[SerialExecutor] = deque()
-        self._wakeups = new_wakeups()
+        self._wakeups = new_pool_wakeups()
         # After a later patch, a greenlet that waited for native wakeups would block the whole process.
         self._start_thread = start_thread if is_gevent_patched() else partial(start_os_thread, daemon=True)
         self._threads = 0

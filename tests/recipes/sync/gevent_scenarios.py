@@ -15,6 +15,7 @@ from contextlib import suppress
 from functools import partial
 
 import gevent
+from gevent._hub_local import get_hub_if_exists
 from gevent.event import Event
 
 from recipes._core.threads import run_on_thread
@@ -55,10 +56,18 @@ def everyday_use() -> None:
     queue.put("hello")
     queue.run(lambda job: queue.stop())
     heard: list[int] = []
-    listener = SerialExecutor(heard.append)
+    hubs: list[object] = []
+
+    def listen(number: int) -> None:
+        hubs.append(get_hub_if_exists())
+        heard.append(number)
+
+    listener = SerialExecutor(listen)
     for number in range(3):
         post(listener.submit, (number,))
         until(partial(heard.count, number))
+    if not monkey.is_module_patched("threading"):
+        assert hubs == [None] * 3, "an OS thread that idles in a hub can crash the interpreter's exit"
     if not (child := os.fork()):
         try:
             queue.put("again")
