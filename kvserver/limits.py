@@ -404,6 +404,9 @@ INLINE_WRITE_WEIGHT = 1 / 16
 WORK_SLICE_SECONDS = 0.001
 """Time slice for long work (compaction, large reads, hashes) before it yields to requests."""
 
+APPLY_SLICE_SECONDS_MAX = 0.05
+"""The longest slice for multi-step entries while requests keep the loop busy: half of a heartbeat interval."""
+
 JSON_SLICE_BYTES = 16_384
 """Larger messages are converted to and from JSON in slices of this size: about 200 small key-value pairs."""
 

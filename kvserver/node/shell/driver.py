@@ -191,6 +191,7 @@ class Driver:
         self._ticker: Timer | None = None
         self._turn_scheduled = False
         self._work_scheduled = False
+        self._work_scheduled_at = 0.0
         self._stopping = False
         self._written_at = 0.0
         self._begun = False
@@ -308,6 +309,7 @@ class Driver:
     def _schedule_work(self) -> None:
         if not self._work_scheduled:
             self._work_scheduled = True
+            self._work_scheduled_at = self._clock.monotonic()
             self._loop.call_soon(self.work)
 
     def work(self) -> None:
@@ -321,18 +323,28 @@ class Driver:
         delays = self._measurements.delays
         spans = delays.apply if self.engine.is_mid_entry else delays.scan
         started = self._clock.monotonic()
-        until = started + self._work_slice_seconds
+        until = started + self._slice_seconds(waited=started - self._work_scheduled_at)
         try:
             while more := self.engine.work():
                 if (now := self._clock.monotonic()) >= until:
                     note_slice(spans, started, now)
                     break
+                if self._turn_scheduled:  # an entry has ended, and those behind it must not wait for a busy loop
+                    self.turn()
+                    if self.failure is not None or self._stopping:
+                        return
         except Exception as error:
             self._fail(error)
         else:
             if more:
                 self._schedule_work()
         self._after_turn()
+
+    def _slice_seconds(self, waited: float) -> float:
+        """Return the length of the next slice. All writes wait behind an entry, so it gets half of a busy loop."""
+        if not self.engine.is_mid_entry:
+            return self._work_slice_seconds
+        return max(self._work_slice_seconds, min(waited, limits.APPLY_SLICE_SECONDS_MAX))
 
     def tick(self) -> None:
         """Tick the engine and schedule the next tick."""
