@@ -6,6 +6,7 @@ It reads commands from its input: ``declare COUNT``, ``start`` and ``replace``. 
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import sys
 from collections.abc import Awaitable, Callable
@@ -17,7 +18,7 @@ TASKS = [f"{SERVICE}.task{number}" for number in range(30)]
 CRON_JOBS = [f"{SERVICE}.job{number}" for number in range(10)]
 TOPICS = [f"topic{number}" for number in range(5)]
 
-JOIN_ROUND_TRIPS = 3
+JOIN_ROUND_TRIPS = 15
 
 LEAP_DAY = "0 3 29 2 *"
 
@@ -89,6 +90,8 @@ async def main(endpoint: str, is_doomed: bool) -> None:
 
 
 if __name__ == "__main__":
+    # With the tasks of hundreds of instances, a full collection stops the process for seconds.
+    gc.set_threshold(10_000, 10, 1_000_000)
     # The thread that renews leases waits this long for the GIL at each system call, and serves hundreds here.
     sys.setswitchinterval(0.0005)
     logging.basicConfig(level=logging.ERROR)  # every instance warns of the outage that the benchmark causes
