@@ -1,0 +1,51 @@
+"""Formats the traceback of a failed attempt, which is stored with a job, a dead letter or a cron run. No requests.
+
+A stored traceback has a bounded size and no local variables. It is the user's text: tools escape it when they show it.
+"""
+
+from __future__ import annotations
+
+from traceback import format_exception
+from types import TracebackType
+
+TRACEBACK_CHARS_MAX = 4000
+"""Maximum stored length of a traceback: about twenty frames."""
+
+PART_CHARS_MAX = 1000
+"""Maximum length of one frame or message, so that a long message does not displace the frames."""
+
+_OMISSION = "\n[...]\n"
+
+
+def format_traceback(error: BaseException) -> str:
+    """Return an exception's traceback with its causes, in at most :data:`TRACEBACK_CHARS_MAX` characters.
+
+    It starts at the handler's frame. A long one loses its middle, which leaves the root cause and the final error.
+
+    >>> format_traceback(KeyError("size"))
+    "KeyError: 'size'"
+    """
+    parts = format_exception(type(error), error, _from_handler(error.__traceback__))
+    text = "".join(_without_middle(_encodable(part), PART_CHARS_MAX) for part in parts)
+    return _without_middle(text.rstrip("\n"), TRACEBACK_CHARS_MAX)
+
+
+def _from_handler(traceback: TracebackType | None) -> TracebackType | None:
+    """Skip the library's own leading frames, unless it has no others."""
+    entry = traceback
+    while entry is not None and str(entry.tb_frame.f_globals.get("__name__")).startswith("recipes."):
+        entry = entry.tb_next
+    return entry or traceback
+
+
+def _encodable(text: str) -> str:
+    """Escape lone surrogates, such as those of an undecodable file name."""
+    return text.encode(errors="backslashreplace").decode()
+
+
+def _without_middle(text: str, chars_max: int) -> str:
+    if len(text) <= chars_max:
+        return text
+    head = chars_max // 3
+    tail = chars_max - head - len(_OMISSION)
+    return text[:head] + _OMISSION + text[-tail:]

@@ -1,0 +1,65 @@
+"""The tracebacks that are stored with failed attempts."""
+
+from collections.abc import Callable
+
+import pytest
+
+from recipes._base.callables import call_inline
+from recipes._core.tracebacks import TRACEBACK_CHARS_MAX, format_traceback
+
+
+def traceback_of(function: Callable[[], object]) -> str:
+    try:
+        call_inline(function)
+    except Exception as error:
+        return format_traceback(error.with_traceback(error.__traceback__.tb_next))
+    pytest.fail("the function did not raise")
+
+
+def test_starts_at_the_handler_and_has_no_local_variables():
+    def charge():
+        password = "swordfish".upper()
+        raise ConnectionError(len(password))
+
+    lines = traceback_of(charge).splitlines()
+
+    assert lines[0] == "Traceback (most recent call last):"
+    assert lines[1].endswith("in charge")
+    assert lines[-1] == "ConnectionError: 9"
+    assert "SWORDFISH" not in "".join(lines)
+
+
+def test_long_message_does_not_displace_the_frames():
+    def parse():
+        raise ValueError("x" * 1_000_000)
+
+    text = traceback_of(parse)
+
+    assert len(text) <= TRACEBACK_CHARS_MAX
+    assert "in parse" in text
+    assert "ValueError: xxx" in text
+
+
+def test_long_chain_keeps_the_root_cause_and_the_final_error():
+    def wrap(depth=100):
+        if not depth:
+            raise OSError("root cause")
+        try:
+            wrap(depth - 1)
+        except Exception as error:
+            raise RuntimeError(f"layer {depth}") from error
+
+    text = traceback_of(wrap)
+
+    assert len(text) == TRACEBACK_CHARS_MAX
+    assert "OSError: root cause" in text
+    assert text.endswith("RuntimeError: layer 100")
+
+
+def test_survives_a_broken_str_and_lone_surrogates():
+    class BrokenError(Exception):
+        def __str__(self):
+            raise TypeError
+
+    assert "BrokenError" in format_traceback(BrokenError())
+    assert format_traceback(OSError("\udcff")) == "OSError: \\udcff"
