@@ -281,6 +281,9 @@ SPACE_WAITING_MAX = 10_000
 DISK_STORE_COPIES = 3
 """The store may take 1/N of a volume's capacity. The rest holds the next snapshot and the log."""
 
+DISK_WRITES_PER_STORE = 8
+"""One log write takes at most 1/N of the disk limit, so that a few of them leave room for the next snapshot."""
+
 DISK_SHORT_SHARE = 0.125
 """The log is trimmed early once less than this share of the capacity is free beyond the room for a snapshot."""
 

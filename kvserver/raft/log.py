@@ -233,10 +233,15 @@ class RaftLog:
         self.commit = index
         return True
 
-    def take_unstable(self) -> list[Entry]:
-        """Return the next entries to write, and mark them as handed out."""
+    def take_unstable(self, bytes_max: int = 0) -> list[Entry]:
+        """Return the next entries to write, and mark them as handed out.
+
+        They fit ``bytes_max`` unless that is 0. A single larger entry is returned on its own.
+        """
         entries = self.entries[self.handed_stable - self.offset :]
-        self.handed_stable = self.offset + len(self.entries)
+        if bytes_max and len(entries) > 1:
+            entries, _ = self.slice_bounded(self.handed_stable + 1, self.last + 1, bytes_max)
+        self.handed_stable += len(entries)
         return entries
 
     def persisted(self) -> None:

@@ -9,7 +9,8 @@ One iteration of the caller's loop::
     ... once the write is durable: send ready.messages_after_persist; node.persisted(ready)
 
 At most one ready is being persisted at a time. ``ready`` can still be called during that write, but returns only
-immediate messages, committed entries and read states. New writes accumulate for the next batch (group commit).
+immediate messages, committed entries and read states. New writes accumulate for the next batch (group commit). A
+backlog larger than ``write_bytes_max`` is written in several batches, and each is acknowledged and applied on its own.
 
 Two rules apply to the hard state. Its commit index is a hint, so a change to that alone is written once per tick,
 together with any entries. However, a committed membership change is handed out only after a hard state that commits it
@@ -26,7 +27,18 @@ from kvserver.raft._invariant import check
 from kvserver.raft.confchange import ConfChange, ConfChangeSingle, ConfChangeType
 from kvserver.raft.config import Config
 from kvserver.raft.core import Raft
-from kvserver.raft.messages import ConfState, Entry, EntryType, HardState, InitialState, Ready, Role, SoftState
+from kvserver.raft.messages import (
+    ConfState,
+    Entry,
+    EntryType,
+    HardState,
+    InitialState,
+    Message,
+    MessageType,
+    Ready,
+    Role,
+    SoftState,
+)
 from kvserver.raft.tracker import ProgressStatus
 
 ENTRY_MEMORY_BYTES = 140
@@ -57,6 +69,9 @@ class RawNode(Raft):
     Args:
         config: The node's settings.
         initial: The persisted state, or None on a member's first start.
+
+    Attributes:
+        write_bytes_max: The maximum size of ``Ready.entries``, or 0 for no limit. May be changed at any time.
     """
 
     def __init__(self, config: Config, initial: InitialState | None = None) -> None:
@@ -69,6 +84,7 @@ class RawNode(Raft):
         self._outstanding: Ready | None = None
         self._soft_state = SoftState()
         self._commit_due = False
+        self.write_bytes_max = 0
 
     # -- inputs ---------------------------------------------------------------------------------------------------
 
@@ -197,20 +213,35 @@ class RawNode(Raft):
         recorded = self._recorded
         if log.snapshot is not None:
             ready.snapshot = log.snapshot
-        entries = log.take_unstable()
+        entries = log.take_unstable(self.write_bytes_max)
         if entries:
             ready.entries = entries
+        commit = min(log.commit, log.handed_stable)
         promised = recorded.term != self.term or recorded.vote != self.vote
         # Also with a snapshot, because the log before it is deleted and may hold the last hard state.
-        if promised or ready.snapshot is not None or (self._commit_due and recorded.commit != log.commit):
-            ready.hard_state = self._recorded = HardState(self.term, self.vote, log.commit)
+        if promised or ready.snapshot is not None or (self._commit_due and recorded.commit != commit):
+            ready.hard_state = self._recorded = HardState(self.term, self.vote, commit)
         self._commit_due = False
         if self._after_persist:
-            ready.messages_after_persist = self._after_persist
-            self._after_persist = []
+            ready.messages_after_persist = self._take_promises()
         if entries or ready.hard_state or ready.snapshot or ready.messages_after_persist:
             ready.needs_persist = True
             self._outstanding = ready
+
+    def _take_promises(self) -> list[Message]:
+        """Return the messages that may be sent once the entries handed out so far are durable."""
+        promises = self._after_persist
+        self._after_persist = []
+        written = self.log.handed_stable
+        if written == self.log.last:
+            return promises
+        due = []
+        for message in promises:
+            if message.type is MessageType.APPEND_RESPONSE and not message.reject and message.index <= written:
+                due.append(message)
+            else:
+                self._after_persist.append(message)
+        return due
 
     def _apply_limit(self, limit: int) -> int:
         """Return the highest index up to ``limit`` that can be handed out to be applied.

@@ -235,3 +235,28 @@ def test_a_quorum_goes_on_without_a_member_whose_disk_is_full(victim: str) -> No
     cluster.tick(MEASURED_TICKS)
     cluster.check_equal()
     assert client.machine.space.disks == {}
+
+
+def overwrite_twice_the_disk(client: Shell, cluster: Cluster) -> None:
+    for number in range(2 * DISK_BYTES // len(VALUE)):
+        ticket = client.propose(item(number % 10))
+        client.propose(pb.CompactionRequest(revision=client.machine.store.revision))
+        cluster.settle()  # without ticks, so that a stalled leader does not step down
+        assert isinstance(ticket.result, bytes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("victim", ["leader", "follower"])
+def test_a_member_catches_up_on_a_backlog_that_is_larger_than_its_disk(victim: str) -> None:
+    cluster, leader = running(3, **FORMAT_5)
+    follower, client = cluster.followers()
+    small = leader if victim == "leader" else follower
+    small.fs.capacity_bytes = DISK_BYTES
+    cluster.tick(MEASURED_TICKS)
+    with mock.patch.object(small, "finish_write", return_value=False):  # its disk stalls
+        overwrite_twice_the_disk(client, cluster)
+    assert small.raft.bytes_after(small.raft.log.stable) > DISK_BYTES
+    cluster.until(lambda: small.machine.store.revision == client.machine.store.revision)
+    cluster.tick(MEASURED_TICKS)
+    cluster.check_equal()
+    assert small.after_crash().raft.log.last >= small.machine.applied_index

@@ -64,6 +64,7 @@ class Options:
     bootstrap: bool = False
     message_bytes_max: int = 64
     inflight_messages_max: int = 4
+    write_bytes_max: int = 0
 
     @classmethod
     def draw(cls, rng: random.Random) -> Options:
@@ -118,6 +119,7 @@ class Options:
             deliveries=rng.choice([(0, 1), (0, 1, 2), (0, 0, 0, 10)]),
             message_bytes_max=rng.choice([16, 64, 1000]),
             inflight_messages_max=rng.choice([1, 4, 256]),
+            write_bytes_max=rng.choice([0, 0, 1, 30]),
         )
 
 
@@ -502,6 +504,7 @@ class Simulation:
                 self.invariants.granted(member.id, message.term, member.id)
             self.network.append(message)
         node.persisted(ready)
+        node.write_bytes_max = self.options.write_bytes_max  # not earlier, because a bootstrap is one write
         if ready.snapshot is not None:
             self.apply(member)
             if ready.snapshot.index > member.applied:

@@ -128,7 +128,7 @@ def test_members_of_the_fourth_release_respect_a_small_disk_and_do_not_diverge(l
                 client.put("old/0", "small")
             kv.delete("old/", prefix=True)
             assert put_until_full(other, "again/") > 30
-            until(lambda: len(set(map(store_hash, (old, new, small)))) == 1, "the members differ")
+            until(lambda: len(set(map(store_hash, (old, new, small)))) == 1, small.log_tail)
             run_with(new, server(FOURTH))  # the log and the snapshots are still of format 4
             until(lambda: store_hash(new) == store_hash(small), "the members differ")
 

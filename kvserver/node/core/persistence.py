@@ -223,7 +223,7 @@ class GroupCommit:
             marker_index, term = marker
             raft = self._raft
             # The log before the snapshot is about to be deleted and may hold the last hard state, so rewrite it.
-            commit = raft.commit_index
+            commit = min(raft.commit_index, raft.log.handed_stable)
             if self._overtaken is not None:  # the entries on disk may be ones that the overtaken write replaces
                 commit = raft.log.committed_limit() if raft.log.snapshot is None else raft.log.applied
             hard_state = HardState(raft.term, raft.vote, commit)

@@ -10,6 +10,9 @@ short, it also:
 
 If other files have taken part of that room, the log still leaves the rest. Otherwise no snapshot would fit after they
 are gone, and the log could never be trimmed again.
+
+The guard also limits the size of one log write. A member that has fallen behind may have more entries to write than its
+disk can hold, and can only trim the log after it has applied some of them.
 """
 
 from __future__ import annotations
@@ -123,6 +126,8 @@ class DiskGuard:
         self._recent_limits.append(max(limit, 1))  # 0 would mean that there is no limit
         budgets = self._engine.space.budgets
         budgets.own_disk_bytes = max(self._recent_limits)
+        write_bytes = budgets.own_disk_bytes // limits.DISK_WRITES_PER_STORE
+        self._engine.raft.write_bytes_max = max(write_bytes, limits.WAL_SEGMENT_BYTES_MIN)
         is_exhausted = budgets.is_exhausted(budgets.own_disk_bytes)
         if is_exhausted and not self._is_exhausted:
             log.warning(
