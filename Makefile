@@ -55,16 +55,10 @@ coverage: $(VENV)/.dev ## the 30 modules with the lowest test coverage: make cov
 	$(BIN)/python -m coverage combine -q
 	$(BIN)/python -m coverage report --sort=cover --skip-empty | sed -n '1,32p;$$p'
 
-MINIMUM := .venv-minimum
-
-$(MINIMUM)/.ready: pyproject.toml tests/minimum.py | $(BIN)/python
-	$(PYTHON) -m venv $(MINIMUM)
-	$(PYTHON) tests/minimum.py > $(MINIMUM)/oldest.txt
-	$(MINIMUM)/bin/pip install -q --disable-pip-version-check -c $(MINIMUM)/oldest.txt -e '.[dev]'
-	touch $@
-
-test-minimum: $(MINIMUM)/.ready ## run the tests with the oldest packages that pyproject.toml allows
-	$(MINIMUM)/bin/python -m pytest -q
+test-minimum: $(VENV)/.dev ## the main suite with the oldest allowed packages, and a short one with each later protobuf
+	$(BIN)/python -m tests.platforms oldest
+	$(BIN)/python -m tests.platforms protobuf5
+	$(BIN)/python -m tests.platforms protobuf-newest
 
 RUNS ?= 52
 JOBS ?= 2

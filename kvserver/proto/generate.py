@@ -5,6 +5,7 @@ Run ``python -m kvserver.proto.generate``. Requires the ``dev`` extra (grpcio-to
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import tempfile
@@ -14,6 +15,12 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 DEFAULT_POOL_IMPORT = "from google.protobuf import descriptor_pool as _descriptor_pool"
 OWN_POOL_IMPORT = "from kvserver.proto import pool as _descriptor_pool"
+VERSION_CHECK = re.compile(
+    r"from google.protobuf import runtime_version as _runtime_version\n"
+    r"|_runtime_version.ValidateProtobufRuntimeVersion\(\n[^)]*\)\n"
+)
+"""Rejects every runtime older than protoc. Without it, the modules make the same calls as those of protoc 25, which are
+valid from protobuf 4.25 on. ``make test-minimum`` checks that."""
 
 
 def generate(target: Path) -> list[Path]:
@@ -43,7 +50,7 @@ def generate(target: Path) -> list[Path]:
             if DEFAULT_POOL_IMPORT not in text:
                 raise RuntimeError(f"{path.name}: unexpected protoc output: missing line {DEFAULT_POOL_IMPORT!r}")
             text = text.replace(DEFAULT_POOL_IMPORT, OWN_POOL_IMPORT)
-            path.write_text(text)
+            path.write_text(VERSION_CHECK.sub("", text))
     return written
 
 

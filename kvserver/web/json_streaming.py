@@ -20,6 +20,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import DecodeError
 
 from kvserver import limits
+from kvserver.proto.fields import is_repeated
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.web.jsonpb import Codec, codec_of
 
@@ -129,7 +130,7 @@ def _message(codec: Codec, reader: _Reader, size: int) -> Slices:
     written: dict[str, list[bytes]] = {}  # each field's values, each preceded by a comma
 
     def keep(name: str, pieces: list[bytes]) -> None:
-        if codec.descriptor.fields_by_name[name].is_repeated:
+        if is_repeated(codec.descriptor.fields_by_name[name]):
             written.setdefault(name, []).extend((b",", *pieces))
         else:
             written[name] = [b",", *pieces]
@@ -157,7 +158,7 @@ def _message(codec: Codec, reader: _Reader, size: int) -> Slices:
     pieces = [b"{"]
     for field in codec.descriptor.fields:
         if field.name in written:
-            opening, closing = (b"[", b"]") if field.is_repeated else (b"", b"")
+            opening, closing = (b"[", b"]") if is_repeated(field) else (b"", b"")
             pieces.append(b'%b"%b":%b' % (b"," if len(pieces) > 1 else b"", field.name.encode(), opening))
             pieces += written[field.name][1:]
             pieces.append(closing)

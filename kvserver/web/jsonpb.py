@@ -24,6 +24,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
 from kvserver import limits
+from kvserver.proto.fields import is_repeated
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import ResponseHeader
 from kvserver.web.gojson import JsonError, Splitter, first_value, quote_char
@@ -336,7 +337,7 @@ class Codec:
         for field in self.descriptor.fields:
             emit, read = _field_emitter(field), _field_reader(field)
             self._value_emitters[field.name] = emit
-            if field.is_repeated:
+            if is_repeated(field):
                 emit, read = _list_emitter(emit), _list_reader(read)
             emitters.append((field.name, b'"' + field.name.encode() + b'":', emit, field.has_presence))
             self._readers[field.name] = self._readers[field.json_name] = (field.name, read)
@@ -403,7 +404,7 @@ class Codec:
             self._compile()
         for field, value in self.message_class.FromString(message).ListFields():
             emit = self._value_emitters[field.name]
-            yield field.name, b",".join(map(emit, value)) if field.is_repeated else emit(value)
+            yield field.name, b",".join(map(emit, value)) if is_repeated(field) else emit(value)
 
     def from_json(self, body: bytes) -> bytes:
         """Convert a body's first JSON value to a serialized message; an empty body gives an empty message.

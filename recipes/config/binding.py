@@ -360,6 +360,8 @@ class Binding(Generic[Model]):
 
 def to_plain(value: object, adapter: pydantic.TypeAdapter[Any] = _ANY) -> Json:
     """Return a value as plain data, with its secrets revealed."""
+    if adapter is _ANY:
+        value = _unwrapped(value)
     return _revealed(
         cast(Json, adapter.dump_python(value, mode="json", by_alias=True, warnings=False)),
         adapter.dump_python(value, by_alias=True, warnings=False),
@@ -375,6 +377,17 @@ def raw_of(document: str, format: DocumentFormat | None) -> Raw:
     if format is None:
         return flatten(read_document(document, "json"))
     return {b"": document.encode()}
+
+
+def _unwrapped(value: object) -> object:
+    """Replace the secrets in built-in containers with their values. Before 2.10, pydantic cannot dump them untyped."""
+    if isinstance(value, pydantic.SecretStr | pydantic.SecretBytes | pydantic.Secret):
+        return value.get_secret_value()
+    if isinstance(value, dict):
+        return {name: _unwrapped(inner) for name, inner in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [_unwrapped(inner) for inner in value]
+    return value
 
 
 def _revealed(shown: Json, real: object) -> Json:

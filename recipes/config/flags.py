@@ -108,9 +108,11 @@ class Flag:
 
     @classmethod
     def __get_pydantic_core_schema__(cls, source: object, handler: pydantic.GetCoreSchemaHandler) -> CoreSchema:
+        declared_name = handler.field_name  # before pydantic 2.12, validators are not given the field's name
+
         def validate(value: object, info: core_schema.ValidationInfo) -> Flag:
             flag = value if isinstance(value, Flag) else cls._from_fields(value)
-            return with_flag_paths(flag, info.field_name or "")
+            return with_flag_paths(flag, info.field_name or declared_name or "")
 
         return core_schema.with_info_plain_validator_function(validate, serialization=core_schema.any_schema())
 

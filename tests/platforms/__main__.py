@@ -1,4 +1,4 @@
-"""``python -m tests.platforms newest|windows [--short | pytest's arguments]``: run tests on another Python."""
+"""``python -m tests.platforms NAME [--short | pytest's arguments]``: run tests on another Python or other packages."""
 
 from __future__ import annotations
 
@@ -8,11 +8,32 @@ import sys
 
 from tests.platforms import pythons
 
-PYTHONS = {"newest": pythons.newest, "windows": pythons.windows}
+PYTHONS = {
+    "newest": pythons.newest,
+    "windows": pythons.windows,
+    "oldest": pythons.oldest,
+    "protobuf5": pythons.protobuf5,
+    "protobuf-newest": pythons.protobuf_newest,
+}
 
 _PARALLEL = ["-n", "3", "--dist", "loadfile"]
 
+_PROTOBUF = [
+    *("-m", "not (slow or hypothesis)", "-k", "not etcd"),
+    "tests/platforms/test_daily_use.py",
+    "tests/web/test_json.py",
+    "tests/web/test_recorded.py",
+    "tests/wire/test_foreign_clients.py",
+]
+"""gRPC, the JSON gateway and the recipes."""
+
+_NEEDS_NEW_PROTOBUF = ["tests/test_proto.py", "tests/differential/test_clients.py", "tests/examples"]
+"""These run the code generator, or code of others that it generated."""
+
 WHOLE = {
+    "oldest": [*_PARALLEL, "--suite=main", *(f"--ignore={path}" for path in _NEEDS_NEW_PROTOBUF)],
+    "protobuf5": _PROTOBUF,
+    "protobuf-newest": _PROTOBUF,
     "newest": [*_PARALLEL, "tests/platforms", "tests/recipes", "tests/storage", "tests/wire"],
     "windows": [*_PARALLEL, "tests/platforms", "tests/recipes", "tests/storage"],
 }
@@ -48,6 +69,17 @@ _LONG = [
 ]
 
 SHORT = {
+    "oldest": [
+        *_PARALLEL,
+        *_PROTOBUF,
+        "tests/recipes/config/test_flags.py",
+        "tests/recipes/config/test_update.py",
+        "tests/recipes/integrations",
+        "tests/recipes/test_telemetry.py",
+        "tests/wire/test_headers.py",
+    ],
+    "protobuf5": _PROTOBUF,
+    "protobuf-newest": _PROTOBUF,
     "newest": [
         *WHOLE["newest"],
         "-k",

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
+import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 
 from tests import CACHE
@@ -16,6 +19,8 @@ ROOT = Path(__file__).resolve().parents[2]
 
 NEWEST_VERSION = "3.14"
 WINDOWS_VERSION = "3.11"
+
+_DEVELOPERS_EXTRAS = ("dev", "pyright", "bench", "docs", "frameworks", "servers")
 
 _LINKER = "x86_64-w64-mingw32-ld"
 
@@ -38,6 +43,41 @@ def newest() -> Interpreter:
     _make_once(home, lambda: _fetch(home / "base", NEWEST_VERSION))
     python = home / "base" / "bin" / "python"
     _install(f"--python={python}")
+    return Interpreter((str(python),), os.environ)
+
+
+def oldest() -> Interpreter:
+    """Return this Python with the oldest version of each dependency and extra that the project allows."""
+    return _pinned("oldest", oldest_versions())
+
+
+def protobuf5() -> Interpreter:
+    """Return this Python with the line of protobuf between the oldest and the one that developers have."""
+    return _pinned("protobuf5", {"protobuf": "5.29.*"})
+
+
+def protobuf_newest() -> Interpreter:
+    """Return this Python with the newest protobuf, which the pinned code generator excludes for developers."""
+    return _pinned("protobuf-newest", {"protobuf": ""})
+
+
+def oldest_versions() -> dict[str, str]:
+    """Return the declared minimum of each package that users install."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extras = [group for name, group in project["optional-dependencies"].items() if name not in _DEVELOPERS_EXTRAS]
+    return dict(re.match(r"([\w-]+)>=([\w.]+)", line).groups() for line in chain(project["dependencies"], *extras))
+
+
+def _pinned(name: str, versions: Mapping[str, str]) -> Interpreter:
+    home = CACHE / f"packages-{name}"
+    _make_once(home, lambda: _run(sys.executable, "-m", "venv", "--without-pip", home / "venv"))
+    pins = {package: f"{package}=={version}" if version else package for package, version in versions.items()}
+    # Test tools declare narrower ranges of these two than the project does.
+    overrides = [pins.pop(package) for package in ("protobuf", "grpcio") if package in pins]
+    (home / "overrides.txt").write_text("\n".join(overrides))
+    (home / "constraints.txt").write_text("\n".join(pins.values()))
+    python = home / "venv" / "bin" / "python"
+    _install(f"--python={python}", f"--overrides={home / 'overrides.txt'}", f"--constraints={home / 'constraints.txt'}")
     return Interpreter((str(python),), os.environ)
 
 

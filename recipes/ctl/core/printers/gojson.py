@@ -13,6 +13,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from kvserver.proto import rpc_pb2
+from kvserver.proto.fields import is_repeated
 from recipes.ctl.core.gotext import format_duration, json_string
 from recipes.ctl.core.printers.base import FileHash, FileStatus, Hashes, Health, Printer, Statuses
 from recipes.ctl.core.printers.rows import format_bool
@@ -43,7 +44,7 @@ def _members(message: Message) -> Iterator[str]:
             oneofs.add(oneof.name)
             continue
         value = getattr(message, field.name)
-        if field.is_repeated:
+        if is_repeated(field):
             if value:
                 yield f'"{field.name}":[' + ",".join(_value(item) for item in value) + "]"
         elif field.type == FieldDescriptor.TYPE_MESSAGE:
