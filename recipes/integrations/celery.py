@@ -2,8 +2,9 @@
 
 Every beat process checks every entry. The entry's last run is stored in the cluster, and the process whose
 compare-and-swap advances it sends the task. So a run is sent at most once; it is lost if that process dies, or the
-broker fails, between the two steps. Nothing is sent while the cluster is unreachable. Afterwards each overdue entry is
-sent once, as after a restart of Celery's own scheduler.
+broker fails, between the two steps. A process that cannot reach its broker claims nothing, and nothing is sent while
+the cluster is unreachable. Afterwards each overdue entry is sent once, as after a restart of Celery's own scheduler. A
+changed schedule starts when the first process with that schedule starts.
 """
 
 from __future__ import annotations
@@ -31,16 +32,20 @@ from recipes.routing.extras import requires_extra
 
 with requires_extra("celery"):
     from celery import beat, schedules
+    from celery.exceptions import OperationalError
 
 logger = get_logger(__name__)
 
 T = TypeVar("T")
 
 RETRY_SECONDS = 1.0
-"""The delay between attempts while the cluster is unreachable."""
+"""The delay between attempts while the cluster or the broker is unreachable."""
 
 ABANDONED_AFTER = timedelta(hours=1)
 """How long an unknown entry must be overdue to be deleted. Until then a process with another schedule may own it."""
+
+SAME_TIME = timedelta(seconds=1)
+"""Two calculations of a next run that differ by less than this come from the same schedule."""
 
 
 class _Record(BaseModel):
@@ -69,6 +74,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._check_at: dict[str, float] = {}
         self._prune_at = 0.0
         self._is_failing = False
+        self._is_broker_down = False
         super().__init__(app, *args, **kwargs)
 
     def setup_schedule(self) -> None:
@@ -104,7 +110,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         return float(min(max(next_check - time.monotonic(), 0.0), self.max_interval))
 
     def _check(self, entry: beat.ScheduleEntry) -> None:
-        producer = self.producer  # connect first, so that a process without a broker claims nothing
+        producer = self.producer  # the first connection waits for the broker, as in Celery's own scheduler
         began = time.monotonic()
         try:
             is_due, seconds = self.is_due(entry)
@@ -133,29 +139,55 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         now = schedule.maybe_make_aware(schedule.now())
         self._started = self._started or now
         record = None if stored is None else _parse(stored)
+        revision = 0 if stored is None else stored.mod_revision
         if record is not None:
-            last_run = record.last_run
-            if record.next_run > self._started and isinstance(schedule, schedules.crontab | schedules.solar):
-                last_run = max(last_run, self._started)  # nothing was missed, so a changed schedule has no catch-up
+            # If no run was missed before this process started, a changed schedule has nothing to catch up on.
+            is_rebased = record.last_run < self._started < record.next_run and _may_have_changed(schedule, record)
+            last_run = self._started if is_rebased else record.last_run
             entry.last_run_at = last_run.astimezone(now.tzinfo)
             is_due, seconds = entry.is_due()
+            if is_rebased and not is_due:
+                # Stored, or the next process to start would judge by the next run of the old schedule.
+                next_run = now + timedelta(seconds=seconds)
+                if abs(next_run - record.next_run) > SAME_TIME:
+                    self._swap(key, revision, _Record(last_run=last_run, next_run=next_run, claim=record.claim))
             if not is_due:
                 is_own = self._unconfirmed.get(entry.name) == record.claim
                 if is_own:
                     del self._unconfirmed[entry.name]
                 return is_own, seconds
+            if not self._reaches_broker():
+                return False, RETRY_SECONDS
 
         # Either the entry is due, or it is new and gets a start time that all processes share.
-        revision = 0 if stored is None else stored.mod_revision
         seconds = schedule.is_due(now)[1]
         claim = "" if record is None else f"{self._id}-{revision}"
         update = _Record(last_run=now, next_run=now + timedelta(seconds=seconds or 0), claim=claim)
         if claim:
             self._unconfirmed[entry.name] = claim
-        if not _run(self._client.txn(when=[ModRevision(key) == revision], then=[Put(key, update.model_dump_json())])):
+        if not self._swap(key, revision, update):
             return False, 0.0  # read the winner's record, which may be from an earlier attempt of this process
         self._unconfirmed.pop(entry.name, None)
         return bool(claim), seconds
+
+    def _swap(self, key: str, revision: int, record: _Record) -> bool:
+        """Store a record unless another process has changed it, and return whether it was stored."""
+        return bool(
+            _run(self._client.txn(when=[ModRevision(key) == revision], then=[Put(key, record.model_dump_json())]))
+        )
+
+    def _reaches_broker(self) -> bool:
+        """Return whether the broker accepts a new connection. An idle one does not notice that it is broken."""
+        with self.app.connection_for_write() as connection:
+            try:
+                connection.ensure_connection(max_retries=0)
+            except OperationalError as error:
+                if not self._is_broker_down:
+                    logger.warning("beat cannot reach its broker, and leaves due runs to other processes: %s", error)
+                self._is_broker_down = True
+                return False
+        self._is_broker_down = False
+        return True
 
     async def _cluster_time(self) -> datetime:
         clock = clock_of(self._client)
@@ -184,6 +216,14 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def info(self) -> str:
         """The scheduler's line in beat's startup banner."""
         return f"    . keys -> {self._client.namespace.decode(errors='replace')}{self._prefix}"
+
+
+def _may_have_changed(schedule: schedules.BaseSchedule, record: _Record) -> bool:
+    """Return whether a schedule may be restarted. That leaves a crontab's times alone, but delays an interval."""
+    if isinstance(schedule, schedules.crontab | schedules.solar):
+        return True
+    is_interval = type(schedule) is schedules.schedule and not schedule.relative
+    return is_interval and abs(record.last_run + schedule.run_every - record.next_run) > SAME_TIME
 
 
 def _parse(stored: KeyValue) -> _Record | None:

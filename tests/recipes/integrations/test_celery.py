@@ -19,6 +19,7 @@ from kvserver.errors import Code
 from recipes.errors import ClientError, OutcomeUnknownError, UnavailableError
 from recipes.integrations import celery as integration
 from recipes.sync import Client
+from tests.support.processes import refusing_port
 
 NOON = datetime(2031, 1, 15, 12, tzinfo=UTC)
 HOUR = 3600
@@ -177,6 +178,37 @@ def test_a_changed_time_that_has_passed_today_is_not_sent_again(fleet: Fleet, ho
     changed = fleet.start({"report": crontab(0, hour)}, timezone=zone)  # 15:00 UTC either way
     assert fleet.advance(23 * HOUR - 1, changed) == []
     assert fleet.advance(1, changed) == ["report"]
+
+
+def test_a_changed_time_is_not_sent_early_after_a_second_restart(fleet: Fleet) -> None:
+    assert fleet.advance(HOUR, fleet.start({"report": crontab(0, 13)})) == ["report"]
+    fleet.advance(6 * HOUR)
+    fleet.start({"report": crontab(0, 17)})  # at 19:00
+    fleet.advance(20 * HOUR)
+    restarted = fleet.start({"report": crontab(0, 17)})  # at 15:00, after the old schedule's next run
+    assert fleet.advance(2 * HOUR - 1, restarted) == []
+    assert fleet.advance(1, restarted) == ["report"]
+
+
+def test_a_changed_interval_starts_at_the_change_and_survives_a_restart(fleet: Fleet) -> None:
+    fleet.start({"poll": 24 * HOUR})
+    fleet.advance(5 * HOUR)
+    fleet.start({"poll": 2 * HOUR})
+    fleet.advance(HOUR)
+    restarted = fleet.start({"poll": 2 * HOUR})
+    assert fleet.advance(HOUR - 1, restarted) == []
+    assert fleet.advance(1, restarted) == ["poll"]
+
+
+def test_a_process_without_its_broker_leaves_the_run_to_another(fleet: Fleet, caplog: pytest.LogCaptureFixture) -> None:
+    cut_off, healthy = fleet.start({"poll": 60}), fleet.start({"poll": 60})
+    cut_off.app.conf.broker_write_url = f"amqp://127.0.0.1:{refusing_port()}"
+    assert fleet.advance(60, cut_off) == []
+    assert fleet.advance(1, cut_off) == []
+    assert caplog.text.count("cannot reach its broker") == 1
+    assert fleet.advance(0, healthy) == ["poll"]
+    cut_off.app.conf.broker_write_url = "memory://"
+    assert fleet.advance(60, cut_off) == ["poll"]
 
 
 def test_a_restart_catches_up_once_and_does_not_delay_an_interval(fleet: Fleet) -> None:
