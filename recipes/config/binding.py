@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
+from pathlib import PurePath
 from typing import Any, Generic, TypeVar, cast
 
 import pydantic
@@ -33,11 +34,20 @@ from recipes.config.document import (
     read_document,
     write_document,
 )
-from recipes.config.editing import assign, assignments, field_at, misspelled
+from recipes.config.editing import assign, assignments, misspelled
+from recipes.config.field_names import field_at
 from recipes.config.flags import with_flag_paths
 from recipes.config.merging import carry_over, with_field
 from recipes.config.redaction import Redactor
-from recipes.config.schema import FLAG_MARK, ScalarNotes, coerce_scalars, field_paths, unknown_fields, without_values
+from recipes.config.schema import (
+    FLAG_MARK,
+    STANDARD_FORMATS_MARK,
+    ScalarNotes,
+    coerce_scalars,
+    field_paths,
+    unknown_fields,
+    without_values,
+)
 from recipes.config.secret_fields import ALIASES_MARK, secret_paths
 from recipes.config.syntax import json_mistake
 from recipes.errors import ConfigInvalidError
@@ -232,9 +242,8 @@ class Binding(Generic[Model]):
             ValueError: A field does not exist, or the format cannot represent its value.
             ConfigInvalidError: The result is invalid.
         """
-        named = {
-            self._aliased(path): to_plain(value) for path, value in assignments(changes, self._schema_by_name).items()
-        }
+        by_path = assignments(changes, self._schema_by_name, stored)
+        named = {self._aliased(path): to_plain(value) for path, value in by_path.items()}
         before = default if stored is None else self._read_back(stored)
         effective = None if before is None else self._dump(before)
 
@@ -337,11 +346,16 @@ class Binding(Generic[Model]):
         return self.schema()
 
     @cached_property
-    def _reads_environment(self) -> bool:
-        """Whether the model is or contains a pydantic-settings class."""
+    def _survey(self) -> _LenientSchemaGenerator:
+        """A generator that has visited every part of the model."""
         generator = _LenientSchemaGenerator()
         generator.generate(self._adapter.core_schema)
-        return generator.met_settings
+        return generator
+
+    @property
+    def _reads_environment(self) -> bool:
+        """Whether the model is or contains a pydantic-settings class."""
+        return self._survey.met_settings
 
     def schema(self) -> dict[str, Json]:
         """Return the model's JSON schema."""
@@ -351,7 +365,11 @@ class Binding(Generic[Model]):
 
     def shared_schema(self) -> dict[str, Json]:
         """Return the schema to store for editors. No field is required if the environment can supply values."""
-        return without_values(self._schema, ("default", "examples", *(["required"] if self._reads_environment else [])))
+        omitted = ("default", "examples", *(["required"] if self._reads_environment else []))
+        shared = without_values(self._schema, omitted)
+        if not self._survey.met_parser and "'format':" in repr(shared):
+            shared[STANDARD_FORMATS_MARK] = True
+        return shared
 
     def secrets(self) -> tuple[Path, ...]:
         """Return the paths of the model's secret fields."""
@@ -380,7 +398,9 @@ def raw_of(document: str, format: DocumentFormat | None) -> Raw:
 
 
 def _unwrapped(value: object) -> object:
-    """Replace the secrets in built-in containers with their values. Before 2.10, pydantic cannot dump them untyped."""
+    """Unwrap the values that pydantic cannot dump without a type: pure paths, and before 2.10 secrets."""
+    if isinstance(value, PurePath):
+        return str(value)
     if isinstance(value, pydantic.SecretStr | pydantic.SecretBytes | pydantic.Secret):
         return value.get_secret_value()
     if isinstance(value, dict):
@@ -422,6 +442,14 @@ class _LenientSchemaGenerator(GenerateJsonSchema):
     """Accepts any value for types that JSON Schema cannot describe, instead of raising."""
 
     met_settings = False
+    met_parser = False
+    """Whether a validator of the application sees a value before pydantic does."""
+
+    def generate_inner(self, schema: Any) -> JsonSchemaValue:
+        if schema["type"] in ("function-before", "function-wrap", "function-plain"):
+            module = getattr(schema["function"]["function"], "__module__", None) or ""
+            self.met_parser |= not module.startswith(("pydantic.", "recipes.config."))
+        return super().generate_inner(schema)
 
     def model_schema(self, schema: core_schema.ModelSchema) -> JsonSchemaValue:
         self.met_settings |= is_settings(schema["cls"])

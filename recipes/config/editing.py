@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TypeVar, cast
 
 from recipes.client.types import Json
-from recipes.config.document import Path, redact
-from recipes.config.schema import Schema, rules_at, unknown_fields
+from recipes.config.document import DocumentFormat, Path, redact
+from recipes.config.field_names import path_of
+from recipes.config.schema import NON_NULL_DEFAULT_MARK, Schema, field_paths, rules_at, unknown_fields
 
 T = TypeVar("T")
 
 
-def assignments(changes: Mapping[str, T], schema: Schema) -> dict[Path, T]:
+def assignments(changes: Mapping[str, T], schema: Schema, stored: Json = None) -> dict[Path, T]:
     """Return changes by path. A mapping for a nested model names some of its fields; other values replace the field.
 
     >>> assignments({"db": {"port": 1}, "a.b": {"c": 2}}, {"properties": {"db": {"properties": {"port": {}}}}})
@@ -31,7 +33,7 @@ def assignments(changes: Mapping[str, T], schema: Schema) -> dict[Path, T]:
 
     if not changes:
         raise ValueError("name at least one field to change")
-    return dict(pair for name, value in changes.items() for pair in expand(tuple(name.split(".")), value))
+    return dict(pair for name, value in changes.items() for pair in expand(path_of(name, stored, schema), value))
 
 
 def assign(plain: Json, changes: Mapping[Path, Json], default: Callable[[Path], Json]) -> Json:
@@ -68,19 +70,6 @@ def assign(plain: Json, changes: Mapping[Path, Json], default: Callable[[Path], 
     return plain
 
 
-def field_at(plain: Json, path: Path) -> Json:
-    """Return a field's value.
-
-    Raises:
-        KeyError: There is no such field.
-    """
-    for name in path:
-        if isinstance(plain, list):
-            plain = {str(index): item for index, item in enumerate(plain)}
-        plain = (plain if isinstance(plain, dict) else {})[name]
-    return plain
-
-
 def misspelled(plain: Json, changed: Iterable[Path], schema: Schema) -> list[str]:
     """Return an error for each changed field that the schema does not have."""
     return [
@@ -88,6 +77,34 @@ def misspelled(plain: Json, changed: Iterable[Path], schema: Schema) -> list[str
         for path, meant in unknown_fields(plain, schema).items()
         if any(path[: len(named)] == named[: len(path)] for named in changed)
     ]
+
+
+def is_dropped(value: Json, format: DocumentFormat | None) -> bool:
+    """Return whether a format cannot store a value, so that the field's default applies. None is a tree of keys."""
+    return value in (None, [], {}) if format is None else format == "toml" and value is None
+
+
+def lost_nulls(changes: Mapping[Path, Json], schema: Schema, format: DocumentFormat | None) -> list[str]:
+    """Return an error for each null that the format cannot store, if the field's default is known to differ."""
+    fields = field_paths(schema)
+    return [
+        f"{'.'.join(path)}: this format cannot store null, so the default would apply; use a JSON or YAML document"
+        for path, value in changes.items()
+        if is_dropped(value, format) and fields.get(path, {}).get(NON_NULL_DEFAULT_MARK)
+    ]
+
+
+def for_tree(value: Json, rules: list[Schema]) -> Json:
+    """Return a value that keeps its meaning in a tree of keys, where every value is text.
+
+    >>> for_tree(1.5, [{"format": "duration"}]), for_tree(1.5, [{"type": "number"}])
+    ('PT1.500000S', 1.5)
+    """
+    is_duration = {one.get("format") for one in rules if one.get("type") != "null"} == {"duration"}
+    if not is_duration or isinstance(value, bool) or not isinstance(value, int | float):
+        return value
+    seconds = abs(value) if isinstance(value, int) else f"{abs(value):f}"
+    return f"{'-' if value < 0 else ''}PT{seconds}S"
 
 
 def parse_value(text: str, rules: list[Schema], stored: Json) -> Json:
@@ -103,12 +120,16 @@ def parse_value(text: str, rules: list[Schema], stored: Json) -> Json:
     """
     kinds = {str(one["type"]) for one in rules if "type" in one}
     is_string = kinds - {"null"} == {"string"} if kinds else type(stored) is str
-    if is_string and not (text == "null" and "null" in kinds):
+    is_seconds = any(one.get("format") == "duration" for one in rules) and re.fullmatch(r"-?\d+(\.\d+)?", text)
+    if is_string and not is_seconds and not (text == "null" and "null" in kinds):
         return text
     try:
-        return cast(Json, json.loads(text, parse_constant=str))
+        parsed = cast(Json, json.loads(text, parse_constant=str))
     except ValueError:
         return text
+    # A Decimal or an ID takes both numbers and text, and a float would lose digits of it.
+    takes_text = any(one.get("type") == "string" and not {"enum", "const", "format"} & one.keys() for one in rules)
+    return text if takes_text and isinstance(parsed, float) and json.dumps(parsed) != text else parsed
 
 
 def describe_changes(old: Json, new: Json, secrets: Iterable[Path] = ()) -> list[str]:

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-from collections.abc import Collection
+import re
+from collections.abc import Collection, Iterable, Iterator
 from hashlib import blake2s
 from typing import TypeVar, cast
 from uuid import UUID
@@ -20,6 +21,7 @@ from recipes.config.schema import FLAG_MARK
 T = TypeVar("T")
 
 _ID_TYPES = (str, int, UUID)
+_UUID = re.compile(r"(urn:uuid:|\{)?[0-9a-fA-F]{8}(-?[0-9a-fA-F]{4}){3}-?[0-9a-fA-F]{12}\}?")
 _ABOVE_ALL_DIGESTS = b"\xff" * 33
 
 
@@ -70,13 +72,15 @@ class Flag:
         self._path: str
         limit = round(valid.percent * 100) * 2**64 // 10_000
         vars(self).update(
-            _overrides=dict.fromkeys(allow, True) | dict.fromkeys(deny, False),
+            _overrides=dict.fromkeys(_spellings(allow), True) | dict.fromkeys(_spellings(deny), False),
             _limit=limit.to_bytes(8) if limit < 2**64 else _ABOVE_ALL_DIGESTS,
             _path="",
         )
 
     def enabled_for(self, user_id: str | int | UUID | None) -> bool:
         """Return whether the flag is on for a user. IDs are compared as strings, so 7 and "7" are the same user.
+
+        A UUID in ``allow`` or ``deny`` matches in upper and lower case.
 
         Args:
             user_id: A stable ID. None, for an anonymous user, is included only at 100 percent.
@@ -119,6 +123,16 @@ class Flag:
     @classmethod
     def __get_pydantic_json_schema__(cls, schema: CoreSchema, handler: object) -> dict[str, object]:
         return _Fields.model_json_schema()
+
+
+def _spellings(ids: Iterable[str]) -> Iterator[str]:
+    """Yield IDs, and the standard spellings of those that are UUIDs. The hash of the percentage is not normalised."""
+    for name in ids:
+        yield name
+        if _UUID.fullmatch(name):
+            canonical = str(UUID(name))
+            yield canonical
+            yield canonical.upper()
 
 
 def with_flag_paths(value: T, path: str = "") -> T:

@@ -18,6 +18,7 @@ from datetime import date
 from typing import cast
 
 from recipes.client.types import Json
+from recipes.config.string_formats import format_problem
 from recipes.config.syntax import Ambiguous
 
 Schema = Mapping[str, Json]
@@ -27,6 +28,15 @@ DEPTH_MAX = 50
 
 FLAG_MARK = "x-feature-flag"
 """The keyword that marks the schema of a :class:`~recipes.config.flags.Flag`."""
+
+STANDARD_FORMATS_MARK = "x-standard-formats"
+"""Marks the schema of a model without parsers of its own, which might accept a duration such as ``5m``."""
+
+NON_NULL_DEFAULT_MARK = "x-non-null-default"
+"""Marks a nullable field whose default is not null. The stored schema omits the default itself."""
+
+_FLAG_IDS: Schema = {"items": {"type": "string"}}
+"""The IDs in a flag's lists are compared as strings, so YAML must not read ``0123`` as a number."""
 
 _BOOLEAN_STRINGS = frozenset(("true", "false", "yes", "no", "on", "off", "t", "f", "y", "n", "1", "0"))
 """Strings that pydantic accepts as booleans."""
@@ -65,6 +75,8 @@ def without_values(schema: Schema, rules: tuple[str, ...] = ("default", "example
             bare[rule] = {name: without_values(_object(inner), rules) for name, inner in value.items()}
         elif rule not in rules:
             bare[rule] = _bare(value, rules)
+    if schema.get("default") is not None and {"type": "null"} in _list(schema.get("anyOf")):
+        bare[NON_NULL_DEFAULT_MARK] = True
     return bare
 
 
@@ -153,6 +165,7 @@ class _SchemaWalker:
     def __init__(self, schema: Schema) -> None:
         definitions = schema.get("$defs")
         self._definitions = definitions if isinstance(definitions, dict) else {}
+        self._checks_formats = bool(schema.get(STANDARD_FORMATS_MARK))
 
     def _resolved(self, schema: object) -> Schema:
         for _ in range(DEPTH_MAX):
@@ -177,6 +190,8 @@ class _SchemaWalker:
                 yield from min(nearest or refusals, key=len)
                 return
         wrong = next((text for text in _plain_problems(value, rules)), None)
+        if wrong is None and self._checks_formats and isinstance(value, str):
+            wrong = format_problem(value, str(rules.get("format")))
         if wrong is not None:
             yield f"{_place(path)}: {wrong}"
         elif isinstance(value, dict):
@@ -313,7 +328,9 @@ def _part(choices: list[Schema], name: str | int) -> Schema:
     """Return the schema of a field or list index."""
     found: list[Json] = []
     for rules in choices:
-        if isinstance(name, str):
+        if rules.get(FLAG_MARK) and name in ("allow", "deny"):
+            found.append(dict(_FLAG_IDS))
+        elif isinstance(name, str):
             found.append(_object(rules.get("properties")).get(name, rules.get("additionalProperties")))
         else:
             fixed = _list(rules.get("prefixItems"))

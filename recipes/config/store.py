@@ -28,12 +28,12 @@ from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
 from recipes.client.types import Json
 from recipes.config.binding import Binding, is_settings, raw_of, to_plain
 from recipes.config.document import nest, read_document, write_document
-from recipes.config.editing import assign, assignments, misspelled
+from recipes.config.editing import assign, assignments, for_tree, lost_nulls, misspelled
 from recipes.config.history import Action, ConfigVersion, encode_entry
 from recipes.config.keys import reached_prefix, refusals_prefix, schema_key
 from recipes.config.reader import BOM, ConfigReader, Head
 from recipes.config.rollout import SAME_TXN, Audience, StagedRelease, encode_staged
-from recipes.config.schema import flag_default, problems
+from recipes.config.schema import flag_default, problems, rules_at
 from recipes.config.secret_fields import secret_paths
 from recipes.errors import ConfigConflictError, ConfigInvalidError
 
@@ -127,11 +127,18 @@ class ConfigStore(ConfigReader):
             OutcomeUnknownError: The call timed out, and the change may or may not have been stored.
         """
         schema = await self._usable_schema(timeout) or {}
-        named = {path: to_plain(value) for path, value in assignments(changes, schema).items()}
+        assignments(changes, schema)  # a malformed name is a ValueError, whatever is stored
 
         def edit(stored: Json) -> Json:
+            named = {path: to_plain(value) for path, value in assignments(changes, schema, stored).items()}
+            if self._format is None:
+                named = {path: for_tree(value, rules_at(schema, path)) for path, value in named.items()}
             plain = assign(stored, named, partial(flag_default, schema))
-            errors = misspelled(plain, named, schema) or problems(plain, schema, is_yaml=self._format == "yaml")
+            errors = (
+                misspelled(plain, named, schema)
+                or problems(plain, schema, is_yaml=self._format == "yaml")
+                or lost_nulls(named, schema, self._format)
+            )
             if check and errors:
                 format = self._format or "json"
                 errors = self._redactor.with_schema(schema).scrub(errors, write_document(plain, format), format)

@@ -15,7 +15,8 @@ from kvserver.system.textfile import decode_text, readable
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.config.document import HIDDEN, DocumentFormat, Path, flatten, format_of, nest, read_document
-from recipes.config.editing import describe_changes, field_at, parse_value
+from recipes.config.editing import assignments, describe_changes, is_dropped, parse_value
+from recipes.config.field_names import field_at, path_of
 from recipes.config.history import ConfigVersion
 from recipes.config.keys import schema_key
 from recipes.config.reader import BOM
@@ -55,8 +56,8 @@ def get(invocation: Invocation) -> None:
         shown = coerce_scalars(_plain(store, text) if is_redacted else stored, schema)
         if field:
             try:
-                shown = field_at(shown, tuple(field[0].split(".")))
-            except KeyError:
+                shown = field_at(shown, path_of(field[0], shown, schema))
+            except (KeyError, ValueError):
                 raise LookupError(f"{key} does not set {field[0]}: programs use its default, if it has one") from None
             text = shown if isinstance(shown, str) else json.dumps(shown, ensure_ascii=False)
         lost_comments = not field and store._format in ("yaml", "toml") and _COMMENT.search(current.document)
@@ -81,14 +82,18 @@ def set_fields(invocation: Invocation) -> None:
     async def change(store: ConfigStore) -> int:
         before, schema = await store.current(), await store._usable_schema(None) or {}
 
+        plain: Json = None
+        with suppress(ValueError):  # update() reports a document that cannot be parsed
+            plain = None if before is None else _plain(store, before.document)
+
         def stored(path: Path) -> Json:
-            with suppress(KeyError, ValueError):  # update() reports a document that cannot be parsed
-                return None if before is None else field_at(_plain(store, before.document), path)
+            with suppress(KeyError):
+                return field_at(plain, path)
             return None
 
         changes: dict[str, Json] = {}
         created: set[str] = set()
-        paths = [tuple(name.split(".")) for name, _, _ in pairs]
+        paths = [path_of(name, plain, schema) for name, _, _ in pairs]
         for path, (name, _, text) in zip(paths, pairs, strict=True):
             changes[name] = parse_value(text, rules_at(schema, path), stored(path))
             group = next((path[:end] for end in range(len(path)) if stored(path[:end]) is None), None)
@@ -97,6 +102,11 @@ def set_fields(invocation: Invocation) -> None:
         version = await store.update(changes, why=why, who=who, check=not invocation.flags.on("unchecked"))
         if not schema:
             invocation.eprint("warning: no application has stored a schema, so the fields were not validated")
+        for path, value in assignments(changes, schema, plain).items():
+            if is_dropped(value, store._format):
+                invocation.eprint(
+                    f"warning: this format cannot store {json.dumps(value)}, so {'.'.join(path)} now has its default"
+                )
         for name in sorted(created):
             invocation.eprint(f"warning: {name} was not stored before, so its other fields get their class's defaults")
         if (
