@@ -186,8 +186,8 @@ class CountsOverwritten(RaftLog):
 
     __slots__ = ("written_to",)
 
-    def take_unstable(self) -> list[Entry]:
-        entries = super().take_unstable()
+    def take_unstable(self, bytes_max: int = 0) -> list[Entry]:
+        entries = super().take_unstable(bytes_max)
         self.written_to = self.last
         return entries
 
