@@ -20,7 +20,9 @@ from recipes.inventory.backlog import Backlog
 from recipes.inventory.key_classifier import BULK_PARTS, KeyRole, RecipeKind, role_of
 from recipes.inventory.locks import queue_of
 
-READ_PARTS = frozenset({"instances", "contenders", "shards", "lost", "policy", "count", "runs"})
+READ_PARTS = frozenset(
+    {"instances", "contenders", "shards", "lost", "policy", "count", "runs", "processes", "handlers"}
+)
 """The parts whose value or lease is needed."""
 
 EMPTY_SECONDS = {RecipeKind.SERVICE: 86_400.0, RecipeKind.QUEUE: 3600.0}

@@ -19,12 +19,14 @@ from recipes.jobs.work.keys import POOL_PATTERNS
 from recipes.locks.keys import LOCK_PATTERN
 from recipes.primitives.keys import PARTITIONER_PATTERNS
 from recipes.pubsub.keys import TOPIC_PATTERNS
+from recipes.service.keys import RUNTIME_PATTERNS
 
 
 class RecipeKind(Enum):
     """A kind of recipe. The value holds its singular and plural display names."""
 
     SERVICE = "service", "services"
+    WORKERS = "service with workers", "services with workers"
     LOCK = "lock or election", "locks and elections"
     CONFIGURATION = "configuration", "configurations"
     QUEUE = "queue", "queues"
@@ -65,6 +67,7 @@ _SHAPES = {
     root: (kind, pattern)
     for kind, patterns in (
         (RecipeKind.SERVICE, SERVICE_PATTERNS),
+        (RecipeKind.WORKERS, RUNTIME_PATTERNS),
         (RecipeKind.QUEUE, QUEUE_PATTERNS),
         (RecipeKind.POOL, POOL_PATTERNS),
         (RecipeKind.TOPIC, TOPIC_PATTERNS),

@@ -14,6 +14,8 @@ from recipes.service.declaration_site import DeclarationSite
 
 Kind = Literal["task", "subscription", "cron", "leader"]
 
+DEFAULT_POOL = "default"
+
 WRAPPERS_MAX = 50
 """Ends the search through a function's wrappers, which may refer to each other."""
 
@@ -44,6 +46,7 @@ class Declaration:
         invoke: Calls the function once.
         run: Handles work until it is cancelled.
         concurrency: How many calls one process runs concurrently. None for a cron job whose runs may overlap.
+        pool: The pool that it belongs to.
         group: A subscription's consumer group.
         schedule: A cron job's expression or interval, as it was declared.
         zone: A cron job's time zone, as it was declared.
@@ -57,6 +60,7 @@ class Declaration:
     invoke: WrappableInvoke
     run: Callable[[], Awaitable[None]]
     concurrency: int | None = 1
+    pool: str = DEFAULT_POOL
     group: str = ""
     schedule: str | int | timedelta | None = None
     zone: str | tzinfo | None = None
@@ -73,6 +77,7 @@ class Declaration:
     def describe(self) -> dict[str, object]:
         """Return what tools can know about the handler, as JSON. An interval is given in seconds."""
         fields: dict[str, object] = {"kind": self.kind, "name": self.name, "concurrency": self.concurrency}
+        fields["pool"] = self.pool
         if self.kind == "subscription":
             fields["group"] = self.group
         if self.kind == "cron":

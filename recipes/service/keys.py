@@ -10,6 +10,12 @@ PROCESSES = "services.processes/"
 HANDLER_LISTS = "services.handlers/"
 _LIST_SUFFIX = ".json"
 
+RUNTIME_PATTERNS = {
+    PROCESSES: r"/(?P<processes>[0-9a-f]+/[^/]+)",
+    HANDLER_LISTS: r"/(?P<handlers>[0-9a-f]+\.json)",
+}
+"""By root: matches what follows ``<root><service>``."""
+
 RUNTIME_BOOKKEEPING = rf"{HANDLER_LISTS}[^/]+/"
 """Matches the keys that a deploy replaces."""
 
@@ -32,3 +38,9 @@ def digest_in(list_key: str) -> str:
 def processes_prefix(service: str, digest: str) -> str:
     """Return the prefix of the worker records that refer to a list of handlers."""
     return f"{PROCESSES}{service}/{digest}/"
+
+
+def split_process_key(key: str) -> tuple[str, str, str]:
+    """Return the service, the digest and the process in a worker record's key. Raise ``ValueError`` for other keys."""
+    service, digest, process = key.removeprefix(PROCESSES).split("/")
+    return service, digest, process

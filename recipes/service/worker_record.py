@@ -30,13 +30,12 @@ from recipes.client.retry import Retry
 from recipes.client.session import Session
 from recipes.client.txn import Delete, Operation, Put, Txn, Version
 from recipes.errors import ClientError, LeaseNotFoundError
+from recipes.service.declaration_record import DEFAULT_POOL
 from recipes.service.keys import digest_in, handler_list_key, handler_lists_prefix, processes_prefix
 
 logger = get_logger(__name__)
 
 DIGEST_BYTES = 8
-
-DEFAULT_POOL = "default"
 
 CLEANED_LISTS_MAX = 50
 """How many lists of earlier deploys a new list can replace in its txn."""

@@ -69,7 +69,9 @@ def test_each_handler_has_one_record(svc):
     svc.cron(timedelta(minutes=1), name="sweep", overlap="allow")(handler_for("cron"))
     svc.cron("0 3 * * *", zone="Europe/Berlin")(handler_for("cron"))
     svc.leader("janitor")(handler_for("leader"))
-    assert svc._runtime.declarations.describe() == [
+    described = svc._runtime.declarations.describe()
+    assert {fields.pop("pool") for fields in described} == {"default"}
+    assert described == [
         {"kind": "cron", "name": "shop.work", "concurrency": 1, "schedule": "0 3 * * *", "zone": "Europe/Berlin"},
         {"kind": "cron", "name": "sweep", "concurrency": None, "schedule": 60, "zone": "UTC"},
         {"kind": "leader", "name": "leaders/shop/janitor", "concurrency": 1},

@@ -8,7 +8,7 @@ import pytest
 
 from kvserver import __version__
 from recipes import Client, Service
-from recipes.inventory.key_classifier import role_of
+from recipes.inventory.key_classifier import RecipeKind, role_of
 from recipes.testing import expire_session
 from tests.support.waiting import eventually
 
@@ -53,7 +53,9 @@ async def test_processes_with_the_same_handlers_share_one_list(make, kv: Client)
         assert (record["pid"], record["version"], record["state"]) == (os.getpid(), __version__, "running")
         assert await lists(kv) == [["a", "b"]]
         stored = await kv.get(f"services.handlers/shop/{record['handlers']}.json")
-        assert [role_of(item.key) for item in (first, second, stored)] == [None] * 3
+        roles = [role_of(item.key) for item in (first, second, stored)]
+        assert {(role.kind, role.name) for role in roles} == {(RecipeKind.WORKERS, "shop")}
+        assert [role.part for role in roles] == ["processes", "processes", "handlers"]
     assert not await kv.range("services.processes/", prefix=True)
 
 
