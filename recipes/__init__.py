@@ -115,8 +115,11 @@ if TYPE_CHECKING:
     from recipes.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber
     from recipes.pubsub.subscriber import Message, Resync, Subscriber
     from recipes.pubsub.topic import Topic
+    from recipes.service.around_hooks import HandlerCall
+    from recipes.service.health import Health
     from recipes.service.service import Service
     from recipes.service.task import Task
+    from recipes.service.worker_info import HandlerInfo, WorkerInfo
 
 __all__ = [
     "STM",
@@ -160,7 +163,10 @@ __all__ = [
     "Group",
     "GroupSubscriber",
     "GroupView",
+    "HandlerCall",
+    "HandlerInfo",
     "Handoff",
+    "Health",
     "Held",
     "HeldLock",
     "HeldLocks",
@@ -248,6 +254,7 @@ __all__ = [
     "WorkJob",
     "WorkView",
     "Worker",
+    "WorkerInfo",
     "ZoneFirst",
 ]
 
@@ -292,7 +299,10 @@ _MODULES = {
     "Group": "recipes.primitives.group",
     "GroupSubscriber": "recipes.pubsub.consumer_group.group_subscriber",
     "GroupView": "recipes.primitives.group",
+    "HandlerCall": "recipes.service.around_hooks",
+    "HandlerInfo": "recipes.service.worker_info",
     "Handoff": "recipes._core.handoff",
+    "Health": "recipes.service.health",
     "Held": "recipes.locks.fencing",
     "HeldLock": "recipes.locks.lock",
     "HeldLocks": "recipes.locks.multilock",
@@ -381,6 +391,7 @@ _MODULES = {
     "WorkJob": "recipes.jobs.work.work",
     "WorkView": "recipes.jobs.work.work",
     "Worker": "recipes.jobs.work.work",
+    "WorkerInfo": "recipes.service.worker_info",
     "ZoneFirst": "recipes.discovery.load_balancing",
 }
 """Where each name is: ``kvctl`` starts fast because it loads the client alone."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from recipes.service.core import KEEP_DEAD_LETTERS
 from recipes.service.declarations.cron import CronDeclarations
 from recipes.service.declarations.discovery import DiscoveryDeclarations
+from recipes.service.declarations.hooks import HookDeclarations
 from recipes.service.declarations.leaders import LeaderDeclarations
 from recipes.service.declarations.locks import LockDeclarations, LockedDecorator
 from recipes.service.declarations.settings import ConfigOptions, SettingsDeclarations
@@ -23,5 +24,6 @@ class BaseService(
     SubscriptionDeclarations,
     CronDeclarations,
     LeaderDeclarations,
+    HookDeclarations,
 ):
     """What :class:`recipes.Service` and :class:`recipes.sync.Service` have in common."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import timedelta
 from importlib import import_module
 from typing import (
@@ -12,16 +12,20 @@ from typing import (
 
 from recipes._base.arguments import duration, plain_name
 from recipes.pubsub.topic import Topic
+from recipes.service.around_hooks import CallKind
 from recipes.service.connection import Connection
 from recipes.service.declaration_site import DeclarationSite
 from recipes.service.deferral import Deferral
 from recipes.service.handler_invocation import Invoker
 from recipes.service.handler_signature import HandlerSignature
+from recipes.service.health import Health
 from recipes.service.http_clients import HttpClients
 from recipes.service.reloader_guard import ReloaderGuard
 from recipes.service.runtime import Runtime
 from recipes.service.start_check import StartCheck
 from recipes.service.startup_report import report_start
+from recipes.service.worker_info import WorkerInfo, read_workers
+from recipes.service.workload import Workload
 
 KEEP_DEAD_LETTERS = timedelta(days=14)
 """How long a service keeps dead letters by default."""
@@ -42,10 +46,13 @@ class ServiceCore:
         ttl: int | timedelta = 10,
         drain: float | timedelta = 30.0,
         include: Iterable[str] = (),
+        concurrency: int | None = None,
+        pools: Iterable[str] | None = None,
     ) -> None:
         self.name = plain_name("service", name)
         self._include = _module_names(include)
         self._workers = workers
+        self._workload = Workload.of(pools, concurrency)
         self._ttl = ttl
         self._drain = duration("drain", drain, zero=True)
         members = endpoints if endpoints is None or isinstance(endpoints, str) else ",".join(endpoints)
@@ -62,6 +69,24 @@ class ServiceCore:
         self._start_check = StartCheck(self.name, self._has_handlers, workers=workers)
         self._start_check.note_use()
 
+    def health(self) -> Health:
+        """Return the state of the service in this process, for a readiness endpoint.
+
+        It sends no request, so it returns immediately during an outage. It works on any thread, and is never awaited.
+        """
+        return self._runtime.health()
+
+    def _read_workers(self) -> Coroutine[Any, Any, list[WorkerInfo]]:
+        return self._connection.send(lambda: read_workers(self._runtime.client, self.name))
+
+    def _start_workload(self) -> Workload | None:
+        """Return what ``start()`` runs."""
+        return self._workload if self._workers else None
+
+    def _serve_workload(self, pools: Iterable[str] | None, concurrency: int | None) -> Workload:
+        """Return what ``serve()`` runs."""
+        return Workload.of(pools, self._workload.concurrency if concurrency is None else concurrency)
+
     def _has_handlers(self) -> bool:
         return bool(self._runtime.declarations or self._include)
 
@@ -74,11 +99,13 @@ class ServiceCore:
                 error.add_note(f"service {self.name!r} lists {module!r} in include=")
                 raise
 
-    def _resolve_declarations(self, *, consume: bool, serving: bool) -> None:
+    def _resolve_declarations(self, workload: Workload | None, *, serving: bool) -> None:
         """Complete and log the list of handlers. Each start calls this first, on its caller's thread."""
         self._start_check.note_start()
         self._import_included()
-        report_start(self.name, self._runtime.declarations, consume=consume, serving=serving)
+        if workload is not None:
+            workload.check(self.name, self._runtime.declarations, serving=serving)
+        report_start(self.name, self._runtime.declarations, workload, serving=serving)
 
     def _is_duplicate(self, declaration: str) -> bool:
         """Record a declaration that may be made only once. A second import of its module does not count."""
@@ -98,7 +125,9 @@ class ServiceCore:
     def _check_handler(self, signature: HandlerSignature) -> None:
         """Raise if this service cannot run such a function."""
 
-    def _dead_letter_hook(self, function: Callable[[Any], object] | None) -> Callable[[object], Awaitable[None]] | None:
+    def _dead_letter_hook(
+        self, function: Callable[[Any], object] | None, name: str
+    ) -> Callable[[object], Awaitable[None]] | None:
         """Return an ``on_dead_letter`` function that runs as handlers do."""
         if function is None:
             return None
@@ -107,7 +136,7 @@ class ServiceCore:
             signature.public.bind(None)
         except TypeError:
             raise TypeError(f"on_dead_letter={function!r}: declare one parameter for the dead letter") from None
-        invoke = self._invoker(function, signature)
+        invoke = self._invoker(function, signature, "dead_letter", name)
 
         async def hook(letter: object) -> None:
             await invoke(None, lambda: signature.public.bind(letter).arguments)
@@ -121,10 +150,17 @@ class ServiceCore:
             raise ValueError(f"{signature.label}: the function has no stable name; give name=")
         return f"{self.name}.{function.__name__}"
 
-    def _invoker(self, function: Callable[..., Any], signature: HandlerSignature) -> Invoker:
-        """Return how to call a handler: an async function on the loop, a plain one on a thread."""
+    def _invoker(
+        self, function: Callable[..., Any], signature: HandlerSignature, kind: CallKind | None, name: str
+    ) -> Invoker:
+        """Return how to call a handler: an async function on the loop, a plain one on a thread.
+
+        The service's hooks wrap it, unless ``kind`` is None.
+        """
         self._check_handler(signature)
-        return Invoker(function, signature, self._runtime, self._expose)
+        if kind is not None:
+            self._runtime.hooks.admit(signature)
+        return Invoker(function, signature, self._runtime, self._expose, kind, name)
 
     def __repr__(self) -> str:
         return f"Service({self.name!r})"

@@ -144,10 +144,6 @@ class Declarations:
         """Return the records of the given kinds."""
         return [declaration for declaration in self if declaration.kind in kinds]
 
-    def describe(self) -> list[dict[str, object]]:
-        """Return the list of handlers for the worker record. It does not depend on the order of imports."""
-        return [one.describe() for one in sorted(self, key=lambda one: one.description)]
-
     def __iter__(self) -> Iterator[Declaration]:
         return iter(list(self._records.values()))  # a copy: another thread may be importing a module
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextlib import closing, nullcontext
 from functools import wraps
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from recipes._core.threads import call_on_thread
 from recipes.client.background import on_background_thread
+from recipes.service.around_hooks import CallKind, HandlerCall
 from recipes.service.forked_handler import ForkBoundary
 from recipes.service.handler_signature import HandlerSignature, Invoke
 from recipes.service.runtime import Runtime
@@ -23,6 +27,8 @@ class Invoker:
         signature: Its signature.
         runtime: The service's runtime.
         expose: Converts a job, lock or leadership to what the handler sees.
+        kind: What the service's hooks are told about the call. None if they do not wrap it.
+        name: Likewise.
     """
 
     def __init__(
@@ -31,11 +37,15 @@ class Invoker:
         signature: HandlerSignature,
         runtime: Runtime,
         expose: Callable[[object], object],
+        kind: CallKind | None,
+        name: str,
     ) -> None:
         self._function = function
         self._signature = signature
         self._runtime = runtime
         self._expose = expose
+        self._kind = kind
+        self._name = name
 
         @wraps(function, updated=())  # warnings about a thread name the function that it runs
         def on_thread(context: object, values: Callable[[], Mapping[str, Any]], defers: bool) -> object:
@@ -50,13 +60,32 @@ class Invoker:
     async def __call__(self, context: object, values: Callable[[], Mapping[str, Any]]) -> object:
         with self._runtime.handling(), ForkBoundary():
             if self._signature.is_async:
-                return await self._call(context, values)
+                arguments = values()
+                if (call := self._for_hooks(context, arguments)) is None:
+                    return await self._call(context, arguments)
+                return await self._await_in_hooks(call, lambda: self._call(context, arguments))
             defers = not on_background_thread()
             result = await call_on_thread(self._on_thread, context, values, defers, deadline=self._runtime.deadline)
-            return await result.coroutine if isinstance(result, _Deferred) else result
+            if not isinstance(result, _Deferred):
+                return result
+            if result.call is None:
+                return await result.coroutine
+            with closing(result.coroutine):  # a hook may fail before it is awaited
+                return await self._await_in_hooks(result.call, lambda: result.coroutine)
 
-    def _call(self, context: object, values: Callable[[], Mapping[str, Any]]) -> Any:
-        bound = self._signature.bind(self._expose(context) if self._signature.context else None, values())
+    def _for_hooks(self, context: object, arguments: Mapping[str, Any]) -> HandlerCall | None:
+        """Return what the hooks get, or None if there are none to run."""
+        if self._kind is None or not self._runtime.hooks:
+            return None
+        return HandlerCall(self._kind, self._name, MappingProxyType(arguments), self._expose(context))
+
+    async def _await_in_hooks(self, call: HandlerCall, begin: Callable[[], Awaitable[object]]) -> object:
+        async with self._runtime.hooks.on_loop(call):
+            return await begin()
+        return None  # a hook has caught the handler's exception
+
+    def _call(self, context: object, arguments: Mapping[str, Any]) -> Any:
+        bound = self._signature.bind(self._expose(context) if self._signature.context else None, arguments)
         return self._function(*bound.args, **bound.kwargs)
 
     def _call_with_fresh_connections(
@@ -65,16 +94,26 @@ class Invoker:
         _close_old_connections()
         try:
             with self._runtime.handling(), ForkBoundary():
-                result = self._call(context, values)
-            return _Deferred(result) if defers and inspect.iscoroutine(result) else result
+                arguments = values()  # outside the hooks: an invalid call never reaches the application
+                call = self._for_hooks(context, arguments)
+                result = None
+                with nullcontext() if call is None else self._runtime.hooks.on_thread(call):
+                    result = self._call(context, arguments)
+                    if not defers and inspect.iscoroutine(result):
+                        result = asyncio.run(result)
+            return _Deferred(result, call) if inspect.iscoroutine(result) else result
         finally:
             _close_old_connections()
 
 
 class _Deferred(NamedTuple):
-    """The coroutine that a lambda or a plain wrapper returned. It belongs on the service's loop, not on the thread."""
+    """The coroutine that a lambda or a plain wrapper returned. It belongs on the service's loop, not on the thread.
 
-    coroutine: Awaitable[object]
+    The hooks have wrapped the call on the thread, and wrap the coroutine again.
+    """
+
+    coroutine: Coroutine[Any, Any, object]
+    call: HandlerCall | None
 
 
 def without_arguments(invoke: Invoke) -> Callable[[object], Awaitable[None]]:

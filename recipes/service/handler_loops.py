@@ -3,27 +3,32 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from datetime import timedelta
 from typing import NoReturn
 
 from recipes._base.callables import perform
 from recipes._base.lifecycle import first_of, start_detached
 from recipes._base.loggers import get_logger
-from recipes._core.dispatcher import Dispatcher
+from recipes._core.dispatcher import UNLIMITED, Dispatcher
 from recipes._core.host import Host
 from recipes._core.session_source import SharedSession
 from recipes.client.cancellation import past_deadline, wait_for_cleanup
 from recipes.client.client import Client
-from recipes.client.lease_clock import now
+from recipes.client.lease_clock import SessionState, now
 from recipes.client.retry import Retry
 from recipes.service.declaration_record import Declaration, Declarations
 from recipes.service.shutdown import coordinator
 from recipes.service.worker_record import WorkerRecord
+from recipes.service.workload import Workload
 
 logger = get_logger(__name__)
 
 RESTART_SECONDS_MAX = 30.0
 """The longest backoff before a failed handler loop is restarted. A loop that ran this long resets the backoff."""
+
+RECOVERY_SECONDS = 5.0
+"""A restarted loop counts as failing for this long, or one that fails at each start would look healthy in between."""
 
 UNWIND_SECONDS = 5.0
 """How long the handlers that were cancelled at the end of the drain period get to clean up and return their jobs."""
@@ -43,17 +48,25 @@ class HandlerLoops:
     """
 
     def __init__(
-        self, name: str, client: Client, declarations: Declarations, ttl: int | timedelta, drain: float
+        self,
+        name: str,
+        client: Client,
+        declarations: Declarations,
+        workload: Workload,
+        ttl: int | timedelta,
+        drain: float,
     ) -> None:
         self._name = name
         self._client = client
         self._declarations = declarations
+        self._workload = workload
         self._drain = drain
         self._session = SharedSession(client, ttl)
-        self.host = Host(self._session, Dispatcher())
+        self.host = Host(self._session, Dispatcher(workload.concurrency or UNLIMITED))
         self.deadline: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._record = WorkerRecord(client, name, self._session, declarations.describe)
+        self._record = WorkerRecord(client, name, self._session, self._selected, workload.concurrency)
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._failing_until: dict[str, float] = {}
         self._draining: asyncio.Task[None] | None = None
         self._hurried = asyncio.Event()
 
@@ -62,11 +75,29 @@ class HandlerLoops:
         """Whether the loops take new work."""
         return self._draining is None
 
+    @property
+    def has_handlers(self) -> bool:
+        """Whether this process has any handler to run."""
+        return bool(self._tasks)
+
+    @property
+    def is_session_alive(self) -> bool:
+        """Whether the shared lease has been granted and is still valid. Safe on any thread."""
+        return self._session.current.state is not SessionState.LOST
+
+    @property
+    def failing(self) -> tuple[str, ...]:
+        """The descriptions of the loops that have failed recently. Safe on any thread."""
+        return tuple(description for description, until in self._failing_until.copy().items() if now() < until)
+
+    def _selected(self) -> list[Declaration]:
+        return self._workload.select(self._declarations)
+
     def start(self) -> None:
         """Start the loops that do not run yet."""
         if not self.is_claiming:
             return
-        for declaration in self._declarations:
+        for declaration in self._selected():
             if (description := declaration.description) not in self._tasks:
                 self._tasks[description] = start_detached(self._supervise(declaration), name=description)
         if self._tasks:
@@ -84,7 +115,9 @@ class HandlerLoops:
                 raise asyncio.CancelledError
             if now() - began > RESTART_SECONDS_MAX:
                 retry.reset()
+            self._failing_until[declaration.description] = math.inf
             await retry.backoff()
+            self._failing_until[declaration.description] = now() + RECOVERY_SECONDS
 
     def drain(self) -> asyncio.Task[None]:
         """Stop claiming and begin the drain period, unless it has begun. Return the task that waits for handlers."""

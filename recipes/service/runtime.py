@@ -1,11 +1,12 @@
 """The work of a service: starting and stopping what it has declared. The async and the blocking class share it.
 
-Start: connect, open the resources (settings, discovery views), register, start the handler loops.
+Start: connect, open the resources (settings, discovery views), enter the application's resources, register, start the
+handler loops.
 Stop: the steps of :mod:`recipes.service.shutdown`. What was opened is then closed in reverse order: the shared session,
-then the resources. The connection stays open. The coroutines run on the service's event loop.
+the application's resources, then the others. The connection stays open. The coroutines run on the service's event loop.
 
 A forked child inherits an open service that runs nothing: it can enqueue, lock and read settings. Starting the service
-there adds the child's own handler loops and registration.
+there adds the child's own handler loops, registration and application resources.
 """
 
 from __future__ import annotations
@@ -24,12 +25,16 @@ from recipes._core.owner import current_caller
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
 from recipes.service.announcer import Announcer, Cause
+from recipes.service.app_resources import AppResource, EnteredResources
 from recipes.service.application_server import has_reloader
+from recipes.service.around_hooks import AroundHooks
 from recipes.service.connection import Connection
 from recipes.service.declaration_record import Declaration, Declarations
 from recipes.service.handler_loops import HandlerLoops
+from recipes.service.health import Health
 from recipes.service.shutdown import coordinator, in_handler
 from recipes.service.startup_report import report_late, report_shutdown_limits
+from recipes.service.workload import Workload
 
 CANCELLED_STOP_SECONDS = 3.0
 """How long a cancelled ``stop()`` still waits for the release, which then continues in the background."""
@@ -50,6 +55,8 @@ class _Run:
     is_active: bool = False
     is_draining: bool = False
     announcer: Announcer | None = None
+    workload: Workload | None = None
+    resources: EnteredResources | None = None
     loops: HandlerLoops | None = None
     stopping: asyncio.Task[None] | None = None
     starting: asyncio.Lock = field(default_factory=asyncio.Lock)  # a stop waits for it
@@ -64,6 +71,8 @@ class Runtime:
         connection: The connection to the cluster.
         declarations: The tasks, subscriptions, cron jobs and leaders.
         resources: Opened before the handlers start, and closed after they finish.
+        app_resources: Those of ``svc.resource``. Unlike the others, a forked child does not inherit them.
+        hooks: Those of ``@svc.around``.
         announcer: The service's registration, if it has one.
         loop: The event loop while the service is open.
     """
@@ -75,6 +84,8 @@ class Runtime:
         self.connection = connection
         self.declarations = Declarations(name)
         self.resources: list[Resource] = []
+        self.app_resources: list[AppResource] = []
+        self.hooks = AroundHooks()
         self.announcer: Announcer | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
         self._opened = AsyncExitStack()
@@ -118,6 +129,19 @@ class Runtime:
         """The service's client."""
         return self.connection.client
 
+    def health(self) -> Health:
+        """Return the state of the service in this process. Safe on any thread."""
+        run = self._run
+        loops = run.loops
+        is_started = self.loop is not None
+        is_serving = is_started and not run.is_draining
+        if loops is None or not loops.has_handlers:
+            return Health(is_serving, is_started, False, False, run.is_draining, ())
+        failing = loops.failing
+        are_running = is_serving and not failing
+        is_alive = loops.is_session_alive
+        return Health(are_running and is_alive, is_started, are_running, is_alive, run.is_draining, failing)
+
     def running_loop(self, action: str) -> asyncio.AbstractEventLoop:
         """Return the event loop, or raise ``RuntimeError`` if the service is not open."""
         if self.loop is None:
@@ -131,6 +155,9 @@ class Runtime:
         """Add a handler. On a running service it starts now: Django imports views after the start."""
         self.declarations.add(declaration)
         loops = self._run.loops
+        workload = self._run.workload
+        if workload is None or not workload.includes(declaration):
+            return
         if loops is not None and loops.is_claiming and self.loop is not None:
             report_late(self._name, declaration)
             self.loop.call_soon_threadsafe(loops.start)
@@ -160,7 +187,7 @@ class Runtime:
                 "another task or thread"
             )
 
-    def prepare(self, *, consume: bool, register: bool) -> None:
+    def prepare(self, workload: Workload | None, *, register: bool) -> None:
         """Do the part of the start that belongs on the caller's thread. Call ``coordinator.uninstall()`` to undo it."""
         if self._run.is_active:
             return
@@ -169,13 +196,14 @@ class Runtime:
         if register and self.announcer is not None:
             self.announcer.skips_delay = has_reloader()
             delay = self.announcer.delay
-        report_shutdown_limits(self._name, has_handlers=consume and bool(self.declarations), drain_delay=delay)
+        has_handlers = workload is not None and bool(workload.select(self.declarations))
+        report_shutdown_limits(self._name, has_handlers=has_handlers, drain_delay=delay)
 
-    async def start(self, *, consume: bool, register: bool) -> None:
-        """Start the service; after a failure nothing stays open."""
+    async def start(self, workload: Workload | None, *, register: bool) -> None:
+        """Start the service, and the handlers of a workload if there is one; after a failure nothing stays open."""
         if self._run.is_active:
             raise RuntimeError(f"service {self._name!r} is already running: start it once per process")
-        run = _Run(is_active=True)
+        run = _Run(is_active=True, workload=workload)
         self._run = run
         coordinator.join(self)
         async with run.starting:
@@ -183,8 +211,12 @@ class Runtime:
                 if self.loop is None:
                     await self._open()
                 self.connection.attach()
-                if consume and not run.is_draining:
-                    run.loops = HandlerLoops(self._name, self.client, self.declarations, self._ttl, self._drain)
+                run.resources = EnteredResources(self._name, self.app_resources, run.hurried)
+                await run.resources.enter()
+                if workload is not None and not run.is_draining:
+                    run.loops = HandlerLoops(
+                        self._name, self.client, self.declarations, workload, self._ttl, self._drain
+                    )
             except BaseException:
                 await self._close(run)
                 raise
@@ -283,9 +315,13 @@ class Runtime:
             await self.finish()
 
     async def _close(self, run: _Run) -> None:
-        self.loop = None
         try:
-            await self._opened.aclose()
+            async with self._opened:
+                try:
+                    if run.resources is not None:
+                        await run.resources.leave()
+                finally:
+                    self.loop = None
         finally:
             self._run = _Run()
             coordinator.leave(self)

@@ -25,6 +25,8 @@ from recipes.service.nested_locks import with_callers_locks
 from recipes.service.shutdown import coordinator
 from recipes.service.start_check import on_lookup
 from recipes.service.task import AsyncTask
+from recipes.service.worker_info import WorkerInfo
+from recipes.service.workload import Workload
 
 if TYPE_CHECKING:
     import httpx
@@ -51,6 +53,10 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         ttl: Seconds after which other instances take over when this process dies.
         drain: Seconds that running handlers get to finish at shutdown.
         include: Modules that declare handlers, such as ``["shop.tasks"]``. They are imported when the service starts.
+        concurrency: How many calls of tasks, subscriptions and cron jobs this process runs at a time, all together.
+            Each handler's own ``concurrency`` applies too. Defaults to no limit.
+        pools: The pools whose handlers ``start()`` and ``lifespan`` run, such as ``["default"]`` in a web process.
+            Defaults to all. :meth:`serve` ignores it, like ``workers``.
 
     ::
 
@@ -140,6 +146,13 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         """Return an operation that publishes as part of a txn; see :meth:`recipes.Topic.prepare_publish`."""
         return await self._prepare_publish(topic, value, key, id, headers)
 
+    async def workers(self) -> list[WorkerInfo]:
+        """Return the live processes that run this service's handlers. It takes one request and needs no start.
+
+        A process that is killed stays listed for up to ``ttl`` seconds. Those of release 0.4.0 are not listed.
+        """
+        return await self._read_workers()
+
     async def start(self) -> None:
         """Open the settings and views, register, and start the handlers.
 
@@ -148,15 +161,16 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
 
         Raises:
             RuntimeError: It is already running.
+            ValueError: No handler is in one of the ``pools``.
             ClientError: Settings without a default could not be read.
         """
-        await self._start(consume=self._workers, register=True)
+        await self._start(self._start_workload(), register=True)
 
-    async def _start(self, *, consume: bool, register: bool) -> None:
-        self._resolve_declarations(consume=consume, serving=not register)
+    async def _start(self, workload: Workload | None, *, register: bool) -> None:
+        self._resolve_declarations(workload, serving=not register)
         try:
-            self._runtime.prepare(consume=consume, register=register)
-            await self._runtime.start(consume=consume, register=register)
+            self._runtime.prepare(workload, register=register)
+            await self._runtime.start(workload, register=register)
         except BaseException:
             coordinator.uninstall()
             raise
@@ -176,13 +190,21 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         finally:
             coordinator.uninstall()
 
-    async def serve(self) -> None:
+    async def serve(self, *, pools: Iterable[str] | None = None, concurrency: int | None = None) -> None:
         """Run the handlers, even with ``workers=False``, until SIGTERM, SIGINT or :meth:`stop`.
 
         It does not register.
+
+        Args:
+            pools: Run only the handlers of these pools. Those without ``pool=`` are in ``"default"``. Defaults to all.
+            concurrency: Replaces the service's limit for this process.
+
+        Raises:
+            ValueError: No handler is in one of the pools.
         """
+        workload = self._serve_workload(pools, concurrency)
         with coordinator.serving(self._runtime):
-            await self._start(consume=True, register=False)
+            await self._start(workload, register=False)
             try:
                 await self._runtime.wait_until_stopped()
             finally:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 import sys
 
 from recipes._base.loggers import get_logger
@@ -10,17 +11,18 @@ from recipes.service.application_server import bypasses_sigterm_handler, request
 from recipes.service.declaration_record import Declaration, Declarations
 from recipes.service.shutdown import coordinator
 from recipes.service.task import Task
+from recipes.service.workload import Workload
 
 logger = get_logger(__name__)
 
 
-def report_start(service: str, declarations: Declarations, *, consume: bool, serving: bool) -> None:
+def report_start(service: str, declarations: Declarations, workload: Workload | None, *, serving: bool) -> None:
     """Log the handlers that this process is about to run.
 
     Args:
         service: The service's name.
         declarations: Its handlers.
-        consume: Whether the process runs handlers.
+        workload: Which of them the process runs, if any.
         serving: Whether it does nothing else.
     """
     for declaration in filter(_has_bypassed_wrapper, declarations):
@@ -30,10 +32,10 @@ def report_start(service: str, declarations: Declarations, *, consume: bool, ser
             declaration.description,
             declaration.decorator,
         )
-    if not consume:
+    if workload is None:
         logger.info("service %s runs no handlers in this process (workers=False)", service)
     elif declarations:
-        logger.info("service %s runs: %s", service, ", ".join(one.description for one in declarations))
+        _report_workload(service, declarations, workload)
     elif serving or _django_views_are_pending():
         logger.warning(
             "service %s starts without handlers: list the modules that declare them in Service(include=[...]), or "
@@ -42,6 +44,23 @@ def report_start(service: str, declarations: Declarations, *, consume: bool, ser
         )
     else:  # common for a service that only registers, locks or reads settings
         logger.info("service %s has no handlers", service)
+
+
+def _report_workload(service: str, declarations: Declarations, workload: Workload) -> None:
+    selected = workload.select(declarations)
+    if selected:
+        logger.info("service %s runs: %s", service, ", ".join(one.description for one in selected))
+    if others := sorted({one.pool for one in declarations if not workload.includes(one)}):
+        logger.info("service %s leaves these pools to other processes: %s", service, ", ".join(others))
+    # Elsewhere this option is the number of threads. Here it only limits what the handlers' own options allow.
+    limits = [one.concurrency or math.inf for one in selected if one.kind != "leader"]
+    if workload.concurrency is not None and 0 < sum(limits) < workload.concurrency:
+        logger.info(
+            "service %s runs at most %d calls at a time, not %d: each handler also has its own concurrency=",
+            service,
+            sum(limits),
+            workload.concurrency,
+        )
 
 
 def report_late(service: str, declaration: Declaration) -> None:

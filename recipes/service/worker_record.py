@@ -1,9 +1,9 @@
 """The record that says which process runs a service's handlers. Nothing depends on it but tools.
 
 The record is a JSON object of constant size: ``host``, ``pid``, ``version`` (of this library), ``started`` (Unix time),
-``pools``, ``state`` (``running`` or ``draining``) and ``handlers``, the digest of the list of handlers. That list is
-stored once, however many processes refer to it. The record is attached to the shared session, and is written only when
-it changes or the session is replaced.
+``pools``, ``concurrency``, ``state`` (``running`` or ``draining``) and ``handlers``, the digest of the list of the
+handlers that the process runs. That list is stored once, however many processes refer to it. The record is attached to
+the shared session, and is written only when it changes or the session is replaced.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import os
 import shlex
 import socket
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import orjson
 
@@ -30,7 +30,7 @@ from recipes.client.retry import Retry
 from recipes.client.session import Session
 from recipes.client.txn import Delete, Operation, Put, Txn, Version
 from recipes.errors import ClientError, LeaseNotFoundError
-from recipes.service.declaration_record import DEFAULT_POOL
+from recipes.service.declaration_record import Declaration
 from recipes.service.keys import digest_in, handler_list_key, handler_lists_prefix, processes_prefix
 
 logger = get_logger(__name__)
@@ -44,6 +44,11 @@ RETRY_SECONDS_MAX = 30.0
 """The longest backoff. On a full store every process of a fleet retries this write."""
 
 
+def describe_handlers(declarations: Iterable[Declaration]) -> list[dict[str, object]]:
+    """Return the list of handlers as JSON. It does not depend on the order of imports."""
+    return [one.describe() for one in sorted(declarations, key=lambda one: one.description)]
+
+
 class WorkerRecord:
     """Keeps one process's record up to date, in the background.
 
@@ -51,7 +56,8 @@ class WorkerRecord:
         client: The service's client.
         service: The service's name.
         sessions: The shared session. Its end deletes the record.
-        handlers: Returns a description of each handler that the process runs.
+        handlers: Returns the handlers that the process runs.
+        concurrency: The process's limit, if it has one.
     """
 
     def __init__(
@@ -59,12 +65,14 @@ class WorkerRecord:
         client: Client,
         service: str,
         sessions: SessionSource,
-        handlers: Callable[[], Sequence[Mapping[str, object]]],
+        handlers: Callable[[], Sequence[Declaration]],
+        concurrency: int | None = None,
     ) -> None:
         self._client = client
         self._service = service
         self._sessions = sessions
         self._handlers = handlers
+        self._concurrency = concurrency
         self._process = unique_owner()
         self._started = int(time.time())
         self._state = "running"
@@ -106,12 +114,14 @@ class WorkerRecord:
             await first_of(self._changed.wait(), session.lost.wait())
 
     async def _write(self, session: Session) -> None:
-        handlers = orjson.dumps(self._handlers(), option=orjson.OPT_SORT_KEYS)
+        declarations = self._handlers()
+        pools = sorted({declaration.pool for declaration in declarations})
+        handlers = orjson.dumps(describe_handlers(declarations), option=orjson.OPT_SORT_KEYS)
         digest = hashlib.blake2b(handlers, digest_size=DIGEST_BYTES).hexdigest()
         key = processes_prefix(self._service, digest) + self._process
         list_key = handler_list_key(self._service, digest)
         self._keys.add(key)
-        write: list[Operation] = [Put(key, self._encode(digest), lease=session)]
+        write: list[Operation] = [Put(key, self._encode(digest, pools), lease=session)]
         write += [Delete(previous) for previous in self._keys - {key}]
         try:
             if not await self._client.txn(when=[Version(list_key) > 0], then=write):
@@ -121,13 +131,14 @@ class WorkerRecord:
             raise
         self._keys = {key}
 
-    def _encode(self, digest: str) -> bytes:
+    def _encode(self, digest: str, pools: list[str]) -> bytes:
         record = {
             "host": socket.gethostname(),
             "pid": os.getpid(),
             "version": __version__,
             "started": self._started,
-            "pools": [DEFAULT_POOL],
+            "pools": pools,
+            "concurrency": self._concurrency,
             "state": self._state,
             "handlers": digest,
         }

@@ -20,6 +20,8 @@ from recipes.locks.semaphore import Semaphore
 from recipes.service.base import BaseService, ConfigOptions
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.shutdown import coordinator
+from recipes.service.worker_info import WorkerInfo
+from recipes.service.workload import Workload
 from recipes.sync.bridge import Call, Within, finish, run, wrap
 from recipes.sync.with_statement import WithStatement, statement_in, watched
 
@@ -117,15 +119,19 @@ class Service(BaseService[str]):
         """Return an operation that publishes as part of a txn; see :meth:`recipes.Topic.prepare_publish`."""
         return run(self._prepare_publish(topic, value, key, id, headers))
 
+    def workers(self) -> list[WorkerInfo]:
+        """Return the live processes that run this service's handlers; see :meth:`recipes.Service.workers`."""
+        return run(self._read_workers())
+
     def start(self) -> None:
         """Start the service as :meth:`recipes.Service.start` does. It is stopped when the process exits."""
-        self._start(consume=self._workers, register=True)
+        self._start(self._start_workload(), register=True)
 
-    def _start(self, *, consume: bool, register: bool) -> None:
-        self._resolve_declarations(consume=consume, serving=not register)
-        starting = Call(self._runtime.start(consume=consume, register=register), lambda _: self._runtime.stop())
+    def _start(self, workload: Workload | None, *, register: bool) -> None:
+        self._resolve_declarations(workload, serving=not register)
+        starting = Call(self._runtime.start(workload, register=register), lambda _: self._runtime.stop())
         try:
-            self._runtime.prepare(consume=consume, register=register)
+            self._runtime.prepare(workload, register=register)
             starting.run()
         except BaseException:
             starting.abandon()
@@ -150,14 +156,16 @@ class Service(BaseService[str]):
         finally:
             coordinator.uninstall()
 
-    def serve(self) -> None:
+    def serve(self, *, pools: Iterable[str] | None = None, concurrency: int | None = None) -> None:
         """Run the handlers, even with ``workers=False``, until SIGTERM, SIGINT or :meth:`stop`.
 
-        It does not register. This is all that a Django management command needs in its ``handle``.
+        It does not register. This is all that a Django management command needs in its ``handle``. For the
+        arguments, see :meth:`recipes.Service.serve`.
         """
+        workload = self._serve_workload(pools, concurrency)
         with coordinator.serving(self._runtime):
             self._stopper = None
-            self._start(consume=True, register=False)
+            self._start(workload, register=False)
             try:
                 run(self._runtime.wait_until_stopped())
             finally:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import ExitStack
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar
 from unittest.mock import patch
@@ -39,6 +40,8 @@ class ServiceHarness:
 
     The service connects only to the test's node and does not register. Start it as usual: with ``TestClient(app)``,
     ``async with svc`` or ``with svc``. In an async test, await the methods that begin with ``a``.
+
+    The start enters the service's resources. Handlers run in its ``around`` hooks, whatever their pool.
     """
 
     def __init__(self, service: BaseService[Any], endpoint: str, workers: bool, cleanup: ExitStack) -> None:
@@ -52,6 +55,8 @@ class ServiceHarness:
         self._client = connection.client
         cleanup.enter_context(patch.object(self._runtime, "announcer", None))
         cleanup.enter_context(patch.object(service, "_workers", workers))
+        every_pool = replace(service._workload, pools=None)  # no other process would run the rest
+        cleanup.enter_context(patch.object(service, "_workload", every_pool))
         cleanup.enter_context(patch.object(service._deferral, "limit_seconds", 0))  # no newer release will come
         # With replay, a group also gets what the test published before the group first ran.
         cleanup.enter_context(patch.object(service, "_group_overrides", {"retry_delay": 0, "replay": True}))

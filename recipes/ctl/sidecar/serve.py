@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 import sys
+from collections.abc import Coroutine
 from importlib import import_module
 from typing import Any
 
@@ -16,6 +17,7 @@ from recipes.errors import RecipeError
 from recipes.service.base import BaseService
 from recipes.service.service import Service
 from recipes.service.shutdown import coordinator
+from recipes.service.workload import Workload
 
 
 def run(invocation: Invocation) -> None:
@@ -29,24 +31,31 @@ def run(invocation: Invocation) -> None:
         raise bad_args(f"{module}:{name} has no handlers; list the modules that declare them in include=[...]")
     if service._runtime.loop is not None:
         raise bad_args(f"importing {module} starts the service; name a module that only declares it")
+    flags = invocation.flags
+    pools = flags.texts("pools") if "pools" in flags.given else None
+    concurrency = flags.number("concurrency") if "concurrency" in flags.given else None
+    try:  # not around serve(), where a ValueError may be the application's
+        Workload.of(pools, concurrency).check(service.name, service._runtime.declarations, serving=True)
+    except ValueError as error:
+        raise bad_args(str(error)) from None
     invocation.read_environment(allow_shadowing=True)
     connection = service._connection
     connection.override(invocation.settings().channel_config(split_endpoints(connection.endpoints or "")))
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     try:
         if isinstance(service, Service):
-            _serve_async(service)
+            _serve_async(service.serve(pools=pools, concurrency=concurrency))
         else:
-            service.serve()
+            service.serve(pools=pools, concurrency=concurrency)
     except RecipeError as error:
         raise CommandError(EXIT_ERROR, str(error)) from None
     sys.exit()  # kvctl otherwise skips the exit handlers, which flush the application's logs and traces
 
 
-def _serve_async(service: Service) -> None:
+def _serve_async(serving: Coroutine[Any, Any, None]) -> None:
     runner = asyncio.Runner()
     try:
-        runner.run(service.serve())
+        runner.run(serving)
     finally:
         if not coordinator.has_abandoned_handlers:  # closing would wait for their tasks and threads without a limit
             runner.close()

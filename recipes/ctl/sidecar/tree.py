@@ -37,6 +37,10 @@ On SIGTERM the instance is drained first; the program receives the signal after 
 _SERVE_LONG = """Runs the handlers of a Service without a web server, and without registering it.
 
 $ kvctl serve shop.orders:svc
+$ kvctl serve shop.orders:svc --pools imports --concurrency 8
+
+Handlers without pool= are in the pool "default". --concurrency limits all handlers together;
+the concurrency= of each, which defaults to 1, still applies.
 
 The module is imported from the current directory. At SIGTERM or SIGINT running handlers finish
 first. Connection flags replace the environment's settings, but not Service(endpoints=...)."""
@@ -88,6 +92,10 @@ def sidecar_commands() -> tuple[Command, ...]:
             "serve <module>:<object>",
             "Runs the tasks, subscriptions, cron jobs and leaders of a Python Service",
             "recipes.ctl.sidecar.serve:run",
+            flags=(
+                Flag("pools", [], "run only the handlers of these pools (default: all)", kind="stringSlice"),
+                Flag("concurrency", 0, "maximum number of calls at a time (default: the service's limit)"),
+            ),
             long=_SERVE_LONG,
             group=SIDECARS,
         ),

@@ -13,9 +13,10 @@ from typing import (
 from recipes._base.callables import Handler
 from recipes.jobs.cron.cron import Cron, check_overlap, run_on_host
 from recipes.service.core import ServiceCore
-from recipes.service.declaration_record import Declaration
+from recipes.service.declaration_record import DEFAULT_POOL, Declaration
 from recipes.service.handler_invocation import without_arguments
 from recipes.service.handler_signature import HandlerSignature
+from recipes.service.workload import pool_name
 
 F = TypeVar("F", bound=Callable[..., object])
 
@@ -33,6 +34,7 @@ class CronDeclarations(ServiceCore):
         retry: bool = False,
         late: float | timedelta = 60.0,
         timeout: float | timedelta | None = None,
+        pool: str = DEFAULT_POOL,
     ) -> Callable[[F], F]:
         """Run the decorated function on a schedule: once per cluster, however many processes run the service.
 
@@ -46,6 +48,7 @@ class CronDeclarations(ServiceCore):
             retry: Whether a run that fails, or whose process dies, is retried (five attempts in all).
             late: Seconds after its time in which a run may still start.
             timeout: Seconds after which a run fails. Defaults to no limit.
+            pool: Only processes that run this pool run the job; see :meth:`serve`.
         """
         if callable(schedule):
             raise TypeError('@cron takes a schedule: write @svc.cron("0 3 * * *")')
@@ -55,7 +58,7 @@ class CronDeclarations(ServiceCore):
             signature = HandlerSignature(function, "cron")
             signature.check_no_arguments()
             job_name = self._name_of(function, signature, name)
-            invoke = self._invoker(function, signature)
+            invoke = self._invoker(function, signature, "cron", job_name)
             create = partial(Cron, name=job_name, schedule=schedule, zone=zone, late=late, retry=retry, ttl=self._ttl)
             create(self._runtime.client)  # validates the arguments now
             Handler(function, timeout)
@@ -77,6 +80,7 @@ class CronDeclarations(ServiceCore):
                     invoke=invoke,
                     run=run,
                     concurrency=None if overlap == "allow" else 1,
+                    pool=pool_name(pool),
                 )
             )
             return function

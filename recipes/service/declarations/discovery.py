@@ -68,7 +68,7 @@ class DiscoveryDeclarations(ServiceCore):
             raise ValueError('register() needs port=8000 or address="10.0.0.5:8000"')
         if callable(check):
             signature = HandlerSignature(check, "register")
-            check = cast(Check, partial(self._invoker(check, signature), None, dict))
+            check = cast(Check, partial(self._invoker(check, signature, None, self.name), None, dict))
         create = partial(
             SharedRegistration.of,
             self.name,

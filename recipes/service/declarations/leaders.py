@@ -10,9 +10,10 @@ from typing import (
 from recipes._base.arguments import plain_name
 from recipes.locks.election import Election
 from recipes.service.core import ServiceCore
-from recipes.service.declaration_record import Declaration
+from recipes.service.declaration_record import DEFAULT_POOL, Declaration
 from recipes.service.handler_invocation import without_arguments
 from recipes.service.handler_signature import HandlerSignature
+from recipes.service.workload import pool_name
 
 F = TypeVar("F", bound=Callable[..., object])
 
@@ -20,7 +21,7 @@ F = TypeVar("F", bound=Callable[..., object])
 class LeaderDeclarations(ServiceCore):
     """Declares leaders."""
 
-    def leader(self, name: str) -> Callable[[F], F]:
+    def leader(self, name: str, *, pool: str = DEFAULT_POOL) -> Callable[[F], F]:
         """Run the decorated function on one instance at a time; see :meth:`recipes.Election.run`.
 
         An async function is cancelled when the leadership is lost or the service stops. A plain function cannot be
@@ -28,6 +29,7 @@ class LeaderDeclarations(ServiceCore):
 
         Args:
             name: What is led. The election's name is ``leaders/SERVICE/NAME``.
+            pool: Only processes that run this pool are candidates; see :meth:`serve`.
         """
         if not isinstance(name, str):
             raise TypeError('@leader takes a name: write @svc.leader("reconciler")')
@@ -36,7 +38,7 @@ class LeaderDeclarations(ServiceCore):
         def decorate(function: F) -> F:
             signature = HandlerSignature(function, "leader")
             signature.check_no_arguments()
-            invoke = self._invoker(function, signature)
+            invoke = self._invoker(function, signature, "leader", election)
             handler = without_arguments(invoke)
             if not signature.is_async and signature.context is None:
                 raise TypeError(
@@ -47,7 +49,11 @@ class LeaderDeclarations(ServiceCore):
             def run() -> Awaitable[None]:
                 return Election(self._runtime.client, election, ttl=self._ttl)._run_on(self._runtime.host, handler)
 
-            self._runtime.declare(Declaration(kind="leader", name=election, function=function, invoke=invoke, run=run))
+            self._runtime.declare(
+                Declaration(
+                    kind="leader", name=election, function=function, invoke=invoke, run=run, pool=pool_name(pool)
+                )
+            )
             return function
 
         return decorate

@@ -20,10 +20,11 @@ from recipes.pubsub.consumer_group.hosted_subscriber import HostedSubscriber
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import SHARDS, Topic
 from recipes.service.core import KEEP_DEAD_LETTERS, ServiceCore
-from recipes.service.declaration_record import Declaration
+from recipes.service.declaration_record import DEFAULT_POOL, Declaration
 from recipes.service.default_topic import DEFAULT_MESSAGES, DefaultTopic
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.subscription import MessageHandler
+from recipes.service.workload import pool_name
 
 F = TypeVar("F", bound=Callable[..., object])
 
@@ -80,6 +81,7 @@ class SubscriptionDeclarations(ServiceCore):
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
         replay: bool = True,
         on_dead_letter: Callable[[DeadLetter], object] | None = None,
+        pool: str = DEFAULT_POOL,
     ) -> Callable[[F], F]:
         """Handle a topic's messages with the decorated function: each one on one instance, at least once.
 
@@ -96,6 +98,7 @@ class SubscriptionDeclarations(ServiceCore):
             keep: How long dead letters are kept; None keeps them forever.
             replay: Whether a new group starts at the oldest retained message instead of the next one.
             on_dead_letter: Called at least once with each ``DeadLetter``.
+            pool: Only processes that run this pool join the group; see :meth:`serve`.
         """
         if not isinstance(topic, str):
             raise TypeError('@subscribe takes a topic: write @svc.subscribe("order-events")')
@@ -103,7 +106,7 @@ class SubscriptionDeclarations(ServiceCore):
 
         def decorate(function: F) -> F:
             signature = HandlerSignature(function, "subscribe")
-            invoke = self._invoker(function, signature)
+            invoke = self._invoker(function, signature, "subscription", topic)
             messages = MessageHandler(signature, invoke)
             handler = Handler(messages.handle, timeout)
             whole_number("concurrency", concurrency)
@@ -120,7 +123,7 @@ class SubscriptionDeclarations(ServiceCore):
                     handler, concurrency=concurrency, drain=self._drain, on_dead_letter=hook, hook_timeout=timeout
                 )
 
-            hook = self._dead_letter_hook(on_dead_letter)
+            hook = self._dead_letter_hook(on_dead_letter, topic)
             join()  # validates the arguments now
             self._runtime.declare(
                 Declaration(
@@ -131,6 +134,7 @@ class SubscriptionDeclarations(ServiceCore):
                     invoke=invoke,
                     run=run,
                     concurrency=concurrency,
+                    pool=pool_name(pool),
                 )
             )
             return function

@@ -20,9 +20,10 @@ from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.prefetch_policy import check_prefetch
 from recipes.jobs.queue.queue import Queue
 from recipes.service.core import KEEP_DEAD_LETTERS, ServiceCore
-from recipes.service.declaration_record import Declaration
+from recipes.service.declaration_record import DEFAULT_POOL, Declaration
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.task import C, Enqueued, Task, TaskDecorator
+from recipes.service.workload import pool_name
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -58,6 +59,7 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
         max_items: int | None = None,
         on_dead_letter: Callable[[QueueItem], object] | None = None,
+        pool: str = DEFAULT_POOL,
     ) -> TaskDecorator[Enqueued]: ...
 
     def task(
@@ -74,6 +76,7 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
         max_items: int | None = None,
         on_dead_letter: Callable[[QueueItem], object] | None = None,
+        pool: str = DEFAULT_POOL,
     ) -> object:
         """Declare a background task: ``send_receipt.enqueue(7)`` runs it on some instance, at least once.
 
@@ -94,6 +97,7 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
             keep: How long dead letters are kept; None keeps them forever.
             max_items: ``enqueue`` raises ``QueueFullError`` above this many unfinished calls. Defaults to no limit.
             on_dead_letter: Called at least once with each dead-lettered call, as a ``QueueItem``.
+            pool: Only processes that run this pool run the task; see :meth:`serve`.
         """
         if isinstance(function, str):
             raise TypeError(f"@task takes the queue's name as a keyword: write @svc.task(name={function!r})")
@@ -110,7 +114,7 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
             whole_number("concurrency", concurrency)
             check_prefetch(prefetch)
             Handler(function, timeout)  # validates the timeout now
-            hook = self._dead_letter_hook(on_dead_letter)
+            hook = self._dead_letter_hook(on_dead_letter, task_name)
 
             def submit(write: Callable[[], Awaitable[Any]]) -> Enqueued:
                 self._start_check.note_use()
@@ -128,13 +132,19 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
                     on_dead_letter=hook,
                 )
 
-            invoke = self._invoker(function, signature)
+            invoke = self._invoker(function, signature, "task", task_name)
             task: Task[Any, Any, Enqueued] = self._task_class(
                 function, signature, queue, invoke, submit, task_name, self._deferral
             )
             self._runtime.declare(
                 Declaration(
-                    kind="task", name=task_name, function=function, invoke=invoke, run=run, concurrency=concurrency
+                    kind="task",
+                    name=task_name,
+                    function=function,
+                    invoke=invoke,
+                    run=run,
+                    concurrency=concurrency,
+                    pool=pool_name(pool),
                 )
             )
             return task

@@ -17,6 +17,8 @@ import pytest
 from recipes import Leadership, Service, sync
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.startup_report import report_start
+from recipes.service.worker_record import describe_handlers
+from recipes.service.workload import Workload
 
 KINDS = {
     "task": lambda svc: svc.task(name="a"),
@@ -69,7 +71,7 @@ def test_each_handler_has_one_record(svc):
     svc.cron(timedelta(minutes=1), name="sweep", overlap="allow")(handler_for("cron"))
     svc.cron("0 3 * * *", zone="Europe/Berlin")(handler_for("cron"))
     svc.leader("janitor")(handler_for("leader"))
-    described = svc._runtime.declarations.describe()
+    described = describe_handlers(svc._runtime.declarations)
     assert {fields.pop("pool") for fields in described} == {"default"}
     assert described == [
         {"kind": "cron", "name": "shop.work", "concurrency": 1, "schedule": "0 3 * * *", "zone": "Europe/Berlin"},
@@ -103,7 +105,7 @@ def test_a_task_below_locked_stays_a_task_and_causes_no_warning(module, caplog):
     module("shop_jobs", f"from shop_core import svc\n{stacks}")
     jobs = import_module("shop_jobs")
     assert jobs.task.options(delay=1).name == "shop.task"
-    report_start("shop", jobs.svc._runtime.declarations, consume=True, serving=False)
+    report_start("shop", jobs.svc._runtime.declarations, Workload(), serving=False)
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 

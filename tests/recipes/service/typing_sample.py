@@ -5,6 +5,8 @@ A line with ``type: ignore`` must be an error: both checkers report a comment th
 
 # pyright: reportUnnecessaryTypeIgnoreComment=error
 
+import io
+from collections.abc import Iterator
 from typing import assert_type
 
 from pydantic import BaseModel
@@ -126,6 +128,21 @@ def settle(held: sync.HeldLock, order_id: int) -> float:
 @blocking.task()
 @blocking.locked("orders/{order_id}")
 def audit(held: sync.HeldLock, job: sync.Job, order_id: int) -> None: ...
+
+
+@blocking.around
+def in_context(call: sync.HandlerCall) -> Iterator[None]:
+    yield
+
+
+def use_runtime() -> None:
+    assert_type(blocking.resource(io.StringIO()), io.StringIO)
+    assert_type(blocking.workers(), list[sync.WorkerInfo])
+    assert_type(blocking.health().ok, bool)
+    blocking.serve(pools=["imports"], concurrency=8)
+
+    blocking.around(settle)  # type: ignore[type-var]
+    blocking.resource(7)  # type: ignore[type-var]
 
 
 def use_blocking(job: sync.Job) -> None:

@@ -1,0 +1,182 @@
+"""``@svc.around``, through the test harness."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+
+import pytest
+
+from recipes import Leadership, Queue, Service, sync
+from recipes.testing.plugin import kv_env, kv_service
+from tests.support.waiting import eventually
+
+__all__ = ["kv_env", "kv_service"]
+
+current: ContextVar[object] = ContextVar("current", default=None)
+
+
+def remember_call(call):
+    token = current.set((call.kind, call.name, dict(call.arguments), threading.current_thread()))
+    try:
+        yield
+    finally:
+        current.reset(token)  # raises in another context
+
+
+def call_in_context() -> tuple:
+    *call, thread = current.get()
+    assert thread is threading.current_thread()
+    return tuple(call)
+
+
+@pytest.mark.asyncio
+async def test_a_plain_hook_runs_in_the_thread_and_context_of_every_kind_of_handler(kv_service):
+    svc, seen = Service("shop", pools=["default"]), []
+
+    def note(_: object = None) -> None:
+        seen.append(call_in_context())
+
+    async def note_on_loop(order: int) -> None:
+        note()
+
+    @svc.task(max_tries=1, on_dead_letter=note, pool="other")
+    def charge(order: int) -> None:
+        note()
+        raise OSError("declined")
+
+    @svc.subscribe("orders")
+    def receive(order: int) -> None:
+        note()
+
+    @svc.cron("0 3 29 2 *")
+    def sweep() -> None:
+        note()
+
+    @svc.leader("janitor")
+    def lead(leadership: Leadership) -> None:
+        note()
+        released.wait()
+
+    released = threading.Event()
+    ship = svc.task(name="ship")(note_on_loop)
+    wrapped = svc.task(name="wrapped")(lambda order: note_on_loop(order))
+    svc.around(remember_call)  # also wraps what was declared before it
+    harness = kv_service(svc, workers=True)
+    async with svc:
+        try:
+            for order, task in enumerate((charge, ship, wrapped)):
+                await task.enqueue(order)
+            await svc.publish("orders", "3")
+            await harness.afire(sweep)
+            await harness.arun_until_idle(allow_dead_letters=True)
+            await eventually(lambda: ("leader", "leaders/shop/janitor", {}) in seen)
+        finally:
+            await svc.drain()
+            released.set()
+    assert {(kind, name): arguments.get("order") for kind, name, arguments in seen} == {
+        ("task", "shop.charge"): 0,
+        ("task", "ship"): 1,
+        ("task", "wrapped"): 2,
+        ("subscription", "orders"): 3,
+        ("cron", "shop.sweep"): None,
+        ("leader", "leaders/shop/janitor"): None,
+        ("dead_letter", "shop.charge"): None,
+    }
+
+
+def test_hooks_nest_see_the_exception_and_decide_the_outcome(kv_service):
+    svc, log = sync.Service("shop"), []
+
+    @svc.around
+    def outer(call):
+        assert isinstance(call.context, sync.Job)
+        log.append((call.context.headers["tenant"], call.context.tries))
+        with suppress(KeyError):
+            yield
+
+    @svc.around
+    def transaction(call):
+        try:
+            yield
+        except Exception as error:
+            log.append(repr(error))
+            raise
+        raise OSError("the commit failed")
+
+    @svc.task
+    def charge(job: sync.Job) -> None:
+        if job.tries == 1:
+            raise ValueError("declined")
+        if job.tries == 3:
+            raise KeyError("gone")
+
+    harness = kv_service(svc)
+    with svc:
+        charge.options(headers={"tenant": "ada"}).enqueue()
+        harness.run_until_idle()
+    assert log == [("ada", 1), "ValueError('declined')", ("ada", 2), ("ada", 3), "KeyError('gone')"]
+
+
+@pytest.mark.asyncio
+async def test_an_async_hook_sees_a_timeout_but_no_invalid_call(kv_service):
+    svc, log = Service("shop"), []
+
+    @svc.around
+    async def session(call):
+        log.append(asyncio.current_task())
+        try:
+            yield
+        except asyncio.CancelledError:
+            log.append("rolled back")
+            raise
+
+    @svc.task(timeout=0.05, max_tries=1)
+    async def hang(order: int) -> None:
+        log.append(asyncio.current_task())
+        await asyncio.Future()
+
+    harness = kv_service(svc)
+    async with svc:
+        await Queue(svc.client, "shop.hang").put({"order": "seven"})
+        await hang.enqueue(7)
+        await harness.arun_until_idle(allow_dead_letters=True)
+        assert len(await harness.adead_letters()) == 2
+        with pytest.raises(RuntimeError, match=r"call around\(\) before starting it"):
+            svc.around(session)
+    assert log == [log[0], log[0], "rolled back"]
+
+
+async def async_hook(call):
+    yield
+
+
+def without_parameter():
+    yield
+
+
+@pytest.mark.parametrize(
+    ("hook", "message"),
+    [
+        (print, "expected a function that yields once"),
+        (contextmanager(remember_call), "without @contextmanager"),
+        (without_parameter, "declare one parameter"),
+        (async_hook, "is async: use a plain def"),
+    ],
+)
+def test_a_wrong_hook_is_rejected(hook, message):
+    with pytest.raises(TypeError, match=message):
+        sync.Service("shop").around(hook)
+
+
+def test_an_async_hook_and_a_plain_handler_are_rejected_in_either_order():
+    first, second = Service("shop"), Service("shop")
+    first.around(async_hook)
+    first.register(port=80, check=lambda: True)  # not a handler
+    with pytest.raises(TypeError, match="cannot run on the thread of @task"):
+        first.task(name="plain")(lambda: None)
+    second.task(name="plain")(lambda: None)
+    with pytest.raises(TypeError, match="cannot run on the thread of @task"):
+        second.around(async_hook)

@@ -1,0 +1,92 @@
+"""``svc.health()`` and ``svc.workers()``."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from dataclasses import asdict, replace
+
+import pytest
+
+from recipes import Health, Service
+from recipes.service import handler_loops
+from recipes.testing import FaultProxy
+from tests.recipes.unreliable import lose_response
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.asyncio
+
+STOPPED = Health(ok=False, started=False, handlers_running=False, session_alive=False, draining=False, failing=())
+HEALTHY = Health(ok=True, started=True, handlers_running=True, session_alive=True, draining=False, failing=())
+
+
+@pytest.fixture
+def make(kv, endpoint, namespace, monkeypatch):
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
+
+    def make(**options) -> Service:
+        svc = Service("shop", **{"endpoints": endpoint, "namespace": namespace, "ttl": 600, **options})
+        svc.task(name="mail")(lambda: None)
+        return svc
+
+    return make
+
+
+async def test_health_follows_the_start_the_drain_and_the_stop(make):
+    svc = make()
+    assert svc.health() == STOPPED
+    assert not svc.health()
+    async with svc:
+        await eventually(svc.health)
+        assert await asyncio.to_thread(svc.health) == HEALTHY
+        assert json.loads(json.dumps(asdict(svc.health())))["ok"] is True
+        await svc.drain()
+        assert svc.health() == replace(HEALTHY, ok=False, handlers_running=False, draining=True)
+    assert svc.health() == STOPPED
+
+
+async def test_a_process_without_handlers_needs_no_session(make):
+    async with make(workers=False) as svc:
+        assert svc.health() == replace(STOPPED, ok=True, started=True)
+
+
+@pytest.mark.slow
+async def test_health_reports_an_outage_and_the_recovery(node, namespace):
+    async with FaultProxy(node.endpoint) as proxy:
+        svc = Service("shop", endpoints=proxy.endpoint, namespace=namespace, ttl=2)
+        svc.task(name="mail")(lambda: None)
+        async with svc:
+            await eventually(svc.health)
+            proxy.cut()
+            await eventually(lambda: svc.health() == replace(HEALTHY, ok=False, session_alive=False))
+            proxy.restore()
+            await eventually(svc.health)
+
+
+async def test_health_names_a_failing_loop_until_it_has_recovered(make, monkeypatch):
+    monkeypatch.setattr(handler_loops, "RECOVERY_SECONDS", 0)
+    svc, errors = make(), [OSError("denied")]
+    (mail,) = svc._runtime.declarations
+
+    async def run() -> None:
+        if errors:
+            raise errors[0]
+        await asyncio.Future()
+
+    svc._runtime.declare(replace(mail, name="broken", run=run))
+    async with svc:
+        failing = replace(HEALTHY, ok=False, handlers_running=False, failing=("task 'broken'",))
+        await eventually(lambda: svc.health() == failing)
+        errors.clear()
+        await eventually(lambda: svc.health() == HEALTHY)
+
+
+async def test_a_worker_is_listed_once_after_a_lost_response(make, monkeypatch):
+    lost = lose_response(monkeypatch, b'"kind":"task"', lambda deliver: deliver())
+    observer = make()
+    async with make():
+        await eventually(lambda: lost)
+        await eventually(observer.workers)
+        (worker,) = await observer.workers()
+        assert [handler.name for handler in worker.handlers] == ["mail"]
+    assert await observer.workers() == []
