@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterable
 from datetime import UTC, datetime
 
 from kvserver.system.textfile import readable as readable
@@ -42,6 +44,16 @@ def many(number: int, one: str, several: str = "") -> str:
     ('1 key', '2,000 keys', '0 entries')
     """
     return f"{number:,} {one if number == 1 else several or one + 's'}"
+
+
+def handler_counts(kinds: Iterable[str]) -> str:
+    """Format how many handlers of each kind there are, most frequent first.
+
+    >>> handler_counts(["cron", "task", "task"])
+    '2 tasks, 1 cron job'
+    """
+    counts = Counter("cron job" if kind == "cron" else kind for kind in kinds)
+    return ", ".join(many(number, kind) for kind, number in counts.most_common())
 
 
 def length(seconds: float) -> str:

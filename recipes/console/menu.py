@@ -27,6 +27,7 @@ GROUPS = (
         "Applications",
         (
             Item("/services", "Services"),
+            Item("/workers", "Workers"),
             Item("/locks", "Locks"),
             Item("/configurations", "Configurations"),
             Item("/queues", "Queues"),

@@ -19,6 +19,7 @@ from recipes.pubsub.keys import TopicKeys
 
 PAGES = {
     RecipeKind.SERVICE: "/services",
+    RecipeKind.WORKERS: "/workers",
     RecipeKind.LOCK: "/locks",
     RecipeKind.CONFIGURATION: "/configurations",
     RecipeKind.QUEUE: "/queues",
@@ -51,15 +52,20 @@ def summary(catalog: Catalog, below: str) -> dict[str, list[tuple[str, str]]]:
     lengths = sorted({len(namespace) for namespace in known}, reverse=True)
     counts: defaultdict[str, Counter[RecipeKind]] = defaultdict(Counter)
     instances: Counter[str] = Counter()
+    workers: Counter[str] = Counter()
     for one in found:
         namespace = one.namespace
         if one.kind in ANYWHERE:
             namespace = next(one.name[:end] for end in lengths if one.name[:end] in known)
         elif one.kind is RecipeKind.SERVICE:
             instances[namespace] += len(one.parts["instances"])
+        elif one.kind is RecipeKind.WORKERS:
+            workers[namespace] += len(one.parts["processes"])
         counts[namespace][one.kind] += 1
 
     def words(namespace: str, kind: RecipeKind) -> str:
+        if kind is RecipeKind.WORKERS:
+            return many(workers[namespace], "worker")
         text = kind.counted(counts[namespace][kind])
         return f"{text}, {many(instances[namespace], 'instance')}" if kind is RecipeKind.SERVICE else text
 

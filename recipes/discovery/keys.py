@@ -16,6 +16,8 @@ WORKERS = "services.workers/"
 no lease, and is under this root because the roles of release 0.4.0 cover it.
 """
 
+_REQUEST_SUFFIX = ".status"
+
 SERVICE_PATTERNS = {
     SERVICES: r"/(?P<instances>[^/]+)",
     WORKERS: r"/(?P<workers>[^/]+/[0-9a-f]+)|/(?P<requests>[^/]+\.status)",
@@ -30,7 +32,14 @@ def workers_prefix(service: str, instance_id: str) -> str:
 
 def requested_status_key(service: str, instance_id: str) -> str:
     """Return the key that keeps an operator's request while the processes that share a record come and go."""
-    return f"{WORKERS}{service}/{instance_id}.status"
+    return f"{WORKERS}{service}/{instance_id}{_REQUEST_SUFFIX}"
+
+
+def requested_instance(key: str) -> tuple[str, str] | None:
+    """Return the service and the instance id in the key of an operator's request, or None for another key."""
+    service, _, rest = key.removeprefix(WORKERS).partition("/")
+    is_request = rest.endswith(_REQUEST_SUFFIX) and "/" not in rest
+    return (service, rest.removesuffix(_REQUEST_SUFFIX)) if is_request else None
 
 
 def split_instance_key(key: str) -> tuple[str, str]:

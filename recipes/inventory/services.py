@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from kvserver.errors import Code
 from recipes._base.instance import Instance, Status
 from recipes.client.client import Client
 from recipes.client.txn import ModRevision, Put
-from recipes.discovery.keys import SERVICES, requested_status_key, split_instance_key
-from recipes.errors import ClientError, WaitTimeoutError
+from recipes.discovery.keys import SERVICES, WORKERS, requested_instance, requested_status_key, split_instance_key
+from recipes.errors import WaitTimeoutError
 from recipes.formats import Format, Native, NoInstanceRecordError
+from recipes.inventory.backlog import if_permitted
 
 ATTEMPTS_MAX = 3
 """Attempts to set the status of an instance whose record changes concurrently."""
@@ -92,6 +92,13 @@ async def instances(client: Client, service: str, format: Format | None = None) 
     return found
 
 
+async def requested_statuses(client: Client, service: str) -> dict[str, str]:
+    """Return the statuses that operators have requested and that outlast restarts, by instance id."""
+    found = await if_permitted(client.range(f"{WORKERS}{service}/", prefix=True), None)
+    requests = [(requested_instance(item.key), item.value) for item in found or ()]
+    return {instance[1]: value.decode(errors="replace") for instance, value in requests if instance is not None}
+
+
 async def set_status(client: Client, service: str, instance_id: str, status: Status) -> bool:
     """Override an instance's status, or clear the override with ``up``. Return whether the instance complied.
 
@@ -100,14 +107,15 @@ async def set_status(client: Client, service: str, instance_id: str, status: Sta
     a key of its own, so that it outlasts restarts. ``up`` deletes that key even if the instance is not running.
 
     Raises:
-        LookupError: The instance is not registered.
+        LookupError: The instance is not registered, and there was no request to delete.
     """
     key = Native().prefix(service) + instance_id
     wanted = None if status is Status.UP else status
-    if wanted is None:
-        await _delete_request(client, service, instance_id)
+    was_undone = wanted is None and await _delete_request(client, service, instance_id)
     for _ in range(ATTEMPTS_MAX):
         item = await client.get(key)
+        if item is None and was_undone:
+            return True
         if item is None:
             raise LookupError(f"{service}/{instance_id} is no longer registered")
         instance = Native().decode(service, instance_id, item.value)
@@ -128,9 +136,10 @@ async def set_status(client: Client, service: str, instance_id: str, status: Sta
     return item is not None and Native().decode(service, instance_id, item.value).wish is wanted
 
 
-async def _delete_request(client: Client, service: str, instance_id: str) -> None:
-    try:
-        await client.delete(requested_status_key(service, instance_id))
-    except ClientError as error:
-        if error.code != Code.PERMISSION_DENIED:  # a role may cover only the records; the instance then deletes the key
-            raise
+async def _delete_request(client: Client, service: str, instance_id: str) -> bool:
+    """Delete an operator's request, and return whether there was one."""
+    key = requested_status_key(service, instance_id)
+    # A role may cover only the records; the instance then deletes the key.
+    existed = await if_permitted(client.get(key), None) is not None
+    await if_permitted(client.delete(key), None)
+    return existed

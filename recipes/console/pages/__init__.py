@@ -19,6 +19,7 @@ from recipes.console.pages import (
     topics,
     users,
     worker_pools,
+    workers,
 )
 from recipes.console.request_context import Route
 
@@ -31,6 +32,7 @@ ROUTES = (
     Route("/keys/undelete", deleted.show_undelete, deleted.undelete),
     Route("/search", search.show),
     Route("/services", services.show, services.change),
+    Route("/workers", workers.show),
     Route("/locks", locks.show, locks.change),
     Route("/queues", queues.show, queues.change),
     Route("/topics", topics.show),

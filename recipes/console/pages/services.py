@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from recipes._base.instance import Status
 from recipes.console.formatting import readable
-from recipes.console.pagination import paged
+from recipes.console.pagination import ROWS_MAX, paged
 from recipes.console.recipe_alerts import elsewhere
 from recipes.console.request_context import Done, Page, RequestContext
 from recipes.console.urls import RequestError
-from recipes.discovery.keys import SERVICES
+from recipes.discovery.keys import SERVICES, WORKERS
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.leases import lease_ttls
-from recipes.inventory.services import instances, services, set_status
+from recipes.inventory.services import instances, requested_statuses, services, set_status
 
 
 async def show(ctx: RequestContext) -> Page:
@@ -26,7 +26,10 @@ async def show(ctx: RequestContext) -> Page:
     found = await instances(ctx.recipes, name)
     shown, pager = paged(ctx, found)
     prefix = f"{SERVICES}{name}/"
+    requests = await requested_statuses(ctx.recipes, name)
+    stopped = sorted(requests.keys() - {one.id for one in found})
     details = {
+        "stopped": [(instance_id, requests[instance_id]) for instance_id in stopped[:ROWS_MAX]],
         "service": name,
         "prefix": prefix,
         "found": found,
@@ -34,7 +37,7 @@ async def show(ctx: RequestContext) -> Page:
         "pager": pager,
         "lives": await lease_ttls(ctx.recipes, (one.lease_id for one in shown)),
     }
-    return Page("service.html", name, details, (ctx.below(prefix),))
+    return Page("service.html", name, details, (ctx.below(prefix), ctx.below(f"{WORKERS}{name}/")))
 
 
 _DONE = {

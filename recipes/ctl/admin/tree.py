@@ -33,6 +33,18 @@ A canary rollout delivers a document to some instances first:
 $ kvctl config stage config/app new.json --percent 10
 $ kvctl config promote config/app"""
 
+_DRAIN_LONG = """Marks an instance as draining, so that clients stop choosing it, until 'services undrain'.
+The instance's ID is in 'kvctl services SERVICE'. Its tasks and other handlers keep running.
+
+$ kvctl services drain shop 10.0.0.5:8000
+
+For an instance of a Service, this outlasts restarts at the same address. For other
+registrations it ends with their process. The command says which."""
+
+_WORKERS_LONG = """Lists each live process that runs handlers of a Service. With a service's name, it also names the
+handlers; -w json has all details. VERSION is that of this library. A killed process stays listed
+until its lease expires. Processes of release 0.4.0 are not listed."""
+
 _LOCKS_LONG = """Shows holders and waiters of locks and of anything with the same key layout, including
 'etcdctl lock' and Go's concurrency package. Fencing tokens increase with each holder."""
 
@@ -152,7 +164,30 @@ def recipe_commands() -> tuple[Command, ...]:
             "services [service]",
             "Lists services, or a service's instances",
             "recipes.ctl.admin.services:run",
-            flags=(_NAMESPACE, Flag("format", "native", "record format: native, grpc-naming or skydns")),
+            shared=(_NAMESPACE, Flag("format", "native", "record format: native, grpc-naming or skydns")),
+            children=(
+                Command(
+                    "drain <service> <instance>",
+                    "Takes an instance out of rotation: it finishes its requests and gets no new ones",
+                    "recipes.ctl.admin.services:drain",
+                    long=_DRAIN_LONG,
+                    bare_is_name=True,
+                ),
+                Command(
+                    "undrain <service> <instance>",
+                    "Puts an instance back into rotation, even while it is stopped",
+                    "recipes.ctl.admin.services:undrain",
+                    bare_is_name=True,
+                ),
+            ),
+            group=RECIPES,
+        ),
+        Command(
+            "workers [service]",
+            "Lists the processes that run the handlers of services",
+            "recipes.ctl.admin.workers:run",
+            flags=(_NAMESPACE,),
+            long=_WORKERS_LONG,
             group=RECIPES,
         ),
         Command(

@@ -13,6 +13,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import http.client
+import json
 import re
 import subprocess
 import sys
@@ -29,6 +30,8 @@ from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess
 
 KEYS, LOCKS, INSTANCES = 100_000, 5_000, 2_000
+WORKERS = 1_000
+HANDLERS = 46
 AT_ONCE = 100
 TTL_SECONDS = 3600
 STALL_SECONDS = 0.005
@@ -43,6 +46,8 @@ PATHS = (
     "/search?for=nowhere",
     "/services",
     "/services?service=web",
+    "/workers",
+    "/workers?service=web&worker=999",
     "/locks",
     "/locks?lock=locks/4999",
     "/configurations",
@@ -71,7 +76,17 @@ async def fill(endpoint: str) -> None:
 
         wanted = [(f"locks/{number}/{{}}", f"worker {number}") for number in range(LOCKS)]
         found = [(f"services/web/{number}", record(number)) for number in range(INSTANCES)]
-        everything: list[tuple[str, str | bytes]] = [*wanted, *found]
+        handlers = [{"kind": "task", "name": f"web.task{number}", "pool": "default"} for number in range(HANDLERS)]
+        await kv.put("services.handlers/web/00.json", json.dumps(handlers))
+        worker = {
+            "host": "web",
+            "version": "0.5.0",
+            "started": int(time.time()),
+            "pools": ["default"],
+            "state": "running",
+        }
+        workers = [(f"services.processes/web/00/{pid}", json.dumps(worker | {"pid": pid})) for pid in range(WORKERS)]
+        everything: list[tuple[str, str | bytes]] = [*wanted, *found, *workers]
         for start in range(0, len(everything), AT_ONCE):
             await asyncio.gather(*(hold(*one) for one in everything[start : start + AT_ONCE]))
 

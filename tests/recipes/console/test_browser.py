@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 import sys
@@ -15,7 +16,7 @@ import pytest
 from pydantic import BaseModel
 from selenium.webdriver.common.keys import Keys
 
-from recipes.sync import Client, ConfigStore, HotConfig, Lock, Queue, Registry, Topic, Work
+from recipes.sync import Client, ConfigStore, HotConfig, Lock, Queue, Registry, Service, Topic, Work
 from recipes.testing import EmbeddedNode
 from tests.recipes.console import browser as browsers
 from tests.recipes.console.browser import DESKTOP, PHONE, Browser
@@ -113,6 +114,11 @@ def everything(node: EmbeddedNode, namespace: str) -> Iterator[Client]:
         kv.put(f"fires.last/{HOSTILE}", HOSTILE)
         kv.put(f"fires/{HOSTILE}/{HOSTILE}", f"{HOSTILE} {HOSTILE}")
         kv.put(f"partitions/{HOSTILE}/members/{HOSTILE}", "")
+        texts = dict.fromkeys(("host", "version", "state", "kind", "name", "pool", "schedule", "zone"), HOSTILE)
+        worker = {**texts, "pid": 1, "started": 0, "pools": [HOSTILE]}
+        kv.put(f"services.processes/{HOSTILE}/00/{HOSTILE}", json.dumps(worker))
+        kv.put(f"services.handlers/{HOSTILE}/00.json", json.dumps([texts]))
+        kv.put(f"services.workers/{HOSTILE}/stopped {HOSTILE}.status", HOSTILE)
         with (
             Registry(kv).register(HOSTILE, HOSTILE, instance_id=HOSTILE, metadata={HOSTILE: HOSTILE}, ttl=600),
             Lock(kv, HOSTILE, owner=HOSTILE, ttl=600),
@@ -135,6 +141,9 @@ def test_no_name_or_value_becomes_markup_or_widens_a_page(
         f"/search?for=onerror&below={namespace}",
         f"/services?{inside}",
         f"/services?{inside}&service={name}",
+        f"/workers?{inside}",
+        f"/workers?{inside}&service={name}",
+        f"/workers?{inside}&service={name}&worker={name}",
         f"/locks?{inside}",
         f"/locks?{inside}&lock={name}",
         f"/queues?{inside}",
@@ -197,6 +206,33 @@ def test_pages_show_what_programs_do_while_it_happens(
         browser.open(f"{url}/configurations?in={namespace}&key=config/app")
         with browser.comes('"size": 2', "more load"):
             store.publish('{"size": 2}', why="more load")
+    assert browser.complaints() == []
+
+
+def test_the_overview_leads_to_the_workers_and_to_draining(
+    browser: Browser, url: str, endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
+    svc = Service("shop", endpoints=endpoint, namespace=namespace, ttl=600)
+    svc.register(address="10.0.0.5:80", check=None, drain=0)
+    svc.task(name="import-rows", pool="imports")(lambda: None)
+    with svc:
+        browser.open(f"{url}/?in={namespace}")
+        browser.click("1 service, 1 instance")
+        browser.click("shop")
+        browser.click("Drain")
+        browser.see("set manually")
+        browser.click("Overview", within="nav")
+        browser.click("1 worker")
+        browser.see("1 running in imports", "1 task")
+        (worker,) = svc.workers()
+        browser.click(f"{worker.host}:{worker.pid}")
+        browser.see("Running", "import-rows")
+        with browser.comes("no longer running"):
+            svc.stop()
+    browser.open(f"{url}/services?in={namespace}&service=shop")
+    with browser.goes("Stopped while out of rotation"):
+        browser.click("Bring back")
     assert browser.complaints() == []
 
 

@@ -5,16 +5,35 @@ from __future__ import annotations
 import asyncio
 import io
 import json
+import os
+import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
 
-from recipes import Client, ConfigStore, Cron, Election, HotConfig, Lock, Once, Queue, Registry, Topic, Work
+from kvserver import __version__
+from recipes import (
+    Client,
+    ConfigStore,
+    Cron,
+    Election,
+    HotConfig,
+    Lock,
+    Once,
+    Queue,
+    Registry,
+    Service,
+    Status,
+    Topic,
+    Work,
+)
 from recipes._base.arguments import default_owner
 from recipes.ctl.cli import main
+from recipes.inventory import services
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from tests.support.processes import refusing_port
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -64,6 +83,65 @@ async def test_services(kv: Client, kvctl: Kvctl) -> None:
     assert '"native", "grpc-naming" or "skydns"' in await kvctl("services", "x", "--format", "consul", code=128)
     assert "at most one service" in await kvctl("services", "a", "b", code=128)
     assert "not supported as output format" in await kvctl("services", "-w", "fields", code=4)
+
+
+@pytest.fixture
+def shop(kv: Client, endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> Service:
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", f"{SECONDS}s")
+    monkeypatch.setattr(services, "RESPONSE_SECONDS_MAX", SECONDS)
+    svc = Service("shop", endpoints=endpoint, namespace=namespace, ttl=600, concurrency=8)
+    svc.register(address="10.0.0.5:80", check=None, drain=0)
+    svc.task(name="mail")(lambda: None)
+    svc.task(name="rows", pool="imports")(lambda: None)
+    svc.cron("0 3 29 2 *", name="sweep")(lambda: None)
+    return svc
+
+
+async def test_workers(shop: Service, kvctl: Kvctl) -> None:
+    async with shop:
+        await eventually(shop.workers)
+        header, row = (await kvctl("workers")).splitlines()
+        assert header.split() == ["SERVICE", "HOST", "PID", "VERSION", "UPTIME", "POOLS", "STATE", "HANDLERS"]
+        assert row.split()[:4] == ["shop", socket.gethostname(), str(os.getpid()), __version__]
+        assert " ".join(row.split()).endswith("default imports running 2 tasks, 1 cron job")
+        assert (await kvctl("workers", "shop")).endswith("sweep mail rows\n")
+        (record,) = json.loads(await kvctl("workers", "shop", "-w", "json"))
+        assert (record["pid"], record["concurrency"], record["state"]) == (os.getpid(), 8, "running")
+        assert [one["pool"] for one in record["handlers"]] == ["default", "default", "imports"]
+        assert json.loads(await kvctl("workers", "sho", "-w", "json")) == []
+    assert json.loads(await kvctl("workers", "-w", "json")) == []
+
+
+async def test_a_drained_instance_stays_drained_until_undrain(kv: Client, shop: Service, kvctl: Kvctl) -> None:
+    async def states() -> list[tuple[str, str | None]]:
+        return [(one["status"], one["requested"]) for one in json.loads(await kvctl("services", "shop", "-w", "json"))]
+
+    def is_registered() -> Awaitable[object]:
+        return kv.get("services/shop/10.0.0.5:80")
+
+    async with shop:
+        await eventually(is_registered)
+        assert "instances: 10.0.0.5:80" in await kvctl("services", "drain", "shop", "10.0.0.5", code=1)
+        assert "also across restarts" in await kvctl("services", "drain", "shop", "10.0.0.5:80")
+        assert await states() == [("draining", "draining")]
+    assert await states() == [("stopped", "draining")]
+    async with shop:
+        await eventually(is_registered)
+        assert await states() == [("draining", "draining")]
+        await kvctl("services", "undrain", "shop", "10.0.0.5:80")
+        assert await states() == [("up", None)]
+        await kvctl("services", "drain", "shop", "10.0.0.5:80")
+    await kvctl("services", "undrain", "shop", "10.0.0.5:80")
+    assert await states() == []
+    assert "is not registered" in await kvctl("services", "undrain", "shop", "10.0.0.5:80", code=1)
+    assert "takes a service and the ID" in await kvctl("services", "drain", "shop", code=128)
+
+
+async def test_drain_says_that_it_ends_with_a_plain_registration(kv: Client, shop: Service, kvctl: Kvctl) -> None:
+    async with Registry(kv).register("drain", "10.0.0.6:80", instance_id="a", ttl=600) as registration:
+        assert "or its process exits" in await kvctl("services", "drain", "drain", "a")
+        assert registration.instance.status is Status.DRAINING
+        assert "10.0.0.6:80" in await kvctl("services", "drain"), "without arguments, it is a service's name"
 
 
 async def test_locks_and_elections(kv: Client, connect: Callable[[], Awaitable[Client]], kvctl: Kvctl) -> None:

@@ -1,0 +1,63 @@
+"""The worker processes of services, and the handlers of each."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+
+from recipes.console.pagination import paged
+from recipes.console.recipe_alerts import elsewhere
+from recipes.console.request_context import Page, RequestContext
+from recipes.inventory.key_classifier import RecipeKind
+from recipes.inventory.workers import HandlerInfo, WorkerInfo, read_workers
+from recipes.service.keys import PROCESSES
+
+SERVICES_MAX = 30
+"""The maximum number of services whose pools are summarized above the table."""
+
+_HANDLER_PAGES = {"task": ("/queues", "queue"), "subscription": ("/topics", "topic"), "cron": ("/timetables", "job")}
+"""By kind of handler: the page of its recipe, and the argument that names it."""
+
+
+async def show(ctx: RequestContext) -> Page:
+    """Show all workers, those of one service, or one worker with its handlers."""
+    service = ctx.query.text("service")
+    workers = await read_workers(ctx.recipes, service or None)
+    follows = (ctx.below(f"{PROCESSES}{service}/" if service else PROCESSES),)
+    if worker_id := ctx.query.text("worker"):
+        worker = next((one for one in workers if one.id == worker_id), None)
+        handlers, pager = paged(ctx, worker.handlers if worker else ())
+        details = {
+            "service": service,
+            "worker_id": worker_id,
+            "worker": worker,
+            "handlers": [(handler, _link_to(ctx, handler)) for handler in handlers],
+            "pager": pager,
+        }
+        return Page("worker.html", worker_id, details, follows)
+    rows, pager = paged(ctx, workers)
+    values = {
+        "service": service,
+        "workers": rows,
+        "pager": pager,
+        "pools": list(_running_by_pool(workers).items()),
+        "pools_max": SERVICES_MAX,
+        "now": time.time(),
+        "elsewhere": [] if workers else await elsewhere(ctx, RecipeKind.WORKERS),
+    }
+    return Page("workers.html", "Workers", values, follows)
+
+
+def _running_by_pool(workers: Iterable[WorkerInfo]) -> dict[str, Counter[str]]:
+    """Count each service's workers that take new work, by pool. A pool whose workers all drain counts 0."""
+    counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    for worker in workers:
+        for pool in worker.pools:
+            counts[worker.service][pool] += worker.state == "running"
+    return counts
+
+
+def _link_to(ctx: RequestContext, handler: HandlerInfo) -> str:
+    path, argument = _HANDLER_PAGES.get(handler.kind, ("/locks", "lock"))
+    return ctx.link(path, **{argument: handler.name})
