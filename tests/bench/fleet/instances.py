@@ -1,6 +1,7 @@
 """A process that runs many instances of one service. It uses only the API of 0.4.0, so either release can run it.
 
-It reads commands from its input: ``declare COUNT``, ``start`` and ``replace``. It prints a line for each event.
+It reads commands from its input: ``declare COUNT``, ``start``, ``replace`` and ``release``. It prints a line for each
+event.
 """
 
 from __future__ import annotations
@@ -27,22 +28,21 @@ def report(event: str) -> None:
     print(event, flush=True)
 
 
-def task_handler(is_doomed: bool) -> Callable[..., Awaitable[None]]:
+def task_handler(released: asyncio.Event) -> Callable[..., Awaitable[None]]:
     async def handle(probe: str, hold: bool = False) -> None:
         if hold:
             report(f"claimed {probe}")
-        if hold and is_doomed:
-            await asyncio.Future()
+            await released.wait()
         report(f"task {probe}")
 
     return handle
 
 
-def declare(endpoint: str, is_doomed: bool) -> Service:
+def declare(endpoint: str, released: asyncio.Event) -> Service:
     """Return an instance with default settings. Each declaration gets a function of its own."""
     service = Service(SERVICE, endpoints=endpoint)
     for name in TASKS:
-        service.task(name=name)(task_handler(is_doomed))
+        service.task(name=name)(task_handler(released))
     for name in CRON_JOBS:
 
         @service.cron(LEAP_DAY, name=name)
@@ -73,19 +73,22 @@ async def start(service: Service) -> None:
         await service.client.get("probe", timeout=600)
 
 
-async def main(endpoint: str, is_doomed: bool) -> None:
+async def main(endpoint: str) -> None:
+    released = asyncio.Event()
     declared: list[Service] = []
     while words := (await asyncio.to_thread(sys.stdin.readline)).split():
         match words:
             case ["declare", count]:
-                declared = [declare(endpoint, is_doomed) for _ in range(int(count))]
+                declared = [declare(endpoint, released) for _ in range(int(count))]
             case ["start"]:
                 for service in declared:
                     await start(service)
             case ["replace"]:
                 await declared.pop(0).stop()
-                declared.append(declare(endpoint, is_doomed))
+                declared.append(declare(endpoint, released))
                 await declared[-1].start()
+            case ["release"]:
+                released.set()
         report(f"done {words[0]}")
 
 
@@ -95,4 +98,4 @@ if __name__ == "__main__":
     # The thread that renews leases waits this long for the GIL at each system call, and serves hundreds here.
     sys.setswitchinterval(0.0005)
     logging.basicConfig(level=logging.ERROR)  # every instance warns of the outage that the benchmark causes
-    asyncio.run(main(sys.argv[1], sys.argv[2] == "doomed"))
+    asyncio.run(main(sys.argv[1]))

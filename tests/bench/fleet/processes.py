@@ -43,7 +43,7 @@ class Fleet:
         self._readers: list[threading.Thread] = []
         self.processes: list[subprocess.Popen[str]] = []
         for number in range(processes):
-            command = [sys.executable, "-P", str(PROGRAM), endpoint, "survivor" if number else "doomed"]
+            command = [sys.executable, "-P", str(PROGRAM), endpoint]
             # In a session of its own, as on a machine of its own. It exits when its input closes.
             process = subprocess.Popen(
                 command,

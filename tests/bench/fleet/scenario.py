@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import time
 import urllib.request
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -68,6 +69,16 @@ class Counters:
         return sum(float(line.split()[-1]) for line in self._lines if line.startswith(name) and label in line)
 
 
+def wait_for_each(names: list[str], is_ready: Callable[[str], bool], problem: str, poll_seconds: float) -> None:
+    """Poll until a condition has held for each name. ``problem`` describes one for which it never does."""
+    deadline = time.monotonic() + WAIT_SECONDS_MAX
+    for name in names:
+        while not is_ready(name):
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"{name} {problem}")
+            time.sleep(poll_seconds)
+
+
 class Scenario:
     """Runs a fleet of ``size`` instances of the release in ``library``, or of this one, on a running server."""
 
@@ -112,12 +123,11 @@ class Scenario:
 
     def _wait_for_consumers(self, count: int) -> None:
         """Wait until each task has this many idle consumers. A busy process may write nothing for a while."""
-        deadline = time.monotonic() + WAIT_SECONDS_MAX
-        for name in TASKS:
-            while self._client.range(queue_base(name) + IDLE_CONSUMERS, prefix=True, limit=1).count < count:
-                if time.monotonic() > deadline:
-                    raise TimeoutError(f"task {name} has fewer than {count} consumers")
-                time.sleep(POLL_SECONDS)
+
+        def has_consumers(task: str) -> bool:
+            return self._client.range(queue_base(task) + IDLE_CONSUMERS, prefix=True, limit=1).count >= count
+
+        wait_for_each(TASKS, has_consumers, f"has fewer than {count} consumers", POLL_SECONDS)
 
     def _idle(self) -> None:
         figures = self._figures
@@ -173,23 +183,26 @@ class Scenario:
     def _wait_for_shard_owners(self) -> float:
         """Wait until a surviving process has claimed every shard, and return the time."""
         dead = f":{self._fleet.processes[0].pid}-".encode()
-        deadline = time.monotonic() + WAIT_SECONDS_MAX
-        for name in TOPICS:
-            claims = partitioner_base(TopicKeys(name).partitioner(SERVICE)) + PARTITION_CLAIMS
-            while sum(dead not in claim.value for claim in self._client.range(claims, prefix=True)) < SHARDS:
-                if time.monotonic() > deadline:
-                    raise TimeoutError(f"topic {name} has shards without an owner")
-                time.sleep(POLL_SECONDS / 5)
+
+        def has_owners(topic: str) -> bool:
+            claims = partitioner_base(TopicKeys(topic).partitioner(SERVICE)) + PARTITION_CLAIMS
+            return sum(dead not in claim.value for claim in self._client.range(claims, prefix=True)) >= SHARDS
+
+        wait_for_each(TOPICS, has_owners, "has shards without an owner", POLL_SECONDS / 5)
         return time.monotonic()
 
     def _occupy_a_doomed_worker(self) -> str:
-        """Enqueue calls until the first process gets one, which it never finishes; return that call's name."""
+        """Enqueue calls until the first process gets one, which it never finishes; return that call's name.
+
+        The others hold their calls meanwhile. One that finished could take the next call too, ahead of the wait list.
+        """
         queue = sync.Queue(self._client, TASKS[0])
         for number in range(self._size):
             probe = f"running-{number}"
             queue.put({"probe": probe, "hold": True})
             self._fleet.wait_for([f"claimed {probe}"])
             if self._fleet.last_sender == 0:
+                self._fleet.command(dict.fromkeys(range(1, PROCESSES), "release"))
                 return probe
         raise RuntimeError("the first process never claimed a call")
 
