@@ -121,8 +121,9 @@ async def _on_own_thread(create: Callable[[], AbstractContextManager[object]]) -
         entered.result().put(None)
 
     holding = run_in_background(start_detached(call_on_thread(hold), name="recipes-resource"))
+    either: set[asyncio.Future[Any]] = {entered, holding}
     try:
-        await asyncio.wait({entered, holding}, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
     except asyncio.CancelledError:
         entered.add_done_callback(let_go)  # a thread cannot be interrupted, so it leaves as soon as it has entered
         holding.cancel(ABANDONED)

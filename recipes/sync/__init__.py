@@ -44,7 +44,10 @@ if TYPE_CHECKING:
         Flag,
         ForkedError,
         Get,
+        HandlerCall,
+        HandlerInfo,
         Handoff,
+        Health,
         Instance,
         InstanceChange,
         InUseError,
@@ -97,6 +100,7 @@ if TYPE_CHECKING:
         WaitTimeoutError,
         WatchEvent,
         WeightedRandom,
+        WorkerInfo,
         ZoneFirst,
     )
     from recipes.sync._base.lifecycle import Openable, Reader
@@ -179,7 +183,10 @@ __all__ = [
     "Group",
     "GroupSubscriber",
     "GroupView",
+    "HandlerCall",
+    "HandlerInfo",
     "Handoff",
+    "Health",
     "Held",
     "HeldLock",
     "HeldLocks",
@@ -267,6 +274,7 @@ __all__ = [
     "WorkJob",
     "WorkView",
     "Worker",
+    "WorkerInfo",
     "ZoneFirst",
 ]
 _MODULES = {

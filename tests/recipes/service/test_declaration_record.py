@@ -195,7 +195,7 @@ class Jobs:
 def test_the_start_warns_of_wrappers_that_a_worker_bypasses(module, caplog, kind):
     module("shop_core", f"from {kind} import Service\nsvc = Service('shop')")
     module("shop_tasks", WRAPPERS)
-    import_module("shop_tasks").svc._resolve_declarations(consume=True, serving=False)
+    import_module("shop_tasks").svc._resolve_declarations(Workload(), serving=False)
     assert [message.split("'")[1] for message in caplog.messages if "without the decorators above" in message] == [
         "shop.wrapped_above",
         "shop.hidden_above",
@@ -307,5 +307,5 @@ def test_missing_handlers_are_a_warning_only_where_some_are_expected(
 ):
     settings = SimpleNamespace(configured=True, ROOT_URLCONF=urls)
     monkeypatch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=settings))
-    Service("shop")._resolve_declarations(consume=consume, serving=serving)
+    Service("shop")._resolve_declarations(Workload() if consume else None, serving=serving)
     assert ("starts without handlers" in caplog.text) == warns
