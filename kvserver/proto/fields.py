@@ -5,8 +5,8 @@ from __future__ import annotations
 from google.protobuf.descriptor import FieldDescriptor
 
 
-def is_repeated(field: FieldDescriptor) -> bool:
-    """Return whether a field is a list. protobuf 6.31 added ``is_repeated``, and 7 removed ``label``."""
+def is_repeated(field: object) -> bool:
+    """Return whether a field descriptor describes a list. protobuf 6 added ``is_repeated``, and 7 removed ``label``."""
     if hasattr(field, "is_repeated"):
         return bool(field.is_repeated)
-    return bool(field.label == FieldDescriptor.LABEL_REPEATED)  # type: ignore[attr-defined]
+    return getattr(field, "label", None) == FieldDescriptor.LABEL_REPEATED

@@ -9,7 +9,7 @@ from uuid import UUID
 
 import pydantic
 
-_FORMATS: dict[str, tuple[object, str]] = {
+_FORMATS: dict[str, tuple[type[object], str]] = {
     "duration": (timedelta, 'an unquoted number of seconds, or a duration such as "PT1M30S" or "00:01:30"'),
     "date": (date, "a date such as 2030-01-31"),
     "time": (time, "a time such as 09:30"),
