@@ -138,6 +138,9 @@ bench-recipes: $(VENV)/.bench ## locks and queues on one member, compared with r
 bench-fleet: $(VENV)/.dev ## what 200 and 1,000 idle services cost one member, and how they recover; takes 5 minutes
 	$(BIN)/python -m tests.bench.fleet
 
+bench-schedules: $(VENV)/.dev ## the idle cost of 10,000 stored schedules, and a burst of 1,000; takes 2 minutes
+	$(BIN)/python -m tests.bench.schedules
+
 bench-server-cpu: $(VENV)/.dev ## the server's CPU time per lock cycle and queue item, against the last release
 	$(BIN)/python -m tests.bench.workloads.server_cpu
 
@@ -153,7 +156,7 @@ bench-transport: $(VENV)/.dev ## what discovery adds to an httpx call; fails abo
 bench-flags: $(VENV)/.dev ## the cost of a feature flag check
 	$(BIN)/python -m tests.bench.flags
 
-bench: bench-tasks bench-flags bench-recipes bench-fleet bench-dns ## those, and recipes and server compared with etcd on this machine; takes 45 minutes
+bench: bench-tasks bench-flags bench-recipes bench-fleet bench-schedules bench-dns ## those, and recipes and server compared with etcd on this machine; takes 45 minutes
 	$(BIN)/python -m tests.bench.workloads --all --rounds 3 --json bench-recipes-all.json
 	$(BIN)/python -m tests.bench --json bench-1.json
 	$(BIN)/python -m tests.bench --members 3 --json bench-3.json
@@ -174,4 +177,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-recipes bench-server-cpu bench-fleet bench-tasks bench-flags bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-recipes bench-server-cpu bench-fleet bench-schedules bench-tasks bench-flags bench-dns bench-transport bench sim proto proxies faces

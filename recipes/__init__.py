@@ -93,6 +93,7 @@ if TYPE_CHECKING:
     from recipes.jobs.queue.consumer import Consumer
     from recipes.jobs.queue.job import Job, QueueItem
     from recipes.jobs.queue.queue import Queue, QueueStats
+    from recipes.jobs.schedules.store import StoredSchedule
     from recipes.jobs.work.work import Progress, Work, Worker, WorkJob, WorkView
     from recipes.locks.acquirable import Acquirable
     from recipes.locks.election import Election, Leader, Leadership
@@ -233,6 +234,7 @@ __all__ = [
     "StagedRelease",
     "Status",
     "StoreReplacedError",
+    "StoredSchedule",
     "Strategy",
     "Subscriber",
     "Task",
@@ -370,6 +372,7 @@ _MODULES = {
     "StagedRelease": "recipes.config.rollout",
     "Status": "recipes._base.instance",
     "StoreReplacedError": "recipes.errors",
+    "StoredSchedule": "recipes.jobs.schedules.store",
     "Strategy": "recipes.discovery.load_balancing",
     "Subscriber": "recipes.pubsub.subscriber",
     "Task": "recipes.service.task",

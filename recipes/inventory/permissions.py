@@ -14,10 +14,11 @@ from recipes.discovery.keys import SERVICES, WORKERS
 from recipes.jobs.cron.keys import BEAT_ENTRIES, CRON_WORKERS, LAST_RUN, OPEN_RUNS, RUN_CLAIMS, RUNS, SCHEDULES
 from recipes.jobs.once.keys import ONCE
 from recipes.jobs.queue.keys import HOOK_QUEUE, QUEUES, hook_base, queue_base
+from recipes.jobs.schedules.keys import schedules_base
 from recipes.jobs.work.keys import POOLS, inboxes_range, results_prefix
 from recipes.primitives.keys import GROUPS, PARTITIONS, RATE_LIMITS, partitioner_base
 from recipes.pubsub.keys import TopicKeys
-from recipes.service.keys import HANDLER_LISTS, PROCESSES
+from recipes.service.keys import HANDLER_LISTS, PROCESSES, SCHEDULERS
 
 READ: Access = "read"
 ALL: Access = "readwrite"
@@ -49,7 +50,7 @@ RECIPES: dict[str, tuple[tuple[Access, str], ...]] = {
         )
     ),
     "celery-beat": ((ALL, BEAT_ENTRIES + "{}/"),),
-    "queue": ((ALL, queue_base("{}")), (ALL, _HOOK)),
+    "queue": ((ALL, queue_base("{}")), (ALL, _HOOK), (ALL, schedules_base("{}"))),
     "work": tuple(
         (ALL, pattern)
         for pattern in (queue_base("{}"), inboxes_range("{}")[0], POOLS + "{}/", results_prefix("{}"), _HOOK)
@@ -61,7 +62,7 @@ RECIPES: dict[str, tuple[tuple[Access, str], ...]] = {
         (ALL, _TOPIC.receipts),
         (ALL, QUEUES + HOOK_QUEUE + _TOPIC.partitioner("")),
     ),
-    "service": tuple((ALL, root + "{}/") for root in (SERVICES, WORKERS, PROCESSES, HANDLER_LISTS)),
+    "service": tuple((ALL, root + "{}/") for root in (SERVICES, WORKERS, PROCESSES, HANDLER_LISTS, SCHEDULERS)),
     "discovery": ((READ, SERVICES + "{}/"),),
     "group": ((ALL, GROUPS + "{}/"),),
     "partitioner": ((ALL, partitioner_base("{}")),),

@@ -10,6 +10,7 @@ from datetime import timedelta, tzinfo
 from types import FunctionType, MethodType
 from typing import Any, Literal, Protocol
 
+from recipes.jobs.schedules.store import ScheduleStore
 from recipes.service.declaration_site import DeclarationSite
 
 Kind = Literal["task", "subscription", "cron", "leader"]
@@ -50,6 +51,7 @@ class Declaration:
         group: A subscription's consumer group.
         schedule: A cron job's expression or interval, as it was declared.
         zone: A cron job's time zone, as it was declared.
+        schedules: A task's stored schedules.
         site: Where it was declared.
         applied_wrappers: The wrappers above the declaration that workers apply too.
     """
@@ -64,6 +66,7 @@ class Declaration:
     group: str = ""
     schedule: str | int | timedelta | None = None
     zone: str | tzinfo | None = None
+    schedules: ScheduleStore | None = None
     site: DeclarationSite = field(default_factory=DeclarationSite.current)
     applied_wrappers: list[object] = field(default_factory=list)
 

@@ -18,6 +18,7 @@ from recipes.client.client import Client
 from recipes.client.lease_clock import SessionState, now
 from recipes.client.retry import Retry
 from recipes.service.declaration_record import Declaration, Declarations
+from recipes.service.scheduler_loop import SchedulerLoop
 from recipes.service.shutdown import coordinator
 from recipes.service.worker_record import WorkerRecord
 from recipes.service.workload import Workload
@@ -68,6 +69,7 @@ class HandlerLoops:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._failing_until: dict[str, float] = {}
         self._draining: asyncio.Task[None] | None = None
+        self._scheduler = SchedulerLoop(name, client, self.host, ttl)
         self._hurried = asyncio.Event()
 
     @property
@@ -102,6 +104,7 @@ class HandlerLoops:
                 self._tasks[description] = start_detached(self._supervise(declaration), name=description)
         if self._tasks:
             self._record.start()
+            self._scheduler.start(self._selected())
 
     async def _supervise(self, declaration: Declaration) -> NoReturn:
         retry = Retry(logger, declaration.description, max_backoff=RESTART_SECONDS_MAX)
@@ -123,6 +126,7 @@ class HandlerLoops:
         """Stop claiming and begin the drain period, unless it has begun. Return the task that waits for handlers."""
         if self._draining is None:
             self._record.mark_draining()
+            self._scheduler.stop()
             for task in self._tasks.values():
                 task.cancel()  # each recipe waits for its running handlers, and cancels them after the drain period
             self._draining = start_detached(self._wait_for_handlers(), name="recipes-drain-handlers")
@@ -155,6 +159,7 @@ class HandlerLoops:
 
     async def close(self) -> None:
         """Release whatever the loops still hold."""
+        await self._scheduler.close()
         # A cancelled recipe leaves slow cleanup, such as committing offsets, to the background. That needs the session.
         cleanup = asyncio.ensure_future(wait_for_cleanup(self._client))
         has_timed_out = False

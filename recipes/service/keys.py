@@ -1,18 +1,22 @@
 """Key layout of a service's runtime. :mod:`recipes.service.worker_record` describes the values.
 
 - ``services.processes/<service>/<digest>/<process>``: leased; the worker record of one process;
-- ``services.handlers/<service>/<digest>.json``: a list of handlers, shared by all processes that run the same ones.
+- ``services.handlers/<service>/<digest>.json``: a list of handlers, shared by all processes that run the same ones;
+- ``services.schedulers/<service>/<digest>/<position>``: leased; a process's place among those that serve the stored
+  schedules of the same tasks.
 """
 
 from __future__ import annotations
 
 PROCESSES = "services.processes/"
 HANDLER_LISTS = "services.handlers/"
+SCHEDULERS = "services.schedulers/"
 _LIST_SUFFIX = ".json"
 
 RUNTIME_PATTERNS = {
     PROCESSES: r"/(?P<processes>[0-9a-f]+/[^/]+)",
     HANDLER_LISTS: r"/(?P<handlers>[0-9a-f]+\.json)",
+    SCHEDULERS: r"/(?P<schedulers>[0-9a-f]+/[0-9a-f]+)",
 }
 """By root: matches what follows ``<root><service>``."""
 
@@ -33,6 +37,11 @@ def handler_list_key(service: str, digest: str) -> str:
 def digest_in(list_key: str) -> str:
     """Return the digest in the key of a list of handlers."""
     return list_key.rpartition("/")[2].removesuffix(_LIST_SUFFIX)
+
+
+def schedulers_prefix(service: str, digest: str) -> str:
+    """Return the prefix of the list of processes that serve the schedules of one set of tasks."""
+    return f"{SCHEDULERS}{service}/{digest}/"
 
 
 def processes_prefix(service: str, digest: str) -> str:

@@ -21,9 +21,11 @@ from recipes._base.callables import mark_coroutine_function
 from recipes._core.handoff import Handoff
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.queue import Queue
+from recipes.jobs.schedules.store import ScheduleStore
 from recipes.service.deferral import Deferral
 from recipes.service.handler_signature import Fenced, HandlerSignature, InvalidPayloadError, Invoke
 from recipes.service.task_arguments import SignatureMismatchError, TaskArguments
+from recipes.service.task_schedules import AsyncTaskSchedules, TaskSchedules
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -33,7 +35,7 @@ Enqueued = TypeVar("Enqueued")
 """What ``enqueue`` returns: the job id in a blocking service, a coroutine for it in an async one."""
 
 
-class Task(Generic[P, F, Enqueued]):
+class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
     """A function declared with ``@svc.task``. Calling it runs the function directly; :meth:`enqueue` queues the call.
 
     Attributes:
@@ -50,12 +52,15 @@ class Task(Generic[P, F, Enqueued]):
         submit: Callable[[Callable[[], Awaitable[Any]]], Enqueued],
         name: str,
         deferral: Deferral | None = None,
+        *,
+        schedules: ScheduleStore,
     ) -> None:
         update_wrapper(self, function, updated=())  # type: ignore[arg-type]
         self.name = name
         self.function = function
         self._arguments = TaskArguments(signature)
         self._queue = queue
+        self._schedules = schedules
         self._invoke = invoke
         self._submit = submit
         self._deferral = deferral or Deferral()
@@ -126,7 +131,7 @@ class Task(Generic[P, F, Enqueued]):
         return f"Task({self.name!r})"
 
 
-class AsyncTask(Task[P, F, Coroutine[Any, Any, str]]):
+class AsyncTask(AsyncTaskSchedules, Task[P, F, Coroutine[Any, Any, str]]):
     """A task of an async service.
 
     Frameworks decide by inspection whether to await a callback, and FastAPI would call an unmarked ``enqueue`` on a

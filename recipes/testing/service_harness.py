@@ -22,12 +22,14 @@ from recipes.jobs.cron.cron import Fire
 from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.keys import DELAYED, HOOK_QUEUE, QUEUES, READY, queue_base
 from recipes.jobs.queue.queue import Queue
+from recipes.jobs.schedules.store import ScheduleStore
 from recipes.locks.lock import Lock
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService
+from recipes.service.task import Task
 
 T = TypeVar("T")
 
@@ -93,6 +95,24 @@ class ServiceHarness:
         """Like :meth:`fire`, for async tests."""
         await self._await(self._fire(job, at))
 
+    def fire_schedule(self, task: Task[Any, Any, Any], name: str) -> str:
+        """Enqueue the call of a stored schedule for its next time, now, and return the job id.
+
+        The schedule is unchanged. :meth:`run_until_idle` runs the call.
+
+        Args:
+            task: The ``@svc.task`` function.
+            name: The schedule's name.
+
+        Raises:
+            LookupError: The task has no such schedule.
+        """
+        return self._block(self._fire_schedule(task, name))
+
+    async def afire_schedule(self, task: Task[Any, Any, Any], name: str) -> str:
+        """Like :meth:`fire_schedule`, for async tests."""
+        return await self._await(self._fire_schedule(task, name))
+
     def dead_letters(self) -> list[QueueItem | DeadLetter]:
         """Return the dead letters of the service's tasks, subscriptions and dead-letter hooks."""
         return self._block(self._dead_letters())
@@ -126,6 +146,11 @@ class ServiceHarness:
         name, invoke = declared[-1].name, declared[-1].invoke
         async with Lock(self._client, f"harness/{name}") as held:  # supplies a real guard and fencing token
             await invoke(Fire(name, (at or datetime.now(UTC)).astimezone(UTC), held.fencing_token, held.guard()), dict)
+
+    async def _fire_schedule(self, task: Task[Any, Any, Any], name: str) -> str:
+        schedules = ScheduleStore(self._client, task.name)
+        record = await schedules.read(name)
+        return await schedules.enqueue_extra(name, record.definition, record.next_time, manual=False)
 
     async def _run_until_idle(self, allow_dead_letters: bool, timeout: float | timedelta) -> None:
         declared = [] if self._runtime.is_claiming else self._runtime.declarations.of_kind("task", "subscription")

@@ -12,6 +12,7 @@ from recipes.inventory.key_classifier import role_of
 from recipes.inventory.locks import queue_of
 from recipes.jobs.cron.keys import CRON_BOOKKEEPING
 from recipes.jobs.queue.keys import CLAIMS, QUEUE_BOOKKEEPING, QUEUE_ITEM_PATTERN
+from recipes.jobs.schedules.keys import SCHEDULE_BOOKKEEPING
 from recipes.primitives.keys import PARTITIONER_BOOKKEEPING
 from recipes.pubsub.keys import TOPIC_BOOKKEEPING
 from recipes.service.keys import RUNTIME_BOOKKEEPING
@@ -23,7 +24,7 @@ _QUEUE_ITEM = re.compile(QUEUE_ITEM_PATTERN.encode())
 
 _BOOKKEEPING = re.compile(
     f"(?<![a-zA-Z0-9])(?:{QUEUE_BOOKKEEPING}|{PARTITIONER_BOOKKEEPING}|{TOPIC_BOOKKEEPING}|{CRON_BOOKKEEPING}"
-    f"|{RUNTIME_BOOKKEEPING})|{HISTORY}".encode()
+    f"|{RUNTIME_BOOKKEEPING}|{SCHEDULE_BOOKKEEPING})|{HISTORY}".encode()
 )
 
 

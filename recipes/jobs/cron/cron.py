@@ -50,7 +50,7 @@ from recipes.errors import ClientError
 from recipes.jobs.cron.active_runs import SKIPPED, ActiveRuns, Orphan, Run
 from recipes.jobs.cron.held_run import HeldRun
 from recipes.jobs.cron.history import delete_job, trim
-from recipes.jobs.cron.keys import LAST_RUN, RUNS
+from recipes.jobs.cron.keys import CRON_WORKERS, LAST_RUN, RUNS
 from recipes.jobs.cron.missed_runs import MissedRuns, is_missed
 from recipes.jobs.cron.premature_claims import AHEAD_MAX, PrematureClaims
 from recipes.jobs.cron.run_claim import ClaimTxn
@@ -263,7 +263,9 @@ class Cron(Reader):
     def _worker(self, overlap: Overlap, host: Host) -> HandlerWorker:
         # A worker can rely only on those that would do the same in its place.
         duties = f"{self._schedule.text} {self._late} {overlap} {self._runs.retry} {self._runs.detects_crashes}"
-        return HandlerWorker(overlap, host, WorkerList(self._client, self.name, digest(duties), self._ttl, host))
+        prefix = f"{CRON_WORKERS}{self.name}/{digest(duties)}/"
+        workers = WorkerList(self._client, prefix, self._ttl, host, what=f"job {self.name!r}", fields=self._fields)
+        return HandlerWorker(overlap, host, workers)
 
     def stop(self) -> None:
         """Stop every :meth:`run` call gracefully: start no new runs and wait for the active ones.

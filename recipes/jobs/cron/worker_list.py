@@ -11,6 +11,8 @@ A worker watches only the few keys before its own, so a join or a departure noti
 
 The list only saves requests; the claiming txn alone decides who runs a time. A worker that is not listed checks every
 time, like a worker of 0.4.0, whose key is ``fires.workers/<job>/<process>``.
+
+The processes that serve stored schedules form such lists too (:mod:`recipes.jobs.schedules.scheduler`).
 """
 
 from __future__ import annotations
@@ -18,9 +20,10 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import secrets
+from collections.abc import Mapping
 
 from recipes._base.arguments import default_owner
-from recipes._base.lifecycle import first_of
+from recipes._base.lifecycle import Condition, first_of
 from recipes._base.loggers import get_logger
 from recipes._core.host import Host
 from recipes._core.session_source import SessionSource
@@ -29,7 +32,6 @@ from recipes.client.retry import Retry, is_transient
 from recipes.client.session import Attempts, Session
 from recipes.client.txn import Delete
 from recipes.errors import ClientError, CompactedError, LeaseNotFoundError
-from recipes.jobs.cron.keys import CRON_WORKERS
 
 logger = get_logger("recipes.cron.workers")
 
@@ -47,23 +49,30 @@ class WorkerList:
 
     Args:
         client: The client.
-        job: The job's name.
-        name: The list's name.
+        prefix: The prefix of the list's keys.
         ttl: The TTL of the entry, unless the host provides the session.
         host: Provides the session.
+        what: The subject of log messages.
+        fields: The fields of log records.
 
     Attributes:
         ready: Set when the first attempt to join has succeeded or failed.
         changed: Set when the worker's rank changes. The worker clears it.
+        is_listed: Whether the worker has an entry and knows its predecessors.
+        updated: Notified when ``rank`` or ``is_listed`` may have changed.
     """
 
-    def __init__(self, client: Client, job: str, name: str, ttl: int, host: Host) -> None:
+    def __init__(
+        self, client: Client, prefix: str, ttl: int, host: Host, *, what: str, fields: Mapping[str, str] | None = None
+    ) -> None:
         self.ready = asyncio.Event()
         self.changed = asyncio.Event()
+        self.is_listed = False
+        self.updated = Condition()
         self._client = client
-        self._job = job
-        self._fields = {"cron_job": job}
-        self._prefix = f"{CRON_WORKERS}{job}/{name}/"
+        self._what = what
+        self._fields = fields
+        self._prefix = prefix
         self._ttl = ttl
         self._host = host
         self._key = ""
@@ -86,7 +95,7 @@ class WorkerList:
         """Join the list, and rejoin after an eviction or a lost session. Leave it when cancelled."""
         retry = Retry(
             logger,
-            f"job {self._job!r}",
+            self._what,
             on=lambda error: is_transient(error) or isinstance(error, LeaseNotFoundError),
             extra=self._fields,
         )
@@ -95,7 +104,7 @@ class WorkerList:
                 await retry.call(self._hold_entry)
                 retry.reset()
         except ClientError as error:  # roles granted by 0.3.0 and earlier lack this prefix
-            logger.info("job %r: this process is not listed as a worker: %s", self._job, error, extra=self._fields)
+            logger.info("%s: this process is not listed as a worker: %s", self._what, error, extra=self._fields)
         except RuntimeError:
             if not self._client._core.channel.closed:
                 raise
@@ -109,11 +118,11 @@ class WorkerList:
             session = await source.live()
             await first_of(session.lost.wait(), self._enter_and_follow(source, session))
         finally:
-            self._set_predecessors([])
+            self._unlist()
             await source.close()
 
     async def _enter_and_follow(self, source: SessionSource, session: Session) -> None:
-        attempts = Attempts(session, f"job {self._job!r}", extra=self._fields)
+        attempts = Attempts(session, self._what, extra=self._fields)
         is_entered = False
         while True:
             try:
@@ -129,7 +138,7 @@ class WorkerList:
                 session.probe()
                 raise
             except ClientError as error:
-                self._set_predecessors([])
+                self._unlist()
                 if await source.recover(error):
                     await attempts.backoff(error)
                 else:
@@ -150,6 +159,7 @@ class WorkerList:
                 is_too_short = found.more and len(ahead) < ON_DUTY
                 if is_too_short or len(ahead) > 2 * WINDOW_KEYS:
                     return True
+                self.is_listed = True
                 self._set_predecessors(ahead[-ON_DUTY:])
                 event = await events.next()
                 if event.is_delete:
@@ -164,11 +174,16 @@ class WorkerList:
             events.close()
         return False
 
+    def _unlist(self) -> None:
+        self.is_listed = False
+        self._set_predecessors([])
+
     def _set_predecessors(self, ahead: list[str]) -> None:
         if len(ahead) != self.rank:
             self.changed.set()
         self._ahead = ahead
         self.ready.set()
+        self.updated.notify_all()
 
     async def evict_unresponsive(self) -> None:
         """Evict the workers on duty before this one, which have left a scheduled time to it."""
@@ -177,8 +192,8 @@ class WorkerList:
             if len(first) > 0:
                 await self._client.txn(then=[Delete(item.raw_key) for item in first])
         except ClientError as error:  # the next worker that steps in tries again
-            logger.info("job %r: late workers were not evicted: %s", self._job, error, extra=self._fields)
+            logger.info("%s: late workers were not evicted: %s", self._what, error, extra=self._fields)
             return
         for item in first:
             owner = item.value.decode(errors="replace")
-            logger.info("job %r: worker %r was late and must rejoin", self._job, owner, extra=self._fields)
+            logger.info("%s: worker %r was late and must rejoin", self._what, owner, extra=self._fields)

@@ -19,6 +19,7 @@ from recipes._base.callables import Handler
 from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.prefetch_policy import check_prefetch
 from recipes.jobs.queue.queue import Queue
+from recipes.jobs.schedules.store import ScheduleStore
 from recipes.service.core import KEEP_DEAD_LETTERS, ServiceCore
 from recipes.service.declaration_record import DEFAULT_POOL, Declaration
 from recipes.service.handler_signature import HandlerSignature
@@ -133,8 +134,9 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
                 )
 
             invoke = self._invoker(function, signature, "task", task_name)
+            schedules = ScheduleStore(self._connection.client, task_name, max_items)
             task: Task[Any, Any, Enqueued] = self._task_class(
-                function, signature, queue, invoke, submit, task_name, self._deferral
+                function, signature, queue, invoke, submit, task_name, self._deferral, schedules=schedules
             )
             self._runtime.declare(
                 Declaration(
@@ -145,6 +147,7 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
                     run=run,
                     concurrency=concurrency,
                     pool=pool_name(pool),
+                    schedules=schedules,
                 )
             )
             return task

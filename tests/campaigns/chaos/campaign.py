@@ -21,7 +21,7 @@ from pathlib import Path
 from random import Random
 
 from recipes import Client, CompactedError, Get, LeaseNotFoundError, OutcomeUnknownError, Queue
-from tests.campaigns.chaos import service_keys
+from tests.campaigns.chaos import schedules, service_keys
 from tests.campaigns.chaos.history import (
     EVENTS,
     FILES,
@@ -72,14 +72,15 @@ PATTERNS = (
     "elections/",
     "fires",
     f"queues/{SERVICE}.",
+    "queues.schedules/",
     "leaders/",
     "partitions/",
     "",
 )
 """What the proxy aims at: puts, acknowledgements, hand-offs, claims, locks, elections, cron, the service's tasks,
-leader and consumer group, and any request."""
+schedules, leader and consumer group, and any request."""
 
-TASKS = (f"{SERVICE}.{SHIP}", f"{SERVICE}.{NOTIFY}")
+TASKS = (f"{SERVICE}.{SHIP}", f"{SERVICE}.{NOTIFY}", schedules.TASK)
 """The queues of the service."""
 
 PERMANENT = (
@@ -399,6 +400,7 @@ class Campaign:
         await self._until(lambda: self._backlog(FILES), "the queue did not drain")
         await self._until(lambda: self._not_yet("ready"), "workers did not start")
         await self._signal(signal.SIGUSR1, "consuming")
+        self._history.findings += await schedules.delete(self._kv)
         await self._until(lambda: self._backlog(ORDERS), "the queue did not drain")
         await self._check_services()
         for task in TASKS:

@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from tests.campaigns.chaos import schedules
 from tests.campaigns.chaos.proxy import DROPPED, LATE
 
 ASYNC, BLOCKING = STYLES = ("async", "blocking")
@@ -100,6 +101,7 @@ class History:
         sent: The calls of the service's plain task and the messages whose ``enqueue`` or ``publish`` returned.
         handled: Those whose handler returned, as often as it did.
         cron_runs: The scheduled time of each call of a cron handler, after the job's name in a service.
+        scheduled_calls: Each run of a stored schedule's call, as a :class:`~tests.campaigns.chaos.schedules.Call`.
         crashes: For each time that a poison item killed its worker, the other items that this worker held.
         leftovers: Keys and leases that remained after the workers had stopped working.
         interrupts: The style and the activity of each interrupted call.
@@ -117,6 +119,7 @@ class History:
     sent: list[str] = field(default_factory=list)
     handled: list[str] = field(default_factory=list)
     cron_runs: list[str] = field(default_factory=list)
+    scheduled_calls: list[list[object]] = field(default_factory=list)
     crashes: list[list[str]] = field(default_factory=list)
     leftovers: list[str] = field(default_factory=list)
     interrupts: list[str] = field(default_factory=list)
@@ -134,6 +137,7 @@ class History:
             *(f"lost item: {item}" for item in self.unhandled()),
             *self._handoffs(),
             *self._dead_letters(),
+            *schedules.violations(self.scheduled_calls),
             *(f"cron: {time} ran {count} times" for time, count in Counter(self.cron_runs).items() if count > 1),
             *(
                 f"leftover: lost lock {write.token} lives on another lock's lease at revision {write.revision}"
@@ -206,10 +210,11 @@ class History:
     def _too_little(self) -> Iterator[str]:
         done = Counter(name for write in self.writes for name in (write.activity, f"{write.activity}/{write.style}"))
         done.update({"put": len(self.put), "cron run": len(self.cron_runs), "poison crash": len(self.crashes)})
+        done["scheduled call"] = len(self.scheduled_calls)
         done.update(self.faults)
         done.update(self.handled_counts())
         done.update(f"interrupt under {interrupt.partition('/')[0]}" for interrupt in self.interrupts)
-        least = dict.fromkeys((*WORK, "put", "cron run", NOTIFY, NEWS, *FAULTS), self.rounds)
+        least = dict.fromkeys((*WORK, "put", "cron run", "scheduled call", NOTIFY, NEWS, *FAULTS), self.rounds)
         least |= dict.fromkeys((FILES, "poison crash"), self.rounds // 10)  # a batch of files takes several rounds
         least |= {f"interrupt under {style}": self.rounds for style in INTERRUPT_STYLES}
         for name, count in least.items():

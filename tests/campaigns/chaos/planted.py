@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 from unittest import mock
 
-from recipes import Version
+from recipes import Txn, Version
 from recipes._core import owner
 from recipes.jobs.cron.active_runs import ActiveRuns
 from recipes.jobs.cron.worker_list import WorkerList
@@ -51,6 +51,10 @@ BUGS = {
     # A cron run leaves its claim to the end of the lease, which a service keeps.
     "claim-left-on-lease": PlantedBug(
         mock.patch.object(ActiveRuns, "record_end", mock.AsyncMock()), "orphaned claim", in_service=True
+    ),
+    # A schedule's call is enqueued although its record has changed since it was read.
+    "schedule-not-compared": PlantedBug(
+        mock.patch("recipes.jobs.schedules.enqueuer.Txn", lambda _, then: Txn([], then)), "schedule", in_service=True
     ),
     # A cron worker joins its list only once, and not again after a lost session.
     "worker-does-not-rejoin": PlantedBug(

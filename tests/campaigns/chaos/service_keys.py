@@ -12,7 +12,13 @@ from tests.campaigns.chaos.history import NEWS, NOTIFY, SERVICE, SHIP
 RECORDS = f"services.processes/{SERVICE}/"
 _GROUP = f"partitions/{NEWS}@{SERVICE}/"
 
-ONE_PER_PROCESS = (RECORDS, f"fires.workers/{SERVICE}.tick/", f"leaders/{SERVICE}/boss/", f"{_GROUP}members/")
+ONE_PER_PROCESS = (
+    RECORDS,
+    f"fires.workers/{SERVICE}.tick/",
+    f"leaders/{SERVICE}/boss/",
+    f"{_GROUP}members/",
+    f"services.schedulers/{SERVICE}/",
+)
 """A healthy process has exactly one key under each of these, all on one lease."""
 
 SHARD_CLAIMS = f"{_GROUP}claims/"

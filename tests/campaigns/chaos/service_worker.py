@@ -22,11 +22,12 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import recipes
 from recipes import sync
+from tests.campaigns.chaos import schedules
 from tests.campaigns.chaos.history import ASYNC, MAX_TRIES, NEWS, NOTIFY, SERVICE, SERVICE_CRON, SERVICE_LEADER, SHIP
 from tests.campaigns.chaos.worker import HOLD_SECONDS, PAYLOAD, TTL, Worker, prepare_process
 from tests.campaigns.soak import stacks
@@ -55,6 +56,7 @@ class ServiceWorker(Worker):
         self.svc.subscribe(NEWS, **retries)(read)
         self.svc.cron(1, name=f"{SERVICE}.tick")(tick)
         self.svc.leader("boss")(lead)
+        self.edit_schedule = schedules.declare(self.svc, self.note, self.rng)
 
     def ready(self) -> None:
         signal.signal(signal.SIGUSR1, self._stop_producing)
@@ -69,6 +71,7 @@ class ServiceWorker(Worker):
             (self.putting, self.ship_task.enqueue),
             (lambda: self._sending(NOTIFY), self.notify_task.enqueue),
             (lambda: self._sending(NEWS), lambda value: self.svc.publish(NEWS, value)),
+            (nullcontext, lambda _: self.edit_schedule()),
         ]
         yield from itertools.takewhile(lambda _: not self.stopping, itertools.cycle(senders))
         self.note("consuming", os.getpid())

@@ -39,6 +39,7 @@ def history() -> History:
         sent=["notify-1", "news-1"],
         handled=["notify-1", "news-1", "news-1", "news-whose-publish-failed"],
         cron_runs=["03:00", "03:01"],
+        scheduled_calls=[["steady", 1, "a", 1], ["steady", 1, "a", 1], ["steady", 2, "b", 2], ["edited", 9, "c", 9]],
         crashes=[["a-0"], [], []],
         interrupts=["threads/write", "gevent/write"],
         faults=Counter(FAULTS),
@@ -144,3 +145,13 @@ def test_too_little_work_fails(history: History) -> None:
     assert failed_checks(replace(history, faults=Counter(FAULTS[1:]))) == {"too little work"}
     async_only = [write for write in history.writes if write.style == "async"]
     assert failed_checks(replace(history, writes=async_only, published=["handoff-async"])) == {"too little work"}
+
+
+@pytest.mark.parametrize(
+    ("call", "checks"),
+    [(["edited", 9, "d", 9], {"schedule"}), (["steady", 4, "d", 5], {"schedule"}), (["steady", 4, "d", 63.5], set())],
+    ids=["repeated", "lost", "skipped after an outage"],
+)
+def test_a_scheduled_time_is_enqueued_once(history: History, call: list[object], checks: set[str]) -> None:
+    history.scheduled_calls.append(call)
+    assert failed_checks(history) == checks

@@ -118,7 +118,7 @@ def count_clock_reads(clock: Clock) -> list[None]:
 
 
 async def test_only_a_few_of_many_workers_check_a_time(kv: Client, fleet: Fleet) -> None:
-    lists = [WorkerList(kv, "report", "list", 600, fleet.host) for _ in range(30)]
+    lists = [WorkerList(kv, "fires.workers/report/list/", 600, fleet.host, what="report") for _ in range(30)]
     fleet.tasks += [asyncio.create_task(one.stay_listed()) for one in lists]
 
     def has_settled() -> bool:

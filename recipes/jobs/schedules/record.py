@@ -1,0 +1,158 @@
+"""The record of a stored schedule, and the rules by which its next time advances. No I/O.
+
+``next_time`` is the first time that is neither enqueued nor skipped. It changes only in a txn that compares the
+record's revision, and the txn that advances it also enqueues the call. So no time is enqueued twice.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime, timedelta
+from functools import lru_cache
+from typing import Any
+from zoneinfo import ZoneInfo
+
+from recipes._base.arguments import whole_number
+from recipes._core.metadata import encode_metadata
+from recipes.jobs.cron.premature_claims import AHEAD_MAX
+from recipes.jobs.cron.schedule import CronExpression, Every, Schedule, time_text
+from recipes.jobs.queue.queue import PRIORITY_MAX
+
+LATE_SECONDS_MAX = 60
+"""A time that is later than this is skipped, unless it is the latest. Far longer than a failover takes."""
+
+PARSED_SCHEDULES_MAX = 256
+"""How many parsed expressions a process caches. Thousands of schedules usually share a few."""
+
+_SECOND = timedelta(seconds=1)
+
+
+@lru_cache(maxsize=PARSED_SCHEDULES_MAX, typed=True)
+def parse_schedule(schedule: str | int, zone: str) -> Schedule:
+    """Return the times of a cron expression in a zone, or of an interval in seconds.
+
+    Raises:
+        ValueError: The schedule is invalid, or this machine does not know the zone.
+    """
+    try:
+        info = UTC if zone == "UTC" else ZoneInfo(zone)
+    except (LookupError, ValueError, OSError):
+        raise ValueError(f"zone={zone!r}: unknown time zone; expected a name such as 'Europe/Berlin'") from None
+    return CronExpression(schedule, info) if isinstance(schedule, str) else Every(schedule)
+
+
+@dataclass(frozen=True, slots=True)
+class Definition:
+    """What the application has asked for.
+
+    Attributes:
+        schedule: A cron expression, or an interval in seconds.
+        zone: The name of the expression's time zone.
+        item: The queue item of each call.
+        priority: The priority of each call.
+        headers: The headers of each call.
+    """
+
+    schedule: str | int
+    zone: str
+    item: str
+    priority: int = 100
+    headers: Mapping[str, str] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        whole_number("priority", self.priority, least=0, most=PRIORITY_MAX)
+        encode_metadata(self.headers, in_id=True)
+        if not isinstance(self.item, str) or not isinstance(self.schedule, str | int) or not isinstance(self.zone, str):
+            raise TypeError("the item, the schedule or the zone has the wrong type")
+        self.item.encode()  # text that cannot be sent would fail the txn of a whole batch
+
+    @property
+    def times(self) -> Schedule:
+        """The scheduled times; see :func:`parse_schedule`."""
+        return parse_schedule(self.schedule, self.zone)
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """A schedule and its progress.
+
+    Attributes:
+        definition: The schedule and its call.
+        next_time: The first time that is neither enqueued nor skipped.
+        last_time: The latest time that was enqueued, if any.
+        last_job: The job id of that call, or "".
+    """
+
+    definition: Definition
+    next_time: datetime
+    last_time: datetime | None = None
+    last_job: str = ""
+
+    def time_to_enqueue(self, now: datetime) -> datetime:
+        """Return the first due time that is not skipped. ``next_time`` must be due."""
+        horizon = now - timedelta(seconds=LATE_SECONDS_MAX)
+        if self.next_time > horizon:
+            return self.next_time
+        times = self.definition.times
+        recent = times.next(horizon)
+        return recent if recent <= now else times.latest(self.next_time, now) or self.next_time
+
+    def advanced(self, time: datetime, job_id: str) -> Record:
+        """Return the record after the call for ``time`` was enqueued."""
+        return replace(self, next_time=self.definition.times.next(time), last_time=time, last_job=job_id)
+
+    def redefined(self, definition: Definition, now: datetime) -> Record:
+        """Return the record after an edit. A changed schedule starts now, but keeps a due time that both share."""
+        if self.last_time is not None and self.last_time > now + AHEAD_MAX:  # by a clock that has since been corrected
+            return Record(definition, definition.times.next(now))
+        if (definition.schedule, definition.zone) == (self.definition.schedule, self.definition.zone):
+            return replace(self, definition=definition)
+        times = definition.times
+        if self.next_time <= now and times.next(self.next_time - _SECOND) == self.next_time:
+            return replace(self, definition=definition)
+        # The scheduler's clock may be slightly ahead of the editor's.
+        return replace(self, definition=definition, next_time=times.next(max(now, self.last_time or now)))
+
+    def encode(self) -> str:
+        """Return the record as JSON."""
+        definition = self.definition
+        stored = {
+            "schedule": definition.schedule,
+            "zone": definition.zone,
+            "item": definition.item,
+            "priority": definition.priority,
+            "headers": dict(definition.headers),
+            "next": time_text(self.next_time),
+            "last": None if self.last_time is None else time_text(self.last_time),
+            "last_job": self.last_job,
+        }
+        return json.dumps(stored)
+
+    @classmethod
+    def decode(cls, value: bytes) -> Record:
+        """Parse a record. Its schedule is parsed only when it is needed.
+
+        Raises:
+            ValueError: It is not a record.
+        """
+        try:
+            stored: dict[str, Any] = json.loads(value)
+            definition = Definition(*(stored[name] for name in ("schedule", "zone", "item", "priority", "headers")))
+            last_time = None if stored["last"] is None else parse_time(stored["last"])
+            return cls(definition, parse_time(stored["next"]), last_time, str(stored["last_job"]))
+        except (ValueError, KeyError, TypeError, RecursionError) as error:
+            raise ValueError(f"its record is invalid: {error!r}") from None
+
+
+def parse_time(text: str) -> datetime:
+    """Parse a time in a key or a record.
+
+    Raises:
+        ValueError: It is not in the format of :func:`~recipes.jobs.cron.schedule.time_text`.
+    """
+    time = datetime.fromisoformat(text)
+    if time.tzinfo is not UTC or time_text(time) != text:
+        raise ValueError(f"{text!r} is not a time in UTC")
+    return time

@@ -1,0 +1,75 @@
+"""Decides whether this process serves the stored schedules of its tasks.
+
+The processes of a service that have the same tasks form one list (:mod:`recipes.jobs.cron.worker_list`), on the
+service's lease. The first few are on duty: the first enqueues, and the next ones check in turn that it did. Every other
+process has one key and one watch, however many tasks and schedules there are.
+
+The list only saves requests. The txns of :mod:`recipes.jobs.schedules.enqueuer` alone make each time count once, so
+two releases may run side by side, and a process that may not join the list serves the schedules anyway.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import NoReturn
+
+from recipes._base.lifecycle import first_of
+from recipes._base.loggers import get_logger
+from recipes.client.retry import Retry
+from recipes.jobs.cron.worker_list import ON_DUTY, WorkerList
+from recipes.jobs.schedules.enqueuer import Enqueuer
+from recipes.jobs.schedules.store import ScheduleStore
+
+logger = get_logger("recipes.schedules")
+
+DENIED_RETRY_SECONDS_MAX = 60.0
+"""The longest backoff before a process on duty checks whether its role may now read a task's schedules."""
+
+
+class Scheduler:
+    """Serves the schedules of some queues whenever this process is on duty.
+
+    Args:
+        stores: The schedules of each queue.
+        candidates: This process's entry in the list of those that serve the same queues.
+    """
+
+    def __init__(self, stores: Sequence[ScheduleStore], candidates: WorkerList) -> None:
+        self._stores = stores
+        self._list = candidates
+
+    async def run(self) -> None:
+        """Run until cancelled. Return if the user may neither join the list nor read any schedules."""
+        await first_of(self._list.stay_listed(), self._serve_while_on_duty())
+        # Unlisted, every process of a fleet is on duty, so a denied read is not repeated.
+        async with asyncio.TaskGroup() as group:
+            for enqueuer in self._enqueuers():
+                group.create_task(enqueuer.run())
+
+    def _enqueuers(self) -> list[Enqueuer]:
+        return [Enqueuer(store, lambda: self._list.rank, self._list.evict_unresponsive) for store in self._stores]
+
+    def _is_on_duty(self) -> bool:
+        # After an outage, a whole fleet is unlisted for a moment.
+        return self._list.is_listed and self._list.rank < ON_DUTY
+
+    async def _serve_while_on_duty(self) -> NoReturn:
+        while True:
+            while not self._is_on_duty():
+                await self._list.updated.wait()
+            enqueuers = self._enqueuers()
+            await first_of(self._follow_rank(enqueuers), *map(_serve_once_permitted, enqueuers))
+
+    async def _follow_rank(self, enqueuers: Sequence[Enqueuer]) -> None:
+        while self._is_on_duty():
+            for enqueuer in enqueuers:
+                enqueuer.wake()
+            await self._list.updated.wait()
+
+
+async def _serve_once_permitted(enqueuer: Enqueuer) -> NoReturn:
+    retry = Retry(logger, "stored schedules", max_backoff=DENIED_RETRY_SECONDS_MAX)
+    while True:
+        await enqueuer.run()
+        await retry.backoff()

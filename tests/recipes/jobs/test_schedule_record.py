@@ -1,0 +1,90 @@
+"""The rules by which a stored schedule advances: missed times, edits and daylight saving time."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+
+import pytest
+
+from recipes.jobs.schedules.record import Definition, Record
+
+HOURLY = Definition("0 * * * *", "UTC", "{}")
+
+
+def at(time: str, day: str = "2030-01-01") -> datetime:
+    return datetime.fromisoformat(f"{day}T{time}").replace(tzinfo=UTC)
+
+
+def enqueue_until(record: Record, now: datetime) -> tuple[Record, list[str]]:
+    times = []
+    while record.next_time <= now:
+        time = record.time_to_enqueue(now)
+        times.append(f"{time:%H:%M:%S}")
+        record = record.advanced(time, "job")
+    return record, times
+
+
+@pytest.mark.parametrize(
+    ("schedule", "now", "expected"),
+    [
+        ("0 * * * *", "01:59:00", ["01:00:00"]),
+        ("0 * * * *", "05:30:00", ["05:00:00"]),
+        ("0 * * * *", "05:00:30", ["05:00:00"]),
+        ("* * * * *", "05:00:00", ["05:00:00"]),
+        (20, "01:00:50", ["01:00:00", "01:00:20", "01:00:40"]),
+        (20, "05:00:10", ["04:59:20", "04:59:40", "05:00:00"]),
+    ],
+)
+def test_a_time_over_a_minute_late_is_skipped_unless_it_is_the_latest(schedule, now, expected):
+    record = Record(Definition(schedule, "UTC", "{}"), at("01:00:00"))
+    assert enqueue_until(record, at(now))[1] == expected
+
+
+@pytest.mark.parametrize(
+    ("expression", "day", "expected"),
+    [
+        ("30 2 * * *", "2030-03-31", ["01:30:00"]),  # 02:30 does not exist
+        ("30 2,3 * * *", "2030-03-31", ["01:30:00"]),
+        ("30 2 * * *", "2030-10-27", ["00:30:00"]),  # 02:30 comes twice
+        ("30 * * * *", "2030-10-27", ["00:30:00", "01:30:00", "02:30:00"]),
+    ],
+)
+def test_a_change_of_daylight_saving_time_repeats_and_drops_nothing(expression, day, expected):
+    definition = Definition(expression, "Europe/Berlin", "{}")
+    record = Record(definition, definition.times.next(at("00:00", day)))
+    enqueued = []
+    for minute in range(0, 180, 10):
+        now = at(f"{minute // 60:02}:{minute % 60:02}", day)
+        # Equivalent edits in between, as by an application that stores its schedules again and again.
+        edit = Definition(expression + " " * (minute // 10), "Europe/Berlin", "{}")
+        record, times = enqueue_until(Record.decode(record.redefined(edit, now).encode().encode()), now)
+        enqueued += times
+    assert enqueued == expected
+
+
+@pytest.mark.parametrize(
+    ("edit", "now", "next_time"),
+    [
+        (Definition("0 * * * *", "UTC", '{"user":7}'), "04:10", "02:00"),
+        (Definition("0,30 * * * *", "UTC", "{}"), "02:00:01", "02:00"),
+        (Definition("0,30 * * * *", "UTC", "{}"), "01:10", "01:30"),
+        (Definition("15 * * * *", "UTC", "{}"), "04:20", "05:15"),
+        (Definition("0,30 * * * *", "UTC", "{}"), "00:59:58", "01:30"),
+        (HOURLY, "00:10", "01:00"),
+    ],
+    ids=["arguments", "shared due time", "earlier", "no catch-up", "editor's clock behind", "clock corrected"],
+)
+def test_an_edit_neither_repeats_nor_loses_a_time(edit, now, next_time):
+    record = Record(HOURLY, at("02:00"), at("01:00"), "job").redefined(edit, at(now))
+    assert (record.definition, record.next_time) == (edit, at(next_time))
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [{"next": "2030-01-01"}, {"next": 7}, {"priority": -1}, {"headers": {"a": 1}}, {"item": "\ud800"}, {"zone": []}],
+)
+def test_a_damaged_record_is_invalid(damage):
+    stored = json.loads(Record(HOURLY, at("02:00")).encode()) | damage
+    with pytest.raises(ValueError, match="its record is invalid"):
+        Record.decode(json.dumps(stored).encode())
