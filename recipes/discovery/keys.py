@@ -35,11 +35,11 @@ def requested_status_key(service: str, instance_id: str) -> str:
     return f"{WORKERS}{service}/{instance_id}{_REQUEST_SUFFIX}"
 
 
-def requested_instance(key: str) -> tuple[str, str] | None:
-    """Return the service and the instance id in the key of an operator's request, or None for another key."""
-    service, _, rest = key.removeprefix(WORKERS).partition("/")
+def requested_instance(service: str, key: str) -> str | None:
+    """Return the instance id in the key of an operator's request, or None for another key."""
+    rest = key.removeprefix(f"{WORKERS}{service}/")
     is_request = rest.endswith(_REQUEST_SUFFIX) and "/" not in rest
-    return (service, rest.removesuffix(_REQUEST_SUFFIX)) if is_request else None
+    return rest.removesuffix(_REQUEST_SUFFIX) if is_request else None
 
 
 def split_instance_key(key: str) -> tuple[str, str]:

@@ -17,6 +17,8 @@ ATTEMPTS_MAX = 3
 
 RESPONSE_SECONDS_MAX = 5.0
 
+_REQUESTS = (Status.DRAINING.value.encode(), Status.DOWN.value.encode())
+
 
 @dataclass(frozen=True, slots=True)
 class Service:
@@ -95,8 +97,12 @@ async def instances(client: Client, service: str, format: Format | None = None) 
 async def requested_statuses(client: Client, service: str) -> dict[str, str]:
     """Return the statuses that operators have requested and that outlast restarts, by instance id."""
     found = await if_permitted(client.range(f"{WORKERS}{service}/", prefix=True), None)
-    requests = [(requested_instance(item.key), item.value) for item in found or ()]
-    return {instance[1]: value.decode(errors="replace") for instance, value in requests if instance is not None}
+    requests = {}
+    for item in found or ():
+        instance_id = requested_instance(service, item.key)
+        if instance_id is not None and item.value in _REQUESTS:  # instances ignore other values too
+            requests[instance_id] = item.text
+    return requests
 
 
 async def set_status(client: Client, service: str, instance_id: str, status: Status) -> bool:

@@ -118,7 +118,7 @@ def everything(node: EmbeddedNode, namespace: str) -> Iterator[Client]:
         worker = {**texts, "pid": 1, "started": 0, "pools": [HOSTILE]}
         kv.put(f"services.processes/{HOSTILE}/00/{HOSTILE}", json.dumps(worker))
         kv.put(f"services.handlers/{HOSTILE}/00.json", json.dumps([texts]))
-        kv.put(f"services.workers/{HOSTILE}/stopped {HOSTILE}.status", HOSTILE)
+        kv.put(f"services.workers/{HOSTILE}/stopped {HOSTILE}.status", "draining")
         with (
             Registry(kv).register(HOSTILE, HOSTILE, instance_id=HOSTILE, metadata={HOSTILE: HOSTILE}, ttl=600),
             Lock(kv, HOSTILE, owner=HOSTILE, ttl=600),
