@@ -78,6 +78,11 @@ test-storage-soak: $(VENV)/.dev ## members write 50 times their budget, and reco
 	$(BIN)/python -m tests.campaigns.storage_soak --budget-mib $(BUDGET_MIB)
 	$(BIN)/python -m tests.campaigns.storage_soak.recovery $(if $(SEED),--seed $(SEED))
 
+KILLS ?= 1000
+
+test-embedded: $(VENV)/.dev ## an embedded server and its users are killed at random: make test-embedded KILLS=100 SEED=7
+	$(BIN)/python -m tests.campaigns.embedded --kills $(KILLS) $(if $(SEED),--seed $(SEED))
+
 test-calls: $(VENV)/.dev ## each client library calls instances that are restarted and killed; takes 5 minutes
 	$(BIN)/python -m tests.campaigns.calls
 
@@ -144,6 +149,9 @@ bench-schedules: $(VENV)/.dev ## the idle cost of 10,000 stored schedules, and a
 bench-server-cpu: $(VENV)/.dev ## the server's CPU time per lock cycle and queue item, against the last release
 	$(BIN)/python -m tests.bench.workloads.server_cpu
 
+bench-embedded: $(VENV)/.dev ## the embedded endpoint's first call, idle cost and throughput; under a minute
+	$(BIN)/python -m tests.bench.embedded
+
 bench-tasks: $(VENV)/.dev ## the cost of a Service task over a bare queue item
 	$(BIN)/python -m tests.bench.tasks
 
@@ -177,4 +185,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-recipes bench-server-cpu bench-fleet bench-schedules bench-tasks bench-flags bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-dns bench-transport bench sim proto proxies faces

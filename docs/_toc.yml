@@ -47,6 +47,7 @@ subtrees:
     entries:
       - file: troubleshooting
       - file: sizing
+      - file: how-to/run-without-a-server
       - file: how-to/deploy-a-cluster
       - file: how-to/secure-a-cluster
       - file: how-to/authentication

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 from kvserver.config import IGNORED, Config, Flag, UsageError
 from kvserver.config.flag_parsing import LOG_STREAMS
 from kvserver.errors import TROUBLESHOOTING, MemberRemovedError, StartupError
-from kvserver.system.processes import on_stop_signals, run_server_loop
+from kvserver.system.processes import on_stop_signals, run_on_fastest_loop
 from kvserver.system.runtime import freeze_heap, platform_notices
 from kvserver.system.sd_notify import notify_ready
 from kvserver.system.textfile import readable
@@ -252,7 +252,7 @@ def help_text() -> str:
     return "\n".join(lines) + "\n"
 
 
-def _raise_descriptor_limit() -> None:
+def raise_descriptor_limit() -> None:
     """Raise the soft file descriptor limit to the hard limit, as Go programs do."""
     try:
         import resource
@@ -326,14 +326,6 @@ async def serve(config: Config) -> signal.Signals | None:
     return stop.result() if stop.done() else None
 
 
-def _run(config: Config) -> signal.Signals | None:
-    try:
-        import uvloop
-    except ImportError:  # not on Windows
-        return run_server_loop(serve(config))
-    return uvloop.run(serve(config))
-
-
 def _end_by(received: signal.Signals) -> int:
     """Re-raise the signal that stopped the node, as etcd does, so that the parent process sees the cause."""
     logging.shutdown()
@@ -394,11 +386,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         log.warning("%s", notice)
     if not config.data_dir:
         log.warning("'data-dir' was empty; using default", extra={"data-dir": str(config.data_path)})
-    _raise_descriptor_limit()
+    raise_descriptor_limit()
     if sys.stderr is not None and sys.stderr is sys.__stderr__:
         faulthandler.enable()  # a crash in a C library, as when memory runs out, leaves the stacks on stderr
     try:
-        received = _run(config)
+        received = run_on_fastest_loop(serve(config))
     except MemberRemovedError as error:  # exit with 0, as etcd does, so that supervisors do not restart it
         log.warning("the member is shutting down", extra={"reason": str(error)})
         return 0

@@ -573,6 +573,21 @@ PEER_COMMIT_NOTIFY_SECONDS = 0.002
 PEER_SNAPSHOT_PAUSE_SECONDS = 60.0
 """Maximum stall of a snapshot transfer. The receiver pauses periodically to sync."""
 
+EMBEDDED_IDLE_SECONDS = 15.0
+"""How long an embedded server waits for another user. A restarting application or a series of commands reuses it."""
+
+EMBEDDED_POLL_SECONDS = 0.5
+"""How often an embedded server checks whether it has users."""
+
+EMBEDDED_STOP_SECONDS_MAX = 5.0
+"""How long an embedded server keeps serving its users after SIGTERM."""
+
+EMBEDDED_LOG_BYTES_MAX = 1 << 20
+"""The size at which an embedded server rotates its log. It keeps one older file."""
+
+EMBEDDED_HISTORY = "1h"
+"""The history that an embedded server retains. It starts often, and more history would make that slower."""
+
 SHUTDOWN_GRACE_SECONDS = 2.0
 """Grace period for in-flight calls at shutdown. Streams never finish on their own."""
 

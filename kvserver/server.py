@@ -24,6 +24,7 @@ from kvserver import limits
 from kvserver.api import build_methods
 from kvserver.api.call_metrics import CallTimes
 from kvserver.api.calls import VERSION
+from kvserver.api.cluster import standalone_methods
 from kvserver.api.jwt_tokens import SignedTokens
 from kvserver.api.revision_times import time_methods
 from kvserver.config import STREAMS_UNLIMITED, Config
@@ -70,6 +71,8 @@ class Server:
         clock: The monotonic clock.
         rng: The random number generator for election timeouts and lease IDs.
         crash_points: Points at which tests make the process crash.
+        standalone: The member has no peer port, so it rejects new members and the data directory of a larger cluster.
+        credential: Bytes that each client connection must send before its protocol; empty for none.
     """
 
     def __init__(
@@ -80,7 +83,11 @@ class Server:
         clock: Clock | None = None,
         rng: Rng | None = None,
         crash_points: CrashPoints | None = None,
+        standalone: bool = False,
+        credential: bytes = b"",
     ) -> None:
+        self._is_standalone = standalone
+        self._credential = credential
         self._given = config
         self.config = config
         """The effective configuration. With ``--join``, the name, URLs and certificates are filled in at startup."""
@@ -173,13 +180,18 @@ class Server:
             revision_times.load()
             engine.background_tasks.compactor.restore(self._clock.monotonic(), revision_times.ages())
             methods = build_methods(service) | time_methods(service, revision_times)
+            if self._is_standalone:
+                _check_standalone(config, len(engine.machine.membership.members()))
+                methods |= standalone_methods(service)
             metrics = Metrics()
             if config.metrics == "extensive":
                 times = CallTimes()
                 methods = times.timed(methods)
                 metrics.add_source(times.samples)
             grpc_server = GrpcServer(methods, limits=_wire_limits(config), budget=responses, caller_header=VERSION)
-            self._web = web = WebServer(config, service, methods=methods, grpc_server=grpc_server, metrics=metrics)
+            self._web = web = WebServer(
+                config, service, methods=methods, grpc_server=grpc_server, metrics=metrics, credential=self._credential
+            )
             web.bind()
             engine.background_tasks.release_of = network.release_of
             engine.background_tasks.client_urls = config.advertised_client_urls(web.client_urls)
@@ -276,7 +288,7 @@ class Server:
         config = self.config
         view = None if identity else await self._fetch_cluster_view(config, credentials)
         self._network = network = Network(
-            config.peer_listen_urls,
+            () if self._is_standalone else config.peer_listen_urls,
             clock=self._clock,
             rng=self._rng,
             credentials=credentials,
@@ -284,7 +296,8 @@ class Server:
             join=self._accept_join,
         )
         network.bind()
-        config = config.with_bound_peers(network.urls)
+        if not self._is_standalone:
+            config = config.with_bound_peers(network.urls)
         self._assembly = assemble(config, self._fs, self._rng, view, identity)
         return config
 
@@ -444,6 +457,13 @@ class Server:
     def _set_closed(self) -> None:
         if self._closed is not None and not self._closed.done():
             self._closed.set_result(None)
+
+
+def _check_standalone(config: Config, member_count: int) -> None:
+    if member_count > 1 or (config.data_path / CLUSTER_FOLDER).exists():
+        raise StartupError(
+            f"{config.data_path} belongs to a member of a cluster: start it with kvserver, and connect to its address"
+        )
 
 
 async def _report_waiting(config: Config) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvserver.api.calls import Request, read_call, unchecked
+from kvserver.errors import Code, KvError
 from kvserver.node.core.transport import Done
 from kvserver.node.service import NodeService, valid_urls
 from kvserver.proto.healing_pb2 import ReportRequest, ResizeRequest
@@ -40,6 +41,18 @@ def _change_call(
         call(conn, stream_id, head, message)
 
     return handle
+
+
+def _reject_new_member(request: MemberAddRequest) -> None:
+    raise KvError(
+        "an embedded server cannot have other members: restore its backup on a cluster", Code.FAILED_PRECONDITION
+    )
+
+
+def standalone_methods(node: NodeService) -> dict[bytes, UnaryMethod]:
+    """Return the methods that differ for a member without a peer port, where a second voter would end the quorum."""
+    add = _change_call(node, "MemberAdd", MemberAddRequest.FromString, _reject_new_member, node.member_add)
+    return {PREFIX + b"MemberAdd": UnaryMethod(add)}
 
 
 def methods(node: NodeService) -> dict[bytes, UnaryMethod]:

@@ -30,6 +30,15 @@ def run_server_loop(main: Coroutine[Any, Any, T]) -> T:
         return runner.run(main)
 
 
+def run_on_fastest_loop(main: Coroutine[Any, Any, T]) -> T:
+    """Like :func:`run_server_loop`, but on uvloop where it is installed."""
+    try:
+        import uvloop
+    except ImportError:  # not on Windows
+        return run_server_loop(main)
+    return uvloop.run(main)
+
+
 def on_stop_signals(stop: Callable[[signal.Signals], object], *, sigquit: bool = False) -> Callable[[], None]:
     """Make the running loop call ``stop`` on SIGINT, SIGTERM and Ctrl-Break. Main thread only.
 

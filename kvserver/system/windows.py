@@ -16,6 +16,7 @@ from typing import Any
 
 _GENERIC_READ = 0x8000_0000
 _GENERIC_WRITE = 0x4000_0000
+_FILE_SHARE_READ = 0x1
 _FILE_SHARE_READ_WRITE_DELETE = 0x7
 _FILE_ATTRIBUTE_NORMAL = 0x80
 _CREATE_NEW, _OPEN_EXISTING, _OPEN_ALWAYS = 1, 3, 4
@@ -27,10 +28,14 @@ _PROCESS_SET_QUOTA_AND_TERMINATE = 0x101
 _CURRENT_PROCESS = -1
 _DUPLICATE_SAME_ACCESS = 0x2
 _JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE = 0x2000
+_ERROR_SHARING_VIOLATION = 32
 _ERROR_LOCK_VIOLATION = 33
 _WAIT_OBJECT_0 = 0
+_OWNER_ONLY = "D:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)(A;OICI;FA;;;OW)"
+"""Full access for the system, administrators and the owner, inherited by files; nothing from the parent."""
 
 _kernel = ctypes.WinDLL("kernel32", use_last_error=True)
+_security = ctypes.WinDLL("advapi32", use_last_error=True)
 _native = ctypes.WinDLL("ntdll")
 
 
@@ -42,6 +47,11 @@ def _declare(function: Any, result: type, *arguments: type) -> Callable[..., int
 
 _close_handle = _declare(_kernel.CloseHandle, BOOL, HANDLE)
 _create_file = _declare(_kernel.CreateFileW, HANDLE, LPCWSTR, DWORD, DWORD, LPVOID, DWORD, DWORD, HANDLE)
+_create_directory = _declare(_kernel.CreateDirectoryW, BOOL, LPCWSTR, LPVOID)
+_parse_descriptor = _declare(
+    _security.ConvertStringSecurityDescriptorToSecurityDescriptorW, BOOL, LPCWSTR, DWORD, LPVOID, LPVOID
+)
+_local_free = _declare(_kernel.LocalFree, LPVOID, LPVOID)
 _set_end_of_file = _declare(_kernel.SetEndOfFile, BOOL, HANDLE)
 _lock_file = _declare(_kernel.LockFile, BOOL, HANDLE, DWORD, DWORD, DWORD, DWORD)
 _create_event = _declare(_kernel.CreateEventW, HANDLE, LPVOID, BOOL, BOOL, LPCWSTR)
@@ -94,6 +104,35 @@ def open_shared(path: str, flags: int) -> int:
     how = _CREATE_NEW if flags & os.O_EXCL else _OPEN_ALWAYS if flags & os.O_CREAT else _OPEN_EXISTING
     handle = _create_file(path, access, _FILE_SHARE_READ_WRITE_DELETE, None, how, _FILE_ATTRIBUTE_NORMAL, None)
     return msvcrt.open_osfhandle(_checked(handle, path), os.O_NOINHERIT)
+
+
+def open_locked(path: str, *, shared: bool) -> int | None:
+    """Open or create a file that others can open only if both share it; return None if that conflicts.
+
+    Unlike a byte lock, a sharing mode is inherited with the handle.
+    """
+    sharing = _FILE_SHARE_READ if shared else 0
+    handle = _create_file(path, _GENERIC_READ, sharing, None, _OPEN_ALWAYS, _FILE_ATTRIBUTE_NORMAL, None)
+    if handle == _INVALID_HANDLE_VALUE and ctypes.get_last_error() == _ERROR_SHARING_VIOLATION:
+        return None
+    return msvcrt.open_osfhandle(_checked(handle, path), os.O_NOINHERIT)
+
+
+class _SecurityAttributes(ctypes.Structure):
+    """``SECURITY_ATTRIBUTES``."""
+
+    _fields_ = (("size", DWORD), ("descriptor", LPVOID), ("inherits_handle", BOOL))
+
+
+def create_private_directory(path: str) -> None:
+    """Create a directory that other users cannot read. ``os.mkdir`` ignores its mode before Python 3.11.10."""
+    descriptor = LPVOID()
+    _checked(_parse_descriptor(_OWNER_ONLY, 1, ctypes.byref(descriptor), None))
+    try:
+        attributes = _SecurityAttributes(ctypes.sizeof(_SecurityAttributes), descriptor, False)
+        _checked(_create_directory(path, ctypes.byref(attributes)), path)
+    finally:
+        _local_free(descriptor)
 
 
 def end_file_at_cursor(fd: int) -> None:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import hmac
 import logging
 import os
 import socket
@@ -55,12 +56,13 @@ class ListenError(StartupError):
 class _PendingConnection:
     """An accepted connection whose protocol is not known yet."""
 
-    __slots__ = ("backoff_seconds", "deadline", "handshakes", "is_plain", "peer", "sock", "timer")
+    __slots__ = ("backoff_seconds", "deadline", "handshakes", "is_admitted", "is_plain", "peer", "sock", "timer")
 
     def __init__(
         self, sock: socket.socket, peer: str, deadline: float, handshakes: TlsAcceptor | None, is_plain: bool
     ) -> None:
         self.is_plain = is_plain
+        self.is_admitted = False  # whether it has sent the preamble
         self.handshakes = handshakes  # set if its port also serves TLS
         self.sock = sock
         self.peer = peer
@@ -82,6 +84,7 @@ class Listener:
         open_connections: returns the number of handed-over connections that are still open.
         connections_max: the connection limit.
         reuse_port: whether to set SO_REUSEPORT.
+        preamble: a secret that each connection must send before its protocol; empty for none.
     """
 
     def __init__(
@@ -96,7 +99,9 @@ class Listener:
         open_connections: Callable[[], int] = lambda: 0,
         connections_max: int = 1 << 30,
         reuse_port: bool = False,
+        preamble: bytes = b"",
     ) -> None:
+        self._preamble = preamble
         self._flag = flag
         self._wanted = tuple(urls)
         self._grpc = grpc
@@ -341,6 +346,8 @@ class Listener:
         """Hand over or close the connection if its protocol can be detected; return whether that happened."""
         sock = waiting.sock
         try:
+            if self._preamble and not waiting.is_admitted:
+                return self._check_preamble(waiting)
             first = _peek(sock)
         except OSError as error:
             log.debug("connection of %s failed before its first byte: %s", waiting.peer, error)
@@ -371,6 +378,19 @@ class Listener:
         else:
             self._hand_over(protocol, sock, waiting.peer, first)
         return True
+
+    def _check_preamble(self, waiting: _PendingConnection) -> bool:
+        """Like :meth:`_sniff`, for a connection that still owes the preamble."""
+        first = _peek(waiting.sock, len(self._preamble))
+        if first is None or 0 < len(first) < len(self._preamble):
+            return False
+        if not hmac.compare_digest(first, self._preamble):
+            self._log_rejection(waiting.peer, "did not send the embedded server's credential", b"")
+            _close(waiting.sock)
+            return True
+        waiting.sock.recv(len(first))
+        waiting.is_admitted = True
+        return self._sniff(waiting)
 
     def _hand_over(self, protocol: str, sock: socket.socket, peer: str, first: bytes) -> None:
         if protocol == Protocol.GRPC and self._grpc is not None:
@@ -408,10 +428,10 @@ class Listener:
             log.warning("closed the connection of %s: it %s%s", peer, reason, shown)
 
 
-def _peek(sock: socket.socket) -> bytes | None:
+def _peek(sock: socket.socket, size: int = PEEK_BYTES) -> bytes | None:
     """Peek at the first bytes; return None if none have arrived, or empty bytes at EOF."""
     try:
-        return sock.recv(PEEK_BYTES, socket.MSG_PEEK)
+        return sock.recv(size, socket.MSG_PEEK)
     except (BlockingIOError, InterruptedError):
         return None
 

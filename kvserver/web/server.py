@@ -66,6 +66,7 @@ class WebServer:
         methods: the gRPC method table; the JSON gateway calls the same handlers.
         grpc_server: serves the HTTP/2 connections.
         metrics: the registry behind ``/metrics``; this server adds its own sources.
+        credential: bytes that each connection must send before its protocol; empty for none.
     """
 
     def __init__(
@@ -76,6 +77,7 @@ class WebServer:
         methods: Mapping[bytes, UnaryMethod | StreamMethod],
         grpc_server: GrpcServer,
         metrics: Metrics | None = None,
+        credential: bytes = b"",
     ) -> None:
         self.metrics = metrics or Metrics()
         self._grpc_server = grpc_server
@@ -116,6 +118,7 @@ class WebServer:
                 open_connections=self._open_connections,
                 connections_max=most,
                 reuse_port=config.socket_reuse_port,
+                preamble=credential,
             )
 
         # Prefer HTTP/2: proxies offer both protocols and send gRPC over the negotiated one.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import ssl as ssl_module
 import sys
 import time
@@ -263,6 +264,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         keepalive_timeout_seconds: float = _KEEPALIVE_TIMEOUT_SECONDS,
         limits: WireLimits | None = None,
         socket_file: str = "",
+        connected: socket.socket | None = None,
     ) -> GrpcConnection:
         """Connect and wait for the server's connection preface.
 
@@ -277,6 +279,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
             keepalive_timeout_seconds: how long to wait for the ping's acknowledgement.
             limits: the connection's limits.
             socket_file: a Unix socket to connect to instead of the port.
+            connected: a connected, non-blocking socket to take over instead; only without TLS.
 
         Raises:
             GrpcError: UNAVAILABLE (not ``sent``): the connection failed or timed out, or the server is not HTTP/2.
@@ -300,7 +303,11 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         try:
             async with asyncio.timeout(timeout_seconds):
                 shown = None if ssl is None else host if server_name is None else server_name
-                if socket_file:
+                if connected is not None:
+                    is_tcp = connected.family == socket.AF_INET
+                    take_over = loop.create_connection if is_tcp else loop.create_unix_connection
+                    _, connection = await take_over(make, sock=connected)
+                elif socket_file:
                     if sys.platform == "win32":
                         raise OSError("Unix sockets are not available on Windows")
                     _, connection = await loop.create_unix_connection(make, socket_file, ssl=ssl, server_hostname=shown)

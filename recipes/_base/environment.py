@@ -1,9 +1,20 @@
 """Connection settings from environment variables, parsed the same way by ``kvctl`` and ``Client``.
 
-``kvctl`` loads this module on every start, so it has no imports.
+``kvctl`` loads this module on every start, so it imports only what is already loaded.
 """
 
 from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+EMBEDDED = "embedded:"
+"""The prefix of an endpoint that names a data directory."""
+
+DEFAULT_ENDPOINT = "127.0.0.1:2379"
+
+EMBEDDED_HINT = "To run without a separate server, use the endpoint embedded:PATH"
+"""Follows the error for an unreachable default endpoint."""
 
 PREFIXES = ("KVCTL_", "ETCDCTL_")
 """Variable name prefixes, in order of precedence. Empty variables are ignored."""
@@ -33,12 +44,17 @@ def split_user(user: str, password: str) -> tuple[str, str | None]:
 def split_endpoints(text: str) -> list[str]:
     """Split an endpoint list on commas and spaces. A Unix socket path may contain spaces.
 
+    ``embedded:PATH`` stands alone, and is returned with its absolute path.
+
     >>> split_endpoints("a:1, b:2 c:3,unix:///my dir/socket")
     ['a:1', 'b:2', 'c:3', 'unix:///my dir/socket']
 
     Raises:
-        ValueError: a host is a bare number; the resolver would read 2379 as the address 0.0.9.75.
+        ValueError: a host is a bare number; the resolver would read 2379 as the address 0.0.9.75. Or
+            an embedded endpoint has no path, or is one of several.
     """
+    if any(part.startswith(EMBEDDED) for part in text.replace(",", " ").split()):
+        return [EMBEDDED + _data_dir(text.strip())]
     endpoints = []
     for part in map(str.strip, text.split(",")):
         if part.startswith(("unix://", "unixs://")):
@@ -54,3 +70,31 @@ def split_endpoints(text: str) -> list[str]:
                 )
             endpoints.append(endpoint)
     return endpoints
+
+
+def embedded_data_dir(endpoint: str) -> str | None:
+    """Return the directory of an endpoint from :func:`split_endpoints`, or None if it is not an embedded one."""
+    return endpoint.removeprefix(EMBEDDED) if endpoint.startswith(EMBEDDED) else None
+
+
+def member_endpoints(advertised: Sequence[str], configured: Sequence[str]) -> list[str]:
+    """Return the endpoints for the client URLs in a member list.
+
+    An embedded server is reached only through its directory. No server's response may make a client start one.
+    """
+    if configured[0].startswith(EMBEDDED):
+        return list(configured)
+    return [url for url in advertised if EMBEDDED not in url]
+
+
+def _data_dir(text: str) -> str:
+    path = text.removeprefix(EMBEDDED)
+    is_list = not text.startswith(EMBEDDED) or any(":" in part for part in path.split(",")[1:])
+    if is_list:
+        raise ValueError(
+            f"{text!r} lists embedded:PATH with other endpoints; it must be the only one, because its data is separate"
+        )
+    is_url = path.startswith("//") and not path.startswith("///")  # "embedded://data" would mean /data
+    if not path or is_url:
+        raise ValueError(f'endpoint {text!r} is invalid: write "embedded:PATH", for example "embedded:./data"')
+    return os.path.realpath(os.path.expanduser(path))

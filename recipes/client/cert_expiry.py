@@ -15,9 +15,10 @@ from contextlib import closing
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
 from kvserver.security.expiry import DAYS_LEFT_METRIC, WARNING_DAYS, first_expiry
+from recipes._base.embedded.sockets import connect as connect_to_embedded
 from recipes._base.loggers import get_logger
 from recipes.client.endpoints import Endpoint
-from recipes.client.settings import SocketFile
+from recipes.client.settings import EmbeddedEndpoint, SocketFile
 from recipes.client.tls import Tls
 
 logger = get_logger("recipes.client.certificates")
@@ -29,9 +30,14 @@ _SAMPLE = re.compile(rf'^{DAYS_LEFT_METRIC}{{flag="([a-z-]+)"}} (-?\d+(?:\.\d+)?
 
 
 def read_metrics(
-    endpoint: Endpoint, tls: ssl.SSLContext | None, timeout: float, *, handshake_only: bool = False
+    endpoint: Endpoint,
+    tls: ssl.SSLContext | None,
+    timeout: float,
+    *,
+    handshake_only: bool = False,
+    path: str = "/metrics",
 ) -> tuple[bytes | None, str]:
-    """Return a server's DER certificate and its metrics, each if available. Blocking."""
+    """Return a server's DER certificate and its metrics, or another page, each if available. Blocking."""
     connection = (
         HTTPSConnection(endpoint.host, endpoint.port, timeout=timeout, context=tls or Tls().context())
         if endpoint.tls
@@ -42,12 +48,15 @@ def read_metrics(
         with closing(connection):
             if isinstance(endpoint, SocketFile):
                 _connect_to_file(connection, endpoint, tls, timeout)
+            elif isinstance(endpoint, EmbeddedEndpoint):
+                connection.sock = connect_to_embedded(endpoint.data_dir)
+                connection.sock.settimeout(timeout)
             else:
                 connection.connect()
             sock = connection.sock
             shown = sock.getpeercert(binary_form=True) if isinstance(sock, ssl.SSLSocket) else None
             if not handshake_only:
-                connection.request("GET", "/metrics")
+                connection.request("GET", path)
                 with connection.getresponse() as response:
                     text = response.read(METRICS_BYTES_MAX).decode("utf-8", "replace") if response.status == 200 else ""
     except (OSError, HTTPException) as error:  # a gRPC-only port or proxy

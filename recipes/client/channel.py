@@ -431,6 +431,8 @@ class Channel:
             done, _ = await asyncio.wait({task}, timeout=max(0.0, remaining))
             if not done:
                 names = ", ".join(map(str, self.config.endpoints))
+                if self._pool.embedded is not None:
+                    raise UnavailableError(self._pool.embedded.not_ready_reason)
                 raise UnavailableError(
                     self._last_failure
                     or rejection
@@ -462,7 +464,8 @@ class Channel:
             if self._several:
                 self._health_check.follow(connection)
             if self._in_background:
-                self._direct.follow(connection)
+                embedded = self._pool.embedded
+                self._direct.follow(connection, None if embedded is None else embedded.dial_running)
             return connection
         finally:
             self._connecting = None

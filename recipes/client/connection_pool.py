@@ -25,10 +25,12 @@ from kvserver.errors import Code
 from kvserver.wire.client import GrpcConnection, GrpcError
 from kvserver.wire.client_connection import Completion
 from kvserver.wire.limits import WireLimits
+from recipes._base.environment import DEFAULT_ENDPOINT, EMBEDDED_HINT
 from recipes._base.loggers import get_logger
+from recipes.client.embedded import EmbeddedDialer
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import disown, keep
-from recipes.client.settings import ChannelConfig, SocketFile
+from recipes.client.settings import ChannelConfig, EmbeddedEndpoint, SocketFile
 from recipes.client.tls import explain_handshake_error, offer_http2
 from recipes.errors import UnavailableError
 
@@ -127,6 +129,8 @@ class Pool:
         self._spares: set[GrpcConnection] = set()
         self._closing: set[asyncio.Task[None]] = set()
         self.in_use: Server | None = None
+        first = config.endpoints[0]
+        self.embedded = EmbeddedDialer(first.data_dir) if isinstance(first, EmbeddedEndpoint) else None
 
     def order(self, now: float) -> list[Server]:
         """Return the endpoints in order of preference."""
@@ -160,7 +164,7 @@ class Pool:
         waiting = deque(candidates)
         dialing: dict[asyncio.Task[None], Server] = {}
         reasons = []
-        hint = "; is one running there?"
+        hint = self._hint()
         loop = asyncio.get_running_loop()
         try:
             while waiting or dialing:
@@ -190,6 +194,13 @@ class Pool:
                         self._spare(server.connection)
         raise UnavailableError(f"no server reached: {', '.join(reasons) or 'no other endpoint'}{hint}")
 
+    def _hint(self) -> str:
+        if self.embedded is not None:
+            return ""
+        if list(map(str, self._config.endpoints)) == [DEFAULT_ENDPOINT]:
+            return f"; is one running there? {EMBEDDED_HINT}"
+        return "; is one running there?"
+
     async def _open(self, server: Server) -> None:
         """Connect to one endpoint, unless it already has a usable connection."""
         if server.open_connection is not None:
@@ -201,11 +212,13 @@ class Pool:
         )
         context = config.tls_for(endpoint)
         kind = _LimitedConnection if config.request_bytes_max else GrpcConnection
+        connected = None if self.embedded is None else await self.embedded.dial()
         try:
             connection = await kind.connect(
                 endpoint.host,
                 endpoint.port,
                 socket_file=endpoint.path if isinstance(endpoint, SocketFile) else "",
+                connected=connected,
                 ssl=context,
                 server_name=config.server_name,
                 timeout_seconds=config.dial_timeout_seconds,
@@ -281,6 +294,8 @@ class Pool:
         for server in self._servers:
             server.connection = None
         self.in_use = None
+        if self.embedded is not None:
+            self.embedded.leave()
         return connections
 
     async def close(self) -> None:

@@ -82,6 +82,7 @@ class _Address(NamedTuple):
     peer: Any
     context: ssl.SSLContext | None
     server_name: str | None
+    dial: Callable[[], socket.socket] | None
 
 
 class _DirectConnection(GrpcConnection):
@@ -95,11 +96,12 @@ class _DirectConnection(GrpcConnection):
         self._greeted_future = None
         self.is_aborted = False
         self.awaited: UnaryFuture | None = None  # None while an interrupt could leave the protocol state inconsistent
-        sock = socket.socket(address.family)
+        sock = socket.socket(address.family) if address.dial is None else address.dial()
         weakref.finalize(self, sock.close).atexit = False
-        sock.setblocking(False)
-        configure_tcp(sock)
-        sock.connect_ex(address.peer)
+        if address.dial is None:
+            sock.setblocking(False)
+            configure_tcp(sock)
+            sock.connect_ex(address.peer)
         until = time.monotonic() + WAIT_SECONDS
         self._poller = select.poll()
         self._poller.register(sock, select.POLLOUT)
@@ -210,8 +212,8 @@ class DirectCalls:
         self._used = False
         self._skips = 0
 
-    def follow(self, connection: GrpcConnection) -> None:
-        """Connect to this connection's peer from now on."""
+    def follow(self, connection: GrpcConnection, dial: Callable[[], socket.socket] | None = None) -> None:
+        """Connect to this connection's peer from now on: with ``dial``, or else at the peer's address."""
         self._forget()
         # Windows has no poll. A TLS context that was created before gevent's patches cannot wrap a socket afterwards.
         if connection._transport is None or not hasattr(select, "poll") or uses_gevent():
@@ -219,7 +221,8 @@ class DirectCalls:
         info = connection._transport.get_extra_info
         sock, peer, tls = info("socket"), info("peername"), info("ssl_object")
         if sock is not None and peer is not None:
-            self._address = _Address(connection, sock.family, peer, tls and tls.context, tls and tls.server_hostname)
+            server_name = tls and tls.server_hostname
+            self._address = _Address(connection, sock.family, peer, tls and tls.context, server_name, dial)
 
     def unary(
         self,

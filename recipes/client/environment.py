@@ -7,13 +7,13 @@ import ssl
 from collections.abc import Callable, Mapping
 from typing import TypeVar
 
-from recipes._base.environment import split_user, variables_of
+from recipes._base.environment import DEFAULT_ENDPOINT, split_user, variables_of
 from recipes.client.settings import ChannelConfig
 from recipes.client.tls import Tls, reloading_context
 
 T = TypeVar("T")
 
-ENDPOINT = "127.0.0.1:2379"
+ENDPOINT = DEFAULT_ENDPOINT
 TIMEOUT_SECONDS = 5.0
 DIAL_TIMEOUT_SECONDS = 2.0
 """Defaults for unset variables."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 import sys
+import time
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 
@@ -18,7 +19,7 @@ from hpack import Decoder, Encoder, HPACKError
 from kvserver.wire import frames
 from recipes.client.endpoints import Endpoint
 from recipes.client.lease_clock import now
-from recipes.client.settings import ChannelConfig, SocketFile
+from recipes.client.settings import ChannelConfig, EmbeddedEndpoint, SocketFile
 
 PATH = "/version"
 """Every member serves this path, with no leader or authentication required."""
@@ -63,6 +64,9 @@ async def read_date(config: ChannelConfig, endpoint: Endpoint) -> DateReading:
         OSError: the server was unreachable or rejected the certificate.
         NoDateError: the port does not serve HTTP.
     """
+    if isinstance(endpoint, EmbeddedEndpoint):  # it has this machine's clock, and may not be running yet
+        sent_at = now()
+        return DateReading(int(time.time()), sent_at, now())
     context = config.tls_for(endpoint)
     name = None if context is None else config.server_name or endpoint.host
     if isinstance(endpoint, SocketFile) and sys.platform != "win32":

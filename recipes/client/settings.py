@@ -6,7 +6,7 @@ import ssl
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from recipes._base.environment import split_endpoints
+from recipes._base.environment import EMBEDDED, split_endpoints
 from recipes.client.endpoints import Endpoint, parse_endpoints
 from recipes.client.tls import Tls, offer_http2, reloading_context
 
@@ -25,6 +25,20 @@ class SocketFile(Endpoint):
         return self.path
 
 
+@dataclass(frozen=True, slots=True)
+class EmbeddedEndpoint(Endpoint):
+    """``embedded:PATH``: the server for a data directory, which is started if none runs. It never uses TLS.
+
+    Attributes:
+        data_dir: The absolute path.
+    """
+
+    data_dir: str = ""
+
+    def __str__(self) -> str:
+        return EMBEDDED + self.data_dir
+
+
 def parse_address(text: str, *, tls: bool = False) -> Endpoint:
     """Parse one endpoint as ``kvctl`` does: it may be a Unix socket, and ``tls`` applies only if it has no scheme.
 
@@ -36,6 +50,9 @@ def parse_address(text: str, *, tls: bool = False) -> Endpoint:
     Raises:
         ValueError: the address is invalid.
     """
+    if text.startswith(EMBEDDED):
+        (resolved,) = split_endpoints(text)
+        return EmbeddedEndpoint("localhost", 0, data_dir=resolved.removeprefix(EMBEDDED))
     scheme, separator, rest = text.partition("://")
     if separator and scheme in ("unix", "unixs"):
         return SocketFile("localhost", 0, scheme == "unixs", rest)
@@ -110,8 +127,12 @@ class ChannelConfig:
 
     def only(self, endpoint: str | Endpoint) -> ChannelConfig:
         """Return a copy of this configuration for a single endpoint."""
+        if isinstance(endpoint, str) and endpoint.startswith(EMBEDDED):
+            endpoint = parse_address(endpoint)
         return replace(self, endpoints=(endpoint,) if isinstance(endpoint, Endpoint) else parse_endpoints(endpoint))
 
     def tls_for(self, endpoint: Endpoint) -> ssl.SSLContext | None:
         """Return an endpoint's TLS context, or None for plain TCP."""
+        if isinstance(endpoint, EmbeddedEndpoint):
+            return None
         return self.tls if self.tls_always or endpoint.tls else None

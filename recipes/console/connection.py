@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from recipes._base.environment import split_endpoints
 from recipes.client.client import Client, client_for
 from recipes.client.endpoints import Endpoint
-from recipes.client.settings import ChannelConfig, parse_address
+from recipes.client.settings import ChannelConfig, EmbeddedEndpoint, parse_address
 from recipes.client.tls import Tls, offer_http2
 
 INVALID_TOKEN = b"nobody"
@@ -77,4 +77,4 @@ class Connection:
         """Parse a configured address or a member's URL."""
         endpoint = parse_address(address, tls=self.tls is not None)
         tls_always = self.tls is not None if self.base is None else self.base.tls_always
-        return replace(endpoint, tls=True) if tls_always else endpoint
+        return replace(endpoint, tls=True) if tls_always and not isinstance(endpoint, EmbeddedEndpoint) else endpoint

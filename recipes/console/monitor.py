@@ -18,13 +18,15 @@ from tornado.httpclient import AsyncHTTPClient, HTTPError
 from tornado.simple_httpclient import HTTPTimeoutError
 
 from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse
+from recipes._base.environment import member_endpoints
 from recipes._base.loggers import get_logger
+from recipes.client.cert_expiry import read_metrics
 from recipes.client.client import Client
 from recipes.client.cluster import Member
 from recipes.client.lease_clock import now
 from recipes.client.maintenance import MemberStatus
 from recipes.client.retry import is_outage
-from recipes.client.settings import SocketFile
+from recipes.client.settings import EmbeddedEndpoint, SocketFile
 from recipes.client.tls import Tls
 from recipes.console.connection import Connection
 from recipes.console.member_metrics import MemberMetrics, read_member_metrics
@@ -269,7 +271,10 @@ class Monitor:
         """Return the URLs to try for a member: the last working one, or else its own followed by the configured
         ones."""
         found = self._urls.get(member.id)
-        return [found] if found else list(dict.fromkeys((*member.client_urls, *self._connection.endpoints)))
+        if found:
+            return [found]
+        configured = self._connection.endpoints
+        return list(dict.fromkeys((*member_endpoints(member.client_urls, configured), *configured)))
 
     async def _read(self, member: Member) -> MemberState:
         problem = "it has not started yet" if member.id and not member.name else ""
@@ -323,6 +328,9 @@ class Monitor:
     async def _fetch_release(self, url: str) -> str | None:
         """Return the kvserver version, "" if there is none, or None after a timeout."""
         endpoint = self._connection.endpoint(url)
+        if isinstance(endpoint, EmbeddedEndpoint):
+            _, page = await asyncio.to_thread(read_metrics, endpoint, None, RESPONSE_SECONDS_MAX, path="/version")
+            return str(orjson.loads(page)["kvserver"]) if page else None
         if isinstance(endpoint, SocketFile):  # Tornado's client cannot connect to it
             return ""
         tls = self._connection.http_tls or self._connection.tls or (Tls().context() if endpoint.tls else None)

@@ -12,7 +12,7 @@ from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.endpoints import Endpoint, parse_endpoints
 from recipes.client.retry import Retry
-from recipes.client.settings import SocketFile
+from recipes.client.settings import EmbeddedEndpoint, SocketFile
 from recipes.errors import ClientError
 
 logger = get_logger(__name__)
@@ -62,7 +62,7 @@ def source_host(endpoints: Sequence[Endpoint]) -> str:
     """
     failure = None
     for endpoint in endpoints:
-        if isinstance(endpoint, SocketFile):  # on this machine
+        if isinstance(endpoint, SocketFile | EmbeddedEndpoint):  # on this machine
             continue
         try:
             found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_DGRAM)

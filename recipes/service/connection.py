@@ -10,17 +10,19 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 from weakref import WeakKeyDictionary
 
-from recipes._base.environment import PREFIXES
+from recipes._base.environment import EMBEDDED, PREFIXES, split_endpoints, variables_of
 from recipes.client.background import background_loop, on_background_thread
 from recipes.client.client import Client
 from recipes.client.cross_thread import run_on_loop
 from recipes.client.environment import config_of
 from recipes.client.forking import register_after_fork
 from recipes.client.multi_loop import CorePerLoop, MultiLoopClient
-from recipes.client.settings import ChannelConfig
+from recipes.client.settings import ChannelConfig, EmbeddedEndpoint
+from recipes.errors import UnavailableError
 
 if TYPE_CHECKING:
     from recipes.client.core import Core
@@ -37,13 +39,15 @@ class Connection:
         blocking: Whether the service is the blocking one.
 
     Attributes:
-        endpoints: As given.
+        endpoints: As given, but with the absolute path of an embedded one.
         client: The client. It is always the same object, so recipes that were built on it stay valid.
         service_loop: The event loop on which the service runs in this process, if it does.
     """
 
     def __init__(self, endpoints: str | None, namespace: str, *, blocking: bool) -> None:
-        self.endpoints = endpoints
+        self._resolved: dict[str, str] = {}
+        self.endpoints = endpoints and self._resolve(endpoints)
+        self._variables()
         self._override: ChannelConfig | None = None
         self._parsed: tuple[dict[str, str], ChannelConfig] | None = None
         self.service_loop: asyncio.AbstractEventLoop | None = None
@@ -58,13 +62,27 @@ class Connection:
     def _settings(self) -> ChannelConfig:
         if self._override is not None:
             return self._override
-        variables = {name: os.environ.get(name, "") for name in os.environ if name.startswith(PREFIXES)}
-        if self.endpoints is not None:
-            variables["KVCTL_ENDPOINTS"] = self.endpoints
+        variables = self._variables()
         # Parsing again would create another TLS context, which would count as a change.
         if self._parsed is None or self._parsed[0] != variables:
             self._parsed = variables, config_of(variables, None)
         return self._parsed[1]
+
+    def _variables(self) -> dict[str, str]:
+        variables = {name: os.environ.get(name, "") for name in os.environ if name.startswith(PREFIXES)}
+        if self.endpoints is not None:
+            variables["KVCTL_ENDPOINTS"] = self.endpoints
+        for name in variables.keys() & variables_of("endpoints"):
+            variables[name] = self._resolve(variables[name])
+        return variables
+
+    def _resolve(self, endpoints: str) -> str:
+        """Make an embedded endpoint's path absolute, once: a later change of directory must not select other data."""
+        if not endpoints.startswith(EMBEDDED):
+            return endpoints
+        if endpoints not in self._resolved:
+            (self._resolved[endpoints],) = split_endpoints(endpoints)
+        return self._resolved[endpoints]
 
     def override(self, config: ChannelConfig | None) -> None:
         """Reconnect with these settings instead of the service's own. None goes back to those."""
@@ -101,6 +119,17 @@ class Connection:
     def reconfigure(self) -> None:
         """Apply settings that have changed since the first use. Views that are open on the old connection end."""
         self._cores.reconfigure()
+
+    async def start_embedded_server(self) -> None:
+        """Start the server of an embedded endpoint. Unlike an outage, its failure should fail the service's start.
+
+        Raises:
+            ClientError: It cannot start.
+        """
+        core = self._cores.current()
+        if isinstance(core.config.endpoints[0], EmbeddedEndpoint):
+            with suppress(UnavailableError):  # it is slow, and the handlers will wait for it
+                await core.channel.connection(core.config.timeout_seconds)
 
     def attach(self) -> None:
         """Note that the service has started on the running loop."""

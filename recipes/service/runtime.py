@@ -242,6 +242,7 @@ class Runtime:
     async def _open(self) -> None:
         self.connection.reconfigure()
         self._opened.push_async_callback(self.connection.detach)
+        await self.connection.start_embedded_server()
 
         async def open_resource(resource: Resource) -> None:
             await resource.open()

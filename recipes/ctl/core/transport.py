@@ -31,11 +31,14 @@ from kvserver.wire.client_connection import CallStream, ClientConnection
 from kvserver.wire.errors import GrpcError
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.messages import frame_message
+from recipes._base.environment import DEFAULT_ENDPOINT, EMBEDDED_HINT, embedded_data_dir
 from recipes._base.error_classification import AUTH_DISABLED_TEXT, LEARNER_TEXT, needs_failover, needs_new_token
 from recipes.ctl.core.exit_codes import EXIT_BAD_CONNECTION, CommandError
 
 if TYPE_CHECKING:
     import ssl
+
+    from recipes._base.embedded.user import EmbeddedUser
 
 Response = TypeVar("Response", bound=Message)
 
@@ -123,7 +126,8 @@ def _code_name(code: int) -> str:
 def _reason(error: OSError, target: Target) -> str:
     """Return the reason for a connection failure, with a hint."""
     if isinstance(error, ConnectionRefusedError):
-        return f"{error.strerror}; is a node running there?"
+        reason = f"{error.strerror}; is a node running there?"
+        return f"{reason} {EMBEDDED_HINT}" if target.text == DEFAULT_ENDPOINT else reason
     if target.secure:
         import ssl
 
@@ -203,7 +207,7 @@ class Stream(CallStream):
 class Target:
     """A parsed endpoint."""
 
-    __slots__ = ("address", "secure", "text")
+    __slots__ = ("address", "data_dir", "secure", "text")
 
     def __init__(self, text: str, tls_configured: bool) -> None:
         self.text = text
@@ -212,7 +216,10 @@ class Target:
             scheme, rest = "", text
         self.secure = scheme in ("https", "unixs") or (tls_configured and scheme not in ("http", "unix"))
         self.address: str | tuple[str, int] | None = None
-        if scheme in ("unix", "unixs"):
+        self.data_dir = embedded_data_dir(text)
+        if self.data_dir is not None:
+            self.secure = False
+        elif scheme in ("unix", "unixs"):
             self.address = rest
         else:
             host, colon, port = rest.partition("/")[0].rpartition(":")
@@ -222,22 +229,33 @@ class Target:
     @property
     def authority(self) -> str:
         """The ``:authority`` of requests."""
+        if self.data_dir is not None:
+            return "localhost"
         return self.text.partition("://")[2] or self.text
 
 
 class Connection:
     """One connection: the protocol state machine and its socket."""
 
-    def __init__(self, target: Target, tls: ssl.SSLContext | None, timeout: float, response_bytes_max: int) -> None:
-        """Connect.
+    def __init__(
+        self,
+        target: Target,
+        tls: ssl.SSLContext | None,
+        timeout: float,
+        response_bytes_max: int,
+        connected: socket.socket | None = None,
+    ) -> None:
+        """Connect, unless a ``connected`` socket is given.
 
         Raises:
             OSError: The connection failed or timed out.
         """
         address = target.address
-        if address is None:
+        if connected is not None:
+            self.socket = connected
+        elif address is None:
             raise OSError("no port number in the address, expected host:port")
-        if isinstance(address, str):
+        elif isinstance(address, str):
             if sys.platform == "win32":
                 raise OSError("Unix sockets are not available on Windows")
             self.socket = socket.socket(socket.AF_UNIX)
@@ -363,6 +381,7 @@ class Client:
         self._warn = warn
         self._warned = ""
         self._next = 0
+        self._embedded: EmbeddedUser | None = None
         self._connection: Connection | None = None
         self._selector = selectors.DefaultSelector()
         self._wake_pair: tuple[socket.socket, ...] = ()
@@ -617,12 +636,34 @@ class Client:
                 if deadline is not None:
                     limit = min(limit, max(0.001, deadline - time.monotonic()))
                 try:
-                    self._connection = Connection(target, self.tls, limit, self._response_bytes_max)
+                    connected = None if target.data_dir is None else self._dial_embedded(target.data_dir, deadline)
+                    self._connection = Connection(target, self.tls, limit, self._response_bytes_max, connected)
                     return self._connection
                 except OSError as error:
                     self._next += 1
                     self._warn_once(f"cannot reach {target.text}: {_reason(error, target)}")
             self.backoff(deadline)
+
+    def _dial_embedded(self, data_dir: str, deadline: float | None) -> socket.socket:
+        """Connect to a directory's server, which is started if none runs.
+
+        Raises:
+            CallError: It cannot start, or the command was interrupted.
+            TimeoutError: It is still starting.
+        """
+        from recipes._base.embedded.user import POLL_SECONDS, EmbeddedUser, StartError
+
+        if self._embedded is None:
+            self._embedded = EmbeddedUser(data_dir)
+        try:
+            while (connected := self._embedded.try_connect()) is None:
+                if deadline is not None and time.monotonic() >= deadline:
+                    raise TimeoutError(self._embedded.not_ready_reason)
+                if self.wait(lambda: self.interrupted, time.monotonic() + POLL_SECONDS):
+                    raise CallError(Code.CANCELLED, CANCELLED_TEXT)
+        except StartError as error:
+            raise CallError(Code.ABORTED, str(error)) from None
+        return connected
 
     def backoff(self, deadline: float | None = None) -> None:
         """Back off before a retry.
@@ -659,6 +700,8 @@ class Client:
         if self._connection is not None:
             self._connection.flush()
             self._disconnect(self._connection)
+        if self._embedded is not None:
+            self._embedded.leave()
         self._selector.close()
         ends, self._wake_pair = self._wake_pair, ()
         for end in ends:

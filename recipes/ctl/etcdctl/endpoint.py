@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from kvserver.errors import NO_VOTE_YET, Code
 from kvserver.proto import rpc_pb2
 from kvserver.system.bounded_input import read_file
+from recipes._base.environment import member_endpoints
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.gotext import human_bytes
 from recipes.ctl.core.invocation import Invocation
@@ -36,7 +37,8 @@ def cluster_endpoints(invocation: Invocation) -> list[str]:
     except CallError as error:
         text = f"failed to fetch endpoints from etcd cluster member list: {error}"
         raise CommandError(EXIT_ERROR, text) from None
-    return [url for member in members.members for url in member.clientURLs]
+    advertised = [url for member in members.members for url in member.clientURLs]
+    return member_endpoints(advertised, endpoints_of(invocation.flags))
 
 
 def health(invocation: Invocation) -> None:

@@ -33,7 +33,7 @@ class Client(BlockingProxy):
 
     Args:
         endpoints: ``"h:p"``, ``"h1:p,h2:p"``, ``"http://h:p"``, ``"unix://PATH"``, or a sequence of these. List
-            every member.
+            every member. ``"embedded:PATH"`` uses the server for that data directory, and starts it if none runs.
         namespace: A prefix added to every key and stripped from results.
         timeout: The default deadline for each call, in seconds.
         dial_timeout: The connect timeout for each endpoint, in seconds.

@@ -139,6 +139,45 @@ def test_one_line_deploys_secures_and_restores(reader: Reader) -> None:
 
 
 @long
+@pytest.mark.parametrize("with_tls", [True, False])
+def test_an_embedded_directory_moves_to_three_machines(reader: Reader, with_tls: bool) -> None:
+    desk = reader.desk
+    reader.follow("run-without-a-server")
+    reader.follow("run-without-a-server#back-up-the-directory")
+    reader.follow("run-without-a-server#restore-it-on-the-cluster")
+    create_token, setup = blocks("deploy-a-cluster#deploy-with-systemd")
+    reader.type(create_token)
+    if with_tls:
+        reader.type(setup)
+        reader.follow("run-without-a-server#issue-a-certificate")
+    else:
+        plain = "ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379"
+        assert plain in (DOCS / "how-to/run-without-a-server.md").read_text()
+        reader.type(setup.replace("\nEND", f"\n{plain}\nEND"))
+    assert reader.follow("run-without-a-server#switch-the-application") == "greeting\nhello\n"
+    assert desk.run("kvctl member list").count("started") == 3
+
+
+@long
+def test_systemd_stops_an_application_with_its_embedded_server(reader: Reader) -> None:
+    desk = reader.desk
+    (unit,) = re.findall(r"(?s)```ini\n(.*?)```", (DOCS / "how-to/run-without-a-server.md").read_text())
+    desk.write("/etc/systemd/system/shop.service", unit)
+    desk.write(
+        "/opt/shop/shop.py",
+        "from recipes.sync import Service\nsvc = Service('shop')\nsvc.leader('boss')(lambda held: held.lost.wait())\n",
+    )
+    desk.run("useradd --system shop; ln -s /opt/kvserver /opt/shop/venv; systemctl start shop")
+    candidates = "kvctl --endpoints embedded:/var/lib/shop/data get --prefix --keys-only '' | grep -c boss"
+    desk.until(f"test -S /var/lib/shop/data/embedded/socket; {candidates}")
+    desk.run("systemctl stop shop")
+    assert desk.run("systemctl show --property Result --value shop") == "success\n"
+    assert desk.attempt("grep -x kvserver-embed /proc/*/comm").returncode
+    assert "belongs to user" in desk.attempt(candidates).stdout  # root must not start it
+    assert desk.attempt(f"setpriv --reuid shop {candidates}").stdout == "0\n"  # the leader resigned
+
+
+@long
 def test_a_cluster_by_hand_moves_to_the_one_line(reader: Reader) -> None:
     secure_cluster(reader)
     reader.follow("static-clusters#switch-to-join-tokens")

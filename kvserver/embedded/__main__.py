@@ -1,0 +1,61 @@
+"""``python -m kvserver.embedded DIRECTORY``: detaches from the client that started it, and runs the server.
+
+Only clients run it. Standard input is the server's lock. Standard output and error are a pipe to that client, which
+gets the cause of a failed start, even if the disk is full, and otherwise nothing.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+
+from kvserver.system.embedded_files import PROCESS_NAME, EmbeddedFiles
+from kvserver.system.file_lock import is_at
+
+_HOST_PID_NAMESPACE = "pid:[4026531836]"
+"""The kernel's constant name for the PID namespace outside all containers."""
+
+
+def _is_in_container() -> bool:
+    try:
+        return os.readlink("/proc/self/ns/pid") != _HOST_PID_NAMESPACE
+    except OSError:
+        return False
+
+
+def _detach() -> None:
+    """Leave the client's session, and close the sockets and pipes that it passed on."""
+    if sys.platform == "win32":
+        return  # the flags of CreateProcess have done both
+    os.setsid()
+    os.umask(0o077)
+    try:
+        inherited = [int(name) for name in os.listdir("/proc/self/fd")]
+    except OSError:
+        inherited = [os.sysconf("SC_OPEN_MAX")]
+    os.closerange(3, max(inherited) + 1)
+    with suppress(OSError), open("/proc/self/comm", "w") as name:  # only Linux has it
+        name.write(PROCESS_NAME)
+    # As a child of init, the server is out of reach of the client's wait() and of tools that kill its process tree.
+    # A container may have no init to reap it, so there it remains a child of the client, which does.
+    if not _is_in_container() and os.fork():
+        os._exit(0)
+
+
+def main() -> int:
+    """Run the server; return the exit code."""
+    if len(sys.argv) != 2 or not is_at(0, EmbeddedFiles(sys.argv[1]).server_lock):
+        sys.exit("this program is started by the clients of an embedded:PATH endpoint")
+    _detach()
+    from kvserver.system.runtime import tune_interpreter
+
+    tune_interpreter()
+    from kvserver.embedded.program import run
+
+    return run(EmbeddedFiles(sys.argv[1]))
+
+
+if __name__ == "__main__":
+    code = main()
+    os._exit(code)  # the next server waits for this one's lock, so skip the interpreter's shutdown

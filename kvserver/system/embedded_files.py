@@ -1,0 +1,56 @@
+"""The files through which an embedded server and its users find each other, in ``embedded/`` of the data directory.
+
+The folder has mode 0700, which is what keeps other users of the machine out. Its layout is a protocol between releases,
+because a server keeps running while the library is upgraded.
+
+- ``server.lock`` is locked exclusively by the client that starts the server, which inherits the lock as its standard
+  input. The lock is never free in between, so there is at most one server, even if that client is killed.
+- ``users.lock`` is locked shared by every client, before it connects. To exit, the server locks it exclusively and
+  removes its address. A client that finds the address therefore keeps the server alive.
+- The address exists while the server accepts clients: ``socket``, or ``port`` where a Unix socket is not possible. That
+  file has a loopback port, and a credential that each connection must send first.
+- ``failure`` has the cause of the last failed start, for the clients that were waiting for it.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+SOCKET_PATH_BYTES_MAX = 103
+"""The longest path of a Unix socket on any system."""
+
+PROCESS_NAME = "kvserver-embed"
+"""The server's name in ``ps`` on Linux, which allows 15 characters."""
+
+IDLE_VARIABLE = "_KVSERVER_EMBEDDED_IDLE_SECONDS"
+"""Internal: shortens the server's wait for another user, in tests."""
+
+
+class EmbeddedFiles:
+    """The paths for one data directory, which must be absolute."""
+
+    def __init__(self, data_dir: str) -> None:
+        self.data_dir = data_dir
+        self.folder = os.path.join(data_dir, "embedded")
+        self.server_lock = os.path.join(self.folder, "server.lock")
+        self.users_lock = os.path.join(self.folder, "users.lock")
+        self.socket = os.path.join(self.folder, "socket")
+        self.port = os.path.join(self.folder, "port")
+        self.failure = os.path.join(self.folder, "failure")
+        self.log = os.path.join(self.folder, "server.log")
+
+    @property
+    def is_socket_path_short(self) -> bool:
+        """Whether the socket's path fits into a socket address."""
+        return len(os.fsencode(self.socket)) <= SOCKET_PATH_BYTES_MAX
+
+    @property
+    def uses_socket(self) -> bool:
+        """Whether the address is a Unix socket. Linux reaches one with a long path through ``/proc``."""
+        return sys.platform == "linux" or (sys.platform != "win32" and self.is_socket_path_short)
+
+    @property
+    def address(self) -> str:
+        """The file that exists while the server accepts clients."""
+        return self.socket if self.uses_socket else self.port

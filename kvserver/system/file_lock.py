@@ -1,0 +1,40 @@
+"""Shared and exclusive file locks that the kernel releases when their holders die.
+
+A lock belongs to the open file, not to the process. A child that inherits the descriptor holds the lock too, and it is
+released when the last copy is closed.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from io import FileIO
+
+
+def try_lock(path: str, *, shared: bool) -> FileIO | None:
+    """Open or create a file and lock it until it is closed. Return None if a conflicting lock is held."""
+    if sys.platform == "win32":
+        from kvserver.system import windows
+
+        descriptor = windows.open_locked(path, shared=shared)
+        return None if descriptor is None else FileIO(descriptor)
+    import fcntl
+
+    file = FileIO(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600))
+    try:
+        fcntl.flock(file, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+    except BlockingIOError:
+        file.close()
+        return None
+    except BaseException:
+        file.close()
+        raise
+    return file
+
+
+def is_at(descriptor: int, path: str) -> bool:
+    """Return whether an open file is still at a path. The lock on a deleted or moved file excludes no newcomer."""
+    try:
+        return os.path.samestat(os.fstat(descriptor), os.stat(path))
+    except (FileNotFoundError, NotADirectoryError):
+        return False

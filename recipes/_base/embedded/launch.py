@@ -1,0 +1,148 @@
+"""Starts an embedded server's process, reads the report of its start, and reaps it.
+
+On POSIX this avoids ``subprocess``, which under gevent works only on the main thread and runs Python's fork hooks.
+"""
+
+from __future__ import annotations
+
+import _thread
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+import kvserver
+from kvserver.system.embedded_files import PROCESS_NAME
+
+REAP_POLL_SECONDS = 0.5
+"""How often process 1 of a container looks for a dead server that it has inherited."""
+
+
+class Launch:
+    """One attempt to start the server.
+
+    Args:
+        data_dir: The data directory.
+        lock: The descriptor of the server's lock, which the process inherits.
+
+    Attributes:
+        report: None while the server is starting. Then the cause of its failure, or "" if it is ready or was killed.
+
+    Raises:
+        OSError: The process cannot be created.
+    """
+
+    def __init__(self, data_dir: str, lock: int) -> None:
+        self.report: str | None = None
+        # -S and -P keep the application's sitecustomize and working directory out of the server.
+        command = [_interpreter(), "-S", "-P", "-m", "kvserver.embedded", data_dir]
+        reading, writing = os.pipe()
+        try:
+            reap = _spawn(command, _environment(), lock, writing)
+            _start_thread(self._follow, reading, reap)
+        except BaseException:
+            os.close(reading)
+            raise
+        finally:
+            os.close(writing)
+
+    def _follow(self, reading: int, reap: Callable[[], object]) -> None:
+        with open(reading, "rb") as pipe:
+            lines = pipe.read().decode(errors="replace").strip().splitlines()
+        self.report = lines[-1] if lines else ""  # of a traceback, the last line has the cause
+        with suppress(ChildProcessError):  # the application reaps all children, as gunicorn's master does
+            reap()
+
+
+def _interpreter() -> str:
+    """Return the Python to run. ``sys.executable`` may be uWSGI, or on Windows a launcher that stays in between."""
+    if sys.platform == "win32":
+        return os.path.join(sys.base_exec_prefix, "python.exe")
+    if os.path.basename(sys.executable or "").startswith("python"):
+        return sys.executable
+    return os.path.join(sys.base_exec_prefix, "bin", f"python{sys.version_info.major}.{sys.version_info.minor}")
+
+
+def _environment() -> dict[str, str]:
+    """Return variables with which the server imports the same packages as this process.
+
+    The standard library and this package come first, so that the application's modules cannot shadow them.
+    """
+    standard_library = os.path.dirname(os.__file__)
+    installation = os.path.dirname(os.path.dirname(kvserver.__file__))
+    search_path = [os.path.abspath(entry) for entry in (standard_library, installation, *sys.path)]
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(dict.fromkeys(search_path))}
+
+
+def _spawn(command: list[str], environment: dict[str, str], lock: int, output: int) -> Callable[[], object]:
+    """Create the process, and return a function that blocks until it has exited."""
+    if sys.platform == "win32":
+        return _spawn_on_windows(command, environment, lock, output)
+    import posix  # gevent patches the same functions in os
+
+    streams = [(os.POSIX_SPAWN_DUP2, lock, 0), (os.POSIX_SPAWN_DUP2, output, 1), (os.POSIX_SPAWN_DUP2, output, 2)]
+    pid = posix.posix_spawn(
+        command[0],
+        command,
+        environment,
+        file_actions=streams,
+        setsigmask=(),
+        setsigdef=(signal.SIGTERM, signal.SIGINT),
+    )
+    return lambda: posix.waitpid(pid, 0)
+
+
+if sys.platform == "win32":
+
+    def _spawn_on_windows(
+        command: list[str], environment: dict[str, str], lock: int, output: int
+    ) -> Callable[[], object]:
+        import subprocess
+
+        def start(flags: int) -> subprocess.Popen[bytes]:
+            flags |= subprocess.DETACHED_PROCESS | subprocess.CREATE_NEW_PROCESS_GROUP
+            return subprocess.Popen(
+                command, env=environment, stdin=lock, stdout=output, stderr=output, creationflags=flags
+            )
+
+        try:
+            return start(subprocess.CREATE_BREAKAWAY_FROM_JOB).wait
+        except PermissionError:  # this process's job object lets no child leave it
+            return start(0).wait
+
+
+@cache
+def reap_inherited_servers() -> None:
+    """As process 1 of a container, reap from now on the servers whose own parent has exited."""
+    _start_thread(_reap_inherited)
+
+
+def _reap_inherited() -> None:
+    if sys.platform != "linux":
+        return
+    import posix
+
+    sleep = _unpatched(time, "sleep")
+    while True:
+        # Only peek, because the exit status of any other child belongs to the application.
+        with suppress(OSError):  # there is no child, or the application has just reaped it
+            while zombie := posix.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                with open(f"/proc/{zombie.si_pid}/comm", "rb") as name:
+                    if name.read().strip() != PROCESS_NAME.encode():
+                        break
+                posix.waitpid(zombie.si_pid, os.WNOHANG)
+        sleep(REAP_POLL_SECONDS)
+
+
+def _start_thread(function: Callable[..., None], *arguments: object) -> None:
+    """Start an OS thread for which the interpreter does not wait at exit."""
+    _unpatched(_thread, "start_new_thread")(function, arguments)
+
+
+def _unpatched(module: Any, name: str) -> Any:
+    monkey = sys.modules.get("gevent.monkey")
+    return getattr(module, name) if monkey is None else monkey.get_original(module.__name__, name)

@@ -1,0 +1,32 @@
+"""Connects a channel to the server of an ``embedded:PATH`` endpoint, which is started if none runs."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+
+from kvserver.errors import Code
+from recipes._base.embedded.sockets import connect
+from recipes._base.embedded.user import POLL_SECONDS, EmbeddedUser, StartError
+from recipes.errors import ClientError
+
+
+class EmbeddedDialer(EmbeddedUser):
+    """A user of an embedded server that waits on an event loop."""
+
+    async def dial(self) -> socket.socket:
+        """Return a connection, however long the start takes. Each call that waits for it has its own deadline.
+
+        Raises:
+            ClientError: The server cannot start. It is not an ``UnavailableError``, which callers would retry.
+        """
+        try:
+            while (connected := self.try_connect()) is None:  # noqa: ASYNC110, another process is awaited
+                await asyncio.sleep(POLL_SECONDS)
+        except StartError as error:
+            raise ClientError(Code.ABORTED, str(error)) from None
+        return connected
+
+    def dial_running(self) -> socket.socket:
+        """Return another connection to the running server, or raise ``OSError``. Safe on any thread."""
+        return connect(self._files.data_dir)

@@ -1,0 +1,1 @@
+"""Kills an embedded server and its users at random instants."""

@@ -1,0 +1,18 @@
+"""A short, seeded run of the campaign."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.platforms.pythons import ROOT
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+
+def test_random_kills_leave_no_second_server_no_orphan_and_no_lost_write() -> None:
+    command = [sys.executable, "-m", "tests.campaigns.embedded", "--kills=10", "--lanes=2", "--seed=1"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -1,0 +1,92 @@
+"""Parsing of ``embedded:PATH``, and the parts that need no server."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from pathlib import Path
+
+import pytest
+
+from kvserver.web.listener import Listener
+from recipes import Client, Service
+from recipes._base.environment import member_endpoints, split_endpoints
+from tests.support.platforms import not_on_windows
+from tests.support.waiting import eventually
+
+
+def endpoint_of(client: Client) -> str:
+    (endpoint,) = client.endpoints
+    return str(endpoint)
+
+
+@pytest.mark.parametrize("name", ["data", "my data", "a,b", "é #1?"])
+def test_relative_path_is_resolved_at_construction(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("KVCTL_ENDPOINTS", f"embedded:{name}")
+    clients = [Client(f"embedded:{name}"), Client([f"embedded:./{name}"]), Client.from_env()]
+    services = [Service("from-argument", endpoints=f"embedded:{name}"), Service("from-environment")]
+    monkeypatch.chdir(tmp_path.parent)
+    monkeypatch.setenv("KVCTL_DIAL_TIMEOUT", "9s")  # makes a service parse its settings again
+
+    found = {endpoint_of(client) for client in (*clients, *(service.client for service in services))}
+
+    assert found == {f"embedded:{tmp_path.resolve() / name}"}
+    assert not list(tmp_path.iterdir())
+
+
+@not_on_windows("needs a privilege for symbolic links")
+def test_symlink_and_home_are_resolved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "current").symlink_to("release-1")
+    assert split_endpoints("embedded:~/current/data") == [f"embedded:{tmp_path.resolve()}/release-1/data"]
+
+
+@pytest.mark.parametrize(
+    ("endpoints", "error"),
+    [
+        ("embedded:", "write .embedded:PATH"),
+        ("embedded://data", "write .embedded:PATH"),
+        ("10.0.0.1:2379,embedded:data", "must be the only one"),
+        ("10.0.0.1:2379 embedded:data", "must be the only one"),
+        (["embedded:data", "10.0.0.1:2379"], "must be the only one"),
+        ("embedded:a,embedded:b", "must be the only one"),
+    ],
+)
+def test_invalid_endpoints_are_rejected(endpoints: str | list[str], error: str) -> None:
+    with pytest.raises(ValueError, match=error):
+        Client(endpoints)
+
+
+def test_member_list_cannot_select_an_embedded_endpoint() -> None:
+    assert member_endpoints(["embedded:/data", "http://b:1"], ["a:1"]) == ["http://b:1"]
+    assert member_endpoints(["http://127.0.0.1:1"], ["embedded:/data"]) == ["embedded:/data"]
+
+
+@pytest.mark.asyncio
+@not_on_windows("runs these tests on a loop without add_reader")
+async def test_listener_admits_only_connections_with_the_credential() -> None:
+    credential = os.urandom(32)
+    request = b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n"
+    admitted: list[socket.socket] = []
+    listener = Listener(
+        "listen", ["http://127.0.0.1:0"], grpc=None, http=lambda sock, _: admitted.append(sock), preamble=credential
+    )
+    listener.bind()
+    listener.start()
+    port = int(listener.urls[0].rpartition(":")[2])
+
+    for first in (b"", bytes(32), credential):
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(first + request)
+        if first != credential:
+            assert await reader.read() == b""
+        writer.close()
+    await eventually(lambda: admitted)
+    listener.close()
+
+    with admitted.pop() as sock:
+        assert sock.recv(1024) == request
+    assert not admitted
+    assert listener.refused_total == 2

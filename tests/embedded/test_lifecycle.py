@@ -1,0 +1,160 @@
+"""When an embedded server starts and exits, in the kinds of processes that applications have."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+from recipes.discovery.keys import workers_prefix
+from recipes.sync import Client, Lock
+from tests.campaigns.embedded.census import Census
+from tests.embedded import programs
+from tests.examples.test_frameworks import EXAMPLES, program
+from tests.platforms.pythons import ROOT
+from tests.support.embedded import is_running, kill_server, log_of, server_pid, server_processes, start_count
+from tests.support.platforms import needs_fork, needs_signals, not_on_windows
+from tests.support.processes import free_port
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.processes
+
+
+def client(data_dir: Path) -> Client:
+    return Client(f"embedded:{data_dir}", timeout=60)
+
+
+def run(*command: str) -> str:
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=240)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def wait_for_exit(data_dir: Path) -> None:
+    until(lambda: not is_running(data_dir), lambda: f"the server is still running:\n{log_of(data_dir)}")
+
+
+def test_next_call_restarts_a_killed_server_and_the_lock_survives(data_dir: Path) -> None:
+    with client(data_dir) as kv, Lock(kv, "lock", ttl=300) as held:
+        kv.put("key", "value")
+        kill_server(data_dir)
+        assert kv.get("key").text == "value"
+        assert kv.txn(when=[held.guard()]).succeeded
+    assert start_count(data_dir) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("short_idle")
+def test_server_outlives_its_starter_and_exits_after_the_last_user(data_dir: Path) -> None:
+    command = programs.command("hold", data_dir)
+    with (
+        subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as starter,
+        client(data_dir) as kv,
+    ):
+        assert starter.stdout.readline() == "connected\n"
+        kv.get("holder")
+        starter.kill()
+        assert starter.stdout.read() == ""  # the server does not hold the pipe
+        assert kv.get("holder").text == "here"
+        assert start_count(data_dir) == 1
+    wait_for_exit(data_dir)
+    assert "no users are left" in log_of(data_dir)
+
+
+@pytest.mark.slow
+@needs_fork
+@pytest.mark.usefixtures("short_idle")
+def test_twelve_processes_count_exactly_while_the_server_is_killed(data_dir: Path) -> None:
+    with Census(data_dir) as census:
+        run(*programs.command("count", data_dir))
+        assert start_count(data_dir) == 1 + len(programs.KILL_AT_COUNTS)
+        kvctl = [sys.executable, "-m", "recipes.ctl", f"--endpoints=embedded:{data_dir}", "--command-timeout=60s"]
+        assert run(*kvctl, "get", "count", "--print-value-only") == f"{programs.PROCESSES * programs.INCREMENTS}\n"
+        until(lambda: not server_processes(data_dir), "a server is left")
+    assert census.servers_max == 1
+
+
+@pytest.mark.slow
+@needs_signals
+def test_after_sigterm_the_server_exits_without_its_idle_time(data_dir: Path) -> None:
+    with client(data_dir) as kv:
+        kv.put("key", "value")
+        os.kill(server_pid(data_dir), signal.SIGTERM)
+        until(lambda: "shutting down after the last user" in log_of(data_dir))
+    wait_for_exit(data_dir)
+
+
+@pytest.mark.slow
+@not_on_windows("cannot move a directory that is in use")
+def test_clients_of_a_replaced_directory_move_to_its_new_server(data_dir: Path) -> None:
+    with client(data_dir) as old, client(data_dir) as new:
+        old.put("old", "1")
+        data_dir.rename(data_dir.with_name("moved"))
+        new.put("new", "1")
+        until(lambda: old.get("new"), "the old server is still serving")
+        assert old.get("old") is None
+
+
+@pytest.mark.slow
+@needs_fork
+def test_forked_child_is_a_user_of_its_own(data_dir: Path) -> None:
+    run(*programs.command("fork", data_dir))
+
+
+@pytest.mark.slow
+@not_on_windows("is tested without gevent")
+def test_under_gevent(data_dir: Path) -> None:
+    pytest.importorskip("gevent")
+    patched = "from gevent import monkey; monkey.patch_all(); import runpy; "
+    patched += "runpy.run_module('tests.embedded.programs', run_name='__main__')"
+    assert run(sys.executable, "-c", patched, "restart", str(data_dir)) == "value\n"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["init", "under_init"])
+def test_container_without_init_has_no_zombies(name: str, data_dir: Path) -> None:
+    container = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child"]
+    if not shutil.which("unshare") or subprocess.run([*container, "true"]).returncode:
+        pytest.skip("cannot create a PID namespace")
+    never_reaps = [sys.executable, "-c", "import subprocess, sys; sys.exit(subprocess.call(sys.argv[1:]))"]
+    run(*container, *(never_reaps if name == "under_init" else ()), *programs.command(name, data_dir))
+
+
+@pytest.mark.slow
+@needs_fork
+@pytest.mark.usefixtures("short_idle")
+def test_gunicorn_with_preload_keeps_one_server_across_a_reload(data_dir: Path, tmp_path: Path) -> None:
+    pytest.importorskip("flask")
+    pytest.importorskip("gunicorn")
+    port = free_port()
+    source = (EXAMPLES / "flask_service.py").read_text()
+    (tmp_path / "shop.py").write_text(f"{source}\nsvc.client.put('preloaded', 'yes')\n")
+    shutil.copy(EXAMPLES / "gunicorn.conf.py", tmp_path)
+    env = {**os.environ, "KVCTL_ENDPOINTS": f"embedded:{data_dir}", "KVCTL_COMMAND_TIMEOUT": "60s", "PORT": str(port)}
+    arguments = ["shop:app", f"--bind=127.0.0.1:{port}", "--workers=2", "--preload", "--graceful-timeout=1"]
+
+    def buy() -> bytes:
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/buy/pen", b"", timeout=60) as response:
+            return response.read()
+
+    with program(tmp_path, "gunicorn", *arguments, env={**env, "HOME": str(tmp_path)}) as master:
+        until(lambda: (data_dir / "embedded" / "socket").exists())
+        with client(data_dir) as kv:
+
+            def workers() -> set[str]:
+                return {each.key for each in kv.range(workers_prefix("shop", f"127.0.0.1:{port}"), prefix=True)}
+
+            until(lambda: len(workers()) == 2)
+            assert buy() == b"99 left"
+            old = workers()
+            master.send_signal(signal.SIGHUP)
+            until(lambda: len(workers() - old) == 2)
+            assert buy() == b"98 left"
+    wait_for_exit(data_dir)
+    assert start_count(data_dir) == 1

@@ -1,0 +1,141 @@
+"""A server that cannot start gives its caller the cause and the log's path, and is not started in a loop."""
+
+from __future__ import annotations
+
+import io
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvserver.storage import OsFileSystem
+from kvserver.system.embedded_files import EmbeddedFiles
+from kvserver.system.file_lock import try_lock
+from recipes._base.embedded import user
+from recipes._base.embedded.user import EmbeddedUser, StartError
+from recipes.ctl.cli import main
+from recipes.errors import ClientError, UnavailableError, is_transient
+from recipes.sync import Client, Lock, Service
+from tests.support.embedded import end_servers, start_count
+from tests.support.platforms import not_on_windows
+
+pytestmark = pytest.mark.processes
+
+LONG_SECONDS = 240
+"""A timeout that the tests must not wait for."""
+
+
+def error_of(data_dir: Path) -> str:
+    with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv, pytest.raises(ClientError) as raised:
+        kv.put("key", "value")
+    assert not is_transient(raised.value)
+    assert EmbeddedFiles(str(data_dir)).log in raised.value.message
+    return raised.value.message
+
+
+@not_on_windows("words this error differently")
+def test_every_kind_of_caller_gets_the_cause(data_dir: Path) -> None:
+    data_dir.write_text("not a directory")
+    cause = "Not a directory"
+    assert cause in error_of(data_dir)
+
+    with Client(f"embedded:{data_dir}") as kv, pytest.raises(ClientError, match=cause), Lock(kv, "lock"):
+        pass
+
+    svc = Service("shop", endpoints=f"embedded:{data_dir}")
+    svc.task(name="task")(lambda: None)
+    with pytest.raises(ClientError, match=cause):
+        svc.start()
+
+    for command in (["get", "key"], ["watch", "key"], ["lock", "name"], ["services"]):
+        output = io.BytesIO()
+        assert main([f"--endpoints=embedded:{data_dir}", *command], io.BytesIO(), output, output, {}) != 0
+        assert cause in output.getvalue().decode()
+
+
+def test_directory_in_use_is_reported_without_a_restart_loop(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(user, "RESTART_SECONDS", (LONG_SECONDS,))
+    (data_dir / "member").mkdir(parents=True)
+    held = OsFileSystem().lock(str(data_dir / "member" / "lock"))  # as an ordinary kvserver does
+    with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv:
+        for _ in range(10):
+            with pytest.raises(ClientError, match=f"in use by process {os.getpid()}"):
+                kv.get("key")
+    held.release()
+    assert start_count(data_dir) == 1
+
+    with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv:
+        assert kv.get("key") is None
+
+
+def test_waiting_client_gets_the_failure_of_another_clients_start(data_dir: Path) -> None:
+    files = EmbeddedFiles(str(data_dir))
+    os.makedirs(files.folder)
+    waiting = EmbeddedUser(str(data_dir))
+    with try_lock(files.server_lock, shared=False):
+        assert waiting.try_connect() is None
+        Path(files.failure).write_text("the cause")
+    with pytest.raises(StartError, match="the cause"):
+        waiting.try_connect()
+    waiting.leave()
+
+
+def test_slow_start_times_out_with_the_logs_path(data_dir: Path) -> None:
+    files = EmbeddedFiles(str(data_dir))
+    os.makedirs(files.folder)
+    with (
+        try_lock(files.server_lock, shared=False),
+        Client(f"embedded:{data_dir}", timeout=0.05) as kv,
+        pytest.raises(UnavailableError, match=r"not ready yet.*server\.log"),
+    ):
+        kv.get("key")
+
+
+@not_on_windows("has no shell scripts")
+@pytest.mark.parametrize(
+    ("script", "cause"), [("kill -9 $$", "killed during each start"), ("echo ImportError >&2", "ImportError")]
+)
+def test_interpreter_that_dies_is_reported(script: str, cause: str, data_dir: Path, tmp_path: Path) -> None:
+    python = tmp_path / "python"
+    python.write_text(f"#!/bin/sh\n{script}\n")
+    python.chmod(0o755)
+    program = "import sys; from recipes.ctl.cli import main; sys.executable = sys.argv.pop(1); main()"
+    command = [sys.executable, "-c", program, python, f"--endpoints=embedded:{data_dir}", "--command-timeout=60s"]
+    assert cause in subprocess.run([*command, "get", "key"], capture_output=True, text=True).stderr
+
+
+@pytest.mark.skipif(os.name != "posix" or os.geteuid() != 0, reason="only root can give a directory away")
+def test_another_users_directory_is_left_untouched(data_dir: Path) -> None:
+    data_dir.mkdir()
+    os.chown(data_dir, 12345, -1)
+    assert "belongs to user 12345" in error_of(data_dir)
+    assert not list(data_dir.iterdir())
+
+
+@pytest.mark.slow
+def test_damaged_data_and_a_cluster_members_directory_are_reported(data_dir: Path) -> None:
+    with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv:
+        kv.put("key", "value")
+    end_servers(data_dir)
+
+    (data_dir / "member" / "cluster").mkdir()
+    assert "belongs to a member of a cluster" in error_of(data_dir)
+
+    with next((data_dir / "member" / "wal").glob("*.wal")).open("r+b") as segment:
+        segment.write(b"damaged")
+    assert ".wal" in error_of(data_dir)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("options", "cause"), [("ro", "Read-only file system"), ("size=4k", "space")])
+def test_read_only_and_full_disks_are_reported(options: str, cause: str, tmp_path: Path) -> None:
+    if sys.platform != "linux" or subprocess.run(["unshare", "-rm", "true"]).returncode:
+        pytest.skip("cannot create a mount namespace")
+    script = 'mount -t tmpfs -o "$1" tmpfs "$2" && exec "$3" -m recipes.ctl --endpoints "embedded:$2/data" get key'
+    command = ["unshare", "-rm", "sh", "-c", script, "sh", options, tmp_path, sys.executable]
+    env = {**os.environ, "KVCTL_COMMAND_TIMEOUT": f"{LONG_SECONDS}s"}
+    error = subprocess.run(command, env=env, capture_output=True, text=True).stderr
+    assert "cannot start" in error
+    assert cause in error

@@ -1,0 +1,78 @@
+"""Finds and ends the servers behind ``embedded:PATH`` endpoints, which are not children of the test."""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+from kvserver.system.embedded_files import EmbeddedFiles
+from kvserver.system.file_lock import try_lock
+from tests.support.waiting import until
+
+
+def server_processes(data_dir: Path) -> dict[int, int]:
+    """Return the session of each live server process of a directory, by PID. Linux only.
+
+    A server forks once to detach, so the number of servers is the number of sessions.
+    """
+    ending = b"kvserver.embedded\0" + os.fsencode(data_dir) + b"\0"
+    found = {}
+    for pid in [int(name) for name in os.listdir("/proc") if name.isdigit()]:
+        with suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as command:  # it may have exited
+            if command.read().endswith(ending):
+                found[pid] = os.getsid(pid)
+    return found
+
+
+def server_pid(data_dir: Path) -> int:
+    """Return the PID of the last server that opened the directory."""
+    return int((data_dir / "member" / "lock").read_text())
+
+
+def is_locked(path: str) -> bool:
+    """Return whether any process holds a lock on a file."""
+    lock = try_lock(path, shared=False)
+    if lock is not None:
+        lock.close()
+    return lock is None
+
+
+def is_running(data_dir: Path) -> bool:
+    """Return whether a server holds the directory's lock."""
+    path = EmbeddedFiles(str(data_dir)).server_lock
+    return os.path.exists(path) and is_locked(path)
+
+
+def log_of(data_dir: Path) -> str:
+    """Return the log of the directory's servers."""
+    return Path(EmbeddedFiles(str(data_dir)).log).read_text(encoding="utf-8", errors="replace")
+
+
+def start_count(data_dir: Path) -> int:
+    """Return how many servers have been started."""
+    return log_of(data_dir).count("starting an embedded server")
+
+
+def kill_server(data_dir: Path) -> None:
+    """Kill the running server. A client that is connected may start the next one at once."""
+    os.kill(server_pid(data_dir), getattr(signal, "SIGKILL", signal.SIGTERM))
+
+
+def end_servers(data_dir: Path) -> None:
+    """Kill the server of a directory that has no users left, and wait for its exit."""
+
+    def are_gone() -> bool:
+        if os.name != "posix":
+            with suppress(OSError, ValueError):  # it has exited, or has not written its PID yet
+                if is_running(data_dir):
+                    kill_server(data_dir)
+            return not is_running(data_dir)
+        pids = server_processes(data_dir)
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        return not pids and not is_running(data_dir)
+
+    until(are_gone, f"the server of {data_dir} is still running")
