@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable
 
 from recipes.console.pagination import paged
@@ -13,8 +13,8 @@ from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.workers import HandlerInfo, WorkerInfo, read_workers
 from recipes.service.keys import PROCESSES
 
-SERVICES_MAX = 30
-"""The maximum number of services whose pools are summarized above the table."""
+POOLS_MAX = 30
+"""The maximum number of pools in the summary above the workers."""
 
 _HANDLER_PAGES = {"task": ("/queues", "queue"), "subscription": ("/topics", "topic"), "cron": ("/timetables", "job")}
 """By kind of handler: the page of its recipe, and the argument that names it."""
@@ -41,20 +41,20 @@ async def show(ctx: RequestContext) -> Page:
         "service": service,
         "workers": rows,
         "pager": pager,
-        "pools": list(_running_by_pool(workers).items()),
-        "pools_max": SERVICES_MAX,
+        "pools": sorted(_running_by_pool(workers).items()),
+        "pools_max": POOLS_MAX,
         "now": time.time(),
         "elsewhere": [] if workers else await elsewhere(ctx, RecipeKind.WORKERS),
     }
     return Page("workers.html", "Workers", values, follows)
 
 
-def _running_by_pool(workers: Iterable[WorkerInfo]) -> dict[str, Counter[str]]:
-    """Count each service's workers that take new work, by pool. A pool whose workers all drain counts 0."""
-    counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
+def _running_by_pool(workers: Iterable[WorkerInfo]) -> Counter[tuple[str, str]]:
+    """Count the workers that take new work, by service and pool. A pool whose workers all drain counts 0."""
+    counts: Counter[tuple[str, str]] = Counter()
     for worker in workers:
         for pool in worker.pools:
-            counts[worker.service][pool] += worker.state == "running"
+            counts[worker.service, pool] += worker.state == "running"
     return counts
 
 

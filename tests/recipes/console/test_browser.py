@@ -224,7 +224,7 @@ def test_the_overview_leads_to_the_workers_and_to_draining(
         browser.see("set manually")
         browser.click("Overview", within="nav")
         browser.click("1 worker")
-        browser.see("1 running in imports", "1 task")
+        browser.see("imports", "1 worker", "1 task")
         (worker,) = svc.workers()
         browser.click(f"{worker.host}:{worker.pid}")
         browser.see("Running", "import-rows")
