@@ -29,6 +29,9 @@ Wake: TypeAlias = Callable[[ClientError | None], None]
 FOLLOW_AFTER_SECONDS = 0.05
 """Delay between creating the key and watching it. Most locks are released sooner and never need a watch."""
 
+FOLLOW_WAITER_AFTER_SECONDS = 0.25
+"""The same for a waiter, which holds nothing yet, and reads its key before it does."""
+
 UNIQUE_BYTES = 6
 """Random bytes in a contender's key, so that tasks sharing a session get different keys."""
 
@@ -88,12 +91,13 @@ class LeasedKey:
 
     # watching the key
 
-    def _follow(self, revision: int) -> None:
+    def _follow(self, revision: int, *, is_waiting: bool = False) -> None:
         """Watch for a deletion after ``revision``, at which the key exists."""
+        if not is_waiting and self._own is None:
+            self._unfollow()  # a waiter's timer would be too late for a holder
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(
-                FOLLOW_AFTER_SECONDS, self._watch, revision, context=Context()
-            )
+            seconds = FOLLOW_WAITER_AFTER_SECONDS if is_waiting else FOLLOW_AFTER_SECONDS
+            self._timer = asyncio.get_running_loop().call_later(seconds, self._watch, revision, context=Context())
 
     def _watch(self, revision: int) -> None:
         watches = self._client._core.watches

@@ -28,6 +28,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -147,7 +148,7 @@ class Contender(LeasedKey):
         """
         self._begin_entering()
         holds = await self._write(self._enter(seconds))
-        self._follow(self._blocker_revision)
+        self._follow(self._blocker_revision, is_waiting=not holds)
         return holds
 
     def _add_initial_reads(self, add: Callable[[], rpc_pb2.RequestOp], *, crowded: bool) -> None:
@@ -239,7 +240,7 @@ class Contender(LeasedKey):
         # An earlier attempt whose response was lost created the key; others may already be queued behind it.
         self._unknown -= 1
         self.token = result.responses[0].response_range.kvs[0].create_revision
-        self._blocker, self._blocker_revision = await self._poll()
+        self._blocker, self._blocker_revision = await self._poll(self._queue_read())
         return False
 
     async def enter_if_free(self) -> bool:
@@ -317,22 +318,31 @@ class Contender(LeasedKey):
         if countdown.has_data and self._blocker is not None and self._blocker.departures:
             self._blocker = UNKNOWN
         while (blocker := self._blocker) is not None:
-            likely = None
             counts = blocker.departures > 0 and (not stride or countdown.is_worthwhile(blocker.departures, stride))
-            if counts:
-                if await self._count(countdown, blocker.departures):
-                    return True
-            elif (watched := await self._stride_predecessor() if blocker.departures else blocker) is not UNKNOWN:
-                self._follow(self._blocker_revision)
-                await self._until_gone(watched, self._blocker_revision)
-                if self._saw_nothing and not (watched.puts or watched.range_end):
-                    likely = watched
-            self._blocker, self._blocker_revision = await self._poll(likely)
+            watched = UNKNOWN
+            if not counts:
+                watched = await self._stride_predecessor() if blocker.departures else blocker
+            elif await self._count(countdown, blocker.departures):
+                return True
+            polling = self._poll(self._queue_read()) if watched is UNKNOWN else self._poll_after(watched)
+            self._blocker, self._blocker_revision = await polling
             if self._saw_data:
                 countdown.saw_data()
             if counts and self._blocker is None:
                 countdown.invalidate()
         return False
+
+    async def _poll_after(self, watched: Blocker) -> tuple[Blocker | None, int]:
+        """Wait until ``watched`` may be gone, and poll.
+
+        The lock is idle from the wake-up to the response. So the request is built before, and the watches end after.
+        """
+        self._follow(self._blocker_revision, is_waiting=True)
+        request = self._queue_read()
+        with ExitStack() as watches:
+            await self._until_gone(watched, self._blocker_revision, watches)
+            is_likely = self._saw_nothing and not (watched.puts or watched.range_end)
+            return await self._poll(request, watched if is_likely else None)
 
     async def _count(self, countdown: Countdown, departures: int) -> bool:
         """Return True once ``departures`` predecessors have left, or False if the queue must be read again."""
@@ -359,10 +369,11 @@ class Contender(LeasedKey):
             return UNKNOWN
         return Blocker(response.kvs[-1].key[len(namespace) :], puts=True)
 
-    async def _poll(self, likely: Blocker | None = None) -> tuple[Blocker | None, int]:
+    async def _poll(self, request: rpc_pb2.TxnRequest, likely: Blocker | None = None) -> tuple[Blocker | None, int]:
         """Return the blocker and the revision of the read, which also proves that this key exists.
 
         Args:
+            request: The result of :meth:`_queue_read`.
             likely: What probably still blocks. Reading its keys spares the server a pass over the whole queue.
         """
         attempts = Attempts(self._session, self.key, on=is_outage, extra=self._fields)
@@ -371,10 +382,10 @@ class Contender(LeasedKey):
             try:
                 if likely is not None:
                     reads = [Get(key, max_create_revision=self.token - 1) for key in likely.keys]
-                    before, revision = await self._read(reads, attempts.timeout)
+                    before, revision = await self._read(self._guarded(reads), attempts.timeout)
                     if all(before) and not _has_data(before):
                         return likely, revision
-                before, revision = await self._read(turn.before(self.token - 1), attempts.timeout)
+                before, revision = await self._read(request, attempts.timeout)
                 if turn.reads_queue and _has_data(before):
                     return await self._poll_past_data(attempts), revision
                 return turn.blocker(before, self.token), revision
@@ -388,18 +399,26 @@ class Contender(LeasedKey):
         before = [item for item in reversed(queue) if item.create_revision < self.token]
         blocker = self._turn.blocker([before], self.token)
         if blocker is None:
-            await self._read([], attempts.timeout)
+            await self._read(self._guarded([]), attempts.timeout)
             return None
         return replace(blocker, departures=0)  # counting could see a deletion twice: poll after each one
 
-    async def _read(self, reads: Sequence[Get], timeout: float) -> tuple[Before, int]:
-        """Return the results of some reads and their revision, at which this contender's key exists."""
+    def _queue_read(self) -> rpc_pb2.TxnRequest:
+        """Return the txn that reads this contender's predecessors."""
+        return self._guarded(self._turn.before(self.token - 1))
+
+    def _guarded(self, reads: Sequence[Get]) -> rpc_pb2.TxnRequest:
+        return Txn([CreateRevision(self.key) == self.token], reads).message(self._client.namespace)
+
+    async def _read(self, request: rpc_pb2.TxnRequest, timeout: float) -> tuple[Before, int]:
+        """Return the results of guarded reads and their revision, at which this contender's key exists."""
         self._session.check()
-        result = await self._client.txn(when=[CreateRevision(self.key) == self.token], then=reads, timeout=timeout)
+        result = await self._client.rpc.kv.txn(request, timeout=timeout, read_only=True)
         if not result.succeeded:
             raise self._lost("its key was deleted while it waited")
         self._session.check()
-        return [result.range(index) for index in range(len(reads))], result.revision
+        cut = len(self._client.namespace)
+        return [RangeResult(read.response_range, cut) for read in result.responses], result.header.revision
 
     async def _announce(self) -> int:
         """Rewrite this contender's key to wake the waiters that watch it, and return the revision."""
@@ -417,7 +436,8 @@ class Contender(LeasedKey):
                 raise self._lost("its key was deleted while it waited")
             return result.header.revision
 
-    async def _until_gone(self, blocker: Blocker, revision: int) -> None:
+    async def _until_gone(self, blocker: Blocker, revision: int, watches: ExitStack) -> None:
+        """Sleep until ``blocker`` may be gone. ``watches`` closes the subscriptions."""
         self._prepare_wakeup()
         namespace = self._client.namespace
         end = blocker.range_end and namespace + blocker.range_end
@@ -426,14 +446,13 @@ class Contender(LeasedKey):
         if self._turn.polls or blocker.puts:
             poll = asyncio.get_running_loop().call_later(POLL_SECONDS * random.uniform(0.5, 1), self._poll_is_due)
         start = revision if poll is None else revision + 1
-        subscriptions = [self._client._core.watches.add(spec, WakeSink(self._woken), start) for spec in specs]
+        for spec in specs:
+            watches.callback(self._client._core.watches.add(spec, WakeSink(self._woken), start).close)
         try:
             await self._sleep()
         finally:
             if poll is not None:
                 poll.cancel()
-            for subscription in subscriptions:
-                subscription.close()
 
     def _poll_is_due(self) -> None:
         self._woken(None)
@@ -556,7 +575,8 @@ class Contender(LeasedKey):
         self._session.add_listener(self._session_changed)
         try:
             while self._unknown and now() < until and self._session.state is not SessionState.LOST:
-                await self._until_gone(Blocker(self.key, puts=True), revision)
+                with ExitStack() as watches:
+                    await self._until_gone(Blocker(self.key, puts=True), revision, watches)
                 try:
                     result = await self._client.txn(when=[CreateRevision(self.key) > 0], then=[Delete(self.key)])
                 except ClientError as error:

@@ -47,7 +47,7 @@ class Place(Contender):
         self.rule = Standby(queue_prefix(name), FRONT)
         super().__init__(session.client, name, session, owner, self.rule)
 
-    def _follow(self, revision: int) -> None:
+    def _follow(self, revision: int, *, is_waiting: bool = False) -> None:
         """Save the watch of this entry: its deletion matters only once its predecessor has left, and is read then."""
 
 
