@@ -3,6 +3,9 @@
 A consumer without competitors takes the items of its last scan in order. Under contention, it scans more often, and
 gives each wanted job a *chain* of candidates, of which the server claims the first free one. A chain starts at the
 head of the queue, and continues at random so that consumers that have made the same scan do not collide again.
+
+A consumer whose jobs are quick enough for full batches uses no spares, which would leave gaps that break up the other
+consumers' batches. A few such consumers saturate the queue, so one that keeps losing the head is crowded out.
 """
 
 from __future__ import annotations
@@ -12,6 +15,9 @@ import random
 from recipes.client.lease_clock import now
 from recipes.jobs.queue.scan import FREE_ITEMS, QueueScan
 from recipes.jobs.queue.store import ItemPosition
+
+JOBS_MAX = 32
+"""Maximum jobs claimed, and acknowledged, per txn. With nesting, this uses about 100 of etcd's 128 operations."""
 
 CHOICES = 32
 """Competing consumers choose among this many leading free items."""
@@ -43,19 +49,19 @@ class Candidates:
         free: The items, in delivery order.
         revision: The revision of the scan.
         untried: Whether no claim was attempted since the scan.
-        prefetches: Whether the consumer claims beyond its free slots.
+        prefetch: The size that the consumer's buffer has, or is growing to.
     """
 
     def __init__(self) -> None:
         self.free: list[ItemPosition] = []
         self.revision = 0
         self.untried = False
-        self.prefetches = False
+        self.prefetch = 0
         self._unlisted = 0
         self._until = 0.0
         self._is_contended = False
         self._won_at = 0  # the revision of this consumer's last claims
-        self._losses = 0
+        self._losses = self._head_losses = 0
 
     @property
     def backlog(self) -> int:
@@ -63,9 +69,15 @@ class Candidates:
         return len(self.free) + self._unlisted
 
     @property
+    def takes_full_batches(self) -> bool:
+        """Whether the consumer's buffer has room for the largest claim, or soon will."""
+        return self.prefetch >= JOBS_MAX
+
+    @property
     def crowded(self) -> bool:
-        """Whether the consumer should stop competing, because it loses every candidate to the others."""
-        return self._is_contended and self._losses >= LOSSES_MAX and self._unlisted > 0
+        """Whether the consumer should stop competing, because it keeps losing to the others."""
+        losses = self._head_losses if self.takes_full_batches else self._losses
+        return self._is_contended and losses >= LOSSES_MAX and self._unlisted > 0
 
     def suffice(self, wanted: int) -> bool:
         """Return whether ``wanted`` jobs can be claimed without another scan."""
@@ -77,12 +89,12 @@ class Candidates:
         return self._choices(wanted) if self._is_contended else max(FREE_ITEMS, SCANNED_CLAIMS * wanted)
 
     def _choices(self, wanted: int) -> int:
-        return PREFETCH_CHOICES if self.prefetches and 2 * wanted <= CANDIDATES_MAX else CHOICES
+        return PREFETCH_CHOICES if 0 < self.prefetch < JOBS_MAX and 2 * wanted <= CANDIDATES_MAX else CHOICES
 
     def learn(self, scan: QueueScan) -> None:
         """Replace the candidates with the result of a scan."""
         if self.crowded:
-            self._losses = 0
+            self._losses = self._head_losses = 0
         self.free = scan.free[:]
         self.revision = scan.revision
         self.untried = True
@@ -98,7 +110,7 @@ class Candidates:
     def chains(self, wanted: int) -> list[list[ItemPosition]]:
         """Return one chain per wanted job, while items last. No id appears twice."""
         chosen = self.free[:wanted]
-        if self._is_contended:
+        if self._is_contended and not self.takes_full_batches:
             rest = self.free[wanted : self._choices(wanted)]
             links = min(LINKS_MAX, CANDIDATES_MAX // wanted)
             # A spare must not overtake a more urgent item that stays free.
@@ -112,6 +124,7 @@ class Candidates:
         """Record which items a txn has claimed."""
         del self.free[: len(chains)]
         self._losses = 0 if won else self._losses + 1
+        self._head_losses = 0 if chains[0][0] in won else self._head_losses + 1
         if won:
             self._won_at = revision
         self.untried = False

@@ -3,6 +3,7 @@
 Both encodings write the same keys. The *flat* one takes all items or none, and is the cheaper one::
 
     if every item exists, is unclaimed and has no attempt record: read them, claim them, record their first attempts
+    else: report whether the first item is free, in which case the cause was not a competitor's batch
 
 Generated ids sort like the items' keys. So for a run of consecutive items, one range condition covers all claims,
 another all records, and one read all values.
@@ -65,7 +66,7 @@ class ClaimTxn:
         is_flat: Whether to use the flat encoding, which ignores all but the first candidate of each chain.
 
     Attributes:
-        found_records: Whether :meth:`won` saw an item with an attempt record, even a blank one.
+        needs_chains: Whether :meth:`won` saw an obstacle to the flat encoding, such as an attempt record.
     """
 
     def __init__(
@@ -75,7 +76,7 @@ class ClaimTxn:
         self.slots = slots
         self.name = name
         self.is_flat = is_flat
-        self.found_records = False
+        self.needs_chains = False
         self.lease = lease
         self._store = store
         self._namespace = store.client.namespace
@@ -128,6 +129,9 @@ class ClaimTxn:
             when(key=key, target=_CREATE, create_revision=place.create_revision)
             then(request_put={"key": claim, "value": self.name, "lease": self.lease})
             then(request_put={"key": record_key, "value": record})
+        head = txn.failure.add().request_txn
+        head.compare.add(key=claims[0], target=_CREATE, create_revision=0)
+        head.compare.add(key=keys[0], target=_CREATE, create_revision=places[0].create_revision)
 
     def undoing(self) -> Txn:
         """Return the txn that releases whichever items this one has prefetched, for use without its response."""
@@ -148,9 +152,13 @@ class ClaimTxn:
         """Return the claimed items."""
         won = []
         if self.is_flat:
-            reads = responses[0].response_txn.responses[: -2 * len(self.chains)]  # none if the txn failed
+            flat = responses[0].response_txn
+            if not flat.succeeded:
+                self.needs_chains = flat.responses[0].response_txn.succeeded
+                return []
+            reads = flat.responses[: -2 * len(self.chains)]
             values = {item.key: item.value for read in reads for item in read.response_range.kvs[:]}
-            for number, (place, *_) in enumerate(self.chains if reads else ()):
+            for number, (place, *_) in enumerate(self.chains):
                 won.append(Won(place, values[self._namespace + to_bytes(place.key)], number >= self.slots, None))
             return won
         for number, (chain, response) in enumerate(zip(self.chains, responses, strict=False)):
@@ -160,7 +168,7 @@ class ClaimTxn:
                 inner = link.responses[:]
                 if link.succeeded:
                     count, record = inner[2].response_txn, None
-                    self.found_records |= count.succeeded or count.responses[0].response_put.HasField("prev_kv")
+                    self.needs_chains |= count.succeeded or count.responses[0].response_put.HasField("prev_kv")
                     if count.succeeded:
                         record = RangeResult(count.responses[0].response_range, len(self._namespace)).first
                     won.append(Won(place, inner[0].response_range.kvs[0].value, number >= self.slots, record))

@@ -45,7 +45,7 @@ from recipes.errors import (
     may_have_written,
 )
 from recipes.jobs.queue.ack_batcher import AckBatcher
-from recipes.jobs.queue.candidates import Candidates
+from recipes.jobs.queue.candidates import JOBS_MAX, Candidates
 from recipes.jobs.queue.claim_txn import FIRST_ATTEMPT, ClaimTxn, Won
 from recipes.jobs.queue.job import Job, QueueItem
 from recipes.jobs.queue.keys import READY, segment_end
@@ -56,9 +56,6 @@ from recipes.locks.fencing import Claim
 logger = get_logger("recipes.queue.claims")
 
 T = TypeVar("T")
-
-JOBS_MAX = 32
-"""Maximum jobs claimed, and acknowledged, per txn. With nesting, this uses about 100 of etcd's 128 operations."""
 
 UNIQUE_BYTES = 6
 """Random bytes in a claim's value, by which an attempt recognises its own claims."""
@@ -116,7 +113,7 @@ class Claimer:
         self.isolates = False
         self._jobs_allowed = JOBS_MAX
         self._store_is_full = False
-        self._expects_records = False
+        self._needs_chains = False
 
     @property
     def jobs_max(self) -> int:
@@ -159,7 +156,7 @@ class Claimer:
         if self._jobs_allowed == 1:
             del chains[0][1:]
         name = to_bytes(f"{self._owner} {secrets.token_hex(UNIQUE_BYTES)}")
-        is_flat = len(chains[0]) == 1 and not self._expects_records
+        is_flat = len(chains[0]) == 1 and not self._needs_chains
         if not is_flat and len(chains) > slots:
             slots = 0  # marking all of them spares items with headers the second txn
         claims = ClaimTxn(self.store, chains, slots, name, session.lease_id, is_flat)
@@ -198,7 +195,7 @@ class Claimer:
             return None
         revision = response.header.revision
         won = claims.won(last.response_txn.responses[:])
-        self._expects_records = claims.found_records or (is_flat and not won)  # the next txn shows why this one failed
+        self._needs_chains = claims.needs_chains
         candidates.record_txn(chains, {one.place for one in won}, revision)
         return await self._count(session, name, [(one, revision) for one in won])
 

@@ -10,7 +10,7 @@ PREFETCH_MAX = 1000
 """The largest explicit ``prefetch``."""
 
 WORK_SECONDS = 0.05
-"""An adaptive buffer holds about this much work: it is filled to twice that when it has fallen to half."""
+"""An adaptive buffer is refilled, to four times as much, when this much work is left to cover a scan and a claim."""
 
 ADAPTIVE_ITEMS_MAX = 64
 """The largest adaptive buffer: two full claim txns, one to work on while the other is in flight."""
@@ -86,11 +86,16 @@ class PrefetchPolicy:
 
     def size(self, backlog: int) -> int:
         """Return how many items the buffer may hold while ``backlog`` items are free."""
+        target = self.target(backlog)
+        return min(target, GROWTH * self._quick_jobs) if self._fixed is None else target
+
+    def target(self, backlog: int) -> int:
+        """Return the size that the buffer grows to if the next jobs are like the recent ones."""
         if self._fixed is not None:
             return self._fixed
         fitting = min(ADAPTIVE_ITEMS_MAX, ADAPTIVE_BYTES_MAX // self._item_bytes)
-        most = max(0, min(GROWTH * self._quick_jobs, fitting, backlog - SHORT_BACKLOG))
-        work_seconds = 2 * WORK_SECONDS * self._concurrency
+        most = max(0, min(fitting, backlog - SHORT_BACKLOG)) if self._quick_jobs else 0
+        work_seconds = 4 * WORK_SECONDS * self._concurrency
         if most * self._mean_seconds <= work_seconds:
             return most
         return int(work_seconds / self._mean_seconds)

@@ -278,7 +278,7 @@ class Queue:
             handler: Processes one item. The item is acknowledged when the handler returns.
             concurrency: The maximum number of items processed concurrently.
             prefetch: The number of items to claim in advance, so that short handlers do not wait for a request. By
-                default a worker holds about 50 ms of work, for at most 1 s, and nothing if handlers are slow, the
+                default a worker holds 50 to 200 ms of work, for at most 1 s, and nothing if handlers are slow, the
                 backlog is short or ``max_tries`` is 1. Use 0 to claim only for free slots. Other workers and
                 :meth:`cancel` cannot take prefetched items, and more urgent ones wait behind them. They are released
                 on shutdown, and lose no attempt if the worker dies before starting them. An attempt that starts just

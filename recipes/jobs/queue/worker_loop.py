@@ -33,7 +33,8 @@ from recipes.client.lease_clock import SessionState
 from recipes.client.session import Session
 from recipes.errors import ClientError, OutcomeUnknownError, SessionLostError
 from recipes.jobs.queue.ack_batcher import AckBatcher
-from recipes.jobs.queue.claims import JOBS_MAX, Claimed
+from recipes.jobs.queue.candidates import JOBS_MAX
+from recipes.jobs.queue.claims import Claimed
 from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.prefetch_buffer import PrefetchBuffer
@@ -201,7 +202,7 @@ class WorkerLoop:
                     break
                 self._start_lingering()
                 if source.claimer.candidates.crowded:
-                    self._rest(source, session, RETURN_SECONDS if self._buffer_size >= JOBS_MAX else 0)
+                    self._rest(source, session, RETURN_SECONDS if source.claimer.candidates.takes_full_batches else 0)
                 return True
             self._rest(source, session)
         return False
@@ -230,7 +231,7 @@ class WorkerLoop:
         if news is not None:
             claimer.candidates.learn(news)
             claimer.candidates.untried = False
-        claimer.candidates.prefetches = self._buffer_size > 0
+        claimer.candidates.prefetch = self._policy.target(claimer.candidates.backlog)
         wanted = self._wanted(source)
         if not claimer.candidates.suffice(wanted):
             await claimer.scan(wanted)

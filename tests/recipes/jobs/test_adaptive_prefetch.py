@@ -19,7 +19,7 @@ from recipes._core.dispatcher import Dispatcher
 from recipes._core.host import Host
 from recipes.client.channel import Channel
 from recipes.jobs.queue import ack_batcher, prefetch_policy, worker_loop
-from recipes.jobs.queue.claims import JOBS_MAX
+from recipes.jobs.queue.candidates import JOBS_MAX
 from recipes.jobs.queue.prefetch_policy import ADAPTIVE_ITEMS_MAX, GROWTH, SHORT_BACKLOG
 from tests.recipes.jobs.test_queue_load import fill, working
 from tests.recipes.jobs.test_queue_prefetch import HEADERS, attempts, claimed

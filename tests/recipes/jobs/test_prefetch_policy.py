@@ -18,9 +18,9 @@ def after(seconds: float, jobs: int = 100, *, concurrency: int = 1, max_tries: i
 
 @pytest.mark.parametrize(
     ("seconds", "concurrency", "size"),
-    [(0.0, 1, ADAPTIVE_ITEMS_MAX), (0.006, 1, 16), (0.007, 3, 42), (0.11, 1, 0), (0.11, 10, 9), (0.2, 100, 0)],
+    [(0.0, 1, ADAPTIVE_ITEMS_MAX), (0.006, 1, 33), (0.014, 3, 42), (0.11, 1, 1), (0.11, 10, 18), (0.2, 100, 0)],
 )
-def test_buffer_is_filled_to_100_ms_of_work_unless_handlers_are_slow(
+def test_buffer_is_filled_to_200_ms_of_work_unless_handlers_are_slow(
     seconds: float, concurrency: int, size: int
 ) -> None:
     assert after(seconds, concurrency=concurrency).size(BACKLOG) == size
@@ -29,6 +29,10 @@ def test_buffer_is_filled_to_100_ms_of_work_unless_handlers_are_slow(
 @pytest.mark.parametrize("jobs", [0, 1, 7])
 def test_buffer_grows_with_each_quick_job(jobs: int) -> None:
     assert after(0.0001, jobs).size(BACKLOG) == GROWTH * jobs
+
+
+def test_target_is_known_after_one_quick_job() -> None:
+    assert [after(0.0001, jobs).target(BACKLOG) for jobs in (0, 1)] == [0, ADAPTIVE_ITEMS_MAX]
 
 
 def test_one_slow_job_restarts_the_growth_without_distorting_the_average() -> None:
@@ -43,7 +47,7 @@ def test_buffer_shrinks_when_handlers_slow_down() -> None:
     policy = after(0.0001)
     for _ in range(4):
         policy.record(0.1)
-    assert policy.size(BACKLOG) <= 4
+    assert policy.size(BACKLOG) <= 8
 
 
 def test_large_items_shrink_the_buffer_immediately_and_small_ones_restore_it_gradually() -> None:

@@ -20,7 +20,7 @@ from recipes.client.channel import Channel
 from recipes.jobs.queue import ack_batcher
 from recipes.jobs.queue import candidates as queue_candidates
 from recipes.jobs.queue import scan as queue_head
-from recipes.jobs.queue.claims import JOBS_MAX
+from recipes.jobs.queue.candidates import JOBS_MAX
 from recipes.jobs.queue.store import ItemPosition
 from recipes.jobs.queue.watcher import QueueWatcher
 from tests.recipes.conftest import Connect

@@ -12,10 +12,11 @@ from typing import Any
 import pytest
 
 from kvserver.errors import Code
-from recipes import Client, Job, OutcomeUnknownError, Queue, Work
+from recipes import Client, Job, OutcomeUnknownError, Queue, Session, Work
 from recipes.client.channel import Channel
 from recipes.jobs.queue import worker_loop
-from recipes.jobs.queue.claims import JOBS_MAX, Claimer
+from recipes.jobs.queue.candidates import JOBS_MAX
+from recipes.jobs.queue.claims import Claimer
 from recipes.jobs.queue.store import Tries
 from recipes.testing import expire_session
 from tests.recipes.jobs.test_crash_isolation import crash
@@ -304,3 +305,19 @@ async def test_a_prefetched_item_that_kills_its_worker_is_dead_lettered(
 async def test_invalid_prefetch(kv: Client, kind: Callable[[Client, str], Queue | Work], prefetch: int) -> None:
     with pytest.raises((TypeError, ValueError), match="prefetch"):
         await kind(kv, "mail").run(print, prefetch=prefetch)
+
+
+@pytest.mark.parametrize("obstacle", ["a batch at the head", "a claim within the batch", "headers"])
+async def test_only_a_lost_race_is_retried_with_the_flat_encoding(kv: Client, obstacle: str) -> None:
+    queue = Queue(kv, "mail")
+    ids = await queue.put_many(["x"] * 100, headers={"trace": "1"} if obstacle == "headers" else None)
+    claimer = Claimer(queue, "worker", Job)
+    async with Session(kv, ttl=600) as session:
+        await claimer.scan(JOBS_MAX)
+        if obstacle != "headers":
+            taken = ids[0 if obstacle == "a batch at the head" else 5]
+            await kv.put(queue._store.claim_key(taken), "another worker", lease=session)
+        assert await claimer.claim(session, JOBS_MAX) == []
+        assert claimer._needs_chains is (obstacle != "a batch at the head")
+        await claimer.scan(JOBS_MAX)
+        assert await claimer.claim(session, JOBS_MAX)
