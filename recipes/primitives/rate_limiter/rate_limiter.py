@@ -45,8 +45,9 @@ class RateLimiter(Openable):
     """Limits the combined call rate of all processes that use the same name.
 
     An interval allows at most ``rate`` calls per second, plus ``burst``, plus one call per process. Busy processes get
-    the capacity that idle ones leave. A process joins when opened or on its first call, and starts receiving tokens
-    half a second later, so open it at startup if the first :meth:`try_acquire` must succeed.
+    the capacity that idle ones leave. A process joins when opened or on its first call, and gets its first token half a
+    second later at any rate, so open it at startup if the first :meth:`try_acquire` must succeed. Further tokens accrue
+    from then on. For a few calls per minute or per day, use a :class:`~recipes.Limit`, which survives restarts.
 
     Args:
         client: The client. Limits are stored under its namespace.

@@ -100,13 +100,15 @@ class TokenBucket:
     """A token bucket.
 
     Args:
-        now: The current time. The bucket starts empty.
+        now: The current time. The bucket is empty until it has a rate, and then starts with one token, so that a low
+            rate does not delay the first call. A full bucket would allow a burst at every restart.
     """
 
-    __slots__ = ("_calls", "_most", "_rate", "_since")
+    __slots__ = ("_calls", "_has_started", "_most", "_rate", "_since")
 
     def __init__(self, now: float) -> None:
         self._calls = 0.0
+        self._has_started = False
         self._rate = self._most = 0.0
         self._since = now
 
@@ -114,6 +116,9 @@ class TokenBucket:
         """Add the tokens accrued at the previous settings, then switch to ``rate`` and the capacity ``most``."""
         self._calls = min(most, self._most, self._calls + (now - self._since) * self._rate)
         self._since, self._rate, self._most = now, rate, most
+        if rate and not self._has_started:
+            self._has_started = True
+            self._calls = 1.0
 
     def take(self, calls: int, most: float) -> bool:
         """Take ``calls`` tokens if available. A request above the capacity needs a full bucket and leaves a debt."""

@@ -80,7 +80,7 @@ def test_no_span_has_more_calls_than_rate_and_burst_allow(rate: float, pauses: l
         bucket.refill(time, rate, 3)
         while bucket.take(1, 3):
             taken += 1
-        assert taken <= time * rate + 1e-6
+        assert taken <= 1 + time * rate + 1e-6
         assert bucket.missing_seconds(1, 3) > 0
 
 
@@ -152,7 +152,8 @@ async def test_busy_processes_get_what_idle_ones_leave_and_give_it_back(kv: Clie
 
 @pytest.mark.asyncio
 async def test_a_limit_that_is_reached_says_so(kv: Client) -> None:
-    async with RateLimiter(kv, "api", 0.01) as limiter:
+    async with RateLimiter(kv, "api", 0.001) as limiter:
+        await limiter.acquire()
         assert not await limiter.try_acquire()
         with pytest.raises(AcquireTimeoutError, match=r"limit 'api': no call was allowed in 0.1 s"):
             await limiter.acquire(timeout=0.1)
@@ -245,7 +246,7 @@ def test_time_without_calls_counts_at_the_share_of_that_time() -> None:
     settled.update(1.0, 2.0)
     for moment, share in settled.steps(1.0 + SETTLE_SECONDS + 3):
         bucket.refill(moment, share, 100)
-    assert sum(bucket.take(1, 100) for _ in range(100)) == 6
+    assert sum(bucket.take(1, 100) for _ in range(100)) == 1 + 6
 
 
 def test_calls_that_were_saved_shrink_with_the_share() -> None:
@@ -257,11 +258,10 @@ def test_calls_that_were_saved_shrink_with_the_share() -> None:
 
 
 @pytest.mark.asyncio
-async def test_the_first_call_passes_a_while_after_joining(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with RateLimiter(kv, "alerts", 0.01) as limiter:
-        await eventually(lambda: limiter._demands)
-        monkeypatch.setattr("recipes.primitives.rate_limiter.rate_limiter.now", lambda: now() + 101)
-        assert [await limiter.try_acquire(), await limiter.try_acquire()] == [True, False]
+async def test_a_low_rate_allows_one_call_soon_after_joining(kv: Client) -> None:
+    async with RateLimiter(kv, "alerts", 5 / 86_400, burst=5) as limiter:
+        await eventually(limiter.try_acquire)
+        assert not await limiter.try_acquire()
 
 
 @pytest.mark.asyncio
