@@ -14,10 +14,10 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
 from kvserver.proto.rpc_pb2 import TxnRequest
-from recipes._core.expiry import SharedLease
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import fence
 from recipes.client.key_ranges import to_bytes
+from recipes.client.shared_lease import SharedLease
 from recipes.client.txn import Compare, CreateRevision, Operation, Put, Txn
 from recipes.errors import LeaseNotFoundError, OutcomeUnknownError, UnavailableError
 

@@ -2,7 +2,7 @@
 
 A client is bound to one event loop. It follows the retry rule of :mod:`recipes.client.channel`: reads, and requests
 known to have had no effect, are retried until the deadline. A write with an unknown outcome raises
-:class:`~recipes.errors.OutcomeUnknownError` and is never retried automatically.
+:class:`~recipes.errors.OutcomeUnknownError` and is not retried automatically, except by ``put(if_absent=True)``.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import ssl
 from collections.abc import AsyncIterator, Mapping, Sequence
 from datetime import timedelta
 from types import TracebackType
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Literal, NoReturn, overload
 
 from kvserver.proto import rpc_pb2
 from recipes._base.arguments import in_seconds, whole_seconds
@@ -23,7 +23,7 @@ from recipes.client.endpoints import Endpoint
 from recipes.client.key_ranges import resolve, to_bytes
 from recipes.client.settings import ChannelConfig
 from recipes.client.tls import Tls
-from recipes.client.txn import Compare, Delete, Get, Operation, SortBy, Txn
+from recipes.client.txn import Compare, Delete, Get, Operation, Put, SortBy, Txn
 from recipes.client.types import (
     DeleteResult,
     KeyValue,
@@ -281,31 +281,71 @@ class Client:
                 return
             key = response.kvs[-1].key + b"\0"
 
+    @overload
     async def put(
         self,
         key: str | bytes,
         value: Storable,
         *,
         lease: LeaseLike | None = None,
+        ttl: float | timedelta | None = None,
+        if_absent: Literal[False] = False,
         previous: bool = False,
         timeout: float | timedelta | None = None,
-    ) -> PutResult:
+    ) -> PutResult: ...
+
+    @overload
+    async def put(
+        self,
+        key: str | bytes,
+        value: Storable,
+        *,
+        lease: LeaseLike | None = None,
+        ttl: float | timedelta | None = None,
+        if_absent: bool,
+        previous: bool = False,
+        timeout: float | timedelta | None = None,
+    ) -> PutResult | None: ...
+
+    async def put(
+        self,
+        key: str | bytes,
+        value: Storable,
+        *,
+        lease: LeaseLike | None = None,
+        ttl: float | timedelta | None = None,
+        if_absent: bool = False,
+        previous: bool = False,
+        timeout: float | timedelta | None = None,
+    ) -> PutResult | None:
         """Write one key.
 
         Args:
             key: The key.
             value: A str or bytes; or a dict, list, dataclass or pydantic model, which is stored as JSON.
-            lease: A lease ID or session to attach the key to. Without one, the key does not expire.
+            lease: A lease ID or session to attach the key to. Without it or ``ttl``, the key does not expire.
+            ttl: Seconds from this call until the key expires. Keys share leases, so it may expire up to 15% plus four
+                seconds late, and later still after a change of the cluster's leader. It never expires early.
+            if_absent: Write only if the key does not exist. If the response is lost, the write is retried.
             previous: Also return the previous key-value.
             timeout: Deadline in seconds.
 
+        Returns:
+            The result, or None if ``if_absent`` is set and the key exists. It then keeps its value and its expiry.
+
         Raises:
             LeaseNotFoundError: the lease does not exist.
-            OutcomeUnknownError: the response was lost; the write may have been applied.
+            OutcomeUnknownError: the response was lost; the write may have been applied. With ``if_absent``: the retries
+                failed too; or there is no ``ttl``, and they found the same value, which another client may have put.
         """
         raw = self._prefix + to_bytes(key)
         if not raw:
             raise ValueError("the key is empty")
+        if ttl is not None or if_absent:
+            from recipes.client.put_options import put_with_options  # late: hashlib is slow to import
+
+            put = Put(key, to_value(value), lease, previous)
+            return await put_with_options(self, put, ttl=ttl, if_absent=if_absent, timeout=timeout)
         request = rpc_pb2.PutRequest(key=raw, value=to_value(value), prev_kv=previous)
         if lease is not None:
             request.lease = lease_id_of(lease, raw)

@@ -6,7 +6,7 @@ floor also serializes concurrent trims.
 Keys are not in offset order, so finding the oldest messages makes the server scan the whole topic. A publisher checks
 the count often, which is cheap, and scans only when a tenth of the limit can be deleted.
 
-Messages that expire are attached to a shared lease (:mod:`recipes._core.expiry`), their *bucket*. A bucket has two
+Messages that expire are attached to a :mod:`~recipes.client.shared_lease`, their *bucket*. A bucket has two
 keys below ``topics.buckets/<topic>/``:
 
 - ``<lease hex>`` is written with each message, so its mod revision is the offset of the bucket's last message. The key
@@ -34,10 +34,10 @@ from itertools import groupby
 from kvserver.errors import Code
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
-from recipes._core.expiry import SharedLease
 from recipes._core.redelivery import fits
 from recipes.client.client import Client
 from recipes.client.lease_clock import now
+from recipes.client.shared_lease import SharedLease
 from recipes.client.txn import Delete, Get, ModRevision, Put, Version
 from recipes.client.types import KeyValue
 from recipes.errors import (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, cast, overload
 
 from recipes._base.serialization import to_value
 from recipes.client import client as source
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import timedelta
     from types import TracebackType
+    from typing import Literal
 
     from recipes._base.serialization import Storable
     from recipes.client.endpoints import Endpoint
@@ -228,29 +229,68 @@ class Client(BlockingProxy):
         """
         return Stream(self._inner.scan(prefix, revision=revision, page_keys=page_keys, timeout=timeout))
 
+    @overload
     def put(
         self,
         key: str | bytes,
         value: Storable,
         *,
         lease: LeaseLike | None = None,
+        ttl: float | timedelta | None = None,
+        if_absent: Literal[False] = False,
         previous: bool = False,
         timeout: float | timedelta | None = None,
-    ) -> PutResult:
+    ) -> PutResult: ...
+
+    @overload
+    def put(
+        self,
+        key: str | bytes,
+        value: Storable,
+        *,
+        lease: LeaseLike | None = None,
+        ttl: float | timedelta | None = None,
+        if_absent: bool,
+        previous: bool = False,
+        timeout: float | timedelta | None = None,
+    ) -> PutResult | None: ...
+
+    def put(
+        self,
+        key: str | bytes,
+        value: Storable,
+        *,
+        lease: LeaseLike | None = None,
+        ttl: float | timedelta | None = None,
+        if_absent: bool = False,
+        previous: bool = False,
+        timeout: float | timedelta | None = None,
+    ) -> PutResult | None:
         """Write one key.
 
         Args:
             key: The key.
             value: A str or bytes; or a dict, list, dataclass or pydantic model, which is stored as JSON.
-            lease: A lease ID or session to attach the key to. Without one, the key does not expire.
+            lease: A lease ID or session to attach the key to. Without it or ``ttl``, the key does not expire.
+            ttl: Seconds from this call until the key expires. Keys share leases, so it may expire up to 15% plus four
+                seconds late, and later still after a change of the cluster's leader. It never expires early.
+            if_absent: Write only if the key does not exist. If the response is lost, the write is retried.
             previous: Also return the previous key-value.
             timeout: Deadline in seconds.
 
+        Returns:
+            The result, or None if ``if_absent`` is set and the key exists. It then keeps its value and its expiry.
+
         Raises:
             LeaseNotFoundError: the lease does not exist.
-            OutcomeUnknownError: the response was lost; the write may have been applied.
+            OutcomeUnknownError: the response was lost; the write may have been applied. With ``if_absent``: the retries
+                failed too; or there is no ``ttl``, and they found the same value, which another client may have put.
         """
-        return run_here(self._inner.put(key, to_value(value), lease=lease, previous=previous, timeout=timeout))
+        return run_here(
+            self._inner.put(
+                key, to_value(value), lease=lease, ttl=ttl, if_absent=if_absent, previous=previous, timeout=timeout
+            )
+        )
 
     def delete(
         self,

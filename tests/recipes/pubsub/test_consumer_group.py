@@ -24,7 +24,7 @@ from recipes import (
     SizeConflictError,
     Topic,
 )
-from recipes._core import expiry
+from recipes.client import shared_lease
 from recipes.pubsub.consumer_group import group_subscriber as groupsubscriber_module
 from recipes.pubsub.consumer_group.shard import REVIVED_MAX
 from recipes.pubsub.keys import TopicKeys
@@ -504,7 +504,7 @@ async def test_messages_vanish_when_their_time_has_passed_and_that_is_told(
         late.close()
         await deletions.next(SECONDS)
     assert [message.text for message in await topic.messages()] == ["stays"]
-    monkeypatch.setattr(expiry, "time", SimpleNamespace(time=lambda: 0.0))  # one time slot
+    monkeypatch.setattr(shared_lease, "time", SimpleNamespace(time=lambda: 0.0))  # one time slot
     for _ in range(2):  # the second time out of the floor, after a new bucket has tidied up
         late = forever.subscribe(after=first)
         assert await late.next(SECONDS) == Resync(after=first, trimmed=offset)

@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, GroupSubscriber, Once, Queue, Resync, Topic
-from recipes._core import expiry
+from recipes.client import shared_lease
 from recipes.pubsub import retention
 from recipes.pubsub.consumer_group.lost_messages import lost_count
 from recipes.pubsub.keys import TopicKeys
@@ -46,7 +46,7 @@ async def leases(kv: Client) -> AsyncIterator[Leases]:
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """Stops the wall clock that picks lease ids at ``clock.now``."""
     fake = SimpleNamespace(now=time.time(), time=lambda: fake.now)
-    monkeypatch.setattr(expiry, "time", fake)
+    monkeypatch.setattr(shared_lease, "time", fake)
     return fake
 
 
