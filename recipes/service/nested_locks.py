@@ -40,6 +40,8 @@ class LockedCall:
         keyspace: Equal for services that share their locks.
         name: The lock's name.
         limit: The number of concurrent holders.
+        skips: Whether the call returns instead of waiting indefinitely, so that it cannot deadlock.
+        has_begun: Whether the function was called.
         held: The lock's handle while the function runs. Tasks that outlive the call still see this object.
     """
 
@@ -48,6 +50,8 @@ class LockedCall:
     keyspace: object
     name: str
     limit: int
+    skips: bool = False
+    has_begun: bool = False
     held: Any = None
     owner: object = field(default_factory=current_caller)
     is_blocking: bool = field(default_factory=on_calling_thread)
@@ -66,7 +70,7 @@ class LockedCall:
                 held: object = outer.held
                 outer.held.check()
                 return held
-            if not self._waits_for(outer):
+            if self.skips or not self._waits_for(outer):
                 continue
             if outer.owner is self.owner or outer.is_blocking != self.is_blocking:
                 raise RuntimeError(
@@ -90,6 +94,7 @@ class LockedCall:
 
     def begin(self, held: object) -> None:
         """Record that the lock is held."""
+        self.has_begun = True
         self.held = held
         _enclosing.set((*_holding(), self))
 

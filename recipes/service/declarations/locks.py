@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
 from functools import wraps
 from typing import (
     Any,
     Concatenate,
+    Literal,
     ParamSpec,
     Protocol,
     TypeVar,
@@ -18,6 +19,7 @@ from typing import (
 )
 
 from recipes._base.arguments import whole_number
+from recipes.errors import AcquireTimeoutError, is_outage
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
 from recipes.service.core import ServiceCore
@@ -29,6 +31,7 @@ from recipes.service.task import C, Task
 P = ParamSpec("P")
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., object])
+T = TypeVar("T", bound=Task[Any, Any, Any])
 
 
 class LockedDecorator(Protocol):
@@ -41,6 +44,29 @@ class LockedDecorator(Protocol):
     def __call__(self, function: F, /) -> F: ...
 
 
+class SkippingDecorator(Protocol):
+    """The type of ``svc.locked(..., skip=True)``: as :class:`LockedDecorator`, and the result may be None."""
+
+    @overload
+    def __call__(self, function: T, /) -> T: ...
+
+    @overload
+    def __call__(
+        self, function: Callable[Concatenate[C, P], Coroutine[Any, Any, R]], /
+    ) -> Callable[P, Coroutine[Any, Any, R | None]]: ...
+
+    @overload
+    def __call__(self, function: Callable[Concatenate[C, P], R], /) -> Callable[P, R | None]: ...
+
+    @overload
+    def __call__(
+        self, function: Callable[P, Coroutine[Any, Any, R]], /
+    ) -> Callable[P, Coroutine[Any, Any, R | None]]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> Callable[P, R | None]: ...
+
+
 class LockDeclarations(ServiceCore):
     """Declares locked functions."""
 
@@ -48,7 +74,19 @@ class LockDeclarations(ServiceCore):
         """Call ``body(held)`` on the calling thread while holding a lock."""
         raise NotImplementedError
 
-    def locked(self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1) -> LockedDecorator:
+    @overload
+    def locked(  # type: ignore[overload-overlap]
+        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: Literal[False] = False
+    ) -> LockedDecorator: ...
+
+    @overload
+    def locked(
+        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: bool
+    ) -> SkippingDecorator: ...
+
+    def locked(
+        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: bool = False
+    ) -> LockedDecorator | SkippingDecorator:
         """Run the decorated function under a distributed lock.
 
         A parameter annotated with ``HeldLock`` receives the lock, for its guard and fencing token; put it first. If the
@@ -61,9 +99,17 @@ class LockDeclarations(ServiceCore):
             name: The lock's name, with placeholders for the function's parameters, such as ``"orders/{id}"``.
             timeout: Seconds to wait for the lock before raising ``AcquireTimeoutError``. Defaults to no limit.
             limit: How many calls may run concurrently in the cluster. Above 1 the lock is a semaphore.
+            skip: If the lock is taken, return None without calling the function: immediately, or after ``timeout``. An
+                unreachable cluster still raises ``ClientError``.
         """
         if not isinstance(name, str) or not name:
             raise TypeError('@locked takes a lock name: write @svc.locked("orders/{order_id}")')
+        if skip and timeout is None:
+            timeout = 0
+
+        def is_skipped(call: LockedCall, error: BaseException) -> bool:
+            """Return whether the lock was taken. The function itself may time out on another lock."""
+            return skip and isinstance(error, AcquireTimeoutError) and not is_outage(error) and not call.has_begun
 
         def create(lock_name: str) -> Lock | Semaphore:
             if whole_number("limit", limit) == 1:
@@ -105,6 +151,7 @@ class LockDeclarations(ServiceCore):
                     keyspace=(self._connection.endpoints, self._runtime.client.namespace),
                     name=template.fill(given.arguments),
                     limit=limit,
+                    skips=skip,
                 )
 
                 def body(held: object) -> object:
@@ -123,6 +170,10 @@ class LockDeclarations(ServiceCore):
                         return await body(held)
                     async with cast("AbstractAsyncContextManager[object]", create(call.name)) as held:
                         return await body(held)
+                except AcquireTimeoutError as error:
+                    if is_skipped(call, error):
+                        return None
+                    raise
                 finally:
                     call.end()
 
@@ -132,8 +183,10 @@ class LockDeclarations(ServiceCore):
                     held = call.reenter()
                     result = self._hold_blocking(create(call.name), body) if held is None else body(held)
                     call.end()  # not in a finally, whose own first instructions may be interrupted
-                except BaseException:
+                except BaseException as error:
                     call.end()
+                    if is_skipped(call, error):
+                        return None
                     raise
                 if inspect.iscoroutine(result):
                     result.close()

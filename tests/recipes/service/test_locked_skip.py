@@ -1,0 +1,66 @@
+"""``@svc.locked(skip=True)``."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from recipes import AcquireTimeoutError, Client, ClientError, Lock, Semaphore, Service, sync
+from tests.recipes.conftest import free_port
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("style", ["async", "plain", "blocking"])
+@pytest.mark.parametrize("limit", [1, 2])
+async def test_a_call_is_skipped_while_the_lock_is_taken(kv: Client, endpoint, namespace, style, limit):
+    svc = (sync.Service if style == "blocking" else Service)("shop", endpoints=endpoint, namespace=namespace)
+
+    async def reindex():
+        return "ran"
+
+    locked = svc.locked("reindex", skip=True, limit=limit)(reindex if style == "async" else lambda: "ran")
+    call = locked if style == "async" else lambda: asyncio.to_thread(locked)
+    holders = [Lock(kv, "reindex")] if limit == 1 else [Semaphore(kv, "reindex", limit) for _ in range(limit)]
+    for holder in holders:
+        await holder.acquire()
+    assert await call() is None
+    for holder in holders:
+        await holder.release()
+    assert await call() == "ran"
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("timeout", [None, 0.1])
+async def test_an_unreachable_cluster_does_not_count_as_taken(monkeypatch, timeout):
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "100ms")
+    endpoint = f"127.0.0.1:{free_port()}"
+
+    async def reindex(): ...
+
+    with pytest.raises(ClientError):
+        await Service("shop", endpoints=endpoint).locked("reindex", skip=True, timeout=timeout)(reindex)()
+    blocking = sync.Service("shop", endpoints=endpoint).locked("reindex", skip=True, timeout=timeout)(lambda: None)
+    with pytest.raises(ClientError):
+        await asyncio.to_thread(blocking)
+
+
+@pytest.mark.asyncio
+async def test_nested_calls_reenter_or_skip_and_the_functions_own_timeout_propagates(kv: Client, endpoint, namespace):
+    svc = Service("shop", endpoints=endpoint, namespace=namespace)
+
+    @svc.locked("reindex", skip=True)
+    def plain():
+        return "ran"
+
+    @svc.locked("reindex", skip=True)
+    async def inner():
+        return "ran"
+
+    @svc.locked("reindex", skip=True)
+    async def outer():
+        assert [await inner(), await asyncio.to_thread(plain)] == ["ran", None]
+        await Lock(kv, "reindex").acquire(timeout=0)
+
+    with pytest.raises(AcquireTimeoutError):
+        await outer()
