@@ -110,6 +110,7 @@ if TYPE_CHECKING:
     from recipes.primitives.id_sequence import IdSequence
     from recipes.primitives.latch import CountDownLatch
     from recipes.primitives.partitioner.partitioner import Partition, Partitioner
+    from recipes.primitives.rate_limiter.limit import Limit
     from recipes.primitives.rate_limiter.rate_limiter import RateLimiter
     from recipes.primitives.stm import STM, Transaction
     from recipes.pubsub.consumer_group.dead_letters import DeadLetter
@@ -185,6 +186,7 @@ __all__ = [
     "Lease",
     "LeaseNotFoundError",
     "LeastOutstanding",
+    "Limit",
     "Lock",
     "Member",
     "MemberChange",
@@ -322,6 +324,7 @@ _MODULES = {
     "JobFailedError": "recipes.errors",
     "LeaseNotFoundError": "recipes.errors",
     "LeastOutstanding": "recipes.discovery.load_balancing",
+    "Limit": "recipes.primitives.rate_limiter.limit",
     "Lock": "recipes.locks.lock",
     "Member": "recipes.primitives.group",
     "MemberChange": "recipes.primitives.group",

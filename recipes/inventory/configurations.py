@@ -32,7 +32,7 @@ LEVELS_CONCURRENT_MAX = 16
 MARKS = tuple(map(str.encode, (HISTORY, SCHEMA, STAGED, REFUSED)))
 
 OTHERS = tuple(
-    map(str.encode, (SERVICES, QUEUES, PARTITIONS, GROUPS, RATE_LIMITS, ONCE, TOPICS[:-1], RUNS[:-1], POOLS[:-1]))
+    map(str.encode, (SERVICES, QUEUES, PARTITIONS, GROUPS, RATE_LIMITS[:-1], ONCE, TOPICS[:-1], RUNS[:-1], POOLS[:-1]))
 )
 """The roots of other recipes, which the search skips."""
 

@@ -16,7 +16,7 @@ from recipes.jobs.once.keys import ONCE
 from recipes.jobs.queue.keys import HOOK_QUEUE, QUEUES, hook_base, queue_base
 from recipes.jobs.schedules.keys import schedules_base
 from recipes.jobs.work.keys import POOLS, inboxes_range, results_prefix
-from recipes.primitives.keys import GROUPS, PARTITIONS, RATE_LIMITS, partitioner_base
+from recipes.primitives.keys import GROUPS, LIMIT_WINDOWS, PARTITIONS, RATE_LIMITS, partitioner_base
 from recipes.pubsub.keys import TopicKeys
 from recipes.service.keys import HANDLER_LISTS, PROCESSES, SCHEDULERS
 
@@ -67,6 +67,7 @@ RECIPES: dict[str, tuple[tuple[Access, str], ...]] = {
     "group": ((ALL, GROUPS + "{}/"),),
     "partitioner": ((ALL, partitioner_base("{}")),),
     "ratelimiter": ((ALL, RATE_LIMITS + "{}/"),),
+    "limit": ((ALL, LIMIT_WINDOWS + "{}/"),),
     "config": ((READ, "{}"), (READ, "{}/"), (READ, "{}" + STAGED), (ALL, "{}" + SCHEMA), (ALL, "{}" + REFUSED)),
     "config-editor": ((ALL, "{}"), (ALL, "{}/"), (ALL, "{}@")),
 }

@@ -6,6 +6,7 @@ from recipes.locks.keys import CONTENDER_PATTERN
 
 GROUPS = "groups/"
 RATE_LIMITS = "limits/"
+LIMIT_WINDOWS = "limits.windows/"
 PARTITIONS = "partitions/"
 
 # Under a partitioner's prefix:

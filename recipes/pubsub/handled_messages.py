@@ -13,10 +13,11 @@ from collections.abc import Sequence
 from itertools import groupby
 
 from recipes._base.loggers import get_logger
+from recipes._core.store_quota import store_quota
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue
-from recipes.errors import ClientError, is_transient
+from recipes.errors import ClientError
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.subscriber import Resync
 
@@ -58,14 +59,8 @@ class HandledLimit:
         return max(1, self._bytes_max * self._messages // max(1, self._bytes))
 
     async def _read_limit(self) -> int:
-        try:
-            quota = (await self._client.maintenance.status()).db_size_quota_bytes
-        except ClientError as error:
-            if is_transient(error):
-                raise
-            logger.debug("the server's quota is unknown: %s", error)
-            return HANDLED_BYTES_MAX
-        return min(HANDLED_BYTES_MAX, int(quota * HANDLED_QUOTA_SHARE)) or HANDLED_BYTES_MAX
+        quota = await store_quota(self._client)
+        return min(HANDLED_BYTES_MAX, int(quota * HANDLED_QUOTA_SHARE))
 
 
 def only_handled(oldest: Sequence[KeyValue], unhandled: set[int], *, skips: bool) -> list[KeyValue]:

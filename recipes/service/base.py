@@ -7,6 +7,7 @@ from recipes.service.declarations.cron import CronDeclarations
 from recipes.service.declarations.discovery import DiscoveryDeclarations
 from recipes.service.declarations.hooks import HookDeclarations
 from recipes.service.declarations.leaders import LeaderDeclarations
+from recipes.service.declarations.limits import LimitDeclarations
 from recipes.service.declarations.locks import LockDeclarations, LockedDecorator
 from recipes.service.declarations.settings import ConfigOptions, SettingsDeclarations
 from recipes.service.declarations.subscriptions import SubscriptionDeclarations
@@ -20,6 +21,7 @@ class BaseService(
     DiscoveryDeclarations,
     SettingsDeclarations,
     LockDeclarations,
+    LimitDeclarations,
     TaskDeclarations[Enqueued],
     SubscriptionDeclarations,
     CronDeclarations,

@@ -11,6 +11,7 @@ from typing import (
 )
 
 from recipes._base.arguments import duration, plain_name
+from recipes.primitives.rate_limiter.limit import Limit
 from recipes.pubsub.topic import Topic
 from recipes.service.around_hooks import CallKind
 from recipes.service.connection import Connection
@@ -62,6 +63,7 @@ class ServiceCore:
         self._deferral = Deferral()
         self._sites: dict[str, DeclarationSite] = {}
         self._topics: dict[str, Callable[[], Topic]] = {}
+        self._limits: dict[tuple[object, ...], Limit] = {}
         self._declared_shards: dict[str, int] = {}
         self._http_clients: HttpClients | None = None
         if self._is_blocking:

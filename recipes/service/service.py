@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, cast
 
@@ -20,6 +21,7 @@ from recipes.discovery.load_balancing import Ejection, Strategy
 from recipes.locks.fencing import Held
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
+from recipes.primitives.rate_limiter.limit import Limit, OnOutage
 from recipes.service.base import BaseService, ConfigOptions
 from recipes.service.nested_locks import with_callers_locks
 from recipes.service.shutdown import coordinator
@@ -104,6 +106,21 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
     ) -> Discovery:
         """Return a live view of another service's instances; see :meth:`recipes.Registry.discover`."""
         return self._discover(service, strategy, tags, ejection, cache)
+
+    def limit(
+        self,
+        name: str,
+        calls: int,
+        *,
+        per: float | timedelta,
+        on_outage: OnOutage = "raise",
+        timeout: float | timedelta | None = None,
+    ) -> Limit:
+        """Return a rate limit per key for the whole cluster: ``await svc.limit("login", 5, per=60).allow(email)``.
+
+        It needs no start, and may be called for each request. See :class:`~recipes.Limit` for the arguments.
+        """
+        return self._limit(name, calls, per, on_outage, timeout)
 
     def httpx(self, *, services: Iterable[str | Discovery] = (), **options: object) -> httpx.AsyncClient:
         """Return an httpx client that balances and retries calls to ``http://SERVICE/``; other URLs pass through.

@@ -135,6 +135,7 @@ if TYPE_CHECKING:
     from recipes.sync.primitives.id_sequence import IdSequence
     from recipes.sync.primitives.latch import CountDownLatch
     from recipes.sync.primitives.partitioner.partitioner import Partition, Partitioner
+    from recipes.sync.primitives.rate_limiter.limit import Limit
     from recipes.sync.primitives.rate_limiter.rate_limiter import RateLimiter
     from recipes.sync.primitives.stm import STM, Transaction
     from recipes.sync.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber
@@ -205,6 +206,7 @@ __all__ = [
     "Lease",
     "LeaseNotFoundError",
     "LeastOutstanding",
+    "Limit",
     "Lock",
     "Member",
     "MemberChange",
@@ -307,6 +309,7 @@ _MODULES = {
     "IdSequence": "recipes.sync.primitives.id_sequence",
     "Job": "recipes.sync.jobs.queue.job",
     "Leadership": "recipes.sync.locks.election",
+    "Limit": "recipes.sync.primitives.rate_limiter.limit",
     "Lock": "recipes.sync.locks.lock",
     "MemberChanges": "recipes.sync.primitives.group",
     "Membership": "recipes.sync.primitives.group",

@@ -54,6 +54,7 @@ PROXIED = frozenset(
         "recipes.primitives.latch.CountDownLatch",
         "recipes.primitives.partitioner.partitioner.Partition",
         "recipes.primitives.partitioner.partitioner.Partitioner",
+        "recipes.primitives.rate_limiter.limit.Limit",
         "recipes.primitives.rate_limiter.rate_limiter.RateLimiter",
         "recipes.primitives.stm.STM",
         "recipes.primitives.stm.Transaction",

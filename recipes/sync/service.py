@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Mapping
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Self, TypeVar, Unpack, cast
@@ -17,6 +18,7 @@ from recipes.config.binding import Model
 from recipes.discovery.load_balancing import Ejection, Strategy
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
+from recipes.primitives.rate_limiter.limit import OnOutage
 from recipes.service.base import BaseService, ConfigOptions
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.shutdown import coordinator
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
     from recipes.sync.client.client import Client
     from recipes.sync.config.hot_config import HotConfig
     from recipes.sync.discovery.discovery import Discovery
+    from recipes.sync.primitives.rate_limiter.limit import Limit
 
 T = TypeVar("T")
 
@@ -86,6 +89,18 @@ class Service(BaseService[str]):
     ) -> Discovery:
         """Return a live view of another service's instances; see :meth:`recipes.Registry.discover`."""
         return cast("Discovery", wrap(self._discover(service, strategy, tags, ejection, cache)))
+
+    def limit(
+        self,
+        name: str,
+        calls: int,
+        *,
+        per: float | timedelta,
+        on_outage: OnOutage = "raise",
+        timeout: float | timedelta | None = None,
+    ) -> Limit:
+        """Return a rate limit per key for the whole cluster; see :meth:`recipes.Service.limit`."""
+        return cast("Limit", wrap(self._limit(name, calls, per, on_outage, timeout)))
 
     def httpx(self, *, services: Iterable[str | Discovery] = (), **options: object) -> httpx.Client:
         """Return an httpx client that balances and retries calls to services; see :meth:`recipes.Service.httpx`."""

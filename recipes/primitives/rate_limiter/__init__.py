@@ -1,1 +1,1 @@
-"""A cluster-wide rate limit, enforced by a token bucket in each process."""
+"""Cluster-wide rate limits: a token bucket in each process, or an exact count per key in the store."""

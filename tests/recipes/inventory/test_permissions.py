@@ -16,7 +16,7 @@ from pydantic import BaseModel
 
 from examples import consumergroup
 from kvserver.errors import Code
-from recipes import Cache, Client, ConfigStore, Cron, Fire, HotConfig, Queue, RateLimiter, Registry, Topic, Work
+from recipes import Cache, Client, ConfigStore, Cron, Fire, HotConfig, Limit, Queue, RateLimiter, Registry, Topic, Work
 from recipes._core.session_source import PrivateSession
 from recipes.client.auth import Permission
 from recipes.ctl.cli import main as kvctl
@@ -255,6 +255,11 @@ async def use_config_editor(kv: Client, root: Client) -> None:
     assert len(await store.history()) == 3
 
 
+async def use_limit(kv: Client, root: Client) -> None:
+    limit = Limit(kv, "login", 2, per=3600)
+    assert [await limit.allow("ada") for _ in range(3)] == [True, True, False]
+
+
 async def use_ratelimiter(kv: Client, root: Client) -> None:
     async with RateLimiter(kv, "mails", 100) as limiter:
         await limiter.acquire()
@@ -274,6 +279,7 @@ async def use_ratelimiter(kv: Client, root: Client) -> None:
         ("config", "config/app", "", use_config),
         ("config-editor", "config/edited", "", use_config_editor),
         ("ratelimiter", "mails", "", use_ratelimiter),
+        ("limit", "login", "", use_limit),
     ],
 )
 async def test_it_runs_with_these_permissions_alone(
@@ -402,9 +408,23 @@ async def test_celery_beat_runs_with_its_permissions_alone(guarded: NodeProcess)
         assert not await kv.get("beats/shop/removed")
 
 
+@pytest.mark.asyncio
+async def test_expiring_keys_of_other_ranges_do_not_deny_a_put(guarded: NodeProcess) -> None:
+    """Users who log in by certificate have no name in the client, so they compute the same shared leases."""
+    async with (
+        Client(guarded.endpoint, user="root", password="root") as root,
+        as_user(guarded, permissions.permissions("lock", "seen")) as kv,
+    ):
+        await kv.put("seen/1", "1", ttl=3600)
+        await root.put("foreign", "1", lease=(await kv.get("seen/1")).lease_id)
+        assert await kv.put("seen/2", "1", ttl=3600)
+        with pytest.raises(ClientError, match="permission denied"):
+            await kv.put("foreign", "2", ttl=3600)
+
+
 def test_every_recipe_is_tried() -> None:
     tried = {recipe for recipe, _, _ in EXAMPLES} | {"celery-beat"}
-    rest = {"topic", "cron", "work", "service", "discovery", "cache", "config", "config-editor", "ratelimiter"}
+    rest = {"topic", "cron", "work", "service", "discovery", "cache", "config", "config-editor", "ratelimiter", "limit"}
     assert tried | rest == permissions.RECIPES.keys()
 
 

@@ -53,6 +53,11 @@ async def with_lock(held: HeldLock, order_id: int) -> str:
     return ""
 
 
+@svc.locked("orders/{order_id}", skip=True)
+async def skipping(held: HeldLock, order_id: int) -> str:
+    return ""
+
+
 @svc.locked("exports", limit=3)
 async def with_permit(held: HeldPermit) -> None: ...
 
@@ -89,6 +94,9 @@ async def use_async(job: Job, fire: Fire, held: HeldLock) -> None:
     assert_type(await no_arguments.enqueue(), str)
     assert_type(await locked(order_id=7), str)
     assert_type(await with_lock(7), str)
+    assert_type(await skipping(7), str | None)
+    assert_type(await svc.limit("login", 5, per=60).allow("ada"), bool)
+    assert_type((await svc.client.put("k", "v", ttl=60)).revision, int)
     assert_type(await with_permit(), None)
     assert_type(await stacked.enqueue(order_id=7), str)
     assert_type(await report(fire), int)
@@ -102,6 +110,7 @@ async def use_async(job: Job, fire: Fire, held: HeldLock) -> None:
     await with_job.enqueue(job)  # type: ignore[arg-type]
     await with_job.options(delay=5).enqueue(7, notes="")  # type: ignore[call-arg]
     await no_arguments.enqueue(7)  # type: ignore[call-arg]
+    (await svc.client.put("k", "v", if_absent=True)).revision  # type: ignore[union-attr]  # noqa: B018
     await locked("7")  # type: ignore[arg-type]
     await with_lock(held)  # type: ignore[arg-type]
     await stacked.enqueue("7")  # type: ignore[arg-type]
@@ -127,6 +136,11 @@ def settle(held: sync.HeldLock, order_id: int) -> float:
     return 0.0
 
 
+@blocking.locked("reindex", skip=True)
+def reindex(full: bool) -> int:
+    return 0
+
+
 @blocking.task()
 @blocking.locked("orders/{order_id}")
 def audit(held: sync.HeldLock, job: sync.Job, order_id: int) -> None: ...
@@ -149,6 +163,8 @@ def use_runtime() -> None:
 
 def use_blocking(job: sync.Job) -> None:
     assert_type(charge(7), bool)
+    assert_type(reindex(True), int | None)
+    assert_type(blocking.limit("login", 5, per=60).allow("ada"), bool)
     assert_type(charge.enqueue(7), str)
     assert_type(charge.prepare(7), Handoff)
     assert_type(charge.schedule("monthly", "@monthly", args=(7,)), sync.StoredSchedule)
