@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections.abc import Callable
 from functools import partial
 
@@ -44,6 +43,7 @@ from recipes.client.direct import DirectCalls, DirectWrite
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import after_fork_hooks, keep, notice_fork, register_after_fork
 from recipes.client.health_check import ServerHealthCheck
+from recipes.client.lease_clock import now
 from recipes.client.loop_shutdown import sweep_at_end
 from recipes.client.permission_errors import missing_permission
 from recipes.client.retry import backoff_seconds
@@ -253,18 +253,18 @@ class Channel:
         self, path: bytes, message: bytes, timeout: float, read_only: bool, local: bool, failed: GrpcError | None
     ) -> bytes:
         """The slow path: connect, fail over and back off until the deadline."""
-        deadline = time.monotonic() + timeout
+        deadline = now() + timeout
         attempt = 0
         while True:
             if failed is not None and attempt > 0:
                 delay = backoff_seconds(attempt, self._rng, RETRY_SECONDS_MAX)
-                if time.monotonic() + delay >= deadline:
+                if now() + delay >= deadline:
                     raise self._error_of(failed, read_only)
                 await asyncio.sleep(delay)
             attempt += 1
             rejection = failed.message if failed is not None and needs_failover(failed.message) else ""
-            connection = await self.connection(deadline - time.monotonic(), rejection)
-            remaining = deadline - time.monotonic()
+            connection = await self.connection(deadline - now(), rejection)
+            remaining = deadline - now()
             if remaining <= 0:
                 if rejection:
                     raise UnavailableError(rejection)
@@ -418,7 +418,7 @@ class Channel:
             UnavailableError: no endpoint was reachable in time.
         """
         self._check_usable()
-        deadline = time.monotonic() + timeout
+        deadline = now() + timeout
         while True:
             connection = self._connection
             if connection is not None and not connection.closed:
@@ -427,7 +427,7 @@ class Channel:
                 self._connecting = start_detached(self._connect())
                 self._connecting.add_done_callback(_mark_retrieved)
             task = self._connecting
-            remaining = deadline - time.monotonic()
+            remaining = deadline - now()
             done, _ = await asyncio.wait({task}, timeout=max(0.0, remaining))
             if not done:
                 names = ", ".join(map(str, self.config.endpoints))
@@ -444,7 +444,7 @@ class Channel:
             error = task.exception()
             if error is None:
                 continue
-            if not isinstance(error, UnavailableError) or time.monotonic() >= deadline:
+            if not isinstance(error, UnavailableError) or now() >= deadline:
                 raise error
 
     async def _connect(self) -> GrpcConnection:

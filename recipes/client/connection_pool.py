@@ -16,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import random
 import ssl
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
@@ -27,6 +26,7 @@ from kvserver.wire.client_connection import Completion
 from kvserver.wire.limits import WireLimits
 from recipes._base.environment import DEFAULT_ENDPOINT, EMBEDDED_HINT
 from recipes._base.loggers import get_logger
+from recipes.client import lease_clock
 from recipes.client.embedded import EmbeddedDialer
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import disown, keep
@@ -145,7 +145,7 @@ class Pool:
         Raises:
             UnavailableError: every endpoint failed.
         """
-        now = time.monotonic()
+        now = lease_clock.now()
         candidates = [server for server in self.order(now) if avoiding is None or server.connection is not avoiding]
         for server in candidates:
             if server.avoid_until <= now and server.open_connection is not None:
@@ -180,7 +180,7 @@ class Pool:
                         return server
                     if not isinstance(error, TimeoutError | OSError | GrpcError):
                         raise error
-                    server.failed(time.monotonic())
+                    server.failed(lease_clock.now())
                     reasons.append(f"{server.endpoint} ({_reason(error, server.endpoint)})")
                     if isinstance(error.__cause__, ssl.SSLError):
                         hint = ""
@@ -247,7 +247,7 @@ class Pool:
         Args:
             silent: The connection stopped responding, so never reuse it. A new one to the same endpoint may work.
         """
-        now = time.monotonic()
+        now = lease_clock.now()
         for server in self._servers:
             if server.connection is not connection:
                 continue

@@ -12,7 +12,6 @@ import asyncio
 import select
 import socket
 import ssl
-import time
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -28,6 +27,7 @@ from recipes._base.loggers import get_logger
 from recipes.client.background import post
 from recipes.client.calling_thread import WAIT_SECONDS
 from recipes.client.concurrency import uses_gevent
+from recipes.client.lease_clock import now
 
 logger = get_logger(__name__)
 
@@ -102,7 +102,7 @@ class _DirectConnection(GrpcConnection):
             sock.setblocking(False)
             configure_tcp(sock)
             sock.connect_ex(address.peer)
-        until = time.monotonic() + WAIT_SECONDS
+        until = now() + WAIT_SECONDS
         self._poller = select.poll()
         self._poller.register(sock, select.POLLOUT)
         self._wait(until)
@@ -124,7 +124,7 @@ class _DirectConnection(GrpcConnection):
             self._read()
 
     def _wait(self, until: float) -> bool:
-        seconds = until - time.monotonic()
+        seconds = until - now()
         return seconds > 0 and bool(self._poller.poll(seconds * 1000))
 
     def _read(self) -> None:
@@ -150,7 +150,7 @@ class _DirectConnection(GrpcConnection):
         """Send the call that was just started, and read until it has ended or the loop has to take over."""
         self._flush()
         self.awaited = call
-        until = time.monotonic() + WAIT_SECONDS
+        until = now() + WAIT_SECONDS
         while not call.done() and self._wait(until):
             self.awaited = None
             self._read()
@@ -280,7 +280,7 @@ class DirectCalls:
             self._current = None
 
     def _dial_if_busy(self) -> None:
-        present = time.monotonic()
+        present = now()
         if self._calls >= 0 and present - self._counted_since > IDLE_SECONDS:
             self._calls, self._counted_since = 0, present
         self._calls += 1

@@ -104,6 +104,9 @@ class LeaseClock:
 
 
 now: Callable[[], float] = (
-    partial(time.clock_gettime, time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic
+    partial(time.clock_gettime, time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else partial(time.monotonic)
 )
-"""A monotonic clock that keeps counting while the machine is suspended, as the server's clock does."""
+"""A monotonic clock that keeps counting while the machine is suspended, as the server's clock does.
+
+It also keeps counting in tests that freeze time: freezegun replaces references to a clock function, but not a partial.
+"""

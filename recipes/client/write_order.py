@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from recipes.client.lease_clock import now
 from recipes.errors import DeadlineExceededError
 
 if TYPE_CHECKING:  # importing a recipe must not load HTTP/2
@@ -80,13 +80,13 @@ class WriteOrder:
             return timeout
         if not (earlier := self._interrupted(call.thread, call)):
             return timeout
-        deadline = time.monotonic() + timeout
+        deadline = now() + timeout
         _, pending = await asyncio.wait(earlier, timeout=timeout)
         if pending:
             raise DeadlineExceededError(
                 f"the write was not sent in {timeout:g} s: an interrupted write of this thread is still in flight"
             )
-        return deadline - time.monotonic()
+        return deadline - now()
 
     def _interrupted(self, thread: int, besides: BlockingCall | None) -> list[asyncio.Future[Any]]:
         return [

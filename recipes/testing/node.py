@@ -10,12 +10,17 @@ from datetime import timedelta
 from types import TracebackType
 from urllib.parse import urlsplit
 
-from kvserver.system.processes import run_server_loop
+from kvserver.system.runtime import SystemClock
 from recipes.client.client import Client
+from recipes.client.resilient_loop import Resilient
 from recipes.testing.starting import start_in_thread
 
 START_SECONDS_MAX = 60.0
 STOP_SECONDS_MAX = 60.0
+
+
+class _NodeLoop(Resilient, asyncio.SelectorEventLoop):
+    """A loop with ``add_reader`` on every platform, whose timers go on while a test freezes time."""
 
 
 class EmbeddedNode:
@@ -66,7 +71,8 @@ class EmbeddedNode:
 
     def _run(self) -> None:
         try:
-            run_server_loop(self._serve())
+            with asyncio.Runner(loop_factory=_NodeLoop) as runner:
+                runner.run(self._serve())
         except BaseException as error:
             if not self._ready.done():
                 self._ready.set_exception(error)
@@ -82,7 +88,8 @@ class EmbeddedNode:
         self._stop = asyncio.Event()
         with tempfile.TemporaryDirectory(prefix="kvserver-test-") as directory:
             config = Config(data_dir=directory, listen_client_urls=("http://127.0.0.1:0",))
-            async with Server(config) as server:
+            # The clock's module was imported early, before a test could have frozen time.
+            async with Server(config, clock=SystemClock()) as server:
                 self._ready.set_result(urlsplit(server.client_url).netloc)
                 await self._stop.wait()
 

@@ -7,6 +7,7 @@ of production. The harness only starts the loops, makes delayed items due, and s
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Coroutine
 from contextlib import ExitStack
 from dataclasses import replace
@@ -36,6 +37,8 @@ T = TypeVar("T")
 POLL_SECONDS = 0.01
 """How often the harness checks whether work is left."""
 
+_REAL_MONOTONIC = staticmethod(time.monotonic)  # wrapped, since freezegun replaces a module's own references
+
 
 class ServiceHarness:
     """Controls a service during one test. Created by the ``kv_service`` fixture.
@@ -55,6 +58,8 @@ class ServiceHarness:
         connection.override(ChannelConfig.parse(endpoint, timeout=30))
         cleanup.callback(connection.override, None)
         self._client = connection.client
+        # freezegun stops the clock of the application's event loop, and with it every sleep and timeout.
+        cleanup.enter_context(patch.object(asyncio.BaseEventLoop, "time", _REAL_MONOTONIC))
         cleanup.enter_context(patch.object(self._runtime, "announcer", None))
         cleanup.enter_context(patch.object(service, "_workers", workers))
         every_pool = replace(service._workload, pools=None)  # no other process would run the rest
@@ -162,7 +167,7 @@ class ServiceHarness:
 
     async def _wait_until_idle(self, timeout: float | timedelta) -> None:
         busy: list[str] = []
-        async with TimeLimit(timeout, lambda time: f"work is left after {time} in {', '.join(sorted(set(busy)))}"):
+        async with TimeLimit(timeout, lambda limit: f"work is left after {limit} in {', '.join(sorted(set(busy)))}"):
             while True:
                 revision = await self._revision()
                 ready, delayed = await self._items(READY), await self._items(DELAYED)
