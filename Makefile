@@ -155,6 +155,9 @@ bench-embedded: $(VENV)/.dev ## the embedded endpoint's first call, idle cost an
 bench-tasks: $(VENV)/.dev ## the cost of a Service task over a bare queue item
 	$(BIN)/python -m tests.bench.tasks
 
+bench-limits: $(VENV)/.bench ## requests per call of svc.limit, its rate against the limits package, and the leases of put(ttl=)
+	$(BIN)/python -m tests.bench.limits
+
 bench-dns: $(VENV)/.dev ## kvctl dns beside CoreDNS; needs dnsperf and coredns
 	$(BIN)/python -m tests.bench.names
 
@@ -164,7 +167,7 @@ bench-transport: $(VENV)/.dev ## what discovery adds to an httpx call; fails abo
 bench-flags: $(VENV)/.dev ## the cost of a feature flag check
 	$(BIN)/python -m tests.bench.flags
 
-bench: bench-tasks bench-flags bench-recipes bench-fleet bench-schedules bench-dns ## those, and recipes and server compared with etcd on this machine; takes 45 minutes
+bench: bench-tasks bench-flags bench-limits bench-recipes bench-fleet bench-schedules bench-dns ## those, and recipes and server compared with etcd on this machine; takes 45 minutes
 	$(BIN)/python -m tests.bench.workloads --all --rounds 3 --json bench-recipes-all.json
 	$(BIN)/python -m tests.bench --json bench-1.json
 	$(BIN)/python -m tests.bench --members 3 --json bench-3.json
@@ -185,4 +188,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-limits bench-dns bench-transport bench sim proto proxies faces

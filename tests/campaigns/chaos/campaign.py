@@ -21,7 +21,7 @@ from pathlib import Path
 from random import Random
 
 from recipes import Client, CompactedError, Get, LeaseNotFoundError, OutcomeUnknownError, Queue
-from tests.campaigns.chaos import schedules, service_keys
+from tests.campaigns.chaos import limits, schedules, service_keys
 from tests.campaigns.chaos.history import (
     EVENTS,
     FILES,
@@ -75,6 +75,7 @@ PATTERNS = (
     "queues.schedules/",
     "leaders/",
     "partitions/",
+    *limits.PATTERNS,
     "",
 )
 """What the proxy aims at: puts, acknowledgements, hand-offs, claims, locks, elections, cron, the service's tasks,

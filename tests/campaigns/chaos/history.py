@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from tests.campaigns.chaos import schedules
+from tests.campaigns.chaos import limits, schedules
 from tests.campaigns.chaos.proxy import DROPPED, LATE
 
 ASYNC, BLOCKING = STYLES = ("async", "blocking")
@@ -103,6 +103,7 @@ class History:
         cron_runs: The scheduled time of each call of a cron handler, after the job's name in a service.
         scheduled_calls: Each run of a stored schedule's call, as a :class:`~tests.campaigns.chaos.schedules.Call`.
         crashes: For each time that a poison item killed its worker, the other items that this worker held.
+        limit_events: What the processes noted about their limit and their creates.
         leftovers: Keys and leases that remained after the workers had stopped working.
         interrupts: The style and the activity of each interrupted call.
         findings: Violations that were observed during the campaign.
@@ -121,6 +122,7 @@ class History:
     cron_runs: list[str] = field(default_factory=list)
     scheduled_calls: list[list[object]] = field(default_factory=list)
     crashes: list[list[str]] = field(default_factory=list)
+    limit_events: list[limits.Event] = field(default_factory=list)
     leftovers: list[str] = field(default_factory=list)
     interrupts: list[str] = field(default_factory=list)
     findings: list[str] = field(default_factory=list)
@@ -138,6 +140,7 @@ class History:
             *self._handoffs(),
             *self._dead_letters(),
             *schedules.violations(self.scheduled_calls),
+            *limits.violations(self.limit_events, self.faults[LATE]),
             *(f"cron: {time} ran {count} times" for time, count in Counter(self.cron_runs).items() if count > 1),
             *(
                 f"leftover: lost lock {write.token} lives on another lock's lease at revision {write.revision}"
@@ -228,6 +231,7 @@ class History:
                 f"faults in {self.rounds} rounds: {_listed(self.faults)}, poison crash {len(self.crashes)}",
                 f"critical sections and acknowledged items: {_listed(subjects)}",
                 f"calls and messages of the service: {_listed(Counter(self.handled_counts()))}",
+                f"calls of the limit, and creates: {_listed(Counter(kind for kind, _ in self.limit_events))}",
                 f"interrupts: {_listed(Counter(self.interrupts))}",
                 f"dead letters: {len(self.dead_letters)}, of which {len(self._healthy_dead_letters())} are no poison",
             ]

@@ -27,7 +27,7 @@ from typing import Any
 
 import recipes
 from recipes import sync
-from tests.campaigns.chaos import schedules
+from tests.campaigns.chaos import limits, schedules
 from tests.campaigns.chaos.history import ASYNC, MAX_TRIES, NEWS, NOTIFY, SERVICE, SERVICE_CRON, SERVICE_LEADER, SHIP
 from tests.campaigns.chaos.worker import HOLD_SECONDS, PAYLOAD, TTL, Worker, prepare_process
 from tests.campaigns.soak import stacks
@@ -138,6 +138,8 @@ class AsyncService(ServiceWorker):
             await asyncio.sleep(self.rng.uniform(0, PRODUCE_SECONDS))
             with self.reporting(tolerate=True), context() as value:
                 await send(value)
+            with self.reporting(tolerate=True):
+                await limits.compete(self)
 
 
 class BlockingService(ServiceWorker):
@@ -185,6 +187,8 @@ class BlockingService(ServiceWorker):
             time.sleep(self.rng.uniform(0, PRODUCE_SECONDS))
             with self.reporting(tolerate=True), context() as value:
                 send(value)
+            with self.reporting(tolerate=True):
+                limits.compete_blocking(self)
 
 
 def main(endpoints: str, events: str, role: str, style: str, seed: str, planted: str = "") -> None:

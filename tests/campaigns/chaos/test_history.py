@@ -41,6 +41,7 @@ def history() -> History:
         cron_runs=["03:00", "03:01"],
         scheduled_calls=[["steady", 1, "a", 1], ["steady", 1, "a", 1], ["steady", 2, "b", 2], ["edited", 9, "c", 9]],
         crashes=[["a-0"], [], []],
+        limit_events=[(kind, "1") for kind in ["began"] * 4 + ["allowed"] * 2 + ["rejected", "won"]],
         interrupts=["threads/write", "gevent/write"],
         faults=Counter(FAULTS),
         rounds=1,
@@ -64,6 +65,15 @@ def test_a_missing_or_repeated_event(history: History, published: list[str]) -> 
 
 def test_a_finding_of_an_interrupted_worker(history: History) -> None:
     assert failed_checks(replace(history, findings=["order: a write was overtaken"])) == {"order"}
+
+
+@pytest.mark.parametrize(
+    ("kinds", "check"),
+    [(["began", "allowed"] * 4, "limit"), (["began", "rejected"], "limit"), (["won", "won"], "if_absent")],
+)
+def test_too_many_or_too_few_calls_of_a_key(history: History, kinds: list[str], check: str) -> None:
+    history.limit_events += [(kind, "2") for kind in kinds]
+    assert failed_checks(history) == {check}
 
 
 def test_a_style_without_interrupts(history: History) -> None:
