@@ -11,7 +11,7 @@ from recipes.config.keys import HISTORY
 from recipes.inventory.key_classifier import role_of
 from recipes.inventory.locks import queue_of
 from recipes.jobs.cron.keys import CRON_BOOKKEEPING
-from recipes.jobs.queue.keys import CLAIMS, QUEUE_BOOKKEEPING, QUEUE_ITEM_PATTERN
+from recipes.jobs.queue.keys import CLAIMS, PAUSED, QUEUE_BOOKKEEPING, QUEUE_ITEM_PATTERN
 from recipes.jobs.schedules.keys import SCHEDULE_BOOKKEEPING
 from recipes.primitives.keys import PARTITIONER_BOOKKEEPING
 from recipes.pubsub.keys import TOPIC_BOOKKEEPING
@@ -45,12 +45,14 @@ def is_bookkeeping(key: bytes) -> bool:
 
 
 def is_routine(lost: Sequence[KeyValue], *, by_recipe: bool) -> bool:
-    """Return whether a revision only destroyed transient keys: leased keys, acked items or trimmed records.
+    """Return whether a revision only destroyed transient keys: leased keys, acked items, trimmed records or a pause.
 
     Args:
         lost: The destroyed key-values.
         by_recipe: Whether the revision also wrote a bookkeeping key, which a manual deletion never does.
     """
+    if len(lost) == 1 and (role := role_of(to_text(lost[0].key))) is not None and role.part == PAUSED:
+        return True
     leased = {item.key for item in lost if item.lease}
 
     def is_finished(key: bytes) -> bool:

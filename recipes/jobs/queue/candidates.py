@@ -50,6 +50,7 @@ class Candidates:
         revision: The revision of the scan.
         untried: Whether no claim was attempted since the scan.
         prefetch: The size that the consumer's buffer has, or is growing to.
+        is_paused: Whether the scan found the queue paused.
     """
 
     def __init__(self) -> None:
@@ -57,6 +58,7 @@ class Candidates:
         self.revision = 0
         self.untried = False
         self.prefetch = 0
+        self.is_paused = False
         self._unlisted = 0
         self._until = 0.0
         self._is_contended = False
@@ -98,6 +100,7 @@ class Candidates:
         self.free = scan.free[:]
         self.revision = scan.revision
         self.untried = True
+        self.is_paused = scan.is_paused
         self._unlisted = scan.unlisted
         self._is_contended = scan.claimed_at > self._won_at
         seconds = FRESH_SECONDS if self._is_contended else SCAN_TTL_SECONDS

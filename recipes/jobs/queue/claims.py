@@ -3,7 +3,7 @@
 One txn acknowledges finished jobs and claims the next ones::
 
     the acknowledgements, guarded by their claims
-    if nothing more urgent was enqueued since the scan: the claims (see claim_txn)
+    if the queue is not paused, and nothing more urgent was enqueued since the scan: the claims (see claim_txn)
 
 A prefetched item must not lose an attempt before it starts, and one that crashes its worker must not be retried
 forever. So the first time that an item is prefetched, its record is only *marked*; the job starts without a request,
@@ -48,7 +48,7 @@ from recipes.jobs.queue.ack_batcher import AckBatcher
 from recipes.jobs.queue.candidates import JOBS_MAX, Candidates
 from recipes.jobs.queue.claim_txn import FIRST_ATTEMPT, ClaimTxn, Won
 from recipes.jobs.queue.job import Job, QueueItem
-from recipes.jobs.queue.keys import READY, segment_end
+from recipes.jobs.queue.keys import HONOURS_PAUSE, PAUSED, READY, segment_end
 from recipes.jobs.queue.scan import QueueLike
 from recipes.jobs.queue.store import ItemPosition, Tries
 from recipes.locks.fencing import Claim
@@ -144,7 +144,7 @@ class Claimer:
             on_prefetch: Called before a txn that prefetches is sent.
 
         Returns:
-            The items in order, or None if a more urgent item may have been enqueued.
+            The items in order, or None if the queue was paused or a more urgent item may have been enqueued.
 
         Raises:
             SessionLostError: the session was lost.
@@ -155,7 +155,7 @@ class Claimer:
         chains = candidates.chains(wanted)
         if self._jobs_allowed == 1:
             del chains[0][1:]
-        name = to_bytes(f"{self._owner} {secrets.token_hex(UNIQUE_BYTES)}")
+        name = to_bytes(f"{self._owner} {HONOURS_PAUSE}{secrets.token_hex(UNIQUE_BYTES)}")
         is_flat = len(chains[0]) == 1 and not self._needs_chains
         if not is_flat and len(chains) > slots:
             slots = 0  # marking all of them spares items with headers the second txn
@@ -205,6 +205,7 @@ class Claimer:
         namespace = self._client.namespace
         voided = namespace + to_bytes(self.store.voided_key(lease))
         txn.compare.add(key=voided, target=Compare.MOD, result=Compare.LESS, mod_revision=self.candidates.revision + 1)
+        txn.compare.add(key=self._base + PAUSED.encode(), target=Compare.CREATE, create_revision=0)
         if not self.candidates.untried:
             priority = max([chain[-1].priority for chain in claims.chains])
             self._unless_put_before(txn, f"{READY}{priority:03d}/".encode())

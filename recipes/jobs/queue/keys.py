@@ -18,6 +18,10 @@ IDLE_CONSUMERS = "waiting/"
 ADMITTED = "admitted/"
 VOIDED = "voided/"
 RECEIPTS = "receipts/"
+PAUSED = "paused"
+
+HONOURS_PAUSE = "v5"
+"""Starts the last word of a claim's or a wait list entry's value. Consumers before 0.5.0 lack it, and ignore pauses."""
 
 COUNTED_SEGMENTS = (READY, DELAYED, CLAIMS, DEAD, IDLE_CONSUMERS)
 """The segments that a queue's statistics count, in the order of the counts."""
@@ -25,7 +29,7 @@ COUNTED_SEGMENTS = (READY, DELAYED, CLAIMS, DEAD, IDLE_CONSUMERS)
 QUEUE_PATTERNS = {
     QUEUES: rf"/{READY}(?P<ready>\d{{3}}/\d{{16}}/[^/]+)|/{DELAYED}(?P<delayed>\d{{14}}/\d{{3}}/[^/]+)"
     rf"|/{DEAD}(?P<dead>\d{{3}}/[^/]+)|/{CLAIMS}(?P<claims>[^/]+)|/{IDLE_CONSUMERS}(?P<waiting>{CONTENDER_PATTERN})"
-    rf"|/{VOIDED}(?P<voided>{CONTENDER_PATTERN})|/{TRIES}(?P<tries>[^/]+)"
+    rf"|/{VOIDED}(?P<voided>{CONTENDER_PATTERN})|/{TRIES}(?P<tries>[^/]+)|/(?P<paused>{PAUSED})"
 }
 """By root: matches what follows ``<root><name>``."""
 

@@ -344,7 +344,7 @@ class Queue:
         self._runs.stop()
 
     async def pop(self, *, timeout: float | timedelta | None = None) -> QueueItem | None:
-        """Remove and return the next item, or None if there is none. Delivery is at most once.
+        """Remove and return the next item, or None if there is none or the queue is paused. Delivery is at most once.
 
         Raises:
             OutcomeUnknownError: the response was lost, and an item may have been lost with it.
@@ -443,7 +443,7 @@ class Queue:
         Each item moves atomically, so it is always in exactly one of the queues.
         """
         moved = 0
-        while free := (await self._scanner.scan(timeout=in_seconds(timeout))).free:
+        while free := (await self._scanner.scan(timeout=in_seconds(timeout), paused=True)).free:
             for place in free:
                 reads = [Get(place.key), Get(self._store.tries_key(place.id))]
                 found = await self._client.txn(then=reads, timeout=timeout)

@@ -46,6 +46,7 @@ class QueueScan:
         at: When the response arrived, on the monotonic clock.
         unlisted: An estimate of the number of free items beyond ``free``.
         claimed_at: The revision of the newest claim that the scan listed, or 0.
+        is_paused: Whether the queue is paused, in which case no item is free.
     """
 
     free: list[ItemPosition]
@@ -55,6 +56,7 @@ class QueueScan:
     at: float
     unlisted: int
     claimed_at: int
+    is_paused: bool = False
 
 
 class Bookmark(NamedTuple):
@@ -81,14 +83,16 @@ class QueueScanner:
         self._claims_listed = 0
         self._horizon = ""
 
-    async def scan(self, wanted: int = FREE_ITEMS, *, timeout: float | None = None) -> QueueScan:
-        """Find about ``wanted`` items that are due and free. The result is empty only if there are none."""
+    async def scan(self, wanted: int = FREE_ITEMS, *, timeout: float | None = None, paused: bool = False) -> QueueScan:
+        """Find about ``wanted`` items that are due and free, if there are any. A paused queue needs ``paused``."""
         bookmark, horizon = self._bookmark, self._horizon
         limit = wanted + self._claims_listed
         while True:
             if bookmark is not None and horizon <= bookmark.key:
                 horizon = ""
             result = await self._store.client.txn(then=self._reads(bookmark, horizon, limit), timeout=timeout)
+            if result.range(-1) and not paused:
+                return QueueScan([], False, None, result.revision, now(), 0, 0, is_paused=True)
             delayed, ready = result.range(1), result.range(2)
             claims = {id_in(key): revision for key, revision in _keys_of(result.range(0)).items()}
             claimed = set(claims)
@@ -125,7 +129,7 @@ class QueueScanner:
         ]
         if bookmark is not None:
             reads += [Get(ready, range_end=start, count_only=True), Get(claims, prefix=True, count_only=True)]
-        return reads
+        return [*reads, Get(self._store.pause_key, keys_only=True)]
 
     async def _collect(
         self, delayed: RangeResult, ready_keys: dict[str, int], more: bool, claimed: set[str], timeout: float | None

@@ -10,6 +10,7 @@ Keys, under ``queues/<name>/``:
   On a full store, an item that has failed or is a dead letter may have none;
 - ``dead/<priority>/<id>``: a dead letter;
 - ``waiting/..``: the wait list of idle or crowded-out consumers (:mod:`recipes.jobs.queue.idle_consumers`);
+- ``paused``: while it exists, nothing is claimed. It sorts within the range that idle consumers watch;
 - ``skip``: a leased hint that consumers before 0.5.0 share;
 - ``admitted/..``: two counters for producers with ``max_items`` (:mod:`recipes.jobs.queue.capacity`);
 - ``receipts/<id>``: leased proof of a put in the caller's own txn (:mod:`recipes._core.handoff`);
@@ -37,7 +38,7 @@ from recipes.client.client import Client
 from recipes.client.server_clock import servers_now
 from recipes.client.txn import Compare, CreateRevision, Put
 from recipes.client.types import KeyValue
-from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, IDLE_CONSUMERS, READY, TRIES, VOIDED, queue_base
+from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, IDLE_CONSUMERS, PAUSED, READY, TRIES, VOIDED, queue_base
 
 logger = get_logger("recipes.queue.store")
 
@@ -178,6 +179,7 @@ class QueueStore:
         base: The queue's key prefix.
         kept: Writes keys that expire after ``keep``.
         fence_key: Written to void the puts that are in flight.
+        pause_key: Exists while the queue is paused.
         in_use: The prefixes that have keys only while consumers are running.
         hook_call: Returns the write that schedules ``on_dead_letter``, if the consumers have such a hook.
         result_key: For a worker pool, maps an item id to its result key.
@@ -191,6 +193,7 @@ class QueueStore:
         self.base = queue_base(name)
         self.kept = Expiry(client, keep)
         self.fence_key = f"{self.base}{VOIDED}puts"
+        self.pause_key = self.base + PAUSED
         self.in_use = (self.base + CLAIMS, self.base + IDLE_CONSUMERS)
         self.hook_call: Callable[[str, int], Put] | None = None
         self.result_key: Callable[[str], str] | None = None

@@ -12,7 +12,7 @@ from recipes.client.lease_clock import SessionState
 from recipes.client.session import Session
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import ClientError, CompactedError
-from recipes.jobs.queue.keys import CLAIMS, DELAYED, READY, segment_end
+from recipes.jobs.queue.keys import CLAIMS, DELAYED, PAUSED, READY, segment_end
 from recipes.jobs.queue.scan import QueueScan, QueueScanner
 from recipes.jobs.queue.store import QueueStore
 
@@ -26,7 +26,7 @@ _READY, _DELAYED, _CLAIMS = (segment[:-1].encode() for segment in (READY, DELAYE
 
 
 class QueueWatcher(WatchSink):
-    """Watches a queue for new items and released claims.
+    """Watches a queue for new items, released claims and the end of a pause.
 
     Events arrive in whole revisions. That distinguishes an acknowledgement, which deletes a claim together with its
     item, from a release, which deletes only the claim.
@@ -38,6 +38,7 @@ class QueueWatcher(WatchSink):
         self._subscription: Subscription | None = None
         self._changed = asyncio.Event()  # an item may be free
         self._error: ClientError | None = None
+        self._is_paused = False
 
     async def until_free(self, scanner: QueueScanner, session: Session, to_read: int, pause: float) -> QueueScan:
         """Return a scan with a free item. After a change, wait ``pause`` seconds for another consumer to claim it."""
@@ -46,7 +47,9 @@ class QueueWatcher(WatchSink):
             while True:
                 session.check()
                 self._changed.clear()
+                self._is_paused = False  # an item may arrive just after a scan that finds the queue resumed
                 scan = await scanner.scan(to_read)
+                self._is_paused = scan.is_paused
                 if scan.free:
                     return scan
                 self.follow(scan.revision + 1)
@@ -83,7 +86,11 @@ class QueueWatcher(WatchSink):
         deleted: set[bytes] = set()
         for event in events:
             kind, _, rest = event.kv.key[len(self._base) :].partition(b"/")
-            if event.type == kv_pb2.Event.DELETE:
+            if kind == PAUSED.encode() and event.type == kv_pb2.Event.DELETE:
+                self._changed.set()
+            elif self._is_paused:
+                continue
+            elif event.type == kv_pb2.Event.DELETE:
                 (unclaimed if kind == _CLAIMS else deleted).add(rest.rpartition(b"/")[2])
             elif kind in (_READY, _DELAYED):
                 self._changed.set()

@@ -26,11 +26,14 @@ from recipes._base.loggers import get_logger
 from recipes._core.crash_isolation import POLL_SECONDS, Suspect, is_isolating, worker_loop
 from recipes._core.dispatcher import Lane
 from recipes._core.handler_runner import drain_jobs, handle_one
+from recipes._core.leased_key import WakeSink
 from recipes._core.threads import HandlerStopwatch
 from recipes.client.cancellation import closing, opening
 from recipes.client.idempotent_writes import Shield, shielded
+from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import Session
+from recipes.client.watch import Subscription, WatchSpec
 from recipes.errors import ClientError, OutcomeUnknownError, SessionLostError
 from recipes.jobs.queue.ack_batcher import AckBatcher
 from recipes.jobs.queue.candidates import JOBS_MAX
@@ -57,6 +60,7 @@ class _Source:
         awake: Whether to try claiming from it.
         in_line: Whether a task is waiting in its wait list.
         news: The scan that this task made on reaching the head of the list.
+        pause_watch: The watch on its pause key, once a buffer of fixed size has been filled.
     """
 
     def __init__(self, consumer: Consumer) -> None:
@@ -66,6 +70,7 @@ class _Source:
         self.awake = True
         self.in_line = False
         self.news: QueueScan | None = None
+        self.pause_watch: Subscription | None = None
 
 
 class WorkerLoop:
@@ -156,6 +161,9 @@ class WorkerLoop:
         finally:
             self._stopped = True
             self._return_slots()
+            for source in self._sources:
+                if source.pause_watch is not None:
+                    source.pause_watch.close()
             for waiter in self._waiters:
                 waiter.cancel()
             if self._buffer:
@@ -235,6 +243,8 @@ class WorkerLoop:
         wanted = self._wanted(source)
         if not claimer.candidates.suffice(wanted):
             await claimer.scan(wanted)
+        if claimer.candidates.is_paused:
+            self._drop_buffer()
         return bool(claimer.candidates.free)
 
     @property
@@ -280,6 +290,8 @@ class WorkerLoop:
             await shielded(release_jobs(*map(claimer.job, immediate)))
             raise
         self._policy.record_claim([len(one.value) for one in claimed or ()])
+        if self._buffer and self._policy.hold_seconds is None:
+            self._watch_for_pause(source)
         for one in immediate:
             self._launch(one)
         if claimed is None:
@@ -313,6 +325,18 @@ class WorkerLoop:
         """Start no prefetched item: whoever deleted one claim may have deleted theirs too."""
         self._buffer.close()
         self._changed.set()
+
+    def _watch_for_pause(self, source: _Source) -> None:
+        """Release a buffer without a time limit at a pause. A busy worker has no other watch, and may send nothing."""
+
+        def paused(_: ClientError | None) -> None:
+            self._buffer.is_closed = True  # even an empty one: a claim from before the pause may be in flight
+            self._changed.set()
+
+        if source.pause_watch is None or source.pause_watch.closed:
+            spec = WatchSpec(self._client.namespace + to_bytes(source.claimer.store.pause_key), deletes=False)
+            since = source.claimer.candidates.revision + 1
+            source.pause_watch = self._client._core.watches.add(spec, WakeSink(paused), since)
 
     async def _release_buffer(self) -> None:
         await self._buffer.release()
