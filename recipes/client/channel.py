@@ -23,8 +23,10 @@ import random
 from collections.abc import Callable
 from functools import partial
 
+from google.protobuf.message import Message
+
 from kvserver.errors import Code
-from kvserver.proto import rpc_pb2
+from kvserver.proto import auth_pb2, rpc_pb2
 from kvserver.wire.client import ClientStream, GrpcConnection, GrpcError, UnaryFuture
 from recipes._base.error_classification import (
     AUTH_DISABLED_TEXT,
@@ -65,6 +67,9 @@ RETRY_SECONDS_MAX = 0.5
 
 FAILOVER_TIMEOUT_SECONDS_MIN = 1.0
 """A call that times out with a shorter deadline than this does not count against its server."""
+
+OWN_PERMISSIONS_SECONDS = 5.0
+"""How long a permission error may wait for the user's roles, which make its message exact."""
 
 _AUTHENTICATE = b"/etcdserverpb.Auth/Authenticate"
 _TXN = b"/etcdserverpb.KV/Txn"
@@ -390,9 +395,34 @@ class Channel:
             if code == Code.UNAVAILABLE:
                 self._leave(connection, message)
             if code == Code.PERMISSION_DENIED:
-                error.message = f"{message}: {missing_permission(*request, self.config.user or '')}"
+                has_keys = request[0].startswith(b"/etcdserverpb.KV/")
+                granted = await self._own_permissions(connection, metadata, waited) if has_keys else None
+                error.message = f"{message}: {missing_permission(*request, self.config.user or '', granted)}"
             raise self._error_of(error, read_only)
         self._leave(connection, message)
+
+    async def _own_permissions(
+        self, connection: GrpcConnection, metadata: Metadata, timeout: float
+    ) -> list[auth_pb2.Permission] | None:
+        """Return the user's permissions, to tell which part of a request was denied; None if they are unknown."""
+        if not self.config.user:
+            return None
+        deadline = time.monotonic() + min(timeout, OWN_PERMISSIONS_SECONDS)
+
+        def ask(method: bytes, request: Message) -> UnaryFuture:
+            path, seconds = b"/etcdserverpb.Auth/" + method, max(0.001, deadline - time.monotonic())
+            return connection.unary(path, request.SerializeToString(), timeout_seconds=seconds, metadata=metadata)
+
+        granted: list[auth_pb2.Permission] = []
+        try:
+            user = await ask(b"UserGet", rpc_pb2.AuthUserGetRequest(name=self.config.user))
+            for name in rpc_pb2.AuthUserGetResponse.FromString(user).roles:
+                role = await ask(b"RoleGet", rpc_pb2.AuthRoleGetRequest(role=name))
+                granted += rpc_pb2.AuthRoleGetResponse.FromString(role).perm
+        except GrpcError as error:
+            logger.debug("the permissions of user %s are unknown: %s", self.config.user, error)
+            return None
+        return granted
 
     def _is_lone_learner(self, message: str) -> bool:
         return message == LEARNER_TEXT and not self._several

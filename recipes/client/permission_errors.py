@@ -1,40 +1,72 @@
-"""Explains which permission a request needs, since servers only report "permission denied"."""
+"""Explains which permission a request lacks, since servers only report "permission denied". No I/O."""
 
 from __future__ import annotations
 
-import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
+from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.proto.conventions import EVERY_KEY, prefix_end
+from recipes.client.permission_advice import Need, grant_command, shown
 
 PARTS_SHOWN_MAX = 3
 
-Need = tuple[str, bytes, bytes]
-"""``read`` or ``write``, and a range as in the protocol."""
+_READ, _WRITE = auth_pb2.Permission.READ, auth_pb2.Permission.WRITE
 
 
-def missing_permission(path: bytes, request: bytes, user: str) -> str:
+def missing_permission(
+    path: bytes, request: bytes, user: str, granted: Sequence[auth_pb2.Permission] | None = None
+) -> str:
     """Describe the permission that a user lacks, and the command that grants it.
 
-    >>> put = pb.PutRequest(key=b"services/payments")
+    >>> put = pb.PutRequest(key=b"colour")
     >>> missing_permission(b"/etcdserverpb.KV/Put", put.SerializeToString(), "deploy")
-    'user deploy may not write services/payments: kvctl role grant-permission <role> write services/payments'
+    'user deploy may not write colour: kvctl role grant-permission <role> readwrite colour'
 
     Args:
         path: The RPC that was denied.
         request: The serialized request.
         user: The user name; empty for a user authenticated by certificate.
+        granted: The permissions of the user's roles, or None if they are unknown.
     """
     who = f"user {user}" if user else "this user"
     needs = list(dict.fromkeys(_needs(path.rpartition(b"/")[2].decode(), request)))
+    if granted is not None:
+        needs = [need for need in needs if not _is_granted(need, granted)]
     if not needs:
         return f"{who} may not do this: it requires the root role, or access to all keys of a lease"
-    shown = [f"{kind} {_range(key, end)}" for kind, key, end in needs[:PARTS_SHOWN_MAX]]
-    if len(needs) > 1:
-        more = f" and {len(needs) - PARTS_SHOWN_MAX} more" if len(needs) > PARTS_SHOWN_MAX else ""
-        return f"{who} may not do all of this: {', '.join(shown)}{more}"
-    return f"{who} may not {shown[0]}: kvctl role grant-permission <role> {_command(*needs[0])}"
+    needs.sort(key=lambda need: need.access != "write")  # whoever lacks anything most likely lacks these
+    parts = ", ".join(f"{need.access} {_range(need.key, need.end)}" for need in needs[:PARTS_SHOWN_MAX])
+    if len(needs) > PARTS_SHOWN_MAX:
+        parts += f" and {len(needs) - PARTS_SHOWN_MAX} more"
+    if granted is None and len(needs) > 1:
+        parts = f"do all of this: {parts}"
+    return f"{who} may not {parts}: {grant_command(needs)}"
+
+
+def allowed_ranges(spans: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    r"""Merge the ranges of permissions. A single key becomes a range too.
+
+    >>> allowed_ranges([(b"a", b"c"), (b"b", b"d"), (b"k", b""), (b"x", b"\0"), (b"y", b"z")])
+    [(b'a', b'd'), (b'k', b'k\x00'), (b'x', b'\x00')]
+    """
+    merged: list[tuple[bytes, bytes]] = []
+    for key, end in sorted((key, end or key + b"\0") for key, end in spans):
+        if merged and (merged[-1][1] == EVERY_KEY or key <= merged[-1][1]):
+            first, last = merged[-1]
+            merged[-1] = first, EVERY_KEY if EVERY_KEY in (last, end) else max(last, end)
+        else:
+            merged.append((key, end))
+    return merged
+
+
+def _is_granted(need: Need, granted: Sequence[auth_pb2.Permission]) -> bool:
+    useless = _WRITE if need.access == "read" else _READ
+    end = need.end or need.key + b"\0"
+    for first, last in allowed_ranges((one.key, one.range_end) for one in granted if one.permType != useless):
+        if first <= need.key and (last == EVERY_KEY or EVERY_KEY != end <= last):
+            return True
+    return False
 
 
 def _needs(method: str, request: bytes) -> Iterator[Need]:
@@ -46,48 +78,35 @@ def _needs(method: str, request: bytes) -> Iterator[Need]:
         yield from _of_operation(pb.RequestOp(request_delete_range=pb.DeleteRangeRequest.FromString(request)))
     elif method == "Txn":
         yield from _of_operation(pb.RequestOp(request_txn=pb.TxnRequest.FromString(request)))
+    elif method == "Watch":
+        watch = pb.WatchCreateRequest.FromString(request)
+        yield Need("read", watch.key, watch.range_end)
 
 
 def _of_operation(operation: pb.RequestOp) -> Iterator[Need]:
     kind = operation.WhichOneof("request")
     if kind == "request_range":
-        yield "read", operation.request_range.key, operation.request_range.range_end
+        yield Need("read", operation.request_range.key, operation.request_range.range_end)
     elif kind == "request_put":
-        yield "write", operation.request_put.key, b""
+        yield Need("write", operation.request_put.key, b"")
         if operation.request_put.prev_kv:
-            yield "read", operation.request_put.key, b""
+            yield Need("read", operation.request_put.key, b"")
     elif kind == "request_delete_range":
         deletion = operation.request_delete_range
-        yield "write", deletion.key, deletion.range_end
+        yield Need("write", deletion.key, deletion.range_end)
         if deletion.prev_kv:
-            yield "read", deletion.key, deletion.range_end
+            yield Need("read", deletion.key, deletion.range_end)
     elif kind == "request_txn":
         txn = operation.request_txn
         for compare in txn.compare:
-            yield "read", compare.key, compare.range_end
+            yield Need("read", compare.key, compare.range_end)
         for inner in (*txn.success, *txn.failure):
             yield from _of_operation(inner)
 
 
-def _text(key: bytes) -> str:
-    return key.decode("utf-8", "backslashreplace")
-
-
 def _range(key: bytes, end: bytes) -> str:
     if not end:
-        return _text(key)
+        return shown(key)
     if end == EVERY_KEY:
-        return "all keys" if key == b"\0" else f"all keys from {_text(key)} on"
-    return f"all keys that begin with {_text(key)}" if end == prefix_end(key) else f"{_text(key)} to {_text(end)}"
-
-
-def _command(kind: str, key: bytes, end: bytes) -> str:
-    """Return the ``grant-permission`` arguments for a range."""
-    if key == b"\0" and end == EVERY_KEY:
-        return f"{kind} '' --prefix"
-    words = f"{kind} {shlex.quote(_text(key))}"
-    if end == EVERY_KEY:
-        return f"{words} --from-key"
-    if end and end == prefix_end(key):
-        return f"{words} --prefix"
-    return f"{words} {shlex.quote(_text(end))}" if end else words
+        return "all keys" if key == b"\0" else f"all keys from {shown(key)} on"
+    return f"all keys that begin with {shown(key)}" if end == prefix_end(key) else f"{shown(key)} to {shown(end)}"

@@ -33,6 +33,7 @@ from recipes._base.instruments import instruments
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.forking import keep, notice_fork, register_after_fork
+from recipes.client.permission_errors import missing_permission
 from recipes.client.retry import backoff_seconds
 from recipes.client.store_identity import StoreIdentity
 from recipes.errors import (
@@ -503,6 +504,9 @@ class WatchHub:
             if (needs_new_token(reason) or (denied and not subscription._refused)) and self._reauthenticate():
                 subscription._refused = denied
                 return
+            if denied:
+                keys = rpc_pb2.WatchCreateRequest(key=subscription.spec.key, range_end=subscription.spec.range_end)
+                reason += f": {missing_permission(b'Watch', keys.SerializeToString(), self._channel.config.user or '')}"
             error = ClientError(Code.PERMISSION_DENIED if denied else Code.CANCELLED, reason)
         self._fail(subscription, error)
 

@@ -36,7 +36,10 @@ def test_a_txn_says_all_that_it_needs_but_not_without_end() -> None:
     puts = [pb.RequestOp(request_put=pb.PutRequest(key=b"k%d" % number)) for number in range(5)]
     txn = pb.TxnRequest(compare=[pb.Compare(key=b"c")], success=[pb.RequestOp(request_txn=pb.TxnRequest(failure=puts))])
     text = missing_permission(KV + b"Txn", txn.SerializeToString(), "ada")
-    assert text == "user ada may not do all of this: read c, write k0, write k1 and 3 more"
+    assert text == (
+        "user ada may not do all of this: write k0, write k1, write k2 and 3 more: "
+        "kvctl role grant-permission <role> readwrite k0"
+    )
     assert "requires the root role" in missing_permission(b"/etcdserverpb.Auth/UserAdd", b"", "")
 
 

@@ -1,0 +1,103 @@
+"""Chooses the ``kvctl`` command that grants what a denied request needs. No I/O.
+
+Recipes write keys with generated names, so a grant of the denied key alone would never help. The client is below the
+recipes and cannot import their key layouts. It knows only their roots; a test checks those against all grants.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Sequence
+from typing import Literal, NamedTuple
+
+from kvserver.proto.conventions import EVERY_KEY, prefix_end
+
+
+class Need(NamedTuple):
+    """Access to a key, or to a range as in the protocol."""
+
+    access: Literal["read", "write"]
+    key: bytes
+    end: bytes
+
+
+_NAME = "(?P<name>[^/]+)"
+_OWNER = "(?P<name>[^/@]+)@"
+
+_ROOTED = (
+    # The recipe for a write, the recipe for a read, and how the key starts after the namespace.
+    ("topic", "topic", rf"(?:queues/on_dead_letter\.|partitions/){_OWNER}"),
+    ("work", "work", f"queues/{_OWNER}"),
+    ("queue", "queue", rf"queues/(?:on_dead_letter\.)?{_NAME}/"),
+    ("queue", "queue", rf"queues\.[a-z]+/{_NAME}/"),
+    ("work", "work", rf"work(?:\.results)?/{_NAME}/"),
+    ("topic", "topic", rf"topics\.floor/{_NAME}\Z"),
+    ("topic", "topic", rf"topics(?:\.[a-z.]+)?/{_NAME}/"),
+    ("cron", "cron", rf"fires\.last/{_NAME}\Z"),
+    ("cron", "cron", rf"fires(?:\.[a-z]+)?/{_NAME}/"),
+    ("service", "discovery", f"services/{_NAME}/"),
+    ("service", "service", rf"services\.[a-z]+/{_NAME}/"),
+    ("partitioner", "partitioner", f"partitions/{_NAME}/"),
+    ("group", "group", f"groups/{_NAME}/"),
+    ("ratelimiter", "ratelimiter", f"limits/{_NAME}/"),
+    ("celery-beat", "celery-beat", f"beats/{_NAME}/"),
+    ("once", "once", "once/(?P<name>.+?)/"),
+)
+_ANYWHERE = (
+    ("config", "config", r"@(?:schema\Z|refused/)"),
+    ("config-editor", "config", r"@staged\Z"),
+    ("config-editor", "", "@history/"),
+    ("lock", "lock", r"(?:/read|/write|/permits)?/[0-9a-f]{10,16}-[0-9a-f]{12}\Z"),
+)
+_LAYOUTS = [
+    *((write, read, rf"(?P<namespace>|.*?[\W_]){pattern}") for write, read, pattern in _ROOTED),
+    *((write, read, f"(?P<namespace>)(?P<name>.*?[^/]){pattern}") for write, read, pattern in _ANYWHERE),
+]
+
+_GENERATED_NAME = rb"(.+/)[^/]*[0-9a-f]{12}[^/]*"
+"""Matches a key whose last segment looks generated, as those of counters and barriers do. The group is its folder."""
+
+
+def grant_command(needs: Sequence[Need]) -> str:
+    """Return the command for the first need that is a recipe's, or else for the first one.
+
+    >>> grant_command([Need("write", b"shop/topics/orders/5f1c", b"")])
+    'kvctl role grant-recipe <role> topic orders --namespace shop/'
+    """
+    for need in needs:
+        if words := _recipe_words(need):
+            return f"kvctl role grant-recipe <role> {shlex.join(words)}"
+    return f"kvctl role grant-permission <role> {shlex.join(_permission_words(needs[0]))}"
+
+
+def shown(key: bytes) -> str:
+    """Return a key as text for a message."""
+    return key.decode("utf-8", "backslashreplace")
+
+
+def _recipe_words(need: Need) -> list[str]:
+    """Return the ``grant-recipe`` arguments that cover a need, if there are any."""
+    for for_write, for_read, pattern in _LAYOUTS:
+        recipe = for_write if need.access == "write" else for_read
+        if not recipe or (found := re.match(pattern, shown(need.key))) is None:
+            continue
+        is_single_key = not found[0].endswith(("/", "@"))
+        if need.end and (is_single_key or not need.key < need.end <= prefix_end(found[0].encode())):
+            continue
+        return [recipe, found["name"], *(["--namespace", found["namespace"]] if found["namespace"] else [])]
+    return []
+
+
+def _permission_words(need: Need) -> list[str]:
+    """Return the ``grant-permission`` arguments for a need."""
+    key, end = need.key, need.end
+    # A grant replaces the role's access to the same range, so "write" alone could take away the right to read.
+    access = "readwrite" if need.access == "write" else "read"
+    if not end and (generated := re.fullmatch(_GENERATED_NAME, key)):
+        return [access, shown(generated[1]), "--prefix"]
+    if end == EVERY_KEY:
+        return [access, "", "--prefix"] if key == b"\0" else [access, shown(key), "--from-key"]
+    if end and end == prefix_end(key):
+        return [access, shown(key), "--prefix"]
+    return [access, shown(key), shown(end)] if end else [access, shown(key)]

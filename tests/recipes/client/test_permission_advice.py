@@ -1,0 +1,114 @@
+"""The command in a permission error grants what was missing."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import io
+import re
+import shlex
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from kvserver.proto import auth_pb2
+from kvserver.proto import rpc_pb2 as pb
+from recipes import Client, ConfigStore, Put, Topic
+from recipes.client.auth import Permission
+from recipes.client.permission_advice import Need, grant_command
+from recipes.client.permission_errors import missing_permission
+from recipes.ctl.cli import main as kvctl
+from recipes.errors import ClientError
+from recipes.inventory.permissions import RECIPES, permissions
+from tests.recipes.inventory.test_permissions import EXAMPLES, as_user, guarded  # noqa: F401
+from tests.support.processes import NodeProcess
+
+ROOTED = [(recipe, one) for recipe, rows in RECIPES.items() for one in rows if not one[1].startswith("{}")]
+
+
+@pytest.mark.parametrize("namespace", ["", "eu/shop:"])
+def test_advice_for_any_key_under_a_root_is_a_recipe_that_covers_it(namespace: str) -> None:
+    for recipe, (access, pattern) in ROOTED:
+        key = (namespace + pattern.format("app") + ("some/key" if pattern.endswith(("/", "@")) else "")).encode()
+        words = shlex.split(grant_command([Need("read" if access == "read" else "write", key, b"")]))
+        assert words[2] == "grant-recipe", (recipe, key)
+        assert words[5:] == ["app", *(["--namespace", namespace] if namespace else [])], (recipe, key)
+        granted = permissions(words[4], "app", namespace=namespace)
+        assert any(one.access == access and (one.key == key or one.key < key < one.range_end) for one in granted), key
+
+
+def test_a_range_beyond_one_recipe_is_granted_as_it_is() -> None:
+    assert grant_command([Need("read", b"queues/", b"queues0")]).endswith("<role> read queues/ --prefix")
+    assert grant_command([Need("read", b"queues/a/", b"queues0")]).endswith("<role> read queues/a/ queues0")
+
+
+def test_only_missing_access_is_named() -> None:
+    puts = [pb.RequestOp(request_put=pb.PutRequest(key=key)) for key in (b"own/a", b"other")]
+    txn = pb.TxnRequest(compare=[pb.Compare(key=b"own/", range_end=b"own0")], success=puts).SerializeToString()
+    halves = [(b"own/", b"own/m"), (b"own/m", b"own0")]
+    granted = [auth_pb2.Permission(permType="READWRITE", key=key, range_end=end) for key, end in halves]
+    granted.append(auth_pb2.Permission(permType="READ", key=b"\0", range_end=b"\0"))
+    text = missing_permission(b"Txn", txn, "ada", granted)
+    assert text == "user ada may not write other: kvctl role grant-permission <role> readwrite other"
+    granted.append(auth_pb2.Permission(permType="WRITE", key=b"other"))
+    assert missing_permission(b"Txn", txn, "ada", granted).endswith("access to all keys of a lease")
+
+
+async def follow_advice(node: NodeProcess, kv: Client, use: Callable[[], Awaitable[object]]) -> list[str]:
+    """Run the command of each permission error until ``use`` succeeds; return the commands."""
+    commands: list[str] = []
+    while True:
+        try:
+            await use()
+        except ClientError as error:
+            if not (found := re.search(r"kvctl (role grant-.*)", error.message)):
+                raise
+        else:
+            return commands
+        commands.append(found[1].replace("<role> ", ""))
+        assert len(commands) <= 6, commands
+        words = shlex.split(found[1].replace("<role>", kv._core.config.user))
+        words += ["--user=root:root", "--endpoints", node.endpoint, "--command-timeout=60s", "--dial-timeout=60s"]
+        assert await asyncio.to_thread(kvctl, words, io.BytesIO(), io.BytesIO(), io.BytesIO(), {}) == 0
+
+
+@pytest.mark.asyncio
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.parametrize("recipe", [recipe for recipe, _, _ in EXAMPLES])
+async def test_an_example_runs_after_following_the_advice(guarded: NodeProcess, recipe: str) -> None:  # noqa: F811
+    main = importlib.import_module(f"examples.{recipe}").main
+    async with as_user(guarded, []) as kv, Client(guarded.endpoint, user="root", password="root", timeout=60) as root:
+
+        async def run() -> None:
+            await root.delete("", prefix=True)  # what the failed run has left
+            await main(kv)
+
+        assert await follow_advice(guarded, kv, run)
+
+
+@pytest.mark.asyncio
+@pytest.mark.processes
+async def test_one_command_is_enough(guarded: NodeProcess) -> None:  # noqa: F811
+    async def watch() -> None:
+        async with kv.watch("colours/", prefix=True):
+            pass
+
+    async with as_user(guarded, [Permission("readwrite", b"own"), Permission("read", b"config/", b"config0")]) as kv:
+
+        async def hand_off() -> None:
+            await kv.txn(then=[Put("own", "1"), await Topic(kv.namespaced("eu/"), "events").prepare_publish("a")])
+
+        async def edit() -> None:
+            await ConfigStore(kv, "config/a").publish("{}", who="ann", why="a test")
+
+        for use, command in (
+            (lambda: Topic(kv, "orders").publish("a"), "role grant-recipe topic orders"),
+            (hand_off, "role grant-recipe topic events --namespace eu/"),
+            (
+                edit,
+                "role grant-recipe config-editor config/a",
+            ),
+            (watch, "role grant-permission read colours/ --prefix"),
+        ):
+            assert await follow_advice(guarded, kv, use) == [command]
