@@ -86,6 +86,11 @@ class Resolver:
             else:
                 raise TypeError(f"services has {service!r}: each must be a name or a Discovery")
 
+    @property
+    def listed_names(self) -> list[str]:
+        """The services that were listed by name."""
+        return list(self._names.values())
+
     async def resolve(self, host: str) -> Upstream | None:
         """Return the upstream of a host, or None if it cannot be a service. Check its ``is_service``."""
         upstream = self._find(host)

@@ -21,6 +21,7 @@ from recipes.service.handler_invocation import Invoker
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.health import Health
 from recipes.service.http_clients import HttpClients
+from recipes.service.recipe_use import RecipeUse
 from recipes.service.reloader_guard import ReloaderGuard
 from recipes.service.runtime import Runtime
 from recipes.service.start_check import StartCheck
@@ -65,6 +66,7 @@ class ServiceCore:
         self._topics: dict[str, Callable[[], Topic]] = {}
         self._limits: dict[tuple[object, ...], Limit] = {}
         self._declared_shards: dict[str, int] = {}
+        self._uses: set[RecipeUse] = set()  # of the declarations that are not handlers
         self._http_clients: HttpClients | None = None
         if self._is_blocking:
             self._runtime.resources.append(ReloaderGuard(self._runtime))
@@ -108,6 +110,16 @@ class ServiceCore:
         if workload is not None:
             workload.check(self.name, self._runtime.declarations, serving=serving)
         report_start(self.name, self._runtime.declarations, workload, serving=serving)
+
+    def _recipe_uses(self) -> list[RecipeUse]:
+        """Return everything that the declarations use in the cluster."""
+        self._import_included()
+        handlers = {RecipeUse.of(declaration) for declaration in self._runtime.declarations}
+        # A subscriber declares a topic for its shards. Any other service does so because it publishes.
+        subscribed = {declaration.name for declaration in self._runtime.declarations.of_kind("subscription")}
+        published = {RecipeUse("publish", topic) for topic in self._declared_shards.keys() - subscribed}
+        own = {RecipeUse("service", self.name)} if handlers or self._runtime.announcer is not None else set()
+        return sorted(self._uses | handlers | published | own)
 
     def _is_duplicate(self, declaration: str) -> bool:
         """Record a declaration that may be made only once. A second import of its module does not count."""

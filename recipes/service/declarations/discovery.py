@@ -23,6 +23,7 @@ from recipes.service.announcer import Announcer
 from recipes.service.core import ServiceCore
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.http_clients import HttpClients
+from recipes.service.recipe_use import RecipeUse
 
 
 class DiscoveryDeclarations(ServiceCore):
@@ -94,6 +95,7 @@ class DiscoveryDeclarations(ServiceCore):
         client = self._runtime.client
         view = Discovery(client, service, strategy=strategy, tags=tags, ejection=ejection, cache=cache, wait=False)
         self._runtime.resources.append(view)
+        self._uses.add(RecipeUse("discovery", service))
         return view
 
     def _http_client(self, library: str, client: AnyClient, services: Iterable[Listed], options: dict[str, Any]) -> Any:
@@ -101,4 +103,6 @@ class DiscoveryDeclarations(ServiceCore):
             library = "httpx2"
         if self._http_clients is None:
             self._http_clients = HttpClients(self._runtime, client)
-        return self._http_clients.create(library, services, options)
+        created = self._http_clients.create(library, services, options)
+        self._uses.update(RecipeUse("discovery", name) for name in self._http_clients.listed_names)
+        return created

@@ -26,6 +26,7 @@ from recipes.service.core import ServiceCore
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.lock_name import LockNameTemplate
 from recipes.service.nested_locks import LockedCall
+from recipes.service.recipe_use import RecipeUse
 from recipes.service.task import C, Task
 
 P = ParamSpec("P")
@@ -140,6 +141,7 @@ class LockDeclarations(ServiceCore):
             self._check_handler(signature)
             template = LockNameTemplate(name, signature)
             create(name)  # validates the arguments now
+            self._uses.add(RecipeUse("lock", name))
 
             def prepare(*args: object, **kwargs: object) -> tuple[LockedCall, Callable[[object], Any]]:
                 given = signature.public.bind(*args, **kwargs)

@@ -15,6 +15,7 @@ from recipes.config.binding import Model
 from recipes.config.document import DocumentFormat
 from recipes.config.hot_config import HotConfig
 from recipes.service.core import ServiceCore
+from recipes.service.recipe_use import RecipeUse
 
 
 class ConfigOptions(TypedDict, total=False):
@@ -39,4 +40,5 @@ class SettingsDeclarations(ServiceCore):
         self._runtime.check_not_running("config")
         config = HotConfig(self._runtime.client, key, model=model, wait=False, **options)
         self._runtime.resources.append(config)
+        self._uses.add(RecipeUse("config", key))
         return config

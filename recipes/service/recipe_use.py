@@ -1,0 +1,34 @@
+"""What a service uses in the cluster, from which ``kvctl role grant-service`` derives its permissions."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from recipes.service.declaration_record import Declaration
+
+_HANDLER_KINDS = {"task": "queue", "subscription": "subscribe", "cron": "cron", "leader": "election"}
+
+
+class RecipeUse(NamedTuple):
+    """One use of a recipe or of keys.
+
+    Attributes:
+        kind: A recipe of ``grant-recipe``; one side of one (``enqueue``, ``publish``, ``subscribe``); or ``read`` or
+            ``write`` for a key prefix.
+        name: The recipe's name, or the prefix. A lock's name may have placeholders.
+        group: A subscription's consumer group.
+    """
+
+    kind: str
+    name: str
+    group: str = ""
+
+    @classmethod
+    def of(cls, handler: Declaration) -> RecipeUse:
+        """Return what a handler uses."""
+        return cls(_HANDLER_KINDS[handler.kind], handler.name, handler.group)
+
+    @property
+    def description(self) -> str:
+        """What listings call it."""
+        return f"{self.kind} {self.name}"
