@@ -196,6 +196,15 @@ groups:
         annotations:
           summary: "An item of {{ $labels.prefix }}{{ $labels.name }} has waited for {{ $value | humanizeDuration }}."
 
+      - alert: RecipesQueueNoWorker
+        expr: >-
+          recipes_queue_without_worker{job=~"recipes.*"} == 1
+          unless recipes_queue_paused{job=~"recipes.*"} == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.prefix }}{{ $labels.name }} has ready items but no worker."
+
       - alert: RecipesQueueLong
         expr: recipes_queue_items{job=~"recipes.*", state="waiting"} > 10000
         for: 15m

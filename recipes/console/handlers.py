@@ -386,11 +386,10 @@ def _page_of(error: BaseException | None, status: int) -> Page:
     elif isinstance(error, UnavailableError):
         heading, text, status = "The cluster is unreachable", error.message, 503
     elif isinstance(error, ClientError) and error.code == Code.PERMISSION_DENIED:
-        heading, text, status = (
-            "Permission denied",
-            "None of your roles allows this. See Users for your permissions.",
-            403,
-        )
+        heading, status = "Permission denied", 403
+        text = "None of your roles allows this. See Users for your permissions."
+        if advice := error.message.partition("permission denied: ")[2]:
+            text += f" {advice[0].upper()}{advice[1:]}"
     elif isinstance(error, ClientError):
         heading, text, status = "The cluster rejected the request", error.message, 502
     elif isinstance(error, RecipeError):

@@ -22,12 +22,10 @@ class OnDemandCatalog:
 
     Args:
         client: The session's client.
-        user: The user name.
     """
 
-    def __init__(self, client: Client, user: str) -> None:
+    def __init__(self, client: Client) -> None:
         self._client = client
-        self._user = user
         self._survey: LiveCatalog | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._idle: asyncio.TimerHandle | None = None
@@ -47,7 +45,7 @@ class OnDemandCatalog:
                 task.result()
         live = self._survey
         if live is None:
-            live = self._survey = LiveCatalog(self._client, user=self._user)
+            live = self._survey = LiveCatalog(self._client)
             self._tasks.append(asyncio.create_task(live.run(), name="console-survey"))
         if self._idle is not None:
             self._idle.cancel()

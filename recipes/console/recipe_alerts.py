@@ -8,12 +8,13 @@ from collections.abc import Iterator
 
 from recipes._base.instance import Status
 from recipes.console.cluster_alerts import Alert
-from recipes.console.formatting import length, many
+from recipes.console.formatting import length, many, moment
 from recipes.console.request_context import RequestContext
 from recipes.inventory import growth, statistics
 from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.live_catalog import LiveCatalog
+from recipes.inventory.queue_workers import without_worker
 from recipes.jobs.cron.missed_runs import MISSED
 from recipes.pubsub.keys import TopicKeys
 
@@ -88,6 +89,7 @@ def recipe_alerts(live: LiveCatalog, below: str, now: float) -> list[Alert]:
     return [
         *_services(live.catalog, below, now),
         *_configurations(live, below),
+        *_stopped_queues(live.catalog, below, now),
         *_retention(live.catalog, below, now),
         *_failures(live.catalog, below),
         *_growth(live.catalog, below, now),
@@ -131,6 +133,19 @@ def _configurations(live: LiveCatalog, below: str) -> Iterator[Alert]:
                 PAGES[RecipeKind.CONFIGURATION],
                 {"key": key.removeprefix(below), "tree": "yes" if refused.is_tree else ""},
             )
+
+
+def _stopped_queues(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:
+    unattended = without_worker(catalog, now)
+    for queue in _below(catalog, RecipeKind.QUEUE, below):
+        items = queue.backlog.items
+        ready = f"{many(items.waiting, 'item is', 'items are')} ready"
+        if (pause := items.pause) is not None:
+            since = "" if pause.since is None else f" since {moment(pause.since)}"
+            yield _about(queue, "queue", f"Queue {_name(queue)} is paused", f"Paused{since}; {ready}.")
+        elif queue in unattended:
+            advice = f"{ready}, but no process consumes the queue. Start one."
+            yield _about(queue, "queue", f"Queue {_name(queue)} has no worker", advice)
 
 
 def _retention(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:

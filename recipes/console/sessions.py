@@ -40,7 +40,7 @@ class UserSession:
         self.user = user
         self.client: Client = connection.client()
         self.monitor = Monitor(connection)
-        self.live = OnDemandCatalog(self.client, user)
+        self.live = OnDemandCatalog(self.client)
         self.read_only_reason = read_only_reason
         self.seen_at = now()
 

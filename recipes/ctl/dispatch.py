@@ -22,7 +22,7 @@ def run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], envi
     try:
         command, rest = root.find(arguments)
     except UnknownCommandError as error:
-        _say(stderr, f"Error: {error}\nRun '{root.name} --help' for usage.\n")
+        _say(stderr, f"Error: {error}\nRun '{error.group} --help' for usage.\n")
         return EXIT_ERROR
     flags = command.flag_set()
     try:

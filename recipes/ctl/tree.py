@@ -6,7 +6,7 @@ does not import any command module.
 
 from __future__ import annotations
 
-from recipes.ctl.admin.tree import RECIPES, grant_recipe, recipe_commands, undelete_command
+from recipes.ctl.admin.tree import RECIPES, grant_recipe, grant_service, recipe_commands, undelete_command
 from recipes.ctl.core.commands import Command
 from recipes.ctl.core.flags import DURATION, KILL_AFTER, STOP_SIGNAL, Flag
 from recipes.ctl.sidecar.tree import SIDECARS, sidecar_commands
@@ -566,6 +566,7 @@ def _role() -> Command:
                 flags=ranges("revoke", "keys"),
             ),
             grant_recipe(),
+            grant_service(),
         ),
         group=AUTHENTICATION,
     )

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Awaitable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
-from kvserver.errors import Code
 from kvserver.limits import LOCATED_REVISIONS_MAX
 from kvserver.proto.times_pb2 import LocateRequest
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.errors import ClientError
+from recipes.inventory.access import if_permitted
 from recipes.inventory.consumer_lag import Lag, Shard, read_lags
 from recipes.inventory.names import names_below
 from recipes.inventory.queues import QueueCounts, read_counts
@@ -23,8 +23,6 @@ from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import DEAD_LETTERS, TopicKeys
 
 logger = get_logger(__name__)
-
-T = TypeVar("T")
 
 RETAINED_KEYS_MIN = 1000
 """The number of results or dead letters that triggers a warning if they never expire."""
@@ -72,16 +70,6 @@ class Backlog:
     def revisions(self) -> list[int]:
         """The revisions whose age is reported."""
         return sorted({self.oldest_ready, *(lag.oldest for lag in self.lags.values())} - {0})
-
-
-async def if_permitted(read: Awaitable[T], default: T) -> T:
-    """Return the result of a read, or the default if the user may not read those keys."""
-    try:
-        return await read
-    except ClientError as error:
-        if error.code != Code.PERMISSION_DENIED:
-            raise
-        return default
 
 
 async def written_by(client: Client, revisions: Sequence[int]) -> dict[int, float]:

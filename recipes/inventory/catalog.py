@@ -59,6 +59,7 @@ class Resource:
         parts: Its keys by ``part`` and ``rest`` (:class:`~recipes.inventory.key_classifier.KeyRole`), in creation
             order.
         released_at: When a key was last deleted; for a lock, when it was last released.
+        consumer_seen_at: When a queue's consumer last gave up a claim or its place in the wait list.
         backlog: The latest count of its bulk parts.
         is_stale: Whether the backlog may have changed since that count.
         recount_at: The earliest monotonic time of the next count.
@@ -70,6 +71,7 @@ class Resource:
     name: str
     parts: defaultdict[str, dict[str, KnownKey]] = field(default_factory=lambda: defaultdict(dict))
     released_at: float = 0.0
+    consumer_seen_at: float = 0.0
     backlog: Backlog = field(default_factory=lambda: _NO_BACKLOG)
     is_stale: bool = False
     recount_at: float = 0.0
@@ -140,6 +142,8 @@ class Catalog:
             return
         if role.kind is not RecipeKind.LOCK or role.rest == next(iter(keys)):
             resource.released_at = now
+        if role.kind is RecipeKind.QUEUE and role.part in ("claims", "waiting"):
+            resource.consumer_seen_at = now
         del keys[role.rest]
         self._drop_if_empty(resource)
 

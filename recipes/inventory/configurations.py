@@ -1,40 +1,23 @@
 """Finds the configurations in a store.
 
 A configuration can have any key, so it is recognized by its auxiliary keys, such as its history or schema
-(:mod:`recipes.config`). The search is breadth-first and time-limited.
+(:mod:`recipes.inventory.key_classifier`).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
-from recipes.client.lease_clock import now
-from recipes.config.keys import HISTORY, REFUSED, SCHEMA, STAGED
-from recipes.discovery.keys import SERVICES
-from recipes.inventory.tree import read_level
-from recipes.jobs.cron.keys import RUNS
-from recipes.jobs.once.keys import ONCE
-from recipes.jobs.queue.keys import QUEUES
-from recipes.jobs.work.keys import POOLS
-from recipes.primitives.keys import GROUPS, PARTITIONS, RATE_LIMITS
-from recipes.pubsub.keys import TOPICS
+from recipes.client.txn import Get
+from recipes.inventory.access import if_permitted, read_permitted
+from recipes.inventory.key_classifier import RecipeKind, role_of
+from recipes.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix
 
-SEARCH_SECONDS = 0.15
-"""The time limit of the search."""
-
-LEVELS_CONCURRENT_MAX = 16
-"""Folders read concurrently, to hide network latency."""
-
-MARKS = tuple(map(str.encode, (HISTORY, SCHEMA, STAGED, REFUSED)))
-
-OTHERS = tuple(
-    map(str.encode, (SERVICES, QUEUES, PARTITIONS, GROUPS, RATE_LIMITS[:-1], ONCE, TOPICS[:-1], RUNS[:-1], POOLS[:-1]))
-)
-"""The roots of other recipes, which the search skips."""
+READS_CONCURRENT_MAX = 50
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,34 +30,44 @@ class Configuration:
     """
 
     key: str
-    is_tree: bool
+    is_tree: bool = False
 
 
-async def configurations(client: Client, *, counted: bool = False) -> tuple[list[Configuration], bool]:
-    """Return the configurations that were found, and whether the whole store was searched.
+async def configuration_keys(client: Client, prefix: str = "") -> list[str]:
+    """Return the keys of the configurations under a prefix that the user may read. Backlogs are skipped."""
 
-    Args:
-        client: The client.
-        counted: Whether the servers count keys cheaply; see :func:`recipes.inventory.tree.read_level`.
+    async def read(span: KeyRange) -> list[str]:
+        found = set()
+        scan = KeyScan(client, span)
+        async for batch in scan.batches():
+            if skipped := shared_bulk_prefix(batch):
+                scan.skip(skipped)
+                continue
+            roles = (role_of(to_text(kv.key)) for kv in batch if b"@" in kv.key)
+            found |= {role.name for role in roles if role is not None and role.kind is RecipeKind.CONFIGURATION}
+        return list(found)
+
+    return below(to_text(client.namespace), await read_permitted(client, prefix, read))
+
+
+def below(namespace: str, names: Sequence[str]) -> list[str]:
+    """Return the sorted keys of the configurations in a namespace, given their full names.
+
+    >>> below("shop/", ["shop/b", "shop/a", "shop/a", "other/c"])
+    ['a', 'b']
     """
-    began = now()
-    found: dict[bytes, bool] = {}
-    waiting = deque([(b"", b"")])
-    while waiting:
-        if now() - began > SEARCH_SECONDS:
-            break
-        some = [waiting.popleft() for _ in range(min(LEVELS_CONCURRENT_MAX, len(waiting)))]
-        for level in await asyncio.gather(
-            *(read_level(client, below, start=start, counted=counted) for below, start in some)
-        ):
-            names = {entry.name for entry in level.entries}
-            for entry in level.entries:
-                mark = next((mark for mark in MARKS if entry.name.endswith(mark)), None)
-                if mark is not None:
-                    name = entry.name.removesuffix(mark)
-                    found[level.below + name] = name not in names and name + b"/" in names
-                elif entry.is_folder and not (not level.below and entry.key.startswith(OTHERS)):
-                    waiting.append((entry.key, b""))
-            if level.more:
-                waiting.append((level.below, level.more))
-    return [Configuration(to_text(key), is_tree) for key, is_tree in sorted(found.items())], not waiting
+    return sorted({name.removeprefix(namespace) for name in names if name.startswith(namespace)} - {""})
+
+
+async def locate(client: Client, keys: Sequence[str]) -> list[Configuration]:
+    """Return how each of these configurations is stored."""
+
+    async def read(key: str) -> Configuration:
+        found = await client.txn(then=[Get(key, count_only=True), Get(f"{key}/", prefix=True, count_only=True)])
+        return Configuration(key, not found.range(0).count and found.range(1).count > 0)
+
+    located: list[Configuration] = []
+    for start in range(0, len(keys), READS_CONCURRENT_MAX):
+        some = keys[start : start + READS_CONCURRENT_MAX]
+        located += await asyncio.gather(*(if_permitted(read(key), Configuration(key)) for key in some))
+    return located

@@ -13,9 +13,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
-from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
-from kvserver.proto.conventions import EVERY_KEY, prefix_end
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
@@ -26,7 +24,8 @@ from recipes.config.keys import STAGED, refusals_prefix
 from recipes.config.reader import ConfigReader
 from recipes.config.reports import ConfigRefusal, read_refusal
 from recipes.errors import ClientError, CompactedError, ConfigInvalidError
-from recipes.inventory.backlog import Backlog, if_permitted, pool_backlog, queue_backlog, topic_backlog, written_by
+from recipes.inventory.access import if_permitted, read_permitted
+from recipes.inventory.backlog import Backlog, pool_backlog, queue_backlog, topic_backlog, written_by
 from recipes.inventory.catalog import READ_PARTS, Catalog, Resource
 from recipes.inventory.key_classifier import BULK_PARTS, KeyRole, RecipeKind, role_of
 from recipes.inventory.locks import GETS_MAX
@@ -66,7 +65,6 @@ class LiveCatalog(WatchSink):
 
     Args:
         client: A client without a namespace.
-        user: The client's user, whose roles determine the ranges if read access is restricted.
         prefix: Track only keys with this prefix.
 
     Attributes:
@@ -76,9 +74,8 @@ class LiveCatalog(WatchSink):
         tried: Set once the first listing has succeeded or failed.
     """
 
-    def __init__(self, client: Client, *, user: str = "", prefix: bytes = b"") -> None:
+    def __init__(self, client: Client, *, prefix: bytes = b"") -> None:
         self._client = client
-        self._user = user
         self._prefix = prefix
         self._ranges: list[KeyRange] = []
         self._with_reports: tuple[str, ...] = ()
@@ -196,19 +193,11 @@ class LiveCatalog(WatchSink):
         return observed | await written_by(self._client, earlier)
 
     async def _readable_ranges(self) -> list[KeyRange]:
-        whole = [(self._prefix or EVERY_KEY, prefix_end(self._prefix))]
-        try:
-            await _check_access(self._client, whole)
-        except ClientError as error:
-            if error.code != Code.PERMISSION_DENIED or not self._user:
-                raise
-            auth = self._client.auth
-            granted = [one for role in await auth.roles_of(self._user) for one in await auth.permissions(role)]
-            readable = [one for one in granted if "read" in one.access and one.key.startswith(self._prefix)]
-            if not readable:
-                raise
-            return _merged((one.key, one.range_end or one.key + b"\0") for one in readable)
-        return whole
+        async def check(span: KeyRange) -> list[KeyRange]:
+            await _check_access(self._client, [span])
+            return [span]
+
+        return await read_permitted(self._client, self._prefix, check)
 
     def _find_with_reports(self) -> tuple[str, ...]:
         return tuple(one.name for one in self.catalog.all(RecipeKind.CONFIGURATION) if one.parts["refused"])
@@ -302,22 +291,6 @@ async def _check_access(client: Client, spans: Sequence[KeyRange]) -> None:
     """Raise if any range is not readable. Nothing is read: servers also authorize the txn branch that is not taken."""
     for reads in _batches(spans):
         await client.rpc.kv.txn(rpc_pb2.TxnRequest(failure=reads), read_only=True)
-
-
-def _merged(spans: Iterable[KeyRange]) -> list[KeyRange]:
-    r"""Merge overlapping ranges.
-
-    >>> _merged([(b"a", b"c"), (b"b", b"d"), (b"x", b"\0"), (b"y", b"z")])
-    [(b'a', b'd'), (b'x', b'\x00')]
-    """
-    merged: list[KeyRange] = []
-    for key, end in sorted(spans):
-        if merged and (merged[-1][1] == EVERY_KEY or key <= merged[-1][1]):
-            first, last = merged[-1]
-            merged[-1] = first, EVERY_KEY if EVERY_KEY in (last, end) else max(last, end)
-        else:
-            merged.append((key, end))
-    return merged
 
 
 async def _refused(client: Client, key: str) -> RefusedConfiguration | None:

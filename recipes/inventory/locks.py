@@ -17,10 +17,12 @@ from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import EVERY_KEY
 from recipes.client.client import Client
-from recipes.client.key_ranges import resolve, to_bytes
+from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError
+from recipes.inventory.access import read_permitted
+from recipes.inventory.key_classifier import RecipeKind, role_of
 from recipes.inventory.leases import LeaseTtl, lease_ttls
 from recipes.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix
 from recipes.locks.keys import CONTENDER_PATTERN
@@ -80,13 +82,23 @@ def queue_of(key: bytes, lease: int) -> bytes | None:
 
 
 async def queues(client: Client, prefix: str = "") -> list[Queue]:
-    """Return the wait queues of all locks under a prefix."""
-    span = resolve(client.namespace, prefix, prefix=True)
-    found, rest = await _scan(client, span, SCAN_KEYS_MAX)
-    if rest is not None:
-        leased = await _by_leases(client, rest)
-        found += (await _scan(client, rest, math.inf))[0] if leased is None else leased
-    return await read_queues(client, (key[len(client.namespace) :] for key in found))
+    """Return the wait queues of all locks under a prefix that the user may read, except those inside other recipes."""
+
+    async def find(span: KeyRange) -> list[bytes]:
+        found, rest = await _scan(client, span, SCAN_KEYS_MAX)
+        if rest is not None:
+            leased = await _by_leases(client, rest)
+            found += (await _scan(client, rest, math.inf))[0] if leased is None else leased
+        return found
+
+    keys = [key for key in await read_permitted(client, prefix, find) if not _is_internal(key)]
+    return await read_queues(client, (key[len(client.namespace) :] for key in keys))
+
+
+def _is_internal(key: bytes) -> bool:
+    """Return whether another recipe owns a contender's key, as a queue owns its wait list."""
+    role = role_of(to_text(key))
+    return role is not None and role.kind is not RecipeKind.LOCK
 
 
 async def _scan(client: Client, span: KeyRange, keys_max: float) -> tuple[list[bytes], KeyRange | None]:

@@ -22,6 +22,7 @@ from recipes.inventory.backlog import Retained
 from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.live_catalog import LiveCatalog
+from recipes.inventory.queue_workers import without_worker
 from recipes.jobs.cron.missed_runs import MISSED
 
 LOCKS_MAX = 100
@@ -31,6 +32,8 @@ GAUGES = {
     "up": "1 while the exporter is in sync with the cluster; otherwise all other metrics are omitted.",
     "queue_items": "Items in a queue, including its pool's inboxes, by state: waiting, later, in_work, failed.",
     "queue_idle_consumers": "Consumers waiting for an item.",
+    "queue_without_worker": "1 if a queue has ready items and no worker, idle or busy.",
+    "queue_paused": "1 while a queue is paused.",
     "queue_oldest_waiting_seconds": "Age of the oldest ready item.",
     "queue_oldest_claim_seconds": "Age of the oldest claim on an item.",
     "pool_results": "Results retained by a worker pool.",
@@ -100,6 +103,7 @@ def _queues(catalog: Catalog, now: float) -> _Samples:
     with_inboxes: defaultdict[tuple[str, str], list[Resource]] = defaultdict(list)
     for queue in catalog.all(RecipeKind.QUEUE):
         with_inboxes[queue.namespace, queue.name.partition("@")[0] if queue.is_inbox else queue.name].append(queue)
+    unattended = without_worker(catalog, now)
     for (namespace, name), queues in with_inboxes.items():
         labels = {"prefix": namespace, "name": name}
         for state in ("waiting", "later", "in_work", "failed"):
@@ -109,6 +113,8 @@ def _queues(catalog: Catalog, now: float) -> _Samples:
             labels,
             sum(one.backlog.items.idle_consumers for one in queues if not one.is_inbox),
         )
+        yield "queue_without_worker", labels, not unattended.isdisjoint(queues)
+        yield "queue_paused", labels, any(one.backlog.items.pause is not None for one in queues if not one.is_inbox)
         yield "queue_oldest_waiting_seconds", labels, max(statistics.longest_wait(one, now) for one in queues)
         yield "queue_oldest_claim_seconds", labels, max(statistics.longest_claim(one, now) for one in queues)
 

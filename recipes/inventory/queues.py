@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 
 from recipes.client.client import Client
 from recipes.client.txn import Get
+from recipes.inventory.access import if_permitted
 from recipes.inventory.names import PAGE_KEYS, names_below
+from recipes.inventory.queue_pause import Pause
 from recipes.jobs.queue.keys import (
     CLAIMS,
     COUNTED_SEGMENTS,
     DEAD,
     DELAYED,
+    PAUSED,
     QUEUES,
     READY,
     TRIES,
@@ -20,7 +24,7 @@ from recipes.jobs.queue.keys import (
     queue_base,
     segment_end,
 )
-from recipes.jobs.queue.queue import DEAD_ITEMS_MAX, Queue, QueueItem, QueueStats
+from recipes.jobs.queue.queue import DEAD_ITEMS_MAX, QueueItem, QueueStats
 from recipes.jobs.queue.store import Tries
 from recipes.jobs.work.keys import POOLS, RESULTS, inboxes_range
 
@@ -55,6 +59,7 @@ class QueueCounts:
         in_work: Claimed items.
         failed: Dead letters.
         idle_consumers: Consumers waiting for an item.
+        pause: The queue's pause, or None if it is running.
     """
 
     waiting: int
@@ -62,6 +67,12 @@ class QueueCounts:
     in_work: int
     failed: int
     idle_consumers: int
+    pause: Pause | None = None
+
+    @property
+    def is_unattended(self) -> bool:
+        """Whether items are ready, and no consumer holds one or waits for one."""
+        return self.waiting > 0 and not (self.in_work or self.idle_consumers)
 
     @classmethod
     def of(cls, unfinished: int, later: int, claimed: int, dead: int, idle_consumers: int) -> QueueCounts:
@@ -72,6 +83,11 @@ class QueueCounts:
 
 async def read_counts(client: Client, queue: str) -> QueueCounts:
     """Return a queue's item counts by state."""
+    return (await read_queue(client, queue))[1]
+
+
+async def read_queue(client: Client, queue: str) -> tuple[QueueStats, QueueCounts]:
+    """Return a queue's key counts, and the item counts that follow from them."""
     base = queue_base(queue)
     reads = [Get(base + part, prefix=True, count_only=True) for part in COUNTED_SEGMENTS]
     reads.append(
@@ -79,15 +95,17 @@ async def read_counts(client: Client, queue: str) -> QueueCounts:
             f"{base}{DELAYED}{int(time.time() * 1000) + 1:014d}", range_end=segment_end(base + DELAYED), count_only=True
         )
     )
-    result = await client.txn(then=reads)
+    result = await client.txn(then=[*reads, Get(base + PAUSED)])
     ready, delayed, claimed, dead, idle, later = (result.range(place).count for place in range(len(reads)))
-    return QueueCounts.of(ready + delayed, later, claimed, dead, idle)
+    counts = QueueCounts.of(ready + delayed, later, claimed, dead, idle)
+    pause = Pause.decode(result.range(len(reads)).first)
+    return QueueStats(ready, delayed, claimed, dead, idle), replace(counts, pause=pause)
 
 
 async def queue_names(client: Client) -> list[str]:
     """Return the names of all queues, without the inboxes of workers."""
     names = await names_below(client, QUEUES)
-    pools = await pool_names(client) if any("@" in name for name in names) else ()
+    pools = await if_permitted(pool_names(client), []) if any("@" in name for name in names) else ()
     return [name for name in names if "@" not in name or name.partition("@")[0] not in pools]
 
 
@@ -96,9 +114,10 @@ async def pool_names(client: Client) -> list[str]:
     return sorted({name for root in (POOLS, RESULTS) for name in await names_below(client, root)})
 
 
-async def work_queues(client: Client) -> list[tuple[str, QueueStats]]:
-    """Return all queues with their statistics."""
-    return [(name, await Queue(client, name).stats()) for name in await queue_names(client)]
+async def read_queues(client: Client, names: Sequence[str]) -> dict[str, tuple[QueueStats, QueueCounts]]:
+    """Return the counts of these queues, except those of which the user may read only a part."""
+    found = {name: await if_permitted(read_queue(client, name), None) for name in names}
+    return {name: counts for name, counts in found.items() if counts is not None}
 
 
 async def inboxes(client: Client, pool: str) -> dict[str, QueueCounts]:

@@ -10,7 +10,7 @@ from recipes.client.txn import ModRevision, Put
 from recipes.discovery.keys import SERVICES, WORKERS, requested_instance, requested_status_key, split_instance_key
 from recipes.errors import WaitTimeoutError
 from recipes.formats import Format, Native, NoInstanceRecordError
-from recipes.inventory.backlog import if_permitted
+from recipes.inventory.access import if_permitted, scan_permitted
 
 ATTEMPTS_MAX = 3
 """Attempts to set the status of an instance whose record changes concurrently."""
@@ -57,7 +57,7 @@ class Registered:
 async def services(client: Client) -> list[Service]:
     """Return the services that are registered in the native format."""
     found: dict[str, list[bool]] = {}
-    async for item in client.scan(SERVICES):
+    for item in await scan_permitted(client, SERVICES):
         name, instance_id = split_instance_key(item.key)
         try:
             up = Native().decode(name, instance_id, item.value).status is Status.UP

@@ -9,7 +9,9 @@ from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import Get
 from recipes.errors import RecipeError
+from recipes.inventory.access import if_permitted, scan_permitted
 from recipes.inventory.consumer_lag import Lag, Shard, read_lags
+from recipes.inventory.names import names_below
 from recipes.primitives.keys import COUNT
 from recipes.pubsub.consumer_group.lost_messages import lost_count
 from recipes.pubsub.consumer_group.offsets import ShardProgress
@@ -66,21 +68,12 @@ async def topics(client: Client) -> list[TopicState]:
 
 
 async def topic_names(client: Client) -> list[tuple[str, set[str]]]:
-    """Return the name of each topic with the names of its consumer groups."""
-    names: dict[str, set[str]] = {}
-    for root in (TOPICS, FLOORS, CONSUMER_GROUPS):
-        start = root
-        while item := (await client.range(start, range_end=root[:-1] + "0", limit=1, keys_only=True)).first:
-            # One key per topic is enough, so skip the rest of its messages.
-            name, slash, rest = item.key.removeprefix(root).partition("/")
-            groups = names.setdefault(name, set())
-            if root == CONSUMER_GROUPS and rest:
-                group = rest.partition("/")[0]
-                groups.add(group)
-                start = f"{root}{name}/{group}0"
-            else:
-                start = f"{root}{name}0" if slash else item.key + "\0"
-    return sorted(names.items())
+    """Return the name of each topic with the names of its consumer groups, as far as the user may read them."""
+    names = set(await names_below(client, TOPICS))
+    names.update(await if_permitted(names_below(client, FLOORS), []))
+    consumed = await if_permitted(names_below(client, CONSUMER_GROUPS), [])
+    groups = {name: set(await names_below(client, TopicKeys(name).groups)) for name in consumed}
+    return [(name, groups.get(name, set())) for name in sorted(names.union(consumed))]
 
 
 async def read_topic(client: Client, keys: TopicKeys, groups: Iterable[str] = ()) -> TopicState:
@@ -124,7 +117,7 @@ async def read_progress(client: Client, keys: TopicKeys) -> dict[Shard, ShardPro
     """Return the records of all shards of a topic's consumer groups; raises as :func:`shards` does."""
     root = keys.groups
     found: dict[str, list[tuple[int, ShardProgress]]] = {}
-    async for item in client.scan(root):
+    for item in await scan_permitted(client, root):
         group, _, rest = item.key.removeprefix(root).partition("/")
         states = found.setdefault(group, [])
         if rest.startswith(SHARDS):

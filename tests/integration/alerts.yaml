@@ -289,6 +289,22 @@ tests:
             exp_annotations: {summary: "An item of shop/mail has waited for 20m 0s."}
       - {alertname: RecipesQueueWaits, eval_time: 31m}
 
+  - name: RecipesQueueNoWorker comes and goes, but not for a paused queue
+    interval: 1m
+    input_series:
+      - {series: 'recipes_queue_without_worker{job="recipes", prefix="shop/", name="mail"}', values: "0x9 1x19 0x10"}
+      - {series: 'recipes_queue_paused{job="recipes", prefix="shop/", name="mail"}', values: "0x40"}
+      - {series: 'recipes_queue_without_worker{job="recipes", prefix="shop/", name="print"}', values: "1x40"}
+      - {series: 'recipes_queue_paused{job="recipes", prefix="shop/", name="print"}', values: "1x40"}
+    alert_rule_test:
+      - {alertname: RecipesQueueNoWorker, eval_time: 10m}
+      - alertname: RecipesQueueNoWorker
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: recipes, prefix: "shop/", name: "mail"}
+            exp_annotations: {summary: "shop/mail has ready items but no worker."}
+      - {alertname: RecipesQueueNoWorker, eval_time: 31m}
+
   - name: RecipesQueueLong comes and goes
     interval: 1m
     input_series:

@@ -21,7 +21,8 @@ from recipes.console.pages.flags import read_flags, requested_change
 from recipes.console.pagination import paged
 from recipes.console.request_context import Done, Page, RequestContext, WatchTarget
 from recipes.console.urls import RequestError
-from recipes.inventory.configurations import configurations
+from recipes.inventory.configurations import below, locate
+from recipes.inventory.key_classifier import RecipeKind
 
 VERSIONS = 20
 IN_USE_MAX = 3
@@ -35,10 +36,12 @@ async def show(ctx: RequestContext) -> Page:
     """Show all configurations, or one with its history."""
     key = ctx.query.text("key")
     if not key:
-        found, is_complete = await configurations(ctx.recipes, counted=ctx.monitor.counts_quickly)
-        rows, pager = paged(ctx, found)
-        listed = {"found": rows, "pager": pager, "is_complete": is_complete}
-        return Page("configurations.html", "Configurations", listed, every=30.0)
+        live = await ctx.session.live.current()
+        live.check()
+        names = [one.name for one in live.catalog.all(RecipeKind.CONFIGURATION)]
+        keys, pager = paged(ctx, below(ctx.namespace, names))
+        listed = {"found": await locate(ctx.recipes, keys), "pager": pager, "is_looking": not live.tried.is_set()}
+        return Page("configurations.html", "Configurations", listed, every=10.0 if live.tried.is_set() else 1.0)
     store = store_of(ctx)
     current, history, staged, refusals = await asyncio.gather(
         store.current(), store.history(limit=VERSIONS), store.staged(), store.refusals()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import time
+from collections.abc import Mapping
 
 from recipes.console import values
 from recipes.console.confirmation import ask
@@ -14,7 +16,9 @@ from recipes.console.revision_ages import ages
 from recipes.errors import NotHeldError
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.leases import lease_ttls
-from recipes.inventory.queues import claims, dead_letters, queue_names, read_counts
+from recipes.inventory.queue_pause import old_consumers
+from recipes.inventory.queue_workers import without_worker
+from recipes.inventory.queues import QueueCounts, claims, dead_letters, queue_names, read_counts, read_queues
 from recipes.jobs.queue.keys import QUEUES, queue_base
 from recipes.jobs.queue.queue import Queue
 
@@ -24,11 +28,14 @@ async def show(ctx: RequestContext) -> Page:
     name = ctx.query.text("queue")
     if not name:
         names, pager = paged(ctx, await queue_names(ctx.recipes))
-        listed = [(name, await read_counts(ctx.recipes, name)) for name in names]
-        others = [] if listed else await elsewhere(ctx, RecipeKind.QUEUE)
-        return Page(
-            "queues.html", "Queues", {"queues": listed, "pager": pager, "elsewhere": others}, (ctx.below(QUEUES),)
-        )
+        queues = {name: counts for name, (_, counts) in (await read_queues(ctx.recipes, names)).items()}
+        listed = {
+            "queues": list(queues.items()),
+            "without_worker": await _without_worker(ctx, queues),
+            "pager": pager,
+            "elsewhere": [] if queues else await elsewhere(ctx, RecipeKind.QUEUE),
+        }
+        return Page("queues.html", "Queues", listed, (ctx.below(QUEUES),), every=5.0)
     after = ctx.query.text("after")
     counts, (dead, last), claimed = await asyncio.gather(
         read_counts(ctx.recipes, name), dead_letters(ctx.recipes, name, after), claims(ctx.recipes, name)
@@ -41,12 +48,24 @@ async def show(ctx: RequestContext) -> Page:
         "after": after,
         "queue": name,
         "counts": counts,
+        "has_no_worker": bool(await _without_worker(ctx, {name: counts})),
+        "old_consumers": await old_consumers(ctx.recipes, name) if counts.pause else "",
         "dead": [(item, values.brief(item.value), dead_at) for item, dead_at in dead],
         "claimed": claimed,
         "ages": await ages(ctx, (claim.revision for claim in claimed)),
         "lives": await lease_ttls(ctx.recipes, (claim.lease_id for claim in claimed)),
     }
     return Page("queue.html", name, details, (ctx.below(queue_base(name)),), every=5.0)
+
+
+async def _without_worker(ctx: RequestContext, queues: Mapping[str, QueueCounts]) -> set[str]:
+    """Return the queues among these that have no worker, as the overview's alerts judge it."""
+    unattended = {name for name, counts in queues.items() if counts.is_unattended}
+    if not unattended:
+        return set()
+    live = await ctx.session.live.current()
+    found = () if live.problem else without_worker(live.catalog, time.time())
+    return unattended.intersection(queue.name for queue in found if queue.namespace == ctx.namespace)
 
 
 async def change(ctx: RequestContext) -> Page | Done:

@@ -10,7 +10,7 @@ from recipes.console.pagination import paged
 from recipes.console.recipe_alerts import elsewhere
 from recipes.console.request_context import Page, RequestContext
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.workers import HandlerInfo, WorkerInfo, read_workers
+from recipes.inventory.workers import HandlerInfo, WorkerInfo, list_workers
 from recipes.service.keys import PROCESSES
 
 POOLS_MAX = 30
@@ -23,7 +23,7 @@ _HANDLER_PAGES = {"task": ("/queues", "queue"), "subscription": ("/topics", "top
 async def show(ctx: RequestContext) -> Page:
     """Show all workers, those of one service, or one worker with its handlers."""
     service = ctx.query.text("service")
-    workers = await read_workers(ctx.recipes, service or None)
+    workers = await list_workers(ctx.recipes, service or None)
     follows = (ctx.below(f"{PROCESSES}{service}/" if service else PROCESSES),)
     if worker_id := ctx.query.text("worker"):
         worker = next((one for one in workers if one.id == worker_id), None)

@@ -56,7 +56,7 @@ def run(invocation: Invocation) -> None:
 async def _export(invocation: Invocation, connection: Connection, sockets: list[socket.socket]) -> bytes:
     """Serve the metrics on the sockets, or return them if there are no sockets."""
     async with connection.client() as client, asyncio.TaskGroup() as tasks:
-        survey = LiveCatalog(client, user=connection.user or "", prefix=to_bytes(invocation.flags.text("namespace")))
+        survey = LiveCatalog(client, prefix=to_bytes(invocation.flags.text("namespace")))
         registry = CollectorRegistry()
         registry.register(RecipeCollector(survey))
         following = tasks.create_task(survey.run())

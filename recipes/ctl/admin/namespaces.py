@@ -15,8 +15,10 @@ from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.console.formatting import many
 from recipes.ctl.core.application import connected
+from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.errors import RecipeError
+from recipes.inventory.access import if_permitted
 from recipes.inventory.growth import read_growth
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.scanning import sample_roles
@@ -27,6 +29,8 @@ T = TypeVar("T")
 
 SUGGESTIONS_MAX = 5
 """Maximum number of namespaces or names to suggest."""
+
+LIST_WORDS = ("list", "ls")
 
 
 def listed(
@@ -45,6 +49,8 @@ def listed(
 
     async def read_or_search(client: Client) -> Sequence[T]:
         found = await read(client)
+        if not found and name in LIST_WORDS and invocation.command.parent is invocation.command.root:
+            await _check_is_name(invocation, client, kind, name)
         if invocation.printer().name != "json":
             try:
                 async with asyncio.timeout(invocation.timeout):
@@ -57,6 +63,14 @@ def listed(
         return found
 
     return connected(invocation, read_or_search)
+
+
+async def _check_is_name(invocation: Invocation, client: Client, kind: RecipeKind, name: str) -> None:
+    """Reject ``kvctl queue list`` unless a queue has that name: its empty table would read as "there are no queues"."""
+    roles = await if_permitted(sample_roles(client, kind), set())
+    if not any(role.name == name for role in roles):
+        path = invocation.command.path
+        raise CommandError(EXIT_ERROR, f'unknown command "{name}" for "{path}": run "{path}" for the list')
 
 
 async def _hints(client: Client, kind: RecipeKind, name: str | None) -> list[str]:

@@ -7,6 +7,7 @@ from recipes.client.types import Json
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation
+from recipes.inventory.access import scan_permitted
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.leases import lease_ttls
 from recipes.jobs.once.keys import ONCE, RECORD
@@ -23,7 +24,7 @@ def run(invocation: Invocation) -> None:
 
 
 async def _records(client: Client, name: str | None) -> list[Record]:
-    found = [item async for item in client.scan(ONCE if name is None else f"{ONCE}{name}{RECORD}")]
+    found = await scan_permitted(client, ONCE if name is None else f"{ONCE}{name}{RECORD}")
     lives = await lease_ttls(client, (item.lease_id for item in found))
     records: list[Record] = []
     for item in found:

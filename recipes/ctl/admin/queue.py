@@ -10,7 +10,8 @@ from recipes.ctl.core.application import connected, one_name, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.queues import work_queues
+from recipes.inventory.queue_workers import read_without_worker
+from recipes.inventory.queues import queue_names, read_queues
 from recipes.jobs.queue.queue import Queue
 
 Record = dict[str, Json]
@@ -21,7 +22,7 @@ def run(invocation: Invocation) -> None:
     name = one_name(invocation, "queue")
     if name is None:
         counts = ("ready", "delayed", "claimed", "dead", "waiting")
-        show(invocation, listed(invocation, RecipeKind.QUEUE, _queues), ("queue", *counts))
+        show(invocation, listed(invocation, RecipeKind.QUEUE, _queues), ("queue", *counts, "state"))
     else:
         columns = ("id", "priority", "tries", "error", "value", "headers")
         show(invocation, listed(invocation, RecipeKind.QUEUE, lambda client: _dead(client, name), name), columns)
@@ -46,17 +47,28 @@ def delete(invocation: Invocation) -> None:
 
 
 async def _queues(client: Client) -> list[Record]:
-    return [
-        {
-            "queue": name,
-            "ready": stats.ready,
-            "delayed": stats.delayed,
-            "claimed": stats.claimed,
-            "dead": stats.dead,
-            "waiting": stats.waiting,
-        }
-        for name, stats in await work_queues(client)
-    ]
+    queues = await read_queues(client, await queue_names(client))
+    unattended = await read_without_worker(client, {name: counts for name, (_, counts) in queues.items()})
+    records: list[Record] = []
+    for name, (stats, counts) in queues.items():
+        pause = counts.pause
+        states = [*([pause.description] if pause else []), *(["no worker"] if name in unattended else [])]
+        records.append(
+            {
+                "queue": name,
+                "ready": stats.ready,
+                "delayed": stats.delayed,
+                "claimed": stats.claimed,
+                "dead": stats.dead,
+                "waiting": stats.waiting,
+                "state": ", ".join(states) or "ok",
+                "no_worker": name in unattended,
+                "paused": pause is not None,
+                "paused_since": pause.since.isoformat() if pause and pause.since else None,
+                "paused_by": pause.by if pause else None,
+            }
+        )
+    return records
 
 
 async def _dead(client: Client, name: str) -> list[Record]:

@@ -48,6 +48,14 @@ until its lease expires. Processes of release 0.4.0 are not listed."""
 _LOCKS_LONG = """Shows holders and waiters of locks and of anything with the same key layout, including
 'etcdctl lock' and Go's concurrency package. Fencing tokens increase with each holder."""
 
+_QUEUE_LONG = """Lists work queues, or a queue's dead letters. WAITING counts idle consumers, not items. STATE
+shows since when a queue is paused, and "no worker" if it has ready items but no worker, idle
+or busy."""
+
+_PAUSE_LONG = """Running jobs finish, prefetched ones are released, and producers can still add items. The pause
+is stored in the cluster, so it outlasts restarts. Consumers of releases before 0.5.0 ignore
+it; the command names those that are running."""
+
 _CRON_LONG = """Lists a job's runs, newest first, with the process that claimed each and its state:
 running, ended, failed, skipped, waiting (for a retry) or given up. Jobs started by 'cron run'
 also show the exit code and last line of output; -w json shows more output. A scheduled run
@@ -91,6 +99,32 @@ def grant_recipe() -> Command:
         "recipes.ctl.etcdctl.grants:grant_recipe",
         flags=(_NAMESPACE,),
         long=_GRANT_LONG,
+    )
+
+
+_GRANT_SERVICE_LONG = """Imports a Python Service and grants what its declarations need, in its namespace: its tasks,
+subscriptions, cron jobs, leaders, locks, settings, registration and the services that it
+calls. The flags add what only its code shows. The role is created if needed, and nothing is
+revoked, so run the command again whenever a release declares more.
+
+$ kvctl role grant-service orders shop.orders:svc --publish order-events --write orders/"""
+
+
+def grant_service() -> Command:
+    """Declare ``role grant-service``."""
+    return Command(
+        "grant-service <role name> <module>:<service>",
+        "Grants a role the permissions that a Python Service needs",
+        "recipes.ctl.admin.grant_service:run",
+        flags=(
+            Flag("publish", [], "topics that it publishes to", kind="stringSlice"),
+            Flag("enqueue", [], "tasks or queues of other services that it enqueues to", kind="stringSlice"),
+            Flag("call", [], "services that it calls without declaring them", kind="stringSlice"),
+            Flag("read", [], "key prefixes that it reads", kind="stringSlice"),
+            Flag("write", [], "key prefixes that it reads and writes", kind="stringSlice"),
+            Flag("dry-run", False, "only print the permissions; needs no cluster"),
+        ),
+        long=_GRANT_SERVICE_LONG,
     )
 
 
@@ -258,11 +292,24 @@ def recipe_commands() -> tuple[Command, ...]:
                     "Requeues dead letters (all, unless IDs are given)",
                     "recipes.ctl.admin.queue:retry",
                 ),
+                Command(
+                    "pause <queue>",
+                    "Stops all consumers from starting items, until the queue is resumed",
+                    "recipes.ctl.admin.queue_pause:pause",
+                    long=_PAUSE_LONG,
+                    bare_is_name=True,
+                ),
+                Command(
+                    "resume <queue>",
+                    "Lets consumers start the items of a paused queue again",
+                    "recipes.ctl.admin.queue_pause:resume",
+                    bare_is_name=True,
+                ),
                 _delete(
                     "<queue>", "Deletes a work queue with all items and dead letters", "recipes.ctl.admin.queue:delete"
                 ),
             ),
-            long="Lists work queues, or a queue's dead letters. WAITING counts idle consumers, not items.",
+            long=_QUEUE_LONG,
             group=RECIPES,
         ),
         Command(
@@ -313,6 +360,11 @@ def _config() -> Command:
         long=_CONFIG_LONG,
         group=RECIPES,
         children=(
+            Command(
+                "list [prefix]",
+                "Lists the configurations that have a history or a schema",
+                "recipes.ctl.admin.config_list:run",
+            ),
             Command(
                 "get <key> [field]",
                 "Prints the active document, or one field",

@@ -12,7 +12,7 @@ from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.workers import WorkerInfo, read_workers
+from recipes.inventory.workers import WorkerInfo, list_workers
 
 COLUMNS = ("service", "host", "pid", "version", "uptime", "pools", "state", "handlers")
 
@@ -20,7 +20,7 @@ COLUMNS = ("service", "host", "pid", "version", "uptime", "pools", "state", "han
 def run(invocation: Invocation) -> None:
     """Print all workers with the numbers of their handlers, or one service's workers with the handlers' names."""
     service = one_name(invocation, "service")
-    workers = listed(invocation, RecipeKind.WORKERS, lambda client: read_workers(client, service), service)
+    workers = listed(invocation, RecipeKind.WORKERS, lambda client: list_workers(client, service), service)
     now = time.time()
     as_json = cache(asdict)  # a fleet repeats the same few handlers
     records = []

@@ -89,8 +89,10 @@ def one_name(invocation: Invocation, what: str) -> str | None:
     Raises:
         CommandError: There is more than one argument.
     """
-    if len(invocation.words) > 1:
-        raise bad_args(f"{invocation.command.name} takes at most one {what}, got {len(invocation.words)}")
+    command, words = invocation.command, invocation.words
+    if len(words) > 1:
+        problem = f"{command.name} takes at most one {what}, got {len(words)}"
+        raise bad_args(f"{problem}: {command.unknown(words[0]).rstrip()}" if command.children else problem)
     return invocation.words[0] if invocation.words else None
 
 

@@ -13,7 +13,15 @@ from recipes.ctl.core.gotext import quote
 
 
 class UnknownCommandError(Exception):
-    """The command does not exist. The message suggests similar commands."""
+    """The command does not exist. The message suggests similar commands.
+
+    Attributes:
+        group: The full name of the group that lacks it.
+    """
+
+    def __init__(self, message: str, group: str) -> None:
+        super().__init__(message)
+        self.group = group
 
 
 class Command:
@@ -114,7 +122,7 @@ class Command:
         """Return the matching command and the remaining arguments.
 
         Raises:
-            UnknownCommandError: The first word is not a command.
+            UnknownCommandError: A word is not a subcommand of a group.
         """
         command, rest = self, list(arguments)
         while True:
@@ -124,8 +132,8 @@ class Command:
                 break
             del rest[words[0]]
             command = child
-        if command is self and words and self.children:
-            raise UnknownCommandError(self._unknown(rest[words[0]]))
+        if words and command.children and not command.run:
+            raise UnknownCommandError(command.unknown(rest[words[0]]), command.path)
         return command, rest
 
     def _child(self, name: str) -> Command | None:
@@ -142,7 +150,8 @@ class Command:
     def _is_of_etcdctl(self) -> bool:
         return ".etcdctl." in self.run or any(child._is_of_etcdctl() for child in self.children)
 
-    def _unknown(self, name: str) -> str:
+    def unknown(self, name: str) -> str:
+        """Return the error message for an unknown subcommand."""
         text = f"unknown command {quote(name)} for {quote(self.path)}"
         meant = [
             child.name

@@ -25,7 +25,7 @@ def run(invocation: Invocation) -> None:
     module, _, name = invocation.words[0].partition(":") if len(invocation.words) == 1 else ("", "", "")
     if not module or not name or module.startswith("."):
         raise bad_args("serve takes a module and the Service in it: kvctl serve shop.orders:svc")
-    service = _load(module, name)
+    service = load_service(module, name)
     service._import_included()
     if not service._runtime.declarations:
         raise bad_args(f"{module}:{name} has no handlers; list the modules that declare them in include=[...]")
@@ -61,7 +61,8 @@ def _serve_async(serving: Coroutine[Any, Any, None]) -> None:
             runner.close()
 
 
-def _load(module: str, name: str) -> Any:
+def load_service(module: str, name: str) -> Any:
+    """Import a module from the working directory or the path, and return one of its services."""
     sys.path.insert(0, os.getcwd())
     try:
         imported = import_module(module)

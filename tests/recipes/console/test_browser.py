@@ -163,7 +163,7 @@ def test_no_name_or_value_becomes_markup_or_widens_a_page(
         "/users",
     ):
         browser.open(url + path, width=PHONE)
-        if path in (f"/?{inside}", f"/locks?{inside}"):  # these come from a watch
+        if path in (f"/?{inside}", f"/locks?{inside}", f"/configurations?{inside}"):  # these come from a watch
             browser.see("<img src=x")
         if path not in ("/", "/members", "/users"):
             assert "<img src=x" in browser.driver.page_source.replace("&lt;", "<"), path

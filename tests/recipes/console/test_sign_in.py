@@ -162,7 +162,7 @@ async def test_a_survey_has_what_its_user_may_read_now(guarded: ServerProcess, n
         for prefix in ("x/", "x/queues/", "y/"):
             await root.auth.grant_permission(name, "read", prefix, prefix=True)
         async with Client(guarded.endpoint, user=name, password="cat's", timeout=30) as cat:
-            survey = OnDemandCatalog(cat, name)
+            survey = OnDemandCatalog(cat)
             try:
                 assert (await survey.current()).catalog.namespaces(RecipeKind.QUEUE) == {"x/": 1, "y/": 1}
                 await root.auth.revoke_permission(name, "y/", prefix=True)

@@ -221,9 +221,9 @@ async def test_queue(kv: Client, kvctl: Kvctl) -> None:
     async with jobs.consumer(ttl=600) as consumer:
         await (await consumer.claim(timeout=SECONDS)).nack("by the test")
     assert (await kvctl("queue")).splitlines() == [
-        "QUEUE     READY  DELAYED  CLAIMED  DEAD  WAITING",
-        "mail      0      1        0        0     0",
-        "mail-out  1      0        0        1     0",
+        "QUEUE     READY  DELAYED  CLAIMED  DEAD  WAITING  STATE",
+        "mail      0      1        0        0     0        ok",
+        "mail-out  1      0        0        1     0        no worker",
     ]
     (dead,) = json.loads(await kvctl("queue", "mail-out", "-w", "json"))
     assert (dead["value"], dead["tries"], dead["error"]) == ("broken", 1, "by the test")

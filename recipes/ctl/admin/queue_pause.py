@@ -1,0 +1,56 @@
+"""``queue pause`` and ``queue resume``."""
+
+from __future__ import annotations
+
+from kvserver.system.textfile import readable
+from recipes._base.arguments import author, plain_name
+from recipes.client.client import Client
+from recipes.ctl.admin.namespaces import listed
+from recipes.ctl.core.application import connected
+from recipes.ctl.core.exit_codes import bad_args
+from recipes.ctl.core.invocation import Invocation
+from recipes.inventory import queue_pause
+from recipes.inventory.key_classifier import RecipeKind
+from recipes.jobs.queue.keys import queue_base
+
+
+def pause(invocation: Invocation) -> None:
+    """Stop a queue's consumers from claiming items."""
+    name = _queue_name(invocation)
+
+    async def write(client: Client) -> None:
+        earlier = await queue_pause.pause(client, name, client._core.config.user or author())
+        invocation.line(readable(f"{name}: paused" if earlier is None else f"{name}: already {earlier.description}"))
+        if old := await queue_pause.old_consumers(client, name):
+            invocation.eprint(readable(f"warning: consumers before 0.5.0 ignore the pause; stop or upgrade {old}"))
+
+    is_known = _is_known(invocation, name)
+    connected(invocation, write)
+    if not is_known:  # not an error: a queue may be paused before its first deploy
+        invocation.eprint(readable(f"warning: queue {name} has no items and no consumers; check its name"))
+
+
+def resume(invocation: Invocation) -> None:
+    """Let a queue's consumers claim items again."""
+    name = _queue_name(invocation)
+    if connected(invocation, lambda client: queue_pause.resume(client, name)):
+        invocation.line(readable(f"{name}: resumed"))
+    else:
+        _is_known(invocation, name)
+        invocation.line(readable(f"{name}: was not paused"))
+
+
+def _queue_name(invocation: Invocation) -> str:
+    if len(invocation.words) != 1:
+        raise bad_args(f"queue {invocation.command.name} takes one queue name")
+    return invocation.words[0]
+
+
+def _is_known(invocation: Invocation, name: str) -> bool:
+    """Return whether a queue has keys. If it has none, suggest similar names and other namespaces."""
+
+    async def first_key(client: Client) -> list[str]:
+        base = queue_base(plain_name("queue", name))
+        return [item.key for item in await client.range(base, prefix=True, limit=1, keys_only=True)]
+
+    return bool(listed(invocation, RecipeKind.QUEUE, first_key, name))

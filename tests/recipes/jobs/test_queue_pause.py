@@ -1,0 +1,143 @@
+"""Paused queues: nothing is claimed, prefetched items are released, and idle consumers stay silent."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from recipes import Client, Job, Queue
+from recipes.inventory.queue_pause import Pause, old_consumers, pause, resume
+from recipes.inventory.queues import read_counts
+from recipes.inventory.undelete.recipe_keys import is_routine
+from recipes.jobs.queue import candidates
+from recipes.jobs.queue.watcher import QueueWatcher
+from tests.recipes.conftest import Connect
+from tests.recipes.jobs.test_idle_consumers import running
+from tests.recipes.jobs.test_queue import in_line
+from tests.recipes.lock_costs import Costs
+from tests.support.waiting import SECONDS_MAX, eventually
+
+pytestmark = pytest.mark.asyncio
+
+TTL = 600
+
+
+async def claimed_reaches(queue: Queue, count: int) -> None:
+    async def has_count() -> bool:
+        return (await queue.stats()).claimed == count
+
+    await eventually(has_count)
+
+
+async def test_a_claim_from_a_scan_before_the_pause_is_rejected(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(candidates, "SCAN_TTL_SECONDS", TTL)
+    queue, started, proceed = Queue(kv, "mail"), [], asyncio.Event()
+    await queue.put_many(["a", "b", "c"])
+
+    async def handle(job: Job) -> None:
+        started.append(job.text)
+        await proceed.wait()
+
+    async with running(queue.run(handle, prefetch=0, ttl=TTL)):
+        await eventually(lambda: started)
+        await pause(kv, "mail", "ann")
+        proceed.set()
+        await in_line(kv, 1)
+        await claimed_reaches(queue, 0)
+        assert started == ["a"]
+        assert (await queue.stats()).ready == 2  # the running job was acknowledged
+        await resume(kv, "mail")
+        await eventually(lambda: started == ["a", "b", "c"])
+
+
+async def test_a_busy_worker_releases_its_fixed_buffer(kv: Client) -> None:
+    queue, attempts, proceed = Queue(kv, "mail"), [], asyncio.Event()
+    await queue.put_many([str(number) for number in range(6)])
+
+    async def handle(job: Job) -> None:
+        attempts.append(job.tries)
+        await proceed.wait()
+
+    async with running(queue.run(handle, prefetch=5, ttl=TTL)):
+        try:
+            await claimed_reaches(queue, 6)
+            await pause(kv, "mail", "ann")
+            await claimed_reaches(queue, 1)
+        finally:
+            proceed.set()
+        await claimed_reaches(queue, 0)
+        assert attempts == [1]
+        await resume(kv, "mail")
+        await eventually(lambda: attempts == [1] * 6)
+
+
+async def test_new_consumers_get_nothing_until_the_queue_is_resumed(kv: Client) -> None:
+    queue = Queue(kv, "mail")
+    await pause(kv, "mail", "ann")
+    await queue.put("a")
+    assert await queue.pop() is None
+    async with queue.consumer(ttl=TTL) as jobs:
+        assert await jobs.try_claim() is None
+        async with running(jobs.claim()) as claim:
+            await in_line(kv, 1)
+            assert not claim.done()
+            await resume(kv, "mail")
+            assert (await asyncio.wait_for(claim, SECONDS_MAX)).text == "a"
+
+
+async def test_producers_do_not_wake_a_paused_consumer(
+    kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    events, followed = [], []
+    on_events, follow = QueueWatcher.on_events, QueueWatcher.follow
+    monkeypatch.setattr(QueueWatcher, "on_events", lambda self, new: (on_events(self, new), events.extend(new)))
+    monkeypatch.setattr(QueueWatcher, "follow", lambda self, start: (follow(self, start), followed.append(start)))
+    worker = await connect()
+    costs = Costs(monkeypatch, worker)
+    await pause(kv, "mail", "ann")
+    async with running(Queue(worker, "mail").run(print, ttl=TTL)):
+        await eventually(lambda: followed)
+        before = costs.requests["Txn"]
+        for count in range(1, 6):
+            await Queue(kv, "mail").put("a")
+            await eventually(lambda count=count: len(events) >= count)
+        assert costs.requests["Txn"] == before
+
+
+async def test_items_can_be_moved_out_of_a_paused_queue(kv: Client) -> None:
+    await Queue(kv, "mail").put("a")
+    await pause(kv, "mail", "ann")
+    assert await Queue(kv, "mail").hand_over(Queue(kv, "spare")) == 1
+
+
+async def test_pausing_again_keeps_the_first_record(kv: Client) -> None:
+    assert await pause(kv, "mail", "ann") is None
+    first = (await read_counts(kv, "mail")).pause
+    assert await pause(kv, "mail", "bob") == first
+    assert first.by == "ann"
+    assert [await resume(kv, "mail"), await resume(kv, "mail")] == [True, False]
+
+
+@pytest.mark.parametrize("value", ["", "[]", '{"since": 1e99, "by": 1}'])
+async def test_any_value_pauses(kv: Client, value: str) -> None:
+    await kv.put("queues/mail/paused", value)
+    assert (await read_counts(kv, "mail")).pause == Pause()
+
+
+async def test_current_consumers_are_not_reported_as_old(kv: Client) -> None:
+    queue = Queue(kv, "mail")
+    await queue.put("a")
+    async with queue.consumer(ttl=TTL, owner="with spaces") as jobs:
+        await jobs.claim()
+        async with running(jobs.claim()):
+            await in_line(kv, 1)
+            assert await old_consumers(kv, "mail") == ""
+
+
+async def test_undelete_does_not_take_a_resume_for_an_accident(kv: Client) -> None:
+    await pause(kv, "mail", "ann")
+    await Queue(kv, "mail").put("a")
+    paused, item = (await kv.range("queues/mail/", prefix=True))._raw.kvs
+    assert is_routine([paused], by_recipe=False)
+    assert not is_routine([paused, item], by_recipe=False)
