@@ -1,4 +1,4 @@
-"""Starts the shop's five processes on an embedded node, and orders while things go wrong.
+"""Starts the shop's five processes with least privilege, and orders while things go wrong.
 
     python -m examples.shop
 
@@ -37,6 +37,26 @@ COMMANDS = {
     "warehouse": "examples.shop.warehouse",
 }
 
+# Each service gets what it declares, and the keys and topics that only its code shows.
+UNDECLARED = {
+    "orders": "--write orders/ --publish order-events --call warehouse",
+    "billing": "--write revenue/",
+    "warehouse": "--write stock/,parcels/",
+}
+PASSWORD = "only-for-the-demo"
+
+
+def access_commands() -> list[str]:
+    """Return the ``kvctl`` commands that give each service its own user and role."""
+    commands = [f"user add root:{PASSWORD}"]
+    for name, flags in UNDECLARED.items():
+        commands += [
+            f"role grant-service {name} examples.shop.{name}:svc {flags}",
+            f"user add {name}:{PASSWORD}",
+            f"user grant-role {name} {name}",
+        ]
+    return [*commands, "auth enable"]
+
 
 def free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as probe:
@@ -57,7 +77,12 @@ class Shop(ExitStack):
             "BILLING_DATABASE": str(directory / "billing.sqlite3"),
             "WAREHOUSE_ADDRESS": f"127.0.0.1:{ports()}",
         }
-        self.kv = self.enter_context(Client(endpoint, timeout=30))
+        for words in access_commands():
+            command = [sys.executable, "-m", "recipes.ctl", *words.split(), "--command-timeout=30s"]
+            done = subprocess.run(command, env=self.env, capture_output=True, text=True)
+            if done.returncode:
+                raise RuntimeError(f"kvctl {words}: {done.stderr}")
+        self.kv = self.enter_context(Client(endpoint, user="root", password=PASSWORD, timeout=30))
         self.config = self.enter_context(
             HotConfig(self.kv, "config/shop", model=Settings, default=Settings())
         )
@@ -78,9 +103,10 @@ class Shop(ExitStack):
 
     def start(self, name: str) -> None:
         words = COMMANDS[name].format(port=self.port, billing=self.env["BILLING_ADDRESS"]).split()
+        env = self.env | {"KVCTL_USER": f"{name.removesuffix('-worker')}:{PASSWORD}"}
         with (self.directory / f"{name}.log").open("ab") as log:
             command = [sys.executable, "-m", *words]
-            self.processes[name] = subprocess.Popen(command, env=self.env, stdout=log, stderr=log)
+            self.processes[name] = subprocess.Popen(command, env=env, stdout=log, stderr=log)
 
     def stop(self) -> None:
         for process in self.processes.values():
