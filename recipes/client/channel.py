@@ -407,10 +407,10 @@ class Channel:
         """Return the user's permissions, to tell which part of a request was denied; None if they are unknown."""
         if not self.config.user:
             return None
-        deadline = time.monotonic() + min(timeout, OWN_PERMISSIONS_SECONDS)
+        deadline = now() + min(timeout, OWN_PERMISSIONS_SECONDS)
 
         def ask(method: bytes, request: Message) -> UnaryFuture:
-            path, seconds = b"/etcdserverpb.Auth/" + method, max(0.001, deadline - time.monotonic())
+            path, seconds = b"/etcdserverpb.Auth/" + method, max(0.001, deadline - now())
             return connection.unary(path, request.SerializeToString(), timeout_seconds=seconds, metadata=metadata)
 
         granted: list[auth_pb2.Permission] = []

@@ -41,6 +41,7 @@ _ROOTED = (
     ("partitioner", "partitioner", f"partitions/{_NAME}/"),
     ("group", "group", f"groups/{_NAME}/"),
     ("ratelimiter", "ratelimiter", f"limits/{_NAME}/"),
+    ("limit", "limit", rf"limits\.windows/{_NAME}/"),
     ("celery-beat", "celery-beat", f"beats/{_NAME}/"),
     ("once", "once", "once/(?P<name>.+?)/"),
 )
