@@ -13,7 +13,7 @@ from typing import Any, Literal, Protocol
 from recipes.jobs.schedules.store import ScheduleStore
 from recipes.service.declaration_site import DeclarationSite
 
-Kind = Literal["task", "subscription", "cron", "leader"]
+Kind = Literal["task", "subscription", "broadcast", "cron", "leader"]
 
 DEFAULT_POOL = "default"
 
@@ -23,6 +23,7 @@ WRAPPERS_MAX = 50
 _DUPLICATE_FIXES: dict[Kind, str] = {
     "task": "give one of them another name=",
     "subscription": "the two would split the messages, so give one of them another group=",
+    "broadcast": "give one of the functions another name",
     "cron": "give one of them another name=",
     "leader": "give one of them another name",
 }
@@ -38,17 +39,17 @@ class WrappableInvoke(Protocol):
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Declaration:
-    """A function that a service runs as a task, a subscription, a cron job or a leader.
+    """A function that a service runs as a task, a subscription, a broadcast subscription, a cron job or a leader.
 
     Attributes:
-        kind: Which of the four it is.
+        kind: Which of them it is.
         name: The name of its queue, topic, cron job or election.
         function: The function that was decorated.
         invoke: Calls the function once.
         run: Handles work until it is cancelled.
         concurrency: How many calls one process runs concurrently. None for a cron job whose runs may overlap.
         pool: The pool that it belongs to.
-        group: A subscription's consumer group.
+        group: A subscription's consumer group, or the function's name for a broadcast.
         schedule: A cron job's expression or interval, as it was declared.
         zone: A cron job's time zone, as it was declared.
         schedules: A task's stored schedules.
@@ -75,6 +76,8 @@ class Declaration:
         """What logs and errors call it. Unique within a service."""
         if self.kind == "subscription":
             return f"subscription to {self.name!r} in group {self.group!r}"
+        if self.kind == "broadcast":
+            return f"broadcast subscription to {self.name!r} by {self.group}"
         return f"{'cron job' if self.kind == 'cron' else self.kind} {self.name!r}"
 
     def describe(self) -> dict[str, object]:
@@ -92,7 +95,7 @@ class Declaration:
     @property
     def decorator(self) -> str:
         """How the declaration is written."""
-        return "@svc.subscribe" if self.kind == "subscription" else f"@svc.{self.kind}"
+        return "@svc.subscribe" if self.kind in ("subscription", "broadcast") else f"@svc.{self.kind}"
 
     def wrappers_in(self, outer: object) -> list[object] | None:
         """Return the layers that further decorators have put around the function to make ``outer``, outermost first.

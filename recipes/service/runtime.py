@@ -28,6 +28,7 @@ from recipes.service.announcer import Announcer, Cause
 from recipes.service.app_resources import AppResource, EnteredResources
 from recipes.service.application_server import has_reloader
 from recipes.service.around_hooks import AroundHooks
+from recipes.service.broadcast import Broadcast, BroadcastLoops
 from recipes.service.connection import Connection
 from recipes.service.declaration_record import Declaration, Declarations
 from recipes.service.handler_loops import HandlerLoops
@@ -58,6 +59,7 @@ class _Run:
     workload: Workload | None = None
     resources: EnteredResources | None = None
     loops: HandlerLoops | None = None
+    broadcasts: BroadcastLoops | None = None
     stopping: asyncio.Task[None] | None = None
     starting: asyncio.Lock = field(default_factory=asyncio.Lock)  # a stop waits for it
     hurried: asyncio.Event = field(default_factory=asyncio.Event)
@@ -70,6 +72,7 @@ class Runtime:
     Attributes:
         connection: The connection to the cluster.
         declarations: The tasks, subscriptions, cron jobs and leaders.
+        broadcasts: The state of each broadcast subscription, by its description.
         resources: Opened before the handlers start, and closed after they finish.
         app_resources: Those of ``svc.resource``. Unlike the others, a forked child does not inherit them.
         hooks: Those of ``@svc.around``.
@@ -83,6 +86,7 @@ class Runtime:
         self._drain = drain
         self.connection = connection
         self.declarations = Declarations(name)
+        self.broadcasts: dict[str, Broadcast] = {}
         self.resources: list[Resource] = []
         self.app_resources: list[AppResource] = []
         self.hooks = AroundHooks()
@@ -162,6 +166,14 @@ class Runtime:
             report_late(self._name, declaration)
             self.loop.call_soon_threadsafe(loops.start)
 
+    def declare_broadcast(self, declaration: Declaration, broadcast: Broadcast) -> None:
+        """Add a broadcast subscription. On a running service it starts now."""
+        self.declarations.add(declaration)
+        self.broadcasts[declaration.description] = broadcast
+        if (loops := self._run.broadcasts) is not None and self.loop is not None:
+            report_late(self._name, declaration)
+            self.loop.call_soon_threadsafe(loops.add_missing)
+
     def check_not_running(self, declaration: str) -> None:
         """Raise ``RuntimeError`` for a declaration that comes too late to take effect."""
         if self.loop is not None:
@@ -213,6 +225,8 @@ class Runtime:
                 self.connection.attach()
                 run.resources = EnteredResources(self._name, self.app_resources, run.hurried)
                 await run.resources.enter()
+                run.broadcasts = BroadcastLoops(self.broadcasts, self._drain, run.hurried)
+                await run.broadcasts.start()
                 if workload is not None and not run.is_draining:
                     run.loops = HandlerLoops(
                         self._name, self.client, self.declarations, workload, self._ttl, self._drain
@@ -224,6 +238,7 @@ class Runtime:
             run_in_background(start_detached(self._stop_with_loop(run), name="recipes-service"))
             if run.is_draining:
                 return
+            run.broadcasts.add_missing()
             if register and self.announcer is not None:
                 run.announcer = self.announcer
                 run.announcer.start(self.client)
@@ -319,8 +334,11 @@ class Runtime:
         try:
             async with self._opened:
                 try:
-                    if run.resources is not None:
-                        await run.resources.leave()
+                    async with AsyncExitStack() as steps:
+                        if run.resources is not None:
+                            steps.push_async_callback(run.resources.leave)
+                        if run.broadcasts is not None:
+                            await run.broadcasts.close()
                 finally:
                     self.loop = None
         finally:

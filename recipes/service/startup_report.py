@@ -32,6 +32,8 @@ def report_start(service: str, declarations: Declarations, workload: Workload | 
             declaration.description,
             declaration.decorator,
         )
+    for declaration in declarations.of_kind("broadcast"):
+        logger.info("service %s follows its %s", service, declaration.description)
     if workload is None:
         logger.info("service %s runs no handlers in this process (workers=False)", service)
     elif declarations:
@@ -50,7 +52,7 @@ def _report_workload(service: str, declarations: Declarations, workload: Workloa
     selected = workload.select(declarations)
     if selected:
         logger.info("service %s runs: %s", service, ", ".join(one.description for one in selected))
-    if others := sorted({one.pool for one in declarations if not workload.includes(one)}):
+    if others := sorted({one.pool for one in declarations if one.kind != "broadcast" and not workload.includes(one)}):
         logger.info("service %s leaves these pools to other processes: %s", service, ", ".join(others))
     # Elsewhere this option is the number of threads. Here it only limits what the handlers' own options allow.
     limits = [one.concurrency or math.inf for one in selected if one.kind != "leader"]

@@ -52,6 +52,10 @@ class MessageHandler:
         except ValueError as error:
             raise InvalidPayloadError(validation_summary(error)) from None
 
+    async def handle_broadcast(self, message: Message) -> None:
+        """Handle a message that has no delivery to settle."""
+        await self._invoke(None, partial(self._parse, message))
+
     async def handle(self, delivery: Delivery) -> None:
         """Handle one delivery. An invalid message is dead-lettered immediately, since a retry cannot succeed."""
         try:

@@ -50,7 +50,9 @@ class Workload:
         return cls(names, concurrency)
 
     def includes(self, declaration: Declaration) -> bool:
-        """Return whether the process runs a handler."""
+        """Return whether the process runs a handler as part of its work. A broadcast is none: it runs everywhere."""
+        if declaration.kind == "broadcast":
+            return False
         return self.pools is None or declaration.pool in self.pools
 
     def select(self, declarations: Iterable[Declaration]) -> list[Declaration]:

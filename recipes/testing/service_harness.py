@@ -58,6 +58,8 @@ class ServiceHarness:
         connection.override(ChannelConfig.parse(endpoint, timeout=30))
         cleanup.callback(connection.override, None)
         self._client = connection.client
+        self._reset_broadcasts()
+        cleanup.callback(self._reset_broadcasts)
         # freezegun stops the clock of the application's event loop, and with it every sleep and timeout.
         cleanup.enter_context(patch.object(asyncio.BaseEventLoop, "time", _REAL_MONOTONIC))
         cleanup.enter_context(patch.object(self._runtime, "announcer", None))
@@ -78,7 +80,7 @@ class ServiceHarness:
             timeout: Seconds after which to give up, for example on a task that always enqueues itself again.
 
         Raises:
-            AssertionError: There are dead letters. The handlers' tracebacks are in the captured log.
+            AssertionError: There are dead letters, or a broadcast handler failed. Tracebacks are in the captured log.
             TimeoutError: Work was left after the timeout.
         """
         self._block(self._run_until_idle(allow_dead_letters, timeout))
@@ -126,6 +128,10 @@ class ServiceHarness:
         """Like :meth:`dead_letters`, for async tests."""
         return await self._await(self._dead_letters())
 
+    def _reset_broadcasts(self) -> None:
+        for broadcast in self._runtime.broadcasts.values():
+            broadcast.reset()
+
     def _loop_for(self, work: Coroutine[Any, Any, object], *, blocks: bool) -> asyncio.AbstractEventLoop:
         try:
             loop = self._runtime.running_loop("use the harness")
@@ -161,6 +167,9 @@ class ServiceHarness:
         declared = [] if self._runtime.is_claiming else self._runtime.declarations.of_kind("task", "subscription")
         loops = [one.run() for one in declared]
         await first_of(self._wait_until_idle(timeout), *loops)
+        failed = [description for description, broadcast in self._runtime.broadcasts.items() if broadcast.failures]
+        if failed and not allow_dead_letters:
+            raise AssertionError(f"the {failed[0]} failed (pass allow_dead_letters=True if the test expects that)")
         if not allow_dead_letters and (letters := await self._dead_letters()):
             lines = ["dead letters (pass allow_dead_letters=True if the test expects them):", *map(repr, letters)]
             raise AssertionError("\n".join(lines))
@@ -173,6 +182,7 @@ class ServiceHarness:
                 ready, delayed = await self._items(READY), await self._items(DELAYED)
                 subscriptions = self._runtime.declarations.of_kind("subscription")
                 topics = [one.name for one in subscriptions if await self._lags(one.name, one.group)]
+                topics += await self._unread_broadcasts()
                 busy[:] = [*topics, *(name for name, _ in ready + delayed)] or busy
                 # Work may have moved between the reads, unless nothing was written meanwhile.
                 if not ready and not topics and await self._revision() == revision:
@@ -205,6 +215,15 @@ class ServiceHarness:
                 when=[CreateRevision(item.key) == item.create_revision, CreateRevision(store.claim_key(item_id)) == 0],
                 then=[Delete(item.key), Put(store.ready_key(int(priority), item.mod_revision, item_id), item.value)],
             )
+
+    async def _unread_broadcasts(self) -> list[str]:
+        """Return the topics whose broadcast handlers are behind. They run without the harness."""
+        topics = []
+        for broadcast in list(self._runtime.broadcasts.values()):
+            keys, position = broadcast.keys, broadcast.position
+            if position is None or await self._client.range(keys.messages, prefix=True, min_mod_revision=position + 1):
+                topics.append(keys.name)
+        return topics
 
     async def _lags(self, topic: str, group: str) -> bool:
         keys, shards = TopicKeys(topic), Topic(self._client, topic).consume(group)._shards

@@ -18,9 +18,11 @@ from recipes.client.client import Client
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.hosted_subscriber import HostedSubscriber
 from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.subscriber import Resync
 from recipes.pubsub.topic import SHARDS, Topic
-from recipes.service.core import KEEP_DEAD_LETTERS, ServiceCore
+from recipes.service.core import KEEP_DEAD_LETTERS
 from recipes.service.declaration_record import DEFAULT_POOL, Declaration
+from recipes.service.declarations.broadcasts import BroadcastDeclarations
 from recipes.service.default_topic import DEFAULT_MESSAGES, DefaultTopic
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.subscription import MessageHandler
@@ -28,8 +30,11 @@ from recipes.service.workload import pool_name
 
 F = TypeVar("F", bound=Callable[..., object])
 
+DEFAULT_TRIES = 5
+DEFAULT_RETRY_DELAY = 1.0
 
-class SubscriptionDeclarations(ServiceCore):
+
+class SubscriptionDeclarations(BroadcastDeclarations):
     """Declares topics and subscriptions."""
 
     def topic(
@@ -74,14 +79,16 @@ class SubscriptionDeclarations(ServiceCore):
         topic: str,
         *,
         group: str | None = None,
-        max_tries: int = 5,
-        retry_delay: float | timedelta = 1.0,
+        max_tries: int = DEFAULT_TRIES,
+        retry_delay: float | timedelta = DEFAULT_RETRY_DELAY,
         concurrency: int = 1,
         timeout: float | timedelta | None = None,
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
         replay: bool = True,
         on_dead_letter: Callable[[DeadLetter], object] | None = None,
         pool: str = DEFAULT_POOL,
+        broadcast: bool = False,
+        on_gap: Callable[[Resync], object] | Callable[[], object] | None = None,
     ) -> Callable[[F], F]:
         """Handle a topic's messages with the decorated function: each one on one instance, at least once.
 
@@ -99,9 +106,28 @@ class SubscriptionDeclarations(ServiceCore):
             replay: Whether a new group starts at the oldest retained message instead of the next one.
             on_dead_letter: Called at least once with each ``DeadLetter``.
             pool: Only processes that run this pool join the group; see :meth:`serve`.
+            broadcast: Handle each message in every started process instead, in order and with one attempt, also with
+                ``workers=False``. There is no group, so of the other options only ``timeout`` applies.
+            on_gap: With ``broadcast``: called if this process may have missed a message, or the function failed on one.
+                It may take a ``Resync``.
         """
         if not isinstance(topic, str):
             raise TypeError('@subscribe takes a topic: write @svc.subscribe("order-events")')
+        if broadcast:
+            is_given = {
+                "group": group is not None,
+                "max_tries": max_tries not in (1, DEFAULT_TRIES),
+                "retry_delay": retry_delay != DEFAULT_RETRY_DELAY,
+                "concurrency": concurrency != 1,
+                "keep": keep != KEEP_DEAD_LETTERS,
+                "on_dead_letter": on_dead_letter is not None,
+                "pool": pool != DEFAULT_POOL,
+            }
+            if unusable := ", ".join(f"{option}=" for option, given in is_given.items() if given):
+                raise TypeError(f"a broadcast reaches every process once, without a consumer group: remove {unusable}")
+            return self._broadcast(topic, on_gap, timeout)
+        if on_gap is not None:
+            raise TypeError("on_gap= needs broadcast=True; the messages that a consumer group loses are logged")
         group = self.name if group is None else group
 
         def decorate(function: F) -> F:

@@ -1,0 +1,89 @@
+"""``@svc.subscribe(broadcast=True)``."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+from typing import Any, TypeVar
+
+from recipes._base.callables import check_function, perform
+from recipes.pubsub.subscriber import Resync
+from recipes.service.broadcast import Broadcast
+from recipes.service.core import ServiceCore
+from recipes.service.declaration_record import Declaration
+from recipes.service.handler_signature import HandlerSignature
+from recipes.service.subscription import MessageHandler
+
+F = TypeVar("F", bound=Callable[..., object])
+
+
+class BroadcastDeclarations(ServiceCore):
+    """Declares broadcast subscriptions."""
+
+    def _broadcast(
+        self, topic: str, on_gap: Callable[..., object] | None, timeout: float | timedelta | None
+    ) -> Callable[[F], F]:
+        report_gap = self._gap_handler(on_gap, topic)
+
+        def decorate(function: F) -> F:
+            signature = HandlerSignature(function, "subscribe")
+            if signature.context is not None:
+                raise TypeError(f"{signature.label}: a broadcast has no Delivery; annotate the parameter with Message")
+            invoke = self._invoker(function, signature, "subscription", topic)
+            messages = MessageHandler(signature, invoke)
+            broadcast = Broadcast(self._runtime.client, topic, messages.handle_broadcast, report_gap, timeout)
+            declaration = Declaration(
+                kind="broadcast",
+                name=topic,
+                group=getattr(function, "__qualname__", None) or repr(function),
+                function=function,
+                invoke=invoke,
+                run=broadcast.run,
+            )
+            self._runtime.declare_broadcast(declaration, broadcast)
+            return function
+
+        return decorate
+
+    def _gap_handler(self, on_gap: Callable[..., Any] | None, topic: str) -> Callable[[Resync], Awaitable[None]]:
+        """Return ``on_gap`` as a function that runs as handlers do."""
+        if on_gap is None:
+            return _ignore_gap
+        takes_gap = _takes_gap(check_function("on_gap", on_gap))
+
+        # A handler needs a signature, which built-in methods such as dict.clear lack.
+        def call_on_gap(gap: Resync) -> object:
+            return on_gap(gap) if takes_gap else on_gap()
+
+        async def await_on_gap(gap: Resync) -> None:
+            await perform(call_on_gap, gap)
+
+        function = await_on_gap if inspect.iscoroutinefunction(on_gap) else call_on_gap
+        signature = HandlerSignature(function, "subscribe")
+        signature.label = f"on_gap={on_gap!r}"
+        invoke = self._invoker(function, signature, "subscription", topic)
+
+        async def report(gap: Resync) -> None:
+            await invoke(None, lambda: {"gap": gap})
+
+        return report
+
+
+async def _ignore_gap(gap: Resync) -> None:
+    """Without ``on_gap``, a gap is only logged."""
+
+
+def _takes_gap(function: Callable[..., object]) -> bool:
+    """Return whether a function accepts an argument."""
+    try:
+        signature = inspect.signature(function)
+    except ValueError:  # a built-in method
+        return False
+    for arguments in ((None,), ()):
+        try:
+            signature.bind(*arguments)
+        except TypeError:
+            continue
+        return bool(arguments)
+    raise TypeError(f"on_gap={function!r}: declare at most one parameter, for the Resync")
