@@ -1,9 +1,9 @@
 """Spans and measurements of sends, handler attempts and lock waits, by OpenTelemetry's messaging conventions.
 
 A ``send`` span puts its context into the headers, and each attempt's ``process`` span is its child, so a request, the
-work that it causes and all retries form one trace. Without a provider (:mod:`recipes._base.instruments`) nothing is
-imported and no header is added. Propagators, samplers and span processors are the application's code: their errors are
-logged, and never fail an operation.
+work that it causes and all retries form one trace. Headers that have a context already keep it, and the span links to
+it. Without a provider (:mod:`recipes._base.instruments`) nothing is imported and no header is added. Propagators,
+samplers and span processors are the application's code: their errors are logged, and never fail an operation.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from recipes._base.callables import comes_from_signal
 from recipes._base.instruments import instruments, tracer
 from recipes._base.loggers import get_logger
 from recipes._core.metadata import encode_metadata
+from recipes._core.trace_headers import additions, by_lowercase_name
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context
@@ -64,12 +65,13 @@ class Sending:
             attributes = _messaging("send", self._destination)
             if self._count > 1:
                 attributes["messaging.batch.message_count"] = self._count
-            self._span = _start(
-                active, f"send {self._destination}", kind=trace.SpanKind.PRODUCER, attributes=attributes
-            )
-            carrier: dict[str, str] = {}
-            _inject(carrier, trace.set_span_in_context(self._span))
-            self.headers = _with_context(self.headers, carrier)
+            # Headers of another type are rejected by the operation itself.
+            headers = self.headers if isinstance(self.headers, Mapping) else {}
+            own = _own_span(headers)
+            links = [] if own is None else [trace.Link(own.get_span_context())]
+            name = f"send {self._destination}"
+            self._span = _start(active, name, kind=trace.SpanKind.PRODUCER, attributes=attributes, links=links)
+            self.headers = _with_context(self.headers, _carrier(own or self._span), has_context=own is not None)
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
@@ -79,11 +81,15 @@ class Sending:
             _end(self._span, error)
 
 
-def _with_context(headers: Mapping[str, str] | None, carrier: dict[str, str]) -> Mapping[str, str] | None:
+def _with_context(
+    headers: Mapping[str, str] | None, carrier: dict[str, str], *, has_context: bool
+) -> Mapping[str, str] | None:
     """Add as much of the trace context as fits. Tracing must not make a valid call fail, or change its error."""
     for added in (carrier, {name: value for name, value in carrier.items() if name != "baggage"}):
         try:
-            merged = added if headers is None else {**headers, **added}
+            own = {} if headers is None else {**headers}
+            encode_metadata(own, in_id=True)
+            merged = own | additions(own, added, has_context=has_context)
             encode_metadata(merged, in_id=True)
         except (TypeError, ValueError):
             continue
@@ -131,7 +137,7 @@ class Attempt:
         else:
             name, kind = f"process {attributes['messaging.destination.name']}", trace.SpanKind.CONSUMER
             attributes["messaging.message.id"] = fields.get("job_id") or fields["message_id"]
-            parent = _extract(self._message)
+            parent = _extract(self._message.headers)
         self._span = _start(active, name, context=parent, kind=kind, attributes=attributes, links=_ambient())
         self._context: Context = trace.set_span_in_context(self._span, parent)
         self._task = asyncio.current_task()
@@ -225,7 +231,7 @@ def continuing(name: str, message: HasHeaders) -> Iterator[None]:
         return
     from opentelemetry import trace
 
-    span, cause = _start(active, name, context=_extract(message), links=_ambient()), None
+    span, cause = _start(active, name, context=_extract(message.headers), links=_ambient()), None
     try:
         with trace.use_span(span, record_exception=False, set_status_on_exception=False):
             yield
@@ -257,21 +263,36 @@ def _start(active: Tracer, name: str, **options: Any) -> Span:
     return INVALID_SPAN
 
 
-def _inject(headers: MutableMapping[str, str], source: Context | None = None) -> None:
+def _carrier(span: Span | None) -> dict[str, str]:
+    """Return the headers for the current baggage and a span, by default the current one."""
+    carrier: dict[str, str] = {}
     with _contained():
-        from opentelemetry import propagate  # raises if OTEL_PROPAGATORS names one that is not installed
+        from opentelemetry import propagate, trace  # raises if OTEL_PROPAGATORS names one that is not installed
 
-        propagate.inject(headers, source)
+        propagate.inject(carrier, None if span is None else trace.set_span_in_context(span))
+    return carrier
 
 
-def _extract(message: HasHeaders) -> Context:
+def _extract(headers: Mapping[str, str]) -> Context:
     from opentelemetry.context import Context
 
     with _contained():
         from opentelemetry import propagate
 
-        return propagate.extract(message.headers, Context())
+        return propagate.extract(by_lowercase_name(headers), Context())
     return Context()
+
+
+def _own_span(headers: Mapping[str, str]) -> Span | None:
+    """Return the span whose context the caller has put into the headers, if there is a valid one."""
+    from opentelemetry import trace
+
+    others = by_lowercase_name(headers)
+    others.pop("baggage", None)  # parsing it would log warnings about the members of other tools
+    if not others:
+        return None
+    span = trace.get_current_span(_extract(others))
+    return span if span.get_span_context().is_valid else None
 
 
 def _ambient() -> list[Link]:
@@ -282,9 +303,10 @@ def _ambient() -> list[Link]:
 
 
 def inject_context(headers: MutableMapping[str, str]) -> None:
-    """Set the caller's trace context in the headers of a call to another service."""
+    """Add the current trace context and baggage to the headers of a call. What they have already is kept."""
     if tracer() is not None:
-        _inject(headers)
+        own = _own_span(headers)
+        headers.update(additions(headers, _carrier(own), has_context=own is not None))
 
 
 def in_current_trace(function: Callable[[], T]) -> Callable[[], T]:

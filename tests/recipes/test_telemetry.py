@@ -25,6 +25,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import recipes
 from recipes import AcquireTimeoutError, Client, Job, Lock, Queue, SessionLostError, Topic, Work, sync
+from recipes._core.trace_headers import additions
 from recipes.testing import EmbeddedNode, FaultProxy, expire_session
 from tests.recipes.conftest import Connect
 from tests.support.telemetry import reset_providers
@@ -314,6 +315,31 @@ async def test_tracing_keeps_the_callers_headers_and_never_exceeds_their_limit(k
     with pytest.raises(TypeError, match="expected a dict"):
         await queue.put("order", headers=["tenant"])
     assert spans.named("send orders")[-1].attributes["error.type"] == "TypeError"
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("spell", [str.lower, str.title])
+async def test_a_stored_trace_context_is_kept_and_linked(kv: Client, spans: Spans, spell: Callable[[str], str]) -> None:
+    stored = {"traceparent": f"00-{7:032x}-{8:016x}-01", "tracestate": "vendor=1", "baggage": "order=7"}
+    own = {spell(name): value for name, value in stored.items()}
+    queue = Queue(kv, "outbox")
+    token = context.attach(baggage.set_baggage("relay", "a"))
+    try:
+        with span("relay"):
+            await queue.put("order", headers=own)
+    finally:
+        context.detach(token)
+    seen: list[dict[str, str]] = []
+    await run_until(queue, lambda job: seen.append(job.headers), lambda: spans.named("process outbox"))
+    assert seen == [{**own, spell("baggage"): "order=7,relay=a"}]
+    assert is_child(spans.one("send outbox"), spans.one("relay"))
+    assert [link.context.span_id for link in spans.one("send outbox").links] == [8]
+    assert spans.one("process outbox").parent.span_id == 8
+
+
+@pytest.mark.parametrize("own", [",".join(f"k{number}=1" for number in range(180)), f"k={'v' * 8188}"], ids=len)
+def test_baggage_is_not_extended_beyond_what_receivers_accept(own: str) -> None:
+    assert additions({"baggage": own}, {"baggage": "user=ada"}, has_context=False) == {"baggage": own}
 
 
 @pytest.mark.asyncio
