@@ -258,8 +258,14 @@ class Discovery(Openable):
         if failed is not None:
             self.report(instance, failed=failed)
 
-    def _is_failure(self, error: BaseException) -> Literal[True] | None:
-        return (self._ejection is not None and self._ejection.counts(error)) or None
+    def _is_failure(self, error: BaseException, by_default: bool | None = None) -> Literal[True] | None:
+        """``by_default`` is an adapter's verdict. The application's own ``errors`` or ``is_failure`` override it."""
+        if self._ejection is None:
+            return None
+        has_default_errors = self._ejection.is_failure is None and self._ejection.errors == Ejection().errors
+        if by_default is not None and has_default_errors:
+            return by_default or None
+        return self._ejection.counts(error) or None
 
     def report(self, instance: Instance, *, failed: bool) -> None:
         """Record the outcome of a call for ``ejection``. Not needed with :meth:`borrow`.

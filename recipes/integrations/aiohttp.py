@@ -5,24 +5,40 @@ aiohttp's resolver hook does not suit: it caches addresses, and picks per connec
 
 from __future__ import annotations
 
+import asyncio
+import sys
 from collections.abc import Iterable
-from functools import partial
+from typing import Any
 
+from recipes._base.instance import Instance
+from recipes._base.instruments import tracer
 from recipes._core.telemetry import inject_context
+from recipes.client.lease_clock import now
 from recipes.routing.extras import requires_extra
-from recipes.routing.resolver import AnyClient, Listed, Resolver
-from recipes.routing.upstream import (
+from recipes.routing.failures import Failure
+from recipes.routing.http_call import (
     FAILURE_STATUSES,
     IDEMPOTENT_METHODS,
     PROXY_CREDENTIALS_HEADER,
-    Call,
+    HttpCall,
+    connect_failure,
     is_short,
-    split_address,
+    raised_in,
 )
+from recipes.routing.resolver import AnyClient, Listed, Resolver
+from recipes.routing.upstream import Upstream
 
 with requires_extra("aiohttp"):
     import aiohttp
+    from aiohttp.helpers import BaseTimerContext
+    from aiohttp.http import HttpProcessingError
     from multidict import CIMultiDict
+
+BODY_WAIT_SECONDS = 0.5
+"""How long a response is held back for its short body. aiohttp does not say whether the caller will stream it."""
+
+REPEAT_SECONDS_MAX = 60.0
+"""How long a failed call is remembered in case aiohttp repeats it. Only outer middleware delays that."""
 
 
 class Middleware:
@@ -35,13 +51,15 @@ class Middleware:
 
     def __init__(self, client: AnyClient, *, services: Iterable[Listed] = ()) -> None:
         self._resolver = Resolver(client, services)
+        self._failed: dict[BaseTimerContext, tuple[aiohttp.ClientRequest, Exception]] = {}
 
     async def __call__(
         self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
     ) -> aiohttp.ClientResponse:
         """Send a request to an instance of the service that its host names, or unchanged to any other host."""
-        url = request.url
-        upstream = await self._resolver.resolve(url.host or "")
+        began = now()
+        self._reject_repeat(request)
+        upstream = await self._resolver.resolve(request.url.host or "")
         if upstream is None or not upstream.is_service:
             try:
                 return await handler(request)
@@ -49,28 +67,179 @@ class Middleware:
                 if upstream is None or request.proxy is not None:
                     raise
                 raise _unavailable(request, upstream.unknown_host_message()) from error
-        is_repeatable = request.method in IDEMPOTENT_METHODS and isinstance(request.body, bytes | aiohttp.BytesPayload)
-        call = Call(upstream, is_repeatable, _is_unsent, partial(_unavailable, request))
-        inject_context(request.headers)
         request.update_proxy(None, None, None)
         request.headers.popall(PROXY_CREDENTIALS_HEADER, None)
-        server_hostname = request.server_hostname
-        while True:
-            with call as instance:
-                host, port = split_address(instance.address)
-                request.url = url.with_host(host).with_port(port or url.port)
-                if request.is_ssl():
-                    _verify_against(request, server_hostname or url.host or "")
-                try:
-                    return await _receive(call, await handler(request))
-                finally:  # outer middleware may send the request again, also to another host
-                    request.url = url
-                    request.server_hostname = server_hostname
-                    request.proxy_headers = None
+        call = _AiohttpCall(upstream, request, began)
+        try:
+            while True:
+                with call as instance:
+                    return await call.attempt(instance, handler)
+        except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+            if request.method in IDEMPOTENT_METHODS and not isinstance(error, aiohttp.ClientConnectorError):
+                self._expect_repeat(request, error)
+            raise
+
+    def _expect_repeat(self, request: aiohttp.ClientRequest, error: Exception) -> None:
+        timer = _timer_of(request)
+        self._failed[timer] = (request, error)
+        asyncio.get_running_loop().call_later(REPEAT_SECONDS_MAX, self._failed.pop, timer, None)
+
+    def _reject_repeat(self, request: aiohttp.ClientRequest) -> None:
+        """Fail aiohttp's own retry with the error that caused it.
+
+        That retry cannot be turned off. It would double the attempts, and before 3.14.5 it sends what is left of a
+        consumed upload. It builds a new request, whereas outer middleware that retries passes the same one again.
+        """
+        timer = _timer_of(request)
+        if timer in self._failed:
+            failed_request, error = self._failed[timer]
+            if request is not failed_request:
+                raise error
+            del self._failed[timer]
 
     async def close(self) -> None:
         """Close the views. Closing the client also ends them."""
         await self._resolver.close()
+
+
+class _AiohttpCall(HttpCall):
+    """The attempts of one request. ``began`` is when the middleware received it."""
+
+    def __init__(self, upstream: Upstream, request: aiohttp.ClientRequest, began: float) -> None:
+        self._request = request
+        self._began = began
+        self._contacted: float | None = None  # since when this attempt waits for the instance, and not for the pool
+        self._is_in_memory = isinstance(request.body, bytes | aiohttp.BytesPayload)
+        super().__init__(upstream, self._is_in_memory and request.method in IDEMPOTENT_METHODS)
+
+    def classify(self, error: Exception) -> Failure:
+        if _is_upload_error(error) or _is_upload_error(error.__cause__):
+            return Failure.UPLOAD_FAILED
+        if self._request.session.closed:
+            return Failure.CANCELLED
+        if isinstance(error, TimeoutError) and _has_expired(self._request):
+            return self._deadline_failure()
+        if isinstance(error, aiohttp.ConnectionTimeoutError):
+            # `connect` includes the wait for the pool, and `sock_connect` does not.
+            is_sock_connect = raised_in(error.__cause__, "._create_connection")
+            return Failure.CONNECT_FAILED if is_sock_connect or self._contacted is not None else Failure.POOL_FULL
+        if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ServerFingerprintMismatch):
+            return connect_failure(error)
+        if isinstance(error, TimeoutError):  # `sock_read`, or a timeout of inner middleware
+            return Failure.POOL_FULL if self._contacted is None else Failure.NO_RESPONSE
+        is_malformed = isinstance(error.__cause__, HttpProcessingError)
+        if is_malformed or isinstance(error, aiohttp.ClientConnectionError | aiohttp.ClientPayloadError):
+            return Failure.NO_RESPONSE
+        if isinstance(error, aiohttp.ClientResponseError) and error.status in FAILURE_STATUSES:
+            return Failure.ERROR_STATUS  # raised by inner middleware
+        return Failure.INVALID_REQUEST if isinstance(error, ValueError) else Failure.OTHER
+
+    def _deadline_failure(self) -> Failure:
+        # A slow generator cannot be told from an instance that stopped reading, so neither counts.
+        if not self._is_in_memory and _is_uploading(self._request):
+            return Failure.DEADLINE_SPENT
+        if self._contacted is None or self._contacted - self._began > now() - self._contacted:
+            return Failure.DEADLINE_SPENT
+        return Failure.DEADLINE_EXCEEDED
+
+    def unavailable(self, message: str) -> Exception:
+        return _unavailable(self._request, message)
+
+    async def attempt(self, instance: Instance, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+        """Send the request to an instance. Leave it unchanged: outer middleware may send it again, to any host."""
+        request = self._request
+        original = (request.url, request.headers, request.server_hostname, request.response_class)
+        self._contacted = None
+        try:
+            _timer_of(request).assert_timeout()
+            self._address(instance)
+            self._note_contact()
+            return await self._receive(await handler(request))
+        except asyncio.CancelledError:
+            if _has_expired(request):  # the session turns this cancellation into a TimeoutError
+                self.end(TimeoutError())
+            raise
+        finally:
+            request.url, request.headers, request.server_hostname, request.response_class = original
+            request.proxy_headers = None
+
+    def _address(self, instance: Instance) -> None:
+        request = self._request
+        url = request.url
+        target = self.target(instance, url.scheme, url.explicit_port)
+        request.url = url.with_scheme(target.scheme).with_host(target.host).with_port(target.port)
+        if request.is_ssl():
+            _verify_against(request, request.server_hostname or url.host or "")
+        if tracer() is not None:
+            request.headers = request.headers.copy()
+            inject_context(request.headers)
+
+    def _note_contact(self) -> None:
+        """Record when the wait for the instance begins: now, or after a wait for the pool, when the request is sent."""
+        request = self._request
+        if not _is_pool_full(request):
+            self._contacted = now()
+            return
+        response_class = request.response_class
+
+        def create_response(*args: Any, **options: Any) -> aiohttp.ClientResponse:
+            self._contacted = now()
+            return response_class(*args, **options)
+
+        request.response_class = create_response  # type: ignore[assignment]
+
+    async def _receive(self, response: aiohttp.ClientResponse) -> aiohttp.ClientResponse:
+        """Wait for a body that fits the read buffer, so that a truncated one can be retried. It stays unread."""
+        self.failed = response.status in FAILURE_STATUSES
+        body = response.content
+        if self.is_repeatable and not body.is_eof() and _fits_read_buffer(response):
+            try:
+                await _wait_briefly(body)
+            except BaseException:
+                response.close()
+                raise
+        if response.connection is not None:
+            self.keep_open()
+            response.connection.add_callback(lambda: self.end(self._read_error(body)))
+        return response
+
+    def _read_error(self, body: aiohttp.StreamReader) -> BaseException | None:
+        """Return why a body whose connection is being released could not be read, if so."""
+        if isinstance(body.exception(), aiohttp.ClientPayloadError | TimeoutError):
+            return body.exception()
+        # The body does not record `total`. Its error has a cause only if it ended a wait, and not a slow consumer.
+        error = sys.exception()
+        has_ended_wait = isinstance(error, TimeoutError) and isinstance(error.__cause__, asyncio.CancelledError)
+        return error if has_ended_wait and _has_expired(self._request) else None
+
+
+def _timer_of(request: aiohttp.ClientRequest) -> BaseTimerContext:
+    """Return the timer of ``total``, which has no public accessor. It is also all that a call's requests share."""
+    return request._timer
+
+
+def _has_expired(request: aiohttp.ClientRequest) -> bool:
+    try:
+        _timer_of(request).assert_timeout()
+    except TimeoutError:
+        return True
+    return False
+
+
+def _is_pool_full(request: aiohttp.ClientRequest) -> bool:
+    """aiohttp publishes this only to a ``TraceConfig``, which middleware cannot add."""
+    connector = request.session.connector
+    return connector is not None and connector._available_connections(request.connection_key) <= 0
+
+
+def _is_uploading(request: aiohttp.ClientRequest) -> bool:
+    return request._writer is not None
+
+
+def _is_upload_error(error: BaseException | None) -> bool:
+    """aiohttp wraps an error of the request body like one of the socket, so only the traceback tells them apart."""
+    is_from_socket = isinstance(error, OSError) and raised_in(error, "StreamWriter.write", "StreamWriter.drain")
+    return raised_in(error, ".write_with_length") and not is_from_socket
 
 
 def _verify_against(request: aiohttp.ClientRequest, name: str) -> None:
@@ -80,31 +249,22 @@ def _verify_against(request: aiohttp.ClientRequest, name: str) -> None:
     request.proxy_headers = CIMultiDict(name=name)
 
 
-async def _receive(call: Call, response: aiohttp.ClientResponse) -> aiohttp.ClientResponse:
-    """Wait for a body that fits the read buffer, so that a truncated one can be retried. It stays unread."""
-    call.failed = response.status in FAILURE_STATUSES
-    body, headers = response.content, response.headers
-    if call.is_repeatable and not body.is_eof() and "Content-Encoding" not in headers:  # noqa: SIM102
-        if is_short(headers.get("Content-Length"), body.get_read_buffer_limits()[1]):
-            try:
-                if (error := body.exception()) is not None:
-                    raise error
-                await body.wait_eof()
-            except BaseException:
-                response.close()
-                raise
-    if response.connection is not None:
-        call.keep_open()
-        response.connection.add_callback(lambda: call.end(body.exception() if _is_truncated(body) else None))
-    return response
+def _fits_read_buffer(response: aiohttp.ClientResponse) -> bool:
+    _, bytes_max = response.content.get_read_buffer_limits()
+    return "Content-Encoding" not in response.headers and is_short(response.headers.get("Content-Length"), bytes_max)
 
 
-def _is_truncated(body: aiohttp.StreamReader) -> bool:
-    return isinstance(body.exception(), aiohttp.ClientPayloadError | TimeoutError)
-
-
-def _is_unsent(error: Exception) -> bool:
-    return isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError)
+async def _wait_briefly(body: aiohttp.StreamReader) -> None:
+    """Return when the body is complete or slow, and raise if it fails before that."""
+    if (error := body.exception()) is not None:
+        raise error
+    limit = asyncio.timeout(BODY_WAIT_SECONDS)
+    try:
+        async with limit:
+            await body.wait_eof()
+    except TimeoutError:
+        if not limit.expired():
+            raise
 
 
 def _unavailable(request: aiohttp.ClientRequest, message: str) -> Exception:

@@ -2,29 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import sys
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
+from recipes._base.instance import Instance
 from recipes._core.telemetry import inject_context
 from recipes.client.forking import keep, register_after_fork
 from recipes.discovery.own_address import join_host_port
 from recipes.routing.extras import requires_extra
-from recipes.routing.resolver import AnyClient, Listed, Resolver
-from recipes.routing.upstream import (
+from recipes.routing.failures import Failure
+from recipes.routing.http_call import (
     FAILURE_STATUSES,
     IDEMPOTENT_METHODS,
     PROXY_CREDENTIALS_HEADER,
-    Call,
+    HttpCall,
+    connect_failure,
     is_unknown_host,
-    split_address,
+    raised_in,
 )
+from recipes.routing.resolver import AnyClient, Listed, Resolver
+from recipes.routing.upstream import Upstream
 
 with requires_extra("requests"):
     import requests
+    import urllib3
     from requests.adapters import HTTPAdapter
-    from urllib3.exceptions import ConnectTimeoutError
 
 POOLS_MAX = 256
 """How many hosts keep a connection pool. With requests' own 10, a larger service would reconnect for each call."""
@@ -61,29 +66,19 @@ class Adapter(HTTPAdapter):
         proxies: Any = None,
     ) -> requests.Response:
         """Send a request to an instance of the service that its host names, or unchanged to any other host."""
-        url = urlsplit(str(request.url))
-        upstream = self._resolver.resolve_blocking(url.hostname or "")
-        unavailable = partial(requests.ConnectionError, request=request)
+        upstream = self._resolver.resolve_blocking(urlsplit(str(request.url)).hostname or "")
         if upstream is None or not upstream.is_service:
             try:
                 return super().send(request, stream, timeout, verify, cert, proxies)
             except requests.ConnectionError as error:
                 is_direct = not isinstance(error, requests.exceptions.ProxyError)
                 if upstream is not None and is_direct and is_unknown_host(error):
-                    raise unavailable(upstream.unknown_host_message()) from error
+                    raise requests.ConnectionError(upstream.unknown_host_message(), request=request) from error
                 raise
-        is_repeatable = request.method in IDEMPOTENT_METHODS and isinstance(request.body, bytes | str | None)
-        call = Call(upstream, is_repeatable, self._is_unsent, unavailable)
+        call = _RequestsCall(upstream, request, has_own_retries=self.max_retries.total != 0)
         while True:
             with call as instance:
-                host, port = split_address(instance.address)
-                netloc = join_host_port(host, port or url.port or (443 if url.scheme == "https" else 80))
-                routed: Any = request.copy()
-                routed.url, routed.service = url._replace(netloc=netloc).geturl(), url.hostname
-                routed.headers.setdefault("Host", url.netloc.rpartition("@")[2])
-                routed.headers.pop(PROXY_CREDENTIALS_HEADER, None)  # requests adds it when it follows a redirect
-                inject_context(routed.headers)
-                response = super().send(routed, stream, timeout, verify, cert, {})
+                response = super().send(call.addressed(instance), stream, timeout, verify, cert, {})
                 response.url, response.request = str(request.url), request
                 call.failed = response.status_code in FAILURE_STATUSES
                 if stream:
@@ -91,11 +86,6 @@ class Adapter(HTTPAdapter):
                 else:
                     _ = response.content  # read within the attempt, so that a truncated body can be retried
                 return response
-
-    def _is_unsent(self, error: Exception) -> bool:
-        """urllib3 raises a ``ConnectTimeoutError`` for every failed connect; its own retries may have sent before."""
-        reason = getattr(error.args[0], "reason", None) if error.args else None
-        return isinstance(reason, ConnectTimeoutError) and not self.max_retries.total
 
     def build_connection_pool_key_attributes(self, request: Any, verify: Any, cert: Any = None) -> Any:
         """Verify an instance's certificate against the service's name."""
@@ -110,12 +100,118 @@ class Adapter(HTTPAdapter):
         self._resolver.close_blocking()
 
 
-def _end_on_release(raw: Any, call: Call) -> None:
-    """End the call when the response has been read or closed."""
+class _RequestsCall(HttpCall):
+    """The attempts of one request. ``has_own_retries`` says whether urllib3 may repeat it within an attempt."""
+
+    def __init__(self, upstream: Upstream, request: requests.PreparedRequest, *, has_own_retries: bool) -> None:
+        self._request = request
+        self._has_own_retries = has_own_retries
+        self._is_in_memory = _is_in_memory(request.body)
+        super().__init__(upstream, self._is_in_memory and request.method in IDEMPOTENT_METHODS)
+
+    def classify(self, error: Exception) -> Failure:
+        wrapped = list(_unwrapped(error))
+        if isinstance(error, requests.exceptions.RetryError):
+            return Failure.ERROR_STATUS
+        if any(isinstance(each, urllib3.exceptions.ClosedPoolError) for each in wrapped):
+            return Failure.CANCELLED
+        if not isinstance(error, _TRANSPORT_ERRORS):
+            return Failure.INVALID_REQUEST if isinstance(error, ValueError) else Failure.OTHER
+        # A failed handshake raises SSLError, ReadTimeout or ConnectionError, just like a failure after sending.
+        was_connecting = any(raised_in(each, "Connection.connect") for each in wrapped)
+        return connect_failure(error) if was_connecting and not self._has_own_retries else Failure.NO_RESPONSE
+
+    def unavailable(self, message: str) -> Exception:
+        return requests.ConnectionError(message, request=self._request)
+
+    def addressed(self, instance: Instance) -> requests.PreparedRequest:
+        """Return a copy of the request for an instance. The Host header and the TLS name stay the service's."""
+        url = urlsplit(str(self._request.url))
+        target = self.target(instance, url.scheme, url.port)
+        routed: Any = self._request.copy()
+        routed.url = url._replace(scheme=target.scheme, netloc=join_host_port(target.host, target.port)).geturl()
+        routed.service = url.hostname
+        routed.headers.setdefault("Host", url.netloc.rpartition("@")[2])
+        routed.headers.pop(PROXY_CREDENTIALS_HEADER, None)  # requests adds it when it follows a redirect
+        inject_context(routed.headers)
+        if not self._is_in_memory:
+            observed = _ObservedFile if hasattr(routed.body, "read") else _ObservedIterable
+            routed.body = observed(routed.body, self.upload_failed)
+        prepared: requests.PreparedRequest = routed
+        return prepared
+
+
+_TRANSPORT_ERRORS = (
+    requests.ConnectionError,
+    requests.Timeout,
+    requests.exceptions.ChunkedEncodingError,
+    urllib3.exceptions.ProtocolError,  # this and the next two: from the raw stream
+    urllib3.exceptions.ReadTimeoutError,
+    urllib3.exceptions.SSLError,
+)
+
+
+def _unwrapped(error: BaseException) -> Iterator[BaseException]:
+    """Yield an error and those that it wraps. Not ``__context__``, which may be an earlier call's failed connect."""
+    yield error
+    for inner in (getattr(error, "reason", None), *error.args, error.__cause__):
+        if isinstance(inner, BaseException):
+            yield from _unwrapped(inner)
+            return
+
+
+def _is_in_memory(body: Any) -> bool:
+    if body is None or isinstance(body, str):
+        return True
+    try:
+        memoryview(body).release()
+    except TypeError:
+        return False
+    return not hasattr(body, "read")  # an mmap is read like a file
+
+
+class _ObservedIterable:
+    """A request body that reports its errors. urllib3 wraps an ``OSError`` of the body like one of the socket."""
+
+    def __init__(self, body: Any, on_error: Callable[[Exception], None]) -> None:
+        self._body = body
+        self._on_error = on_error
+
+    def __iter__(self) -> Iterator[Any]:
+        try:
+            # Not `yield from`, which would close the caller's generator when a send fails.
+            for part in self._body:  # noqa: UP028
+                yield part
+        except Exception as error:
+            self._on_error(error)
+            raise
+
+
+class _ObservedFile(_ObservedIterable):
+    """The same for a file, which urllib3 may also rewind."""
+
+    def read(self, size: int = -1) -> Any:
+        try:
+            part = self._body.read(size)
+        except Exception as error:
+            self._on_error(error)
+            raise
+        return part.encode() if isinstance(part, str) else part  # as urllib3 does for a text file
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._body, name)
+
+
+def _end_on_release(raw: Any, call: HttpCall) -> None:
+    """End the call when the response has been read or closed, or when a read fails."""
     release = raw.release_conn
+    handled_by_caller = sys.exception()
 
     def end_and_release() -> None:
-        call.end()
+        # urllib3 releases the connection while the error of a read propagates, before any wrapper could see it.
+        error = sys.exception()
+        has_read_failed = error is not handled_by_caller and isinstance(error, urllib3.exceptions.HTTPError)
+        call.end(error if has_read_failed else None)
         release()
 
     call.keep_open()

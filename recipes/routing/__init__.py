@@ -1,4 +1,5 @@
 """Routing calls to discovered services: what :mod:`recipes.integrations` and ``Service.httpx()`` share.
 
-``resolver`` decides which hosts are services. ``upstream`` has retries, the retry budget and ejection.
+``resolver`` decides which hosts are services. ``failures`` is the table of failures, and ``upstream`` the policy that
+implements it: retries, the retry budget and ejection. ``http_call`` has what the HTTP adapters share.
 """

@@ -3,25 +3,30 @@
 from __future__ import annotations
 
 import _thread
-from collections.abc import AsyncIterator, Iterable, Iterator
+import sys
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from functools import cache
-from types import ModuleType
+from types import FrameType, ModuleType
 from typing import Any, ClassVar, Self
 
 from recipes._base.instance import Instance
+from recipes._base.instruments import tracer
 from recipes._core.telemetry import inject_context
 from recipes.client.forking import keep, register_after_fork
-from recipes.routing.resolver import AnyClient, Listed, Resolver
-from recipes.routing.upstream import (
+from recipes.discovery.call_failures import instance_failed
+from recipes.routing.failures import Failure
+from recipes.routing.http_call import (
     FAILURE_STATUSES,
     IDEMPOTENT_METHODS,
     PROXY_CREDENTIALS_HEADER,
-    Call,
-    Upstream,
+    TLS_SCHEMES,
+    HttpCall,
+    connect_failure,
     is_short,
     is_unknown_host,
-    split_address,
 )
+from recipes.routing.resolver import AnyClient, Listed, Resolver
+from recipes.routing.upstream import Upstream
 
 CONNECTION_OPTIONS = frozenset({"verify", "cert", "http1", "http2", "limits", "proxy", "trust_env", "transport"})
 """The arguments of an httpx client that configure its connections."""
@@ -69,6 +74,83 @@ class _EncodedTlsHost(bytes):
         return hash((bytes(self), self.tls_name))
 
 
+class _HttpxCall(HttpCall):
+    """The attempts of one request of httpx or httpx2."""
+
+    __slots__ = ("_library", "_request")
+
+    def __init__(self, upstream: Upstream, library: ModuleType, request: Any) -> None:
+        self._library = library
+        self._request = request
+        is_in_memory = isinstance(request.stream, library.ByteStream)
+        super().__init__(upstream, is_in_memory and request.method in IDEMPOTENT_METHODS)
+
+    def classify(self, error: Exception) -> Failure:
+        httpx = self._library
+        if isinstance(error, httpx.PoolTimeout):
+            return Failure.POOL_FULL
+        if isinstance(error, httpx.LocalProtocolError | httpx.UnsupportedProtocol | httpx.StreamError):
+            return Failure.INVALID_REQUEST
+        timeouts = self._request.extensions.get("timeout", {})
+        if any(timeouts.get(phase) is not None and timeouts[phase] <= 0 for phase in ("connect", "write", "read")):
+            return Failure.DEADLINE_SPENT  # the caller passed on what was left of its own deadline
+        if isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
+            return connect_failure(error)
+        return Failure.NO_RESPONSE if instance_failed(error) else Failure.OTHER
+
+    def unavailable(self, message: str) -> Exception:
+        error: Exception = self._library.ConnectError(message, request=self._request)
+        return error
+
+    def addressed(self, instance: Instance) -> Any:
+        """Return a copy of the request for an instance. The Host header and the TLS name stay the service's."""
+        request = self._request
+        # Hot: URL.copy_with() parses the whole URL again, which adds 10 % to a call (tests/bench/transport.py).
+        parts = request.url._uri_reference
+        scheme, host, port, _ = self.target(instance, parts.scheme, parts.port)
+        routed = object.__new__(type(request))  # copy() would drop the stream
+        vars(routed).update(vars(request))
+        if scheme in TLS_SCHEMES:
+            routed.extensions = {"sni_hostname": parts.host, **request.extensions}
+            host = _TlsHost(host, routed.extensions["sni_hostname"])
+        routed.url = object.__new__(type(request.url))
+        routed.url._uri_reference = parts._replace(scheme=scheme, host=host, port=port)
+        if tracer() is not None or PROXY_CREDENTIALS_HEADER in request.headers:
+            routed.headers = request.headers.copy()  # a redirect to another host needs the original
+            routed.headers.pop(PROXY_CREDENTIALS_HEADER, None)
+            inject_context(routed.headers)
+        if not isinstance(request.stream, self._library.ByteStream):
+            routed.stream = _stream_class(self._library)(request.stream, self.upload_failed)
+        return routed
+
+    def should_read(self, response: Any) -> bool:
+        """Return whether to read the body within the attempt. Otherwise the call lasts until the response is closed."""
+        self.failed = response.status_code in FAILURE_STATUSES
+        if response.is_closed:
+            return False
+        if self.is_repeatable and _client_reads_body():
+            for name, value in response.headers.raw:  # hot: faster than get(), which decodes every header
+                if name.lower() == b"content-length" and is_short(value.decode("latin-1")):
+                    return True
+        self.keep_open()
+        response.stream = _stream_class(self._library)(response.stream, self.end, self.end)
+        return False
+
+
+def _client_reads_body() -> bool:
+    """Return whether the client will read the whole response before its caller sees it.
+
+    httpx does not pass the ``stream`` argument of ``send()`` on to a transport, so it is read from the stack. Where
+    there is no such call, the response counts as streamed, which only forgoes the retry of a truncated body.
+    """
+    frame: FrameType | None = sys._getframe(2)  # the transport
+    while frame is not None:
+        if frame.f_code.co_qualname in ("Client.send", "AsyncClient.send"):
+            return not frame.f_locals.get("stream", True)
+        frame = frame.f_back
+    return False
+
+
 class _BaseTransport:
     _library: ModuleType
     _is_blocking: ClassVar[bool]
@@ -100,44 +182,6 @@ class _BaseTransport:
                 )
             return self._pools
 
-    def _start(self, upstream: Upstream, request: Any) -> Call:
-        is_repeatable = request.method in IDEMPOTENT_METHODS and isinstance(request.stream, self._library.ByteStream)
-        inject_context(request.headers)
-        return Call(upstream, is_repeatable, self._is_unsent, self._library.ConnectError)
-
-    def _is_unsent(self, error: Exception) -> bool:
-        return isinstance(error, (self._library.ConnectError, self._library.ConnectTimeout))
-
-    def _addressed(self, request: Any, instance: Instance) -> Any:
-        """Return a copy of the request for an instance. The Host header and the TLS name stay the service's."""
-        host, port = split_address(instance.address)
-        # Hot: URL.copy_with() parses the whole URL again, which adds 10 % to a call (tests/bench/transport.py).
-        parts = request.url._uri_reference
-        routed = object.__new__(type(request))  # copy() would drop the stream
-        vars(routed).update(vars(request))
-        if parts.scheme != "http":
-            routed.extensions = {"sni_hostname": parts.host, **request.extensions}
-            host = _TlsHost(host, routed.extensions["sni_hostname"])
-        routed.url = object.__new__(type(request.url))
-        routed.url._uri_reference = parts._replace(host=host, port=port or parts.port)
-        if PROXY_CREDENTIALS_HEADER in request.headers:
-            routed.headers = request.headers.copy()  # a redirect to another host may need the original
-            del routed.headers[PROXY_CREDENTIALS_HEADER]
-        return routed
-
-    def _should_read(self, call: Call, response: Any) -> bool:
-        """Return whether to read the body within the attempt. Otherwise the call lasts until the response is closed."""
-        call.failed = response.status_code in FAILURE_STATUSES
-        if response.is_closed:
-            return False
-        if call.is_repeatable:
-            for name, value in response.headers.raw:  # hot: faster than get(), which decodes every header
-                if name.lower() == b"content-length" and is_short(value.decode("latin-1")):
-                    return True
-        call.keep_open()
-        response.stream = _stream_class(self._library)(response.stream, call)
-        return False
-
     def _explain(self, error: Exception, upstream: Upstream | None, request: Any) -> None:
         if upstream is not None and is_unknown_host(error):
             raise self._library.ConnectError(upstream.unknown_host_message(), request=request) from error
@@ -157,12 +201,12 @@ class BlockingTransport(_BaseTransport):
             except self._library.ConnectError as error:
                 self._explain(error, upstream, request)
                 raise
-        call = self._start(upstream, request)
+        direct = (self._pools or self._connections())._transport
+        call = _HttpxCall(upstream, self._library, request)
         while True:
             with call as instance:
-                direct = (self._pools or self._connections())._transport
-                response = direct.handle_request(self._addressed(request, instance))
-                if self._should_read(call, response):
+                response = direct.handle_request(call.addressed(instance))
+                if call.should_read(response):
                     stream = response.stream
                     try:
                         response.stream = self._library.ByteStream(b"".join(stream))
@@ -193,12 +237,12 @@ class AsyncioTransport(_BaseTransport):
             except self._library.ConnectError as error:
                 self._explain(error, upstream, request)
                 raise
-        call = self._start(upstream, request)
+        direct = (self._pools or self._connections())._transport
+        call = _HttpxCall(upstream, self._library, request)
         while True:
             with call as instance:
-                direct = (self._pools or self._connections())._transport
-                response = await direct.handle_async_request(self._addressed(request, instance))
-                if self._should_read(call, response):
+                response = await direct.handle_async_request(call.addressed(instance))
+                if call.should_read(response):
                     stream = response.stream
                     try:
                         response.stream = self._library.ByteStream(b"".join([part async for part in stream]))
@@ -222,18 +266,21 @@ def transport_class(library: ModuleType, *, blocking: bool) -> type[Any]:
     return type(bases[0].__name__, bases, {"_library": library})
 
 
-class _CountedStream:
-    """A response body that ends its call when it fails or is closed."""
+class _ObservedStream:
+    """The body of a request or a response, which reports when it fails or is closed."""
 
-    def __init__(self, stream: Any, call: Call) -> None:
+    def __init__(
+        self, stream: Any, on_error: Callable[[Exception], None], on_close: Callable[[], None] = lambda: None
+    ) -> None:
         self._stream = stream
-        self._call = call
+        self._on_error = on_error
+        self._on_close = on_close
 
     def __iter__(self) -> Iterator[bytes]:
         try:
             yield from self._stream
         except Exception as error:
-            self._call.end(error)
+            self._on_error(error)
             raise
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
@@ -241,18 +288,18 @@ class _CountedStream:
             async for part in self._stream:
                 yield part
         except Exception as error:
-            self._call.end(error)
+            self._on_error(error)
             raise
 
     def close(self) -> None:
-        self._call.end()
+        self._on_close()
         self._stream.close()
 
     async def aclose(self) -> None:
-        self._call.end()
+        self._on_close()
         await self._stream.aclose()
 
 
 @cache
 def _stream_class(library: ModuleType) -> type:
-    return type("CountedStream", (_CountedStream, library.SyncByteStream, library.AsyncByteStream), {})
+    return type("ObservedStream", (_ObservedStream, library.SyncByteStream, library.AsyncByteStream), {})

@@ -1,17 +1,13 @@
-"""The retry rules that all client libraries share. No I/O happens here, and any thread may call in.
+"""The retry and ejection policy that all client libraries share. No I/O happens here, and any thread may call in.
 
-An attempt that provably sent nothing is retried on another instance, whatever the method. Any other failure of the
-instance is retried only if the call is *repeatable*: idempotent, with a body that can be sent again. A response is
-never retried. Every retry is paid from the service's retry budget.
+It implements the table in :mod:`recipes.routing.failures`. Every retry is paid from the service's retry budget.
 """
 
 from __future__ import annotations
 
 import math
-import socket
+from abc import ABC, abstractmethod
 from collections.abc import Callable
-from functools import lru_cache
-from urllib.parse import urlsplit
 
 from recipes._base.callables import comes_from_signal
 from recipes._base.instance import Instance
@@ -19,6 +15,7 @@ from recipes.client.lease_clock import now
 from recipes.discovery.call_failures import instance_failed
 from recipes.discovery.discovery import Discovery
 from recipes.errors import ClientError, NoInstanceError
+from recipes.routing.failures import Failure, Fault, Retried, Sent, causes
 
 ATTEMPTS_MAX = 3
 """Attempts per call, including the first."""
@@ -31,18 +28,6 @@ RETRIES_PER_SECOND = 10.0
 
 BUDGET_SECONDS = 10.0
 """How long unused retries can be saved up: a dying instance fails all its calls in the same instant."""
-
-BUFFERED_BYTES_MAX = 1024 * 1024
-"""A response that declares at most this length is read within the attempt, so a truncated body can be retried."""
-
-IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"})
-"""RFC 9110, section 9.2.2."""
-
-FAILURE_STATUSES = frozenset({502, 503, 504})
-"""The HTTP statuses that count toward ejection."""
-
-PROXY_CREDENTIALS_HEADER = "Proxy-Authorization"
-"""Removed from calls to instances, which bypass the proxy that would consume it."""
 
 
 class RetryBudget:
@@ -115,15 +100,7 @@ class Upstream:
         return f"{self.no_instance_message()}; DNS does not know the name either"
 
 
-def _is_interrupt(error: BaseException) -> bool:
-    """Return whether a signal handler raised the error. HTTP libraries wrap its ``TimeoutError`` in their own."""
-    chain = [error]
-    while (cause := chain[-1].__cause__ or chain[-1].__context__) is not None and cause not in chain:
-        chain.append(cause)
-    return any(map(comes_from_signal, chain))
-
-
-class Call:
+class Attempts(ABC):
     """The attempts of one call. Each ``with`` block is an attempt; it swallows the error if another one follows. ::
 
         while True:
@@ -133,31 +110,42 @@ class Call:
     Args:
         upstream: The service.
         is_repeatable: Whether the call may be sent again although an instance may have received it.
-        is_unsent: Returns whether an error proves that the attempt sent nothing.
-        unavailable: Creates the library's connection error from a message.
 
     Attributes:
         failed: Set it if the response itself counts as a failure of the instance.
+        known_failure: Set it if the cause of this attempt's error is known before the error is raised.
+        is_counted: Clear it if this attempt's outcome says nothing about the instance.
     """
 
-    __slots__ = ("_counts", "_is_streaming", "_is_unsent", "_tried", "_upstream", "failed", "is_repeatable")  # hot
+    # Hot: tests/bench/transport.py.
+    __slots__ = (
+        "_counts",
+        "_is_streaming",
+        "_tried",
+        "_upstream",
+        "failed",
+        "is_counted",
+        "is_repeatable",
+        "known_failure",
+    )
 
-    def __init__(
-        self,
-        upstream: Upstream,
-        is_repeatable: bool,
-        is_unsent: Callable[[Exception], bool],
-        unavailable: Callable[[str], Exception],
-    ) -> None:
+    def __init__(self, upstream: Upstream, is_repeatable: bool) -> None:
         self._upstream = upstream
         self.is_repeatable = is_repeatable
-        self._is_unsent = is_unsent
         self._tried: list[Instance] = []
         self._counts: dict[str, int] | None = None
-        self._is_streaming = self.failed = False
+        self._is_streaming = False
         if upstream.error is not None or not self._pick([]):
-            raise unavailable(upstream.no_instance_message())
+            raise self.unavailable(upstream.no_instance_message())
         upstream.budget.deposit()
+
+    @abstractmethod
+    def classify(self, error: Exception) -> Failure:
+        """Return the row of the table for one of the library's exceptions."""
+
+    @abstractmethod
+    def unavailable(self, message: str) -> Exception:
+        """Return the library's connection error."""
 
     def _pick(self, exclude: list[Instance]) -> bool:
         try:
@@ -166,36 +154,55 @@ class Call:
             return False
         self._tried.append(instance)
         self.failed = False
+        self.is_counted = True
+        self.known_failure: Failure | None = None
         return True
 
     def __enter__(self) -> Instance:
         return self._tried[-1]
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        if error is None and self._is_streaming:
+        if error is None:
+            if not self._is_streaming:
+                self._release(self.failed)
             return False
-        self.end(error)
-        if not isinstance(error, Exception) or _is_interrupt(error):
+        failure = self._fail(error)
+        if failure is Failure.CANCELLED:
             return False
-        if self._retry(error):
+        if self._retry(failure, error):
             return True
         addresses = ", ".join(instance.address for instance in self._tried)
         error.add_note(f"service {self._upstream.view.service!r}: attempted {addresses}")
         return False
 
-    def _retry(self, error: Exception) -> bool:
+    def _fail(self, error: BaseException) -> Failure:
+        """End the attempt with an error, and return its row."""
+        failure = self._failure_of(error)
+        counts = None
+        if failure.fault is not Fault.CALLER:
+            counts = self._upstream.view._is_failure(error, by_default=failure.counts)
+        self._release(self.failed or counts)
+        return failure
+
+    def _failure_of(self, error: BaseException) -> Failure:
+        # HTTP libraries wrap the TimeoutError of a signal handler in their own.
+        if not isinstance(error, Exception) or any(map(comes_from_signal, causes(error))):
+            return Failure.CANCELLED
+        return self.known_failure or self.classify(error)
+
+    def _retry(self, failure: Failure, error: BaseException) -> bool:
         """Pick the instance for the next attempt, if there is to be one."""
-        is_unsent = isinstance(error, InvalidAddressError) or self._is_unsent(error)
-        if len(self._tried) >= ATTEMPTS_MAX or not (is_unsent or (self.is_repeatable and instance_failed(error))):
+        is_safe = failure.retried is Retried.ALWAYS or (failure.retried is Retried.IF_REPEATABLE and self.is_repeatable)
+        if not is_safe or len(self._tried) >= ATTEMPTS_MAX:
             return False
         # The only instance gets a second attempt unless it refused the first: a kept-alive connection may be stale.
-        if not (self._pick(self._tried) or (len(self._tried) == 1 and not is_unsent and self._pick([]))):
+        may_be_stale = len(self._tried) == 1 and failure.sent is not Sent.NO
+        if not (self._pick(self._tried) or (may_be_stale and self._pick([]))):
             return False
         if self._upstream.budget.withdraw():
             return True
-        assert self._counts is not None
-        self._upstream.view._release(self._tried.pop(), self._counts, None)
-        self._counts = None
+        self._release(None)
+        self._tried.pop()
         error.add_note("not retried: the retry budget is exhausted")
         return False
 
@@ -205,43 +212,44 @@ class Call:
 
     def end(self, error: BaseException | None = None) -> None:
         """End the attempt and record its outcome for ejection. Idempotent."""
+        if error is None:
+            self._release(self.failed)
+        elif self._counts is not None:
+            self._fail(error)
+
+    def _release(self, failed: bool | None) -> None:
         counts, self._counts = self._counts, None
         if counts is not None:
-            view = self._upstream.view
-            failed = self.failed or (False if error is None else view._is_failure(error))
-            view._release(self._tried[-1], counts, failed)
+            self._upstream.view._release(self._tried[-1], counts, failed if self.is_counted else None)
 
 
-@lru_cache(maxsize=1024)
-def split_address(address: str) -> tuple[str, int | None]:
-    """Return the host and port of an instance's address.
+class Call(Attempts):
+    """The attempts of a call whose exceptions :func:`~recipes.discovery.call_failures.instance_failed` understands.
 
-    >>> split_address("10.0.0.5:8000"), split_address("http://[::1]:81/"), split_address("db-1")
-    (('10.0.0.5', 8000), ('::1', 81), ('db-1', None))
-
-    Raises:
-        InvalidAddressError: It has no host, or an invalid port.
+    Args:
+        upstream: The service.
+        is_repeatable: Whether the call may be sent again although an instance may have received it.
+        is_unsent: Returns whether an error proves that the attempt sent nothing.
+        unavailable: Creates the library's connection error from a message.
     """
-    try:
-        parts = urlsplit(address if "//" in address else f"//{address}")
-        if parts.hostname:
-            return parts.hostname, parts.port
-    except ValueError as error:
-        raise InvalidAddressError(f"the registered address {address!r} is not HOST:PORT: {error}") from None
-    raise InvalidAddressError(f"the registered address {address!r} is not HOST:PORT")
 
+    __slots__ = ("_is_unsent", "_unavailable")
 
-class InvalidAddressError(OSError):
-    """An instance registered an address that cannot be connected to. It counts as a failed connect."""
+    def __init__(
+        self,
+        upstream: Upstream,
+        is_repeatable: bool,
+        is_unsent: Callable[[Exception], bool],
+        unavailable: Callable[[str], Exception],
+    ) -> None:
+        self._is_unsent = is_unsent
+        self._unavailable = unavailable
+        super().__init__(upstream, is_repeatable)
 
+    def classify(self, error: Exception) -> Failure:
+        if self._is_unsent(error):
+            return Failure.CONNECT_FAILED
+        return Failure.NO_RESPONSE if instance_failed(error) else Failure.OTHER
 
-def is_short(content_length: str | None, bytes_max: int = BUFFERED_BYTES_MAX) -> bool:
-    """Return whether a ``Content-Length`` header allows reading the body within the attempt."""
-    return content_length is not None and content_length.isdecimal() and int(content_length) <= bytes_max
-
-
-def is_unknown_host(error: BaseException | None) -> bool:
-    """Return whether an error was caused by a failed DNS lookup."""
-    while error is not None and not isinstance(error, socket.gaierror):
-        error = error.__cause__ or error.__context__
-    return error is not None
+    def unavailable(self, message: str) -> Exception:
+        return self._unavailable(message)

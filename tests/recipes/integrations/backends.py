@@ -9,6 +9,7 @@ import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from email.message import Message
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib import import_module
 from typing import Any
@@ -23,7 +24,11 @@ LIBRARIES = ["httpx", "httpx-async", "httpx2", "httpx2-async", "requests", "aioh
 
 
 class Backend(ThreadingHTTPServer):
-    """Responds with its address. ``behavior`` is ``ok``, ``drop``, ``drop-once``, ``truncate`` or a status."""
+    """Responds with its address.
+
+    ``behavior`` is ``ok``, ``drop``, ``drop-once``, ``truncate``, ``garbage``, ``hang`` or a status. With ``stall``,
+    the last byte of the body never comes.
+    """
 
     def __init__(self, behavior: str = "ok", tls: ssl.SSLContext | None = None) -> None:
         super().__init__(("127.0.0.1", 0), _Handler, bind_and_activate=False)
@@ -35,15 +40,17 @@ class Backend(ThreadingHTTPServer):
         self.behavior = behavior
         self.received: list[tuple[str, str, str, bytes]] = []
         self.peers: list[int] = []
-        self.traceparents: list[str | None] = []
+        self.headers: list[Message] = []
+        self.stopped = threading.Event()
         self.proxy_credentials: list[str | None] = []
         self.location = "/target"
-        threading.Thread(target=self.serve_forever, args=(0.01,), daemon=True).start()
+        threading.Thread(target=self.serve_forever, args=(0.002,), daemon=True).start()
 
     def handle_error(self, request: object, client_address: object) -> None:
         """Clients reset connections that they close early."""
 
     def stop(self) -> None:
+        self.stopped.set()
         self.shutdown()
         self.server_close()
 
@@ -56,23 +63,27 @@ class _Handler(BaseHTTPRequestHandler):
     def respond(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.received.append((self.command, self.headers["Host"], self.path, body))
-        self.server.traceparents.append(self.headers["traceparent"])
         self.server.proxy_credentials.append(self.headers["Proxy-Authorization"])
+        self.server.headers.append(self.headers)
         self.server.peers.append(self.client_address[1])
         behavior, text = self.server.behavior, self.server.address.encode()
         if behavior == "drop-once":
             self.server.behavior = "ok"
-        if not behavior.startswith("drop"):
+        if behavior == "hang":
+            self.server.stopped.wait()
+        elif behavior == "garbage":
+            self.wfile.write(b"not HTTP\r\n\r\n")
+        elif not behavior.startswith("drop"):
             self.send_response(307 if self.path.endswith("/moved") else int(behavior) if behavior.isdigit() else 200)
             self.send_header("Location", self.server.location)
             if self.path == "/endless":
                 self.send_header("Transfer-Encoding", "chunked")
                 text = b"1\r\nx\r\n"
             else:
-                self.send_header("Content-Length", str(len(text) + (behavior == "truncate")))
+                self.send_header("Content-Length", str(len(text) + (behavior in ("truncate", "stall"))))
             self.end_headers()
             self.wfile.write(text)
-        if behavior.startswith(("drop", "truncate")):
+        if behavior.startswith(("drop", "truncate", "garbage")):
             self.close_connection = True
             self.connection.shutdown(socket.SHUT_RDWR)
 
@@ -84,10 +95,15 @@ class _Handler(BaseHTTPRequestHandler):
 
 @dataclass
 class Caller:
-    """``send`` returns status, text and final URL. ``stream`` opens a response and returns how to close it."""
+    """One interface to a client.
+
+    ``send`` takes the library's own options too, and returns status, text and final URL. ``stream`` opens a response
+    and returns how to close it. ``download`` streams a response to its end.
+    """
 
     send: Callable[..., tuple[int, str, str]]
     stream: Callable[[str], Callable[[], object]]
+    download: Callable[[str], object]
     connect_error: type[Exception]
     error: type[Exception]
 
@@ -112,7 +128,9 @@ class _Sized:
 
 
 @contextmanager
-def calling(library: str, client: Any, services: Any = (), ca: str | None = None) -> Iterator[Caller]:
+def calling(
+    library: str, client: Any, services: Any = (), ca: str | None = None, connections: int = 100
+) -> Iterator[Caller]:
     """Yield a caller that uses a library. A body is bytes, or an iterator over four bytes."""
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # loading the system's CAs is slow
     if ca is not None:
@@ -121,41 +139,56 @@ def calling(library: str, client: Any, services: Any = (), ca: str | None = None
         if library == "requests":
             yield from _requests(Adapter(client, services=services), ca)
         elif library == "aiohttp":
-            yield from _aiohttp(runner, Middleware(client, services=services), tls)
+            yield from _aiohttp(runner, Middleware(client, services=services), tls, connections)
         else:
-            yield from _httpx(runner, library, client, services=services, verify=tls)
+            yield from _httpx(runner, library, client, connections, services=services, verify=tls)
 
 
 def _requests(adapter: Adapter, ca: str | None) -> Iterator[Caller]:
-    def send(method: str, url: str, body: Any = None, headers: Any = None) -> tuple[int, str, str]:
+    def send(method: str, url: str, body: Any = None, headers: Any = None, **options: Any) -> tuple[int, str, str]:
         data = _Sized(body) if _headers(body) else body
-        response = session.request(method, url, data=data, headers=headers, verify=ca or True)
+        response = session.request(method, url, data=data, headers=headers, verify=ca or True, **options)
         return response.status_code, response.text, response.url
+
+    def stream(url: str) -> Callable[[], object]:
+        return session.get(url, stream=True, timeout=60).close
+
+    def download(url: str) -> None:
+        with session.get(url, stream=True) as response:
+            list(response.iter_content(100))
 
     with requests.Session() as session:
         session.mount("http://", adapter)
         session.mount("https://", adapter)
-        yield Caller(send, lambda url: session.get(url, stream=True).close, requests.ConnectionError, OSError)
+        yield Caller(send, stream, download, requests.ConnectionError, OSError)
 
 
-def _aiohttp(runner: asyncio.Runner, middleware: Middleware, tls: ssl.SSLContext) -> Iterator[Caller]:
+def _aiohttp(runner: asyncio.Runner, middleware: Middleware, tls: ssl.SSLContext, connections: int) -> Iterator[Caller]:
     async def create() -> aiohttp.ClientSession:
-        connector = aiohttp.TCPConnector(ssl=tls, resolver=aiohttp.ThreadedResolver())
+        connector = aiohttp.TCPConnector(ssl=tls, limit=connections, resolver=aiohttp.ThreadedResolver())
         return aiohttp.ClientSession(middlewares=[middleware], connector=connector, trust_env=True)
 
-    async def send(method: str, url: str, body: Any = None, headers: Any = None) -> tuple[int, str, str]:
+    async def send(
+        method: str, url: str, body: Any = None, headers: Any = None, **options: Any
+    ) -> tuple[int, str, str]:
         data = _async_parts(body) if _headers(body) else body
-        async with session.request(method, url, data=data, headers=headers or _headers(body)) as response:
+        options["middlewares"] = [*options.pop("outer", ()), middleware, *options.pop("inner", ())]
+        async with session.request(method, url, data=data, headers=headers or _headers(body), **options) as response:
             return response.status, (await response.content.read()).decode(), str(response.url)
 
     async def stream(url: str) -> Callable[[], object]:
         return (await session.get(url)).close
 
+    async def download(url: str) -> None:
+        async with session.get(url) as response:
+            await response.content.read()
+
     session = runner.run(create())
     try:
         yield Caller(
-            lambda *args: runner.run(send(*args)),
+            lambda *args, **options: runner.run(send(*args, **options)),
             lambda url: runner.run(stream(url)),
+            lambda url: runner.run(download(url)),
             aiohttp.ClientConnectorError,
             aiohttp.ClientError,
         )
@@ -164,23 +197,31 @@ def _aiohttp(runner: asyncio.Runner, middleware: Middleware, tls: ssl.SSLContext
         runner.run(middleware.close())
 
 
-def _httpx(runner: asyncio.Runner, library: str, client: Any, **options: Any) -> Iterator[Caller]:
+def _httpx(runner: asyncio.Runner, library: str, client: Any, connections: int, **connection: Any) -> Iterator[Caller]:
     name, _, is_async = library.partition("-")
     httpx, integration = import_module(name), import_module(f"recipes.integrations.{name}")
-    transport = (integration.AsyncTransport if is_async else integration.Transport)(client, **options)
+    connection["limits"] = httpx.Limits(max_connections=connections)
+    transport = (integration.AsyncTransport if is_async else integration.Transport)(client, **connection)
     http = (httpx.AsyncClient if is_async else httpx.Client)(transport=transport, follow_redirects=True, timeout=60)
     wait: Callable[[Any], Any] = runner.run if is_async else lambda result: result
 
-    def send(method: str, url: str, body: Any = None, headers: Any = None) -> tuple[int, str, str]:
+    def send(method: str, url: str, body: Any = None, headers: Any = None, **options: Any) -> tuple[int, str, str]:
         content = _async_parts(body) if is_async and _headers(body) else body
-        response = wait(http.request(method, url, content=content, headers=headers or _headers(body)))
+        response = wait(http.request(method, url, content=content, headers=headers or _headers(body), **options))
         return response.status_code, response.text, str(response.url)
 
     def stream(url: str) -> Callable[[], object]:
         response = wait(http.send(http.build_request("GET", url), stream=True))
         return lambda: wait(response.aclose() if is_async else response.close())
 
+    def download(url: str) -> None:
+        response = wait(http.send(http.build_request("GET", url), stream=True))
+        try:
+            wait(response.aread() if is_async else response.read())
+        finally:
+            wait(response.aclose() if is_async else response.close())
+
     try:
-        yield Caller(send, stream, httpx.ConnectError, httpx.TransportError)
+        yield Caller(send, stream, download, httpx.ConnectError, httpx.TransportError)
     finally:
         wait(http.aclose() if is_async else http.close())

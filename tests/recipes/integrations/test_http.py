@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 import trustme
-from opentelemetry import trace
+from opentelemetry import baggage, context, trace
 from opentelemetry.sdk.trace import TracerProvider
 
-from recipes import LeastOutstanding, sync
+from recipes import Ejection, LeastOutstanding, sync
 from tests.recipes.integrations.backends import LIBRARIES, Backend, Caller, calling
 from tests.recipes.integrations.conftest import register
 from tests.support.processes import refusing_port
@@ -49,8 +49,9 @@ def test_a_failed_connect_is_retried_for_any_method_and_body(
 
 @pytest.mark.parametrize("failure", ["drop", "truncate"])
 def test_a_later_failure_is_retried_only_if_repeatable(
-    caller: Caller, cluster: sync.Client, backend: Start, failure: str
+    caller: Caller, cluster: sync.Client, backend: Start, failure: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("recipes.integrations.aiohttp.BODY_WAIT_SECONDS", 60)
     bad, good = backend(failure), backend()
     register(cluster, bad.address, good.address)
     assert caller.send("PUT", URL, b"body")[:2] == (200, good.address)
@@ -108,6 +109,79 @@ def test_a_streamed_response_is_outstanding_until_closed(library: str, cluster: 
         assert view._inner._outstanding == {"0": 1}
         close()
         assert view._inner._outstanding == {}
+
+
+def test_a_short_response_can_be_streamed(
+    caller: Caller, cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recipes.integrations.aiohttp.BODY_WAIT_SECONDS", 0.01)
+    stalling = backend("stall")
+    register(cluster, stalling.address)
+    close = caller.stream(URL)
+    close()
+    assert len(stalling.received) == 1
+
+
+def test_a_truncated_download_counts(
+    library: str, cluster: sync.Client, backend: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    register(cluster, backend("truncate").address)
+    view = sync.Registry(cluster).discover("payments", ejection=Ejection(failures=1))
+    with view, calling(library, cluster, [view]) as caller, pytest.raises(caller.error):
+        caller.download("http://payments/endless")
+    assert "ejecting" in caplog.text
+
+
+def test_the_application_decides_which_errors_count_except_for_its_own(
+    library: str, cluster: sync.Client, backend: Start
+) -> None:
+    def failing() -> Iterator[bytes]:
+        yield b"bo"
+        raise OSError("the upload's source failed")
+
+    register(cluster, backend("drop").address)
+    asked: list[BaseException] = []
+    view = sync.Registry(cluster).discover("payments", ejection=Ejection(is_failure=asked.append))
+    with view, calling(library, cluster, [view]) as caller:
+        with pytest.raises(caller.error) as dropped:
+            caller.send("POST", URL)
+        with pytest.raises(OSError):
+            caller.send("POST", URL, failing())
+    assert asked == [dropped.value]
+
+
+def test_a_port_in_the_url_is_honoured_and_does_not_count(
+    library: str, cluster: sync.Client, backend: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    application = backend("503")
+    metrics = backend("503")
+    register(cluster, application.address)
+    view = sync.Registry(cluster).discover("payments", ejection=Ejection(failures=1))
+    with view, calling(library, cluster, [view]) as caller:
+        for server in (metrics, application):
+            assert "ejecting" not in caplog.text
+            assert caller.send("GET", f"http://{server.address.replace('127.0.0.1', 'payments')}/")[1] == server.address
+        assert "ejecting" in caplog.text
+        assert caller.send("GET", "http://payments:80/")[1] == application.address
+
+
+def test_tls_is_used_if_the_url_or_the_registered_address_asks_for_it(
+    library: str, cluster: sync.Client, backend: Start, tmp_path: Path
+) -> None:
+    ca = trustme.CA()
+    ca.cert_pem.write_to_path(tmp_path / "ca.pem")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ca.issue_cert("payments", "billing").configure_cert(tls)
+    secure = backend("ok", tls)
+    register(cluster, f"https://{secure.address}")
+    register(cluster, f"http://{secure.address}", service="billing")
+    register(cluster, f"tls://{secure.address}", service="search")
+    with calling(library, cluster, ca=str(tmp_path / "ca.pem")) as caller:
+        assert caller.send("POST", URL) == (200, secure.address, URL)
+        assert caller.send("POST", "https://billing/")[0] == 200
+        with pytest.raises(caller.connect_error, match="is not usable: expected the scheme http or https"):
+            caller.send("POST", "http://search/")
+    assert [host for _, host, *_ in secure.received] == ["payments", "billing"]
 
 
 def test_certificates_are_verified_against_the_service_name(
@@ -172,5 +246,27 @@ def test_only_calls_to_services_carry_the_trace_context(
     with trace.get_tracer("app").start_as_current_span("request") as span, calling(library, cluster, []) as caller:
         caller.send("GET", URL)
         caller.send("GET", f"http://{service.address}/")
-    traced, direct = service.traceparents
+    traced, direct = (headers["traceparent"] for headers in service.headers)
     assert (int(traced.split("-")[2], 16), direct) == (span.get_span_context().span_id, None)
+
+
+def test_the_callers_own_baggage_and_trace_context_are_kept(
+    library: str, cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    service = backend()
+    register(cluster, service.address)
+    reset_providers(monkeypatch)
+    trace.set_tracer_provider(TracerProvider(shutdown_on_exit=False))
+    own = {"Baggage": "release=1.2;p, tenant=own", "Traceparent": f"00-{'1' * 32}-{'2' * 16}-01", "tracestate": "a=1"}
+    token = context.attach(baggage.set_baggage("user", "ada", baggage.set_baggage("tenant", "7")))
+    try:
+        with trace.get_tracer("app").start_as_current_span("request"), calling(library, cluster) as caller:
+            caller.send("GET", "http://payments/moved", None, own)
+            service.location = f"http://{service.address}/"
+            caller.send("GET", "http://payments/moved")
+    finally:
+        context.detach(token)
+    expected = {**own, "Baggage": "release=1.2;p, tenant=own,user=ada"}
+    for headers in service.headers[:2]:
+        assert {name: ",".join(headers.get_all(name)) for name in own} == expected
+    assert [headers["baggage"] for headers in service.headers[2:]] == ["tenant=7,user=ada", None]

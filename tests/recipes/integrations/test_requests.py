@@ -1,0 +1,80 @@
+"""What only requests has: files as bodies, a raw stream, and the retries of urllib3."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable, Iterator
+
+import pytest
+import requests
+import urllib3
+
+from recipes import Ejection, sync
+from recipes.integrations.requests import Adapter
+from tests.recipes.integrations.backends import Backend
+from tests.recipes.integrations.conftest import register
+from tests.support.processes import refusing_port
+
+URL = "http://payments/"
+Open = Callable[..., requests.Session]
+Start = Callable[..., Backend]
+
+
+@pytest.fixture
+def session_for(cluster: sync.Client) -> Iterator[Open]:
+    """Registers addresses and returns a session, in which the first failure ejects an instance."""
+    view = sync.Registry(cluster).discover("payments", ejection=Ejection(failures=1))
+    with requests.Session() as session:
+
+        def start(*addresses: str) -> requests.Session:
+            register(cluster, *addresses)
+            session.mount("http://", Adapter(cluster, services=[view.open()]))
+            return session
+
+        yield start
+    view.close()
+
+
+def test_files_and_buffers_are_uploaded_unchanged(session_for: Open, backend: Start) -> None:
+    good = backend()
+    session = session_for(f"127.0.0.1:{refusing_port()}", good.address)
+    for body in (io.BytesIO(b"body"), io.StringIO("body"), bytearray(b"body"), memoryview(b"body")):
+        assert session.post(f"{URL}moved", data=body).status_code == 200
+    assert [body for *_, body in good.received] == [b"body"] * 8
+
+
+def test_an_unreadable_file_does_not_count(session_for: Open, backend: Start, caplog: pytest.LogCaptureFixture) -> None:
+    class Unreadable(io.BytesIO):
+        def read(self, size: int | None = -1) -> bytes:
+            raise OSError("the disk failed")
+
+    with pytest.raises(requests.ConnectionError, match="the disk failed"):
+        session_for(backend().address).put(URL, data=Unreadable(b"body"))
+    assert "ejecting" not in caplog.text
+
+
+def test_a_truncated_raw_stream_counts(session_for: Open, backend: Start, caplog: pytest.LogCaptureFixture) -> None:
+    response = session_for(backend("truncate").address).get(URL, stream=True)
+    with response, pytest.raises(urllib3.exceptions.ProtocolError):
+        response.raw.read()
+    assert "ejecting" in caplog.text
+
+
+def test_an_earlier_failed_connect_does_not_make_a_post_look_unsent(session_for: Open, backend: Start) -> None:
+    good = backend()
+    session = session_for(backend("drop").address, good.address)
+    try:
+        session.get(f"http://127.0.0.1:{refusing_port()}/")
+    except requests.ConnectionError:
+        with pytest.raises(requests.ConnectionError, match="aborted"):
+            session.post(URL)
+    assert good.received == []
+
+
+def test_exhausted_status_retries_of_urllib3_are_not_repeated(session_for: Open, backend: Start) -> None:
+    failing = backend("503")
+    session = session_for(failing.address, backend().address)
+    session.get_adapter(URL).max_retries = urllib3.Retry(1, status_forcelist=[503])
+    with pytest.raises(requests.exceptions.RetryError):
+        session.get(URL)
+    assert len(failing.received) == 2
