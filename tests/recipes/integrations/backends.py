@@ -26,8 +26,8 @@ LIBRARIES = ["httpx", "httpx-async", "httpx2", "httpx2-async", "requests", "aioh
 class Backend(ThreadingHTTPServer):
     """Responds with its address.
 
-    ``behavior`` is ``ok``, ``drop``, ``drop-once``, ``truncate``, ``garbage``, ``hang`` or a status. With ``stall``,
-    the last byte of the body never comes.
+    ``behavior`` is ``ok``, ``close``, ``drop``, ``drop-once``, ``truncate``, ``garbage``, ``hang`` or a status. With
+    ``stall``, the last byte of the body never comes.
     """
 
     def __init__(self, behavior: str = "ok", tls: ssl.SSLContext | None = None) -> None:
@@ -76,6 +76,8 @@ class _Handler(BaseHTTPRequestHandler):
         elif not behavior.startswith("drop"):
             self.send_response(307 if self.path.endswith("/moved") else int(behavior) if behavior.isdigit() else 200)
             self.send_header("Location", self.server.location)
+            if behavior == "close":
+                self.send_header("Connection", "close")
             if self.path == "/endless":
                 self.send_header("Transfer-Encoding", "chunked")
                 text = b"1\r\nx\r\n"
