@@ -48,6 +48,7 @@ def _permissions_of(use: RecipeUse, namespace: bytes) -> Iterable[Permission]:
 
     topic = TopicKeys(use.name)
     floor = namespace + to_bytes(topic.floor)
+    read = [*prefixes(READ, topic.messages, topic.buckets), Permission(READ, floor)]
     match use.kind:
         case "lock":
             return [] if is_unbounded(use) else prefixes(ALL, _lock_prefix(use.name))
@@ -62,8 +63,9 @@ def _permissions_of(use: RecipeUse, namespace: bytes) -> Iterable[Permission]:
         case "publish":  # publishers trim the topic, and charge each group with the messages that it loses
             written = prefixes(ALL, topic.messages, topic.buckets, topic.receipts, topic.groups)
             return [*written, Permission(ALL, floor), *prefixes(READ, PARTITIONS + topic.partitioner(""))]
+        case "broadcast":
+            return read
         case "subscribe":
-            read = [*prefixes(READ, topic.messages, topic.buckets), Permission(READ, floor)]
             own = (topic.group(use.group), topic.partitions(use.group), hook_base(topic.partitioner(use.group)))
             return [*read, *prefixes(ALL, *own, *topic.dead_letters(use.group))]
         case _:

@@ -119,7 +119,8 @@ class ServiceCore:
         subscribed = {declaration.name for declaration in self._runtime.declarations.of_kind("subscription")}
         published = {RecipeUse("publish", topic) for topic in self._declared_shards.keys() - subscribed}
         own = {RecipeUse("service", self.name)} if handlers or self._runtime.announcer is not None else set()
-        return sorted(self._uses | handlers | published | own)
+        limits = {RecipeUse("limit", limit.name) for limit in self._limits.values()}
+        return sorted(self._uses | handlers | published | own | limits)
 
     def _is_duplicate(self, declaration: str) -> bool:
         """Record a declaration that may be made only once. A second import of its module does not count."""

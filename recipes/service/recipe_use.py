@@ -6,15 +6,21 @@ from typing import NamedTuple
 
 from recipes.service.declaration_record import Declaration
 
-_HANDLER_KINDS = {"task": "queue", "subscription": "subscribe", "cron": "cron", "leader": "election"}
+_HANDLER_KINDS = {
+    "task": "queue",
+    "subscription": "subscribe",
+    "broadcast": "broadcast",
+    "cron": "cron",
+    "leader": "election",
+}
 
 
 class RecipeUse(NamedTuple):
     """One use of a recipe or of keys.
 
     Attributes:
-        kind: A recipe of ``grant-recipe``; one side of one (``enqueue``, ``publish``, ``subscribe``); or ``read`` or
-            ``write`` for a key prefix.
+        kind: A recipe of ``grant-recipe``; one side of one (``enqueue``, ``publish``, ``subscribe``, ``broadcast``);
+            or ``read`` or ``write`` for a key prefix.
         name: The recipe's name, or the prefix. A lock's name may have placeholders.
         group: A subscription's consumer group.
     """

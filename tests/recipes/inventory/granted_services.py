@@ -59,6 +59,14 @@ async def invoice(event: str) -> None:
         raise ValueError(event)
 
 
+@billing.subscribe("prices", broadcast=True)
+async def forget_price(product: str) -> None:
+    seen.append(product)
+
+
+refunds = billing.limit("billing-refunds", 1, per=3600)
+
+
 @billing.cron(1, retry=True)
 async def tick() -> None:
     seen.append("tick")

@@ -132,6 +132,11 @@ async def test_two_services_run_with_their_own_roles(
         await asyncio.to_thread(cluster.run, "queue resume orders.ship --namespace eu/")
         await sees("waits")
 
+        assert [await app.refunds.allow("ada") for _ in range(2)] == [True, False]
+        await eventually(lambda: all(one.position for one in app.billing._runtime.broadcasts.values()))
+        await Topic(clients["root"], "prices").publish("book")
+        await sees("book")
+
         await app.orders.stop()
         await app.billing.stop()
         assert not denials
