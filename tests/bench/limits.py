@@ -17,6 +17,7 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import cache
 from importlib.metadata import version
 from multiprocessing import get_context
+from tempfile import TemporaryDirectory
 from urllib.request import urlopen
 
 from prometheus_client.parser import text_string_to_metric_families
@@ -132,7 +133,7 @@ async def count_leases(endpoint: str) -> int:
 def main() -> int:
     if problems := missing():
         sys.exit("\n".join(problems))
-    with NodeProcess() as node, RedisProcess() as redis:
+    with TemporaryDirectory() as directory, NodeProcess() as node, RedisProcess(data_dir=directory) as redis:
         per_allowed, per_rejected = count_requests(node)
         print(f"requests per allowed call: {per_allowed:.2f} (target: 1)")
         print(f"requests per repeated rejection: {per_rejected:.2f} (target: 0)")

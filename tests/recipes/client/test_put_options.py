@@ -15,8 +15,9 @@ from recipes import Client, ClientError, OutcomeUnknownError, sync
 from recipes.client.lease_clock import now
 from recipes.client.put_options import rounded_ttl
 from recipes.errors import is_outage
-from tests.recipes.conftest import Connect, free_port
+from tests.recipes.conftest import Connect
 from tests.recipes.unreliable import Deliver, lose_response
+from tests.support.processes import refusing_port
 from tests.support.waiting import eventually
 
 HOUR = 3600
@@ -141,7 +142,7 @@ async def test_without_a_ttl_only_an_equal_value_stays_unknown(kv: Client, monke
 
 @pytest.mark.asyncio
 async def test_an_outage_is_an_error_without_effect() -> None:
-    async with Client(f"127.0.0.1:{free_port()}", timeout=0.1) as kv:
+    async with Client(f"127.0.0.1:{refusing_port()}", timeout=0.1) as kv:
         puts = [kv.put("k", "v", ttl=HOUR, if_absent=n % 2 == 0) for n in range(6)]
         for error in await asyncio.gather(*puts, return_exceptions=True):
             assert isinstance(error, ClientError)

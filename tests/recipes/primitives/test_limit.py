@@ -16,8 +16,9 @@ from recipes.client.channel import Channel
 from recipes.inventory.key_classifier import role_of
 from recipes.primitives.rate_limiter import limit as limit_module
 from recipes.primitives.rate_limiter import windows
-from tests.recipes.conftest import Connect, free_port
+from tests.recipes.conftest import Connect
 from tests.recipes.unreliable import Deliver, lose_response
+from tests.support.processes import refusing_port
 
 DAY = 86_400
 
@@ -42,14 +43,15 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 
 
 @pytest.fixture
-def requests(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """The path of each request."""
+def requests(monkeypatch: pytest.MonkeyPatch, namespace: str) -> list[bytes]:
+    """The path of each request for keys of this test."""
     paths: list[bytes] = []
     original = Channel.unary
 
-    async def unary(self: Channel, path: bytes, *args: Any, **options: Any) -> bytes:
-        paths.append(path)
-        return await original(self, path, *args, **options)
+    async def unary(self: Channel, path: bytes, message: bytes, *args: Any, **options: Any) -> bytes:
+        if namespace.encode() in message:
+            paths.append(path)
+        return await original(self, path, message, *args, **options)
 
     monkeypatch.setattr(Channel, "unary", unary)
     return paths
@@ -88,7 +90,7 @@ async def test_an_allowed_call_costs_one_request_and_repeated_rejections_none(
     requests.clear()
     assert [await limit.allow("ada") for limit in (one, two, one, two)] == [True] * 4
     assert await allowed(one, "ada", 100) == 0
-    assert sum(b"Lease" not in path for path in requests) == 4 + 1  # a lease's time slot may end at any moment
+    assert len(requests) == 4 + 1
 
 
 @pytest.mark.asyncio
@@ -149,7 +151,7 @@ async def test_a_flood_of_keys_is_bounded_and_frees_no_key(
 
 @pytest.mark.asyncio
 async def test_on_outage_decides_while_the_cluster_is_unreachable(caplog: pytest.LogCaptureFixture) -> None:
-    async with Client(f"127.0.0.1:{free_port()}") as kv:
+    async with Client(f"127.0.0.1:{refusing_port()}") as kv:
         with pytest.raises(ClientError):
             await Limit(kv, "login", 1, per=DAY, timeout=0.05).allow("ada")
         assert await allowed(Limit(kv, "open", 1, per=DAY, timeout=0.05, on_outage="allow"), "ada", 2) == 2

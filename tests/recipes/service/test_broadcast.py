@@ -18,6 +18,7 @@ __all__ = ["kv_env", "kv_service"]
 @pytest.fixture(autouse=True)
 def patient_start(monkeypatch):
     monkeypatch.setattr(broadcast, "START_SECONDS", 60)
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
 
 
 def listening(endpoint, namespace, log, **options):

@@ -7,7 +7,12 @@ import asyncio
 import pytest
 
 from recipes import AcquireTimeoutError, Client, ClientError, Lock, Semaphore, Service, sync
-from tests.recipes.conftest import free_port
+from tests.support.processes import refusing_port
+
+
+@pytest.fixture(autouse=True)
+def patient_client(monkeypatch):
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
 
 
 @pytest.mark.asyncio
@@ -34,7 +39,7 @@ async def test_a_call_is_skipped_while_the_lock_is_taken(kv: Client, endpoint, n
 @pytest.mark.parametrize("timeout", [None, 0.1])
 async def test_an_unreachable_cluster_does_not_count_as_taken(monkeypatch, timeout):
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "100ms")
-    endpoint = f"127.0.0.1:{free_port()}"
+    endpoint = f"127.0.0.1:{refusing_port()}"
 
     async def reindex(): ...
 
