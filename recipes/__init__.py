@@ -118,6 +118,8 @@ if TYPE_CHECKING:
     from recipes.pubsub.subscriber import Message, Resync, Subscriber
     from recipes.pubsub.topic import Topic
     from recipes.service.around_hooks import HandlerCall
+    from recipes.service.calls.cancel import CancelResult
+    from recipes.service.calls.status import JobStatus, TaskStats
     from recipes.service.health import Health
     from recipes.service.service import Service
     from recipes.service.task import Task
@@ -134,6 +136,7 @@ __all__ = [
     "Cache",
     "CacheChange",
     "CacheView",
+    "CancelResult",
     "Changes",
     "Client",
     "ClientError",
@@ -180,6 +183,7 @@ __all__ = [
     "InstanceChange",
     "Job",
     "JobFailedError",
+    "JobStatus",
     "KeyValue",
     "Leader",
     "Leadership",
@@ -240,6 +244,7 @@ __all__ = [
     "Strategy",
     "Subscriber",
     "Task",
+    "TaskStats",
     "Tls",
     "Topic",
     "Transaction",
@@ -273,6 +278,7 @@ _MODULES = {
     "CacheChange": "recipes.primitives.cache",
     "CacheView": "recipes.primitives.cache",
     "Changes": "recipes.primitives.cache",
+    "CancelResult": "recipes.service.calls.cancel",
     "Client": "recipes.client.client",
     "ClientError": "recipes.errors",
     "CompactedError": "recipes.errors",
@@ -316,6 +322,7 @@ _MODULES = {
     "Instance": "recipes._base.instance",
     "InstanceChange": "recipes.discovery.discovery",
     "Job": "recipes.jobs.queue.job",
+    "JobStatus": "recipes.service.calls.status",
     "KeyValue": "recipes.client.types",
     "Leader": "recipes.locks.election",
     "Leadership": "recipes.locks.election",
@@ -379,6 +386,7 @@ _MODULES = {
     "Strategy": "recipes.discovery.load_balancing",
     "Subscriber": "recipes.pubsub.subscriber",
     "Task": "recipes.service.task",
+    "TaskStats": "recipes.service.calls.status",
     "Tls": "recipes.client.tls",
     "Topic": "recipes.pubsub.topic",
     "Transaction": "recipes.primitives.stm",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from copy import copy
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial, update_wrapper
 from typing import (
     Any,
@@ -22,6 +22,11 @@ from recipes._core.handoff import Handoff
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.queue import Queue
 from recipes.jobs.schedules.store import ScheduleStore
+from recipes.service.calls.cancel import CancelResult, cancel_job
+from recipes.service.calls.debounce import check_debounce_key, is_debounced, put_debounced, take_turn
+from recipes.service.calls.due_time import check_due_time, seconds_until_due
+from recipes.service.calls.retry_filter import RetryFilter
+from recipes.service.calls.status import JobStatus, TaskStats, read_stats, read_status
 from recipes.service.deferral import Deferral
 from recipes.service.handler_signature import Fenced, HandlerSignature, InvalidPayloadError, Invoke
 from recipes.service.task_arguments import SignatureMismatchError, TaskArguments
@@ -54,6 +59,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         deferral: Deferral | None = None,
         *,
         schedules: ScheduleStore,
+        retry_filter: RetryFilter | None = None,
     ) -> None:
         update_wrapper(self, function, updated=())  # type: ignore[arg-type]
         self.name = name
@@ -65,6 +71,9 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         self._submit = submit
         self._deferral = deferral or Deferral()
         self._options: dict[str, Any] = {"headers": {}}  # so that a custom id does not omit the time
+        self._retry_filter = retry_filter
+        self._at: datetime | None = None
+        self._debounce: str | None = None
 
     @property
     def __call__(self) -> F:  # a property, so that type checkers see the function's own signature
@@ -76,10 +85,23 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         Raises:
             TypeError: The arguments do not match the signature.
             ValueError: An argument does not match its annotation.
-            OutcomeUnknownError: The call may have been queued. Repeat it with ``options(id=error.id)``.
+            OutcomeUnknownError: The call may have been queued. Repeat it with ``options(id=error.id)``, or
+                unchanged if it is debounced.
         """
         item = self._arguments.encode(args, kwargs)
-        return self._submit(lambda: self._queue().put(item, **self._options))
+        return self._submit(partial(self._put, item))
+
+    async def _put(self, item: bytes) -> str:
+        queue = self._queue()
+        options = await self._put_options(queue)
+        if self._debounce is None:
+            return await queue.put(item, **options)
+        return await put_debounced(queue, self._debounce, item, **options)
+
+    async def _put_options(self, queue: Queue) -> dict[str, Any]:
+        if self._at is None:
+            return self._options
+        return self._options | {"delay": await seconds_until_due(queue, self._at)}
 
     @overload
     def prepare(self: Task[P, F, str], /, *args: P.args, **kwargs: P.kwargs) -> Handoff: ...
@@ -94,8 +116,14 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
 
         Await it in an async service. See :meth:`recipes.Queue.prepare_put`.
         """
+        if self._debounce is not None:
+            raise ValueError("a debounced call cannot be part of a txn: use enqueue(), or omit debounce=")
         item = self._arguments.encode(args, kwargs)
-        return self._submit(lambda: self._queue().prepare_put(item, **self._options))
+        return self._submit(partial(self._prepare_put, item))
+
+    async def _prepare_put(self, item: bytes) -> Handoff:
+        queue = self._queue()
+        return await queue.prepare_put(item, **await self._put_options(queue))
 
     def options(
         self,
@@ -104,6 +132,8 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         priority: int | None = None,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
+        at: datetime | None = None,
+        debounce: str | None = None,
     ) -> Self:
         """Return the task with other options: ``remind.options(delay=3600).enqueue(7)``. Omitted ones are kept.
 
@@ -112,14 +142,74 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
             priority: 0 to 999; lower numbers run first. Defaults to 100.
             id: The job id. Nothing is queued while an unfinished or dead-lettered job has the same id.
             headers: String metadata, which the task reads as ``job.headers``.
+            at: When the call may run, instead of a ``delay``: a datetime with a time zone. A past time means now.
+            debounce: A key. If a call with this key is waiting, it takes the new arguments and headers, and nothing
+                more is queued. It keeps its id, and is never postponed. A call during a run causes one more run.
         """
+        if at is not None and delay is not None:
+            raise ValueError("at= and delay= both say when the call may run: pass only one")
         task = copy(self)
         given = {"delay": delay, "priority": priority, "id": id, "headers": headers}
         task._options = self._options | {name: value for name, value in given.items() if value is not None}
+        if at is not None:
+            task._at = check_due_time(at)
+        elif delay is not None:
+            task._at = None
+        if debounce is not None:
+            task._debounce = check_debounce_key(debounce)
+        if task._debounce is not None and "id" in task._options:
+            raise ValueError("debounce= and id= both identify the call: pass only one")
         return task
+
+    @overload
+    def status(self: Task[P, F, str], job_id: str) -> JobStatus | None: ...
+
+    @overload
+    def status(self: Task[P, F, Coroutine[Any, Any, str]], job_id: str) -> Coroutine[Any, Any, JobStatus | None]: ...
+
+    def status(self, job_id: str) -> object:
+        """Return the :class:`JobStatus` of a call, or None if it is finished, cancelled or unknown.
+
+        Await it in an async service. It reads a few keys, however long the queue is.
+        """
+        return self._submit(lambda: read_status(self._queue(), job_id))
+
+    @overload
+    def stats(self: Task[P, F, str]) -> TaskStats: ...
+
+    @overload
+    def stats(self: Task[P, F, Coroutine[Any, Any, str]]) -> Coroutine[Any, Any, TaskStats]: ...
+
+    def stats(self) -> object:
+        """Return the number of calls in each state, as :class:`TaskStats`.
+
+        Await it in an async service. It is one request, in which the server counts the calls.
+        """
+        return self._submit(lambda: read_stats(self._queue()))
+
+    @overload
+    def cancel(self: Task[P, F, str], job_id: str) -> CancelResult: ...
+
+    @overload
+    def cancel(self: Task[P, F, Coroutine[Any, Any, str]], job_id: str) -> Coroutine[Any, Any, CancelResult]: ...
+
+    def cancel(self, job_id: str) -> object:
+        """Cancel a call, and return a :class:`CancelResult`, which is true if there was one to cancel.
+
+        Await it in an async service. A waiting call is removed. A running one is removed too, so that it is neither
+        acknowledged nor retried, and its worker cancels an async handler or sets ``job.lost`` for a plain one. This
+        method does not wait for the handler to end.
+
+        Raises:
+            OutcomeUnknownError: The call may have been cancelled. It is safe to cancel it again.
+        """
+        return self._submit(lambda: cancel_job(self._queue(), job_id))
 
     async def _handle(self, job: Job) -> None:
         """Run one job. Invalid arguments use no retries, since a retry on this worker cannot succeed."""
+        if is_debounced(job.id) and not await take_turn(self._queue(), job):
+            return
+        job._is_retryable = self._retry_filter
         try:
             await self._invoke(job, partial(self._arguments.decode, job.value))
         except SignatureMismatchError as error:
@@ -147,6 +237,21 @@ class AsyncTask(AsyncTaskSchedules, Task[P, F, Coroutine[Any, Any, str]]):
     def prepare(self, /, *args: Any, **kwargs: Any) -> Any:
         """Return an operation that queues the call; see :meth:`Task.prepare`."""
         return super().prepare(*args, **kwargs)
+
+    @mark_coroutine_function
+    def status(self, job_id: str) -> Any:
+        """Return the status of a call; see :meth:`Task.status`."""
+        return super().status(job_id)
+
+    @mark_coroutine_function
+    def stats(self) -> Any:
+        """Return the number of calls in each state; see :meth:`Task.stats`."""
+        return super().stats()
+
+    @mark_coroutine_function
+    def cancel(self, job_id: str) -> Any:
+        """Cancel a call; see :meth:`Task.cancel`."""
+        return super().cancel(job_id)
 
 
 class TaskDecorator(Protocol[Enqueued]):

@@ -18,10 +18,10 @@ from unittest.mock import patch
 from recipes._base.arguments import TimeLimit
 from recipes._base.lifecycle import first_of
 from recipes.client.settings import ChannelConfig
-from recipes.client.txn import CreateRevision, Delete, Put
+from recipes.client.txn import Delete, ModRevision, Put
 from recipes.jobs.cron.cron import Fire
 from recipes.jobs.queue.job import QueueItem
-from recipes.jobs.queue.keys import DELAYED, HOOK_QUEUE, QUEUES, READY, queue_base
+from recipes.jobs.queue.keys import DELAYED, HOOK_QUEUE, QUEUES, READY, id_in, queue_base
 from recipes.jobs.queue.queue import Queue
 from recipes.jobs.schedules.store import ScheduleStore
 from recipes.locks.lock import Lock
@@ -30,6 +30,7 @@ from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService
+from recipes.service.calls.status import find_job
 from recipes.service.task import Task
 
 T = TypeVar("T")
@@ -73,7 +74,8 @@ class ServiceHarness:
     def run_until_idle(self, *, allow_dead_letters: bool = False, timeout: float | timedelta = 30.0) -> None:
         """Run tasks, subscriptions and dead-letter hooks until none has work left, skipping delays and backoff.
 
-        Delayed calls run in the order in which they are due, once nothing else is left.
+        Delayed calls run in the order in which they are due, once nothing else is left. So do those with ``at``, and
+        debounced ones, with their latest arguments.
 
         Args:
             allow_dead_letters: Whether the test expects calls or messages to fail permanently.
@@ -209,12 +211,17 @@ class ServiceHarness:
         return items
 
     async def _make_due(self, name: str, position: str) -> None:
-        store, (_, priority, item_id) = Queue(self._client, name)._store, position.split("/")
-        if item := await self._client.get(store.base + DELAYED + position):
-            await self._client.txn(
-                when=[CreateRevision(item.key) == item.create_revision, CreateRevision(store.claim_key(item_id)) == 0],
-                then=[Delete(item.key), Put(store.ready_key(int(priority), item.mod_revision, item_id), item.value)],
-            )
+        store = Queue(self._client, name)._store
+        job = await find_job(store, id_in(position), DELAYED + position.removesuffix(id_in(position)))
+        if job is None or job.claim is not None or not job.due_ms:
+            return
+        item = job.item
+        key = store.ready_key(job.to_item().priority, item.mod_revision, job.id)
+        record = replace(job.tries, place=store.place_hint(key))
+        await self._client.txn(
+            when=[*job.unchanged(), ModRevision(store.tries_key(job.id)) == job.tries.mod_revision],
+            then=[Delete(item.key), Put(key, item.value), Put(store.tries_key(job.id), record.encode())],
+        )
 
     async def _unread_broadcasts(self) -> list[str]:
         """Return the topics whose broadcast handlers are behind. They run without the harness."""

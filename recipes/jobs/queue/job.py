@@ -11,9 +11,9 @@ Each transition is one txn guarded by the claim, so a consumer that lost the job
 A rejected ack, for example an oversized one, counts as a failed attempt. An item that cannot be delayed or
 dead-lettered is *parked*: it stays in place, and its claim gets a lease that is never renewed.
 
-A full store rejects a failure that adds anything. The failure is then written with a short error text, and finally
-with none and without a new attempt record. If the call of ``on_dead_letter`` has no room either, the item is delayed
-and dead-lettered later.
+A full store rejects a failure that adds anything. The failure is then written without its traceback, then with a short
+error text, and finally with none and without a new attempt record. If the call of ``on_dead_letter`` has no room
+either, the item is delayed and dead-lettered later.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from recipes._base.loggers import get_logger
 from recipes._core.metadata import headers_in, time_in, to_datetime
 from recipes._core.redelivery import SHORT_ERROR_CHARS, describe_error, fits, is_store_full, is_too_large, retry_seconds
 from recipes._core.telemetry import Attempt
+from recipes._core.tracebacks import format_traceback
 from recipes.client.cancellation import closing, opening
 from recipes.client.idempotent_writes import shielded
 from recipes.client.key_ranges import to_bytes
@@ -50,6 +51,7 @@ from recipes.errors import (
     SessionLostError,
     may_have_written,
 )
+from recipes.jobs.queue.keys import cancelled_key
 from recipes.jobs.queue.scan import QueueLike
 from recipes.jobs.queue.store import ItemPosition, Tries, time_ms_in
 from recipes.locks.fencing import Claim, Held
@@ -72,7 +74,7 @@ _NOT_RETURNED = "%s could not be returned to the queue; it is released when its 
 
 def _bare(tries: Tries) -> Tries:
     """Return a record that is no larger than it was while the job ran."""
-    return replace(tries, error="", dead_at=0)
+    return replace(tries, error="", dead_at=0, place="")
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +126,7 @@ class Job(Held, Payload):
     """
 
     _contender: Claim
+    _is_retryable: Callable[[Exception], bool] | None = None  # set by a task with ``retry_on``
 
     def __init__(self, queue: QueueLike, claim: Claim, session: Session, place: ItemPosition, item: QueueItem) -> None:
         super().__init__(claim, session, what=f"job {item.id} of queue {queue._store.name!r}")
@@ -267,6 +270,12 @@ class Job(Held, Payload):
         self._attempt.failed("reject")
         await self._settle(self._record(error), None)
 
+    async def _fail(self, error: Exception) -> None:
+        """Retry or dead-letter the item after its handler has raised."""
+        is_retried = self._has_tries_left and (self._is_retryable is None or self._is_retryable(error))
+        record = replace(self._record(describe_error(error)), traceback=format_traceback(error))
+        await self._settle(record, self._retry_seconds if is_retried else None)
+
     async def release(self) -> None:
         """Return the item to the queue without counting this attempt.
 
@@ -316,11 +325,14 @@ class Job(Held, Payload):
         attempts = Attempts(self.session, f"{self._what} cannot be {self._settled} now", extra=self._attempt.fields)
         while True:
             try:
-                await self._requeue_as_space_allows(tries, delay)
+                await (self._put_back if tries.traceback else self._requeue_as_space_allows)(tries, delay)
                 return
             except OutcomeUnknownError:
                 raise
             except ClientError as error:
+                if tries.traceback:
+                    tries = replace(tries, traceback="")
+                    continue
                 if delay == 0 and not is_store_full(error):
                     raise
                 if await self._park(tries, delay, error):
@@ -344,6 +356,11 @@ class Job(Held, Payload):
     async def _put_back(self, tries: Tries, delay: float | None, *, is_bare: bool = False) -> None:
         """Write a failure. If ``is_bare``, omit the error, and delete a record that came with the claim."""
         store, priority = self._store, self._place.priority
+        if delay is None:
+            key = store.dead_key(priority, self.id)
+        else:
+            key = store.delayed_key(await store.due_ms(delay), priority, self.id) if delay else self._place.key
+        tries = replace(tries, place=store.place_hint(key))
         record = Put(store.tries_key(self.id), (_bare(tries) if is_bare else tries).encode())
 
         def recording(put: Put) -> Operation:
@@ -351,7 +368,6 @@ class Job(Held, Payload):
             return Txn([is_new], [Delete(put.key)], [put]) if is_bare else put
 
         if delay is None:
-            key = store.dead_key(priority, self.id)
             calls = [] if store.hook_call is None else [store.hook_call(key, self.fencing_token)]
             await store.kept.write(
                 [Put(key, self.value), record, *calls],
@@ -365,7 +381,6 @@ class Job(Held, Payload):
                 extra=self._attempt.fields,
             )
             return
-        key = store.delayed_key(await store.due_ms(delay), priority, self.id) if delay else self._place.key
         if is_bare:
             store.remember_tries(key, tries.count)  # first: this process may claim the item before the response arrives
         if delay:
@@ -449,6 +464,9 @@ class Job(Held, Payload):
                     return result.revision
                 if unknown is None or not ends_claim or not await self._lease_lives():
                     break
+                if await self._client.get(cancelled_key(self._store.name, self.id, self.fencing_token)) is not None:
+                    unknown = None
+                    break
                 return result.revision  # only the earlier attempt can have deleted the claim
             except ClientError as error:
                 if isinstance(error, OutcomeUnknownError):
@@ -515,7 +533,7 @@ class Job(Held, Payload):
             return
         try:
             if isinstance(error, Exception):
-                await closing(self._client, self.nack(describe_error(error), delay=self._retry_seconds))
+                await closing(self._client, self._fail(error))
             else:
                 await closing(self._client, self.release())
         except (SessionLostError, ClientError) as late:

@@ -18,6 +18,7 @@ IDLE_CONSUMERS = "waiting/"
 ADMITTED = "admitted/"
 VOIDED = "voided/"
 RECEIPTS = "receipts/"
+CANCELLED = RECEIPTS + "cancelled/"
 PAUSED = "paused"
 
 HONOURS_PAUSE = "v5"
@@ -48,6 +49,11 @@ def queue_base(name: str) -> str:
 def hook_base(name: str) -> str:
     """Return the prefix of the pending ``on_dead_letter`` calls of a queue, pool or consumer group."""
     return queue_base(HOOK_QUEUE + name)
+
+
+def cancelled_key(name: str, item_id: str, token: int) -> str:
+    """Return the key which shows that a job was cancelled while it had the claim with this fencing token."""
+    return f"{queue_base(name)}{CANCELLED}{token}.{item_id}"
 
 
 def segment_end(prefix: str) -> str:

@@ -163,7 +163,7 @@ class Enqueue:
             self._marker = store.origin_key(origin, ids[0])
             self._traces.append(store.tries_key(ids[0]))
         if self._metadata:
-            record = Tries(metadata=self._metadata).encode()
+            record = Tries(metadata=self._metadata, place=store.place_hint(store.origin_key(origin, name))).encode()
             records = [Put(store.tries_key(item_id), record) for item_id in ids]
             # The limit on operations applies to each nested txn separately.
             puts = [*puts, *records] if len(ids) == 1 else [Txn(then=puts), Txn(then=records)]

@@ -170,7 +170,7 @@ class Queue:
             values: Up to 100 payloads.
             priority: See :meth:`put`, also for the other arguments. ``id`` and ``headers`` cover the whole batch.
         """
-        delay = _delay_seconds(priority, delay)
+        delay = checked_delay(priority, delay)
         if isinstance(values, str | bytes | dict) or not 0 < len(values) <= BATCH_ITEMS_MAX:
             raise ValueError(f"expected a list of 1 to {BATCH_ITEMS_MAX} items")
         if self._capacity is not None and len(values) > self._capacity.max_items:
@@ -206,7 +206,7 @@ class Queue:
             QueueFullError: the queue has reached ``max_items``. The txn does not check again, so operations that are
                 prepared concurrently can exceed the limit.
         """
-        seconds = _delay_seconds(priority, delay)
+        seconds = checked_delay(priority, delay)
         with Sending(destination_of(self.name), headers) as send:
             handoff = await self._enqueue(id, send.headers, timeout).prepare(to_value(value), priority, seconds)
             send.id = handoff.id
@@ -390,9 +390,10 @@ class Queue:
             NotHeldError: the item is not a dead letter.
         """
         found = await self._client.range(self._store.tries_key(item.id), timeout=timeout)
-        revision, tries = found.revision, Tries(metadata=Tries.decode(found.first).metadata)
+        key = self._store.ready_key(item.priority, found.revision, item.id)
+        tries = Tries(metadata=Tries.decode(found.first).metadata, place=self._store.place_hint(key))
         removal = Delete(self._store.dead_key(item.priority, item.id))
-        move: list[Operation] = [removal, Put(self._store.ready_key(item.priority, revision, item.id), item.value)]
+        move: list[Operation] = [removal, Put(key, item.value)]
         record = Put(self._store.tries_key(item.id), tries.encode())  # keeps the id reserved, and the headers
         try:
             await self._if_dead(item, [*move, record], timeout)
@@ -483,7 +484,7 @@ class Queue:
         return f"Queue({self.name!r})"
 
 
-def _delay_seconds(priority: int, delay: float | timedelta) -> float:
+def checked_delay(priority: int, delay: float | timedelta) -> float:
     """Validate an item's priority and delay, and return the delay."""
     whole_number("priority", priority, least=0, most=PRIORITY_MAX)
     return duration("delay", delay, zero=True, most=DELAY_SECONDS_MAX)

@@ -14,6 +14,7 @@ Keys, under ``queues/<name>/``:
 - ``skip``: a leased hint that consumers before 0.5.0 share;
 - ``admitted/..``: two counters for producers with ``max_items`` (:mod:`recipes.jobs.queue.capacity`);
 - ``receipts/<id>``: leased proof of a put in the caller's own txn (:mod:`recipes._core.handoff`);
+- ``receipts/cancelled/..``: leased notice that a claimed item was cancelled (:mod:`recipes.service.calls.cancel`);
 - ``receipts/``: leased; written to give each such put a revision of its own;
 - ``voided/<lease>``: the leased fence of a consumer that lost a claim's response (:mod:`recipes.jobs.queue.claims`);
 - ``voided/puts``: the fence of producers that lost a put's response (:mod:`recipes.jobs.queue.producer`).
@@ -127,6 +128,8 @@ class Tries:
             attempts, it marks an item that was prefetched (:mod:`recipes.jobs.queue.claims`).
         dead_at: When the item was dead-lettered, in Unix seconds on the consumer's clock, or 0 if unknown.
         metadata: The item's headers; see :mod:`recipes._core.metadata`. Earlier releases drop them when they claim it.
+        place: The result of :meth:`QueueStore.place_hint`. It may be missing or stale: earlier releases ignore it.
+        traceback: The traceback of the last attempt. It is not stored while the item is running.
     """
 
     count: int = 0
@@ -135,16 +138,16 @@ class Tries:
     running: bool = False
     dead_at: int = 0
     metadata: str = ""
+    place: str = ""
+    traceback: str = ""
 
     def encode(self) -> str:
         """Return the record as JSON."""
         record = {"tries": self.count, "error": self.error[:ERROR_CHARS_MAX]}
-        if self.dead_at:
-            record["dead_at"] = self.dead_at
-        if self.metadata:
-            record["metadata"] = self.metadata
-        text = json.dumps({**record, "running": True} if self.running else record)
-        if not (self.metadata or self.error):
+        optional = {"dead_at": self.dead_at, "metadata": self.metadata, "place": self.place}
+        last = {"running": True} if self.running else {"traceback": self.traceback}
+        text = json.dumps(record | {name: value for name, value in (*optional.items(), *last.items()) if value})
+        if not (self.metadata or self.error or self.place):
             return text
         # Padded to the size that it has while running, with two digits. A full store rejects a count that grows a large
         # record, and must see every error text as growth.
@@ -158,8 +161,8 @@ class Tries:
         try:
             record = json.loads(item.value)
             count, error_text = int(record["tries"]), str(record["error"])
-            dead_at, metadata = int(record.get("dead_at", 0)), str(record.get("metadata", ""))
-            return cls(count, error_text, item.mod_revision, "running" in record, dead_at, metadata)
+            texts = [str(record.get(name, "")) for name in ("metadata", "place", "traceback")]
+            return cls(count, error_text, item.mod_revision, "running" in record, int(record.get("dead_at", 0)), *texts)
         except (ValueError, KeyError, TypeError, OverflowError) as error:
             logger.warning("invalid attempt record %s, resetting the attempt count: %r", item.key, error)
             return cls(mod_revision=item.mod_revision)
@@ -218,6 +221,12 @@ class QueueStore:
         if origin.due_ms:
             return self.delayed_key(origin.due_ms, origin.priority, item_id)
         return self.ready_key(origin.priority, origin.revision, item_id)
+
+    def place_hint(self, key: str) -> str:
+        """Return the part of an item's key between the queue's prefix and the id, or "" if the id implies it."""
+        folder, _, item_id = key.removeprefix(self.base).rpartition("/")
+        origin = Origin.of(item_id)
+        return "" if origin is not None and key == self.origin_key(origin, item_id) else folder + "/"
 
     def ready_key(self, priority: int, revision: int, item_id: str) -> str:
         """Return the key of a ready item."""

@@ -20,6 +20,8 @@ from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.prefetch_policy import check_prefetch
 from recipes.jobs.queue.queue import Queue
 from recipes.jobs.schedules.store import ScheduleStore
+from recipes.service.calls.cancel import CancellationListener
+from recipes.service.calls.retry_filter import RetryFilter
 from recipes.service.core import KEEP_DEAD_LETTERS, ServiceCore
 from recipes.service.declaration_record import DEFAULT_POOL, Declaration
 from recipes.service.handler_signature import HandlerSignature
@@ -61,6 +63,7 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
         max_items: int | None = None,
         on_dead_letter: Callable[[QueueItem], object] | None = None,
         pool: str = DEFAULT_POOL,
+        retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
     ) -> TaskDecorator[Enqueued]: ...
 
     def task(
@@ -78,6 +81,7 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
         max_items: int | None = None,
         on_dead_letter: Callable[[QueueItem], object] | None = None,
         pool: str = DEFAULT_POOL,
+        retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
     ) -> object:
         """Declare a background task: ``send_receipt.enqueue(7)`` runs it on some instance, at least once.
 
@@ -99,6 +103,8 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
             max_items: ``enqueue`` raises ``QueueFullError`` above this many unfinished calls. Defaults to no limit.
             on_dead_letter: Called at least once with each dead-lettered call, as a ``QueueItem``.
             pool: Only processes that run this pool run the task; see :meth:`serve`.
+            retry_on: The exceptions to retry; any other dead-letters the call immediately. Defaults to all. A timeout
+                is a ``TimeoutError``. A call whose worker died is always redelivered.
         """
         if isinstance(function, str):
             raise TypeError(f"@task takes the queue's name as a keyword: write @svc.task(name={function!r})")
@@ -116,27 +122,37 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
             check_prefetch(prefetch)
             Handler(function, timeout)  # validates the timeout now
             hook = self._dead_letter_hook(on_dead_letter, task_name)
+            retry_filter = None if retry_on is None else RetryFilter(retry_on)
 
             def submit(write: Callable[[], Awaitable[Any]]) -> Enqueued:
                 self._start_check.note_use()
                 return self._submit(self._connection.send(write))
 
-            def run() -> Awaitable[None]:
+            async def run() -> None:
                 hosted = queue()._on(self._runtime.host)
-                return hosted.run(
-                    task._handle,
-                    concurrency=concurrency,
-                    prefetch=prefetch,
-                    ttl=self._ttl,
-                    drain=self._drain,
-                    timeout=timeout,
-                    on_dead_letter=hook,
-                )
+                async with CancellationListener(self._connection.client, task_name, task._handle) as listener:
+                    await hosted.run(
+                        listener.handle,
+                        concurrency=concurrency,
+                        prefetch=prefetch,
+                        ttl=self._ttl,
+                        drain=self._drain,
+                        timeout=timeout,
+                        on_dead_letter=hook,
+                    )
 
             invoke = self._invoker(function, signature, "task", task_name)
             schedules = ScheduleStore(self._connection.client, task_name, max_items)
             task: Task[Any, Any, Enqueued] = self._task_class(
-                function, signature, queue, invoke, submit, task_name, self._deferral, schedules=schedules
+                function,
+                signature,
+                queue,
+                invoke,
+                submit,
+                task_name,
+                self._deferral,
+                schedules=schedules,
+                retry_filter=retry_filter,
             )
             self._runtime.declare(
                 Declaration(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -172,3 +172,20 @@ def test_beside_a_test_client_each_test_has_an_empty_node_and_never_the_real_clu
         assert web.post("/last").json() == [f"counted/{name}", "counted/tick"]
     with pytest.raises(BlockingIOError):
         production.accept()
+
+
+def test_debounced_and_timed_calls_run_without_waiting_and_keep_their_status(kv_service):
+    svc, runs = sync.Service("search"), []
+
+    @svc.task
+    def index(job: sync.Job, version: int):
+        runs.append((version, index.status(job.id).state))
+
+    harness = kv_service(svc)
+    svc.start()
+    index.options(at=datetime.now(UTC) + timedelta(days=1)).enqueue(9)
+    for version in (1, 2, 3):
+        index.options(debounce="row-7", delay=3600).enqueue(version)
+    index.cancel(index.options(delay=60).enqueue(0))
+    harness.run_until_idle()
+    assert runs == [(3, "running"), (9, "running")]

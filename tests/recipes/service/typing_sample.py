@@ -11,7 +11,19 @@ from typing import assert_type
 
 from pydantic import BaseModel
 
-from recipes import Fire, Handoff, HeldLock, HeldPermit, Job, Leadership, Service, sync
+from recipes import (
+    CancelResult,
+    Fire,
+    Handoff,
+    HeldLock,
+    HeldPermit,
+    Job,
+    JobStatus,
+    Leadership,
+    Service,
+    TaskStats,
+    sync,
+)
 
 
 class Order(BaseModel):
@@ -84,6 +96,9 @@ async def use_async(job: Job, fire: Fire, held: HeldLock) -> None:
     assert_type(await bare(Order(id=7)), int)
     assert_type(await bare.enqueue(Order(id=7), express=True), str)
     assert_type(await bare.prepare(Order(id=7)), Handoff)
+    assert_type(await bare.status("7"), JobStatus | None)
+    assert_type(await bare.stats(), TaskStats)
+    assert_type(await bare.cancel("7"), CancelResult)
     assert_type(await bare_with_job.enqueue(7), str)
     assert_type((await bare_with_job.schedule("hourly", 3600, args=(7,))).name, str)
     assert_type(await bare_with_job.unschedule("hourly"), bool)
@@ -170,6 +185,9 @@ def use_blocking(job: sync.Job) -> None:
     assert_type(charge.schedule("monthly", "@monthly", args=(7,)), sync.StoredSchedule)
     assert_type(charge.unschedule("monthly"), bool)
     assert_type(charge.schedules(), list[sync.StoredSchedule])
+    assert_type(charge.status("7"), JobStatus | None)
+    assert_type(charge.stats(), TaskStats)
+    assert_type(charge.cancel("7"), CancelResult)
     assert_type(refund.options(id="once").enqueue(order_id=7), str)
     assert_type(settle(7), float)
     assert_type(audit.enqueue(7), str)

@@ -1,0 +1,155 @@
+"""Cancels a job, and stops its handler.
+
+One txn deletes the job's keys, on the condition that its claim, or the lack of one, is the one just read. Claims and
+acknowledgements are txns on the same keys, so exactly one side of each race wins, also against a worker of an earlier
+release. The txn also writes two keys, which expire with the queue's other receipts:
+
+- a receipt with the result, by which the caller recognises its own txn after a lost response;
+- for a claimed job, a notice. Workers watch these to stop the handler. A worker that lost the response to its
+  acknowledgement reads the notice to learn who deleted the claim.
+
+A full store has no room for either. The job is then cancelled without them, and its handler runs to its end.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Awaitable, Callable
+from enum import StrEnum
+from typing import Self
+
+from recipes._base.loggers import get_logger
+from recipes._core.handoff import receipt_lease
+from recipes._core.prefix_mirror import Change, Mirror
+from recipes._core.redelivery import is_store_full
+from recipes.client.client import Client
+from recipes.client.idempotent_writes import commit_once
+from recipes.client.key_ranges import to_bytes
+from recipes.client.txn import Operation, Put
+from recipes.errors import ClientError, OutcomeUnknownError
+from recipes.jobs.queue.job import Job
+from recipes.jobs.queue.keys import CANCELLED, RECEIPTS, cancelled_key, queue_base
+from recipes.jobs.queue.queue import Queue
+from recipes.jobs.queue.store import ID_BYTES
+from recipes.service.calls.status import StoredJob, find_job
+
+logger = get_logger(__name__)
+
+
+class CancelResult(StrEnum):
+    """What ``Task.cancel`` did. The first two are true, and the others false.
+
+    Attributes:
+        REMOVED: The call was waiting, and does not run again.
+        INTERRUPTED: A worker had claimed the call. Its handler may have run in part or to its end, but it is neither
+            acknowledged nor retried.
+        DEAD: The call is a dead letter, and stays one.
+        NOT_FOUND: The call had finished or been cancelled, or the id is unknown.
+    """
+
+    REMOVED = "removed"
+    INTERRUPTED = "interrupted"
+    DEAD = "dead"
+    NOT_FOUND = "not_found"
+
+    def __bool__(self) -> bool:
+        return self in (CancelResult.REMOVED, CancelResult.INTERRUPTED)
+
+
+async def cancel_job(queue: Queue, job_id: str) -> CancelResult:
+    """Cancel a waiting or running job.
+
+    Raises:
+        OutcomeUnknownError: The job may have been cancelled.
+    """
+    store = queue._store
+    receipt = f"{store.base}{RECEIPTS}cancel-{secrets.token_hex(ID_BYTES)}"
+    has_failed = False
+    while True:
+        job = await find_job(store, job_id)
+        # After a lost response, an earlier txn may arrive late and succeed after all: a claim can come and go.
+        if has_failed and (stored := await store.client.get(receipt)) is not None:
+            return CancelResult(stored.text)
+        if job is None:
+            return CancelResult.NOT_FOUND
+        if job.is_dead:
+            return CancelResult.DEAD
+        result = CancelResult.INTERRUPTED if job.is_running else CancelResult.REMOVED
+        if await _remove(job, receipt, result):
+            stored = await store.client.get(receipt) if has_failed else None
+            return result if stored is None else CancelResult(stored.text)
+        has_failed = True
+
+
+async def _remove(job: StoredJob, receipt: str, result: CancelResult) -> bool:
+    """Delete a job unless it has changed. Return whether this txn, or another with the same receipt, did."""
+    store = job.store
+    try:
+        lease_id = await receipt_lease(store.client, store.base + RECEIPTS, None)
+        writes: list[Operation] = [*job.removal(), Put(receipt, result.value, lease=lease_id)]
+        if job.claim is not None:
+            writes.append(Put(cancelled_key(store.name, job.id, job.claim.create_revision), "", lease=lease_id))
+        return await commit_once(store.client, receipt, writes, when=job.unchanged()) is not None
+    except ClientError as error:
+        if isinstance(error, OutcomeUnknownError) or not is_store_full(error):
+            raise
+    return bool(await store.client.txn(when=job.unchanged(), then=job.removal()))
+
+
+class CancellationListener:
+    """Stops the cancelled jobs of one worker loop. It opens its watch with the first job, and needs no request per job.
+
+    Args:
+        client: The client.
+        queue: The queue's name.
+        handler: Runs a job.
+    """
+
+    def __init__(self, client: Client, queue: str, handler: Callable[[Job], Awaitable[None]]) -> None:
+        self._client = client
+        self._queue = queue
+        self._handler = handler
+        self._notices: Mirror | None = None
+        self._running: dict[bytes, Job] = {}  # by the key of the notice that would cancel it
+
+    async def handle(self, job: Job) -> None:
+        """Run a job until it ends or is cancelled."""
+        notices = self._notices or self._start_watching()
+        notice = self._client.namespace + to_bytes(cancelled_key(self._queue, job.id, job.fencing_token))
+        if notice in notices.state:  # while it was prefetched
+            self._stop(job)
+            return
+        self._running[notice] = job
+        try:
+            await self._handler(job)
+        finally:
+            del self._running[notice]
+
+    def _start_watching(self) -> Mirror:
+        prefix = to_bytes(queue_base(self._queue) + CANCELLED)
+        self._notices = Mirror(self._client, prefix, on_change=self._changed, on_failed=self._failed, resumes=False)
+        self._notices.relist()
+        return self._notices
+
+    def _changed(self, changes: list[Change]) -> None:
+        for change in changes:
+            if (job := self._running.get(change.key)) is not None:
+                self._stop(job)
+
+    def _failed(self, error: ClientError) -> None:
+        """Leave the report to the worker loop, which needs the same permission. The next job watches again."""
+        logger.info("queue %r: cannot watch for cancellations: %s", self._queue, error, extra={"queue": self._queue})
+        self._notices = None
+
+    def _stop(self, job: Job) -> None:
+        logger.info(
+            "job %s of queue %r was cancelled", job.id, self._queue, extra={"queue": self._queue, "job_id": job.id}
+        )
+        job.lost.set()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        if self._notices is not None:
+            await self._notices.close()

@@ -1,0 +1,164 @@
+"""``task.cancel``, and its races with claims and acknowledgements."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from recipes import CancelResult, Job, Put, Queue, SessionLostError, TaskStats
+from recipes.service.calls import cancel
+from tests.recipes.unreliable import lose_response
+from tests.support.waiting import SECONDS_MAX, eventually
+
+pytestmark = pytest.mark.asyncio
+
+EMPTY = TaskStats(0, 0, 0, 0)
+
+
+def after_first_read(monkeypatch, step):
+    """Run ``step()`` between the read of a cancellation and its txn."""
+    original = cancel.find_job
+    steps = [step]
+
+    async def find_job(*args):
+        found = await original(*args)
+        if steps:
+            await steps.pop()()
+        return found
+
+    monkeypatch.setattr(cancel, "find_job", find_job)
+
+
+async def test_result_says_what_happened(kv, task):
+    dead = await task.enqueue(1)
+    retried = await task.enqueue(2)
+    async with Queue(kv, "index").consumer() as jobs:
+        await (await jobs.claim()).reject()
+        await (await jobs.claim()).nack(delay=3600)
+    waiting = [retried, await task.options(id="7").enqueue(3), await task.options(delay=3600).enqueue(4)]
+
+    results = [await task.cancel(job_id) for job_id in (*waiting, dead, retried)]
+
+    assert results == ["removed", "removed", "removed", "dead", "not_found"]
+    assert list(map(bool, results)) == [True, True, True, False, False]
+    assert await task.stats() == TaskStats(0, 0, 0, dead=1)
+    assert [item.key for item in await kv.range("queues/index/tries/", prefix=True)] == [f"queues/index/tries/{dead}"]
+
+
+async def test_async_handler_is_cancelled_and_its_neighbour_is_not(svc):
+    started, ended, may_end = [], {}, asyncio.Event()
+
+    @svc.task(concurrency=2, retry_delay=0)
+    async def export(name: str):
+        started.append(name)
+        try:
+            ended[name] = await may_end.wait()
+        except asyncio.CancelledError:
+            ended[name] = "cancelled"
+            raise
+
+    async with svc:
+        job_id = await export.enqueue("a")
+        await export.enqueue("b")
+        await eventually(lambda: len(started) == 2)
+        assert await export.cancel(job_id) is CancelResult.INTERRUPTED
+        await eventually(lambda: ended)
+        may_end.set()
+        await eventually(lambda: len(ended) == 2)
+    assert ended == {"a": "cancelled", "b": True}
+    assert await export.stats() == EMPTY
+
+
+async def test_prefetched_call_does_not_start(kv):
+    queue = Queue(kv, "index")
+    await queue.put_many(["first", "prefetched"])
+    started = []
+
+    async def handler(job: Job):
+        started.append(job.text)
+        await cancel.cancel_job(queue, prefetched.id)
+        await cancel.cancel_job(queue, job.id)  # its notice arrives after the other one
+        await asyncio.sleep(SECONDS_MAX)
+
+    async def run(job):
+        async with job:
+            await listener.handle(job)
+
+    async with queue.consumer() as jobs, cancel.CancellationListener(kv, "index", handler) as listener:
+        first = await jobs.claim()
+        prefetched = await jobs.claim()
+        for job in (first, prefetched):
+            with pytest.raises(SessionLostError):
+                await run(job)
+    assert started == ["first"]
+
+
+async def test_claim_that_wins_the_race_is_interrupted(kv, task, monkeypatch):
+    job_id = await task.enqueue(1)
+    claimed = []
+    async with Queue(kv, "index").consumer() as jobs:
+
+        async def claim():
+            claimed.append(await jobs.claim())
+
+        after_first_read(monkeypatch, claim)
+        assert await cancel.cancel_job(Queue(kv, "index"), job_id) is CancelResult.INTERRUPTED
+        with pytest.raises(SessionLostError):
+            await claimed[0].ack(then=[Put("effect", "")])
+    assert await kv.get("effect") is None
+    assert await task.stats() == EMPTY
+
+
+@pytest.mark.parametrize(
+    ("settle", "result"),
+    [(Job.ack, "not_found"), (Job.reject, "dead"), (lambda job: job.nack(delay=3600), "removed")],
+    ids=["ack", "reject", "nack"],
+)
+async def test_worker_that_wins_the_race_decides_the_result(kv, task, monkeypatch, settle, result):
+    job_id = await task.enqueue(1)
+    async with Queue(kv, "index").consumer() as jobs:
+        job = await jobs.claim()
+        after_first_read(monkeypatch, lambda: settle(job))
+        assert await cancel.cancel_job(Queue(kv, "index"), job_id) == result
+    assert await task.stats() == TaskStats(0, 0, 0, dead=int(result == "dead"))
+
+
+@pytest.mark.parametrize("arrives", [True, False])
+async def test_lost_response_does_not_change_the_result(task, monkeypatch, arrives):
+    job_id = await task.enqueue(1)
+    lost = lose_response(monkeypatch, b"receipts/cancel-", lambda deliver: deliver() if arrives else asyncio.sleep(0))
+    assert await task.cancel(job_id) is CancelResult.REMOVED
+    assert lost
+    assert await task.stats() == EMPTY
+
+
+async def test_txn_that_arrives_after_a_claim_came_and_went_is_recognised(kv, task, monkeypatch):
+    queue = Queue(kv, "index")
+    job_id = await task.enqueue(1)
+    original = cancel.find_job
+    claimed = []
+
+    async def find_job(*args):
+        if claimed:
+            await claimed.pop().release()
+            await lost[0]()
+        return await original(*args)
+
+    async def claim(_):
+        claimed.append(await jobs.claim())
+
+    async with queue.consumer() as jobs:
+        lost = lose_response(monkeypatch, b"receipts/cancel-", claim)
+        monkeypatch.setattr(cancel, "find_job", find_job)
+        assert await cancel.cancel_job(queue, job_id) is CancelResult.REMOVED
+
+
+async def test_lost_acknowledgement_of_a_cancelled_job_is_not_taken_for_a_success(kv, task, monkeypatch):
+    job_id = await task.enqueue(1)
+    async with Queue(kv, "index").consumer() as jobs:
+        job = await jobs.claim()
+        lose_response(monkeypatch, b"effect", lambda _: task.cancel(job_id))
+        with pytest.raises(SessionLostError):
+            await job.ack(then=[Put("effect", "")])
+    assert await kv.get("effect") is None

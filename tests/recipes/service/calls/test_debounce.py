@@ -1,0 +1,164 @@
+"""``options(debounce=)``."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from recipes import Queue, QueueFullError, TaskStats
+from recipes.service.calls import debounce
+from recipes.service.calls.debounce import take_turn
+from tests.recipes.unreliable import lose_response
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.asyncio
+
+
+async def waiting(kv) -> list[int]:
+    items = [*await kv.range("queues/index/ready/", prefix=True), *await kv.range("queues/index/delayed/", prefix=True)]
+    return sorted(item.json()["version"] for item in items)
+
+
+async def test_waiting_call_takes_the_latest_arguments_and_is_never_postponed(kv, task):
+    first = await task.options(debounce="a/7", delay=3600).enqueue(1)
+    due_at = (await task.status(first)).due_at
+    assert await task.options(debounce="a/7", delay=7200).enqueue(2) == first
+    await task.options(debounce="a", delay=3600).enqueue(10)
+    assert await waiting(kv) == [2, 10]
+    assert (await task.status(first)).due_at == due_at
+
+    assert await task.options(debounce="a/7", headers={"by": "ada"}).enqueue(3) == first
+    async with Queue(kv, "index").consumer() as jobs:
+        job = await jobs.claim()
+        assert (job.id, job.json(), job.headers) == (first, {"version": 3}, {"by": "ada"})
+
+
+async def test_concurrent_calls_share_one_job(task):
+    debounced = task.options(debounce="7", delay=3600)
+    ids = await asyncio.gather(*map(debounced.enqueue, range(20)))
+    assert len(set(ids)) == 1
+    assert await task.stats() == TaskStats(0, 1, 0, 0)
+
+
+async def test_calls_during_a_run_cause_one_more_run_and_leave_no_keys(kv, svc):
+    runs = []
+
+    @svc.task(name="index", prefetch=0)
+    async def index(version: int):
+        if version == 1:
+            for later in (2, 3, 4):
+                await index.options(debounce="7").enqueue(later)
+        runs.append(version)
+
+    async with svc:
+        await index.options(debounce="7").enqueue(1)
+        await eventually(lambda: len(runs) == 2)
+    assert runs == [1, 4]
+    assert not await kv.range("queues/index/", prefix=True)
+
+
+async def test_job_is_deferred_while_its_predecessor_runs_and_then_replaces_its_retry(kv, task):
+    queue, debounced = Queue(kv, "index"), task.options(debounce="7")
+    async with queue.consumer() as jobs:
+        await debounced.enqueue(1)
+        older = await jobs.claim()
+        newer_id = await debounced.enqueue(2)
+        newer = await jobs.claim()
+        assert await take_turn(queue, older)  # or a steady stream would keep every job from running
+        assert not await take_turn(queue, newer)
+        assert (await task.status(newer_id)).attempt == 0
+
+        await older.nack(delay=3600)
+        assert await debounced.enqueue(3) == newer_id
+        assert await take_turn(queue, await jobs.claim())
+        assert await waiting(kv) == [3]
+
+
+async def test_retry_with_old_arguments_is_skipped(svc):
+    runs = []
+
+    @svc.task(retry_delay=0, prefetch=0)
+    async def index(version: int):
+        runs.append(version)
+        if version == 1:
+            await index.options(debounce="7").enqueue(2)
+            raise OSError("the index is locked")
+
+    async with svc:
+        await index.options(debounce="7").enqueue(1)
+        await eventually(lambda: len(runs) == 2)
+    assert runs == [1, 2]
+
+
+async def test_call_restarts_a_waiting_retry_and_a_dead_letter_blocks_nothing(kv, task):
+    queue, debounced = Queue(kv, "index"), task.options(debounce="7")
+    first = await debounced.enqueue(1)
+    async with queue.consumer() as jobs:
+        await (await jobs.claim()).nack("failed", delay=3600)
+        assert await debounced.enqueue(2) == first
+        job = await jobs.claim()
+        assert (job.json(), job.tries) == ({"version": 2}, 1)
+        await job.reject()
+
+        assert await debounced.enqueue(3) != first
+        assert await take_turn(queue, await jobs.claim())
+    assert [letter.json() for letter in await queue.dead_letters()] == [{"version": 2}]
+
+
+async def test_call_that_races_with_the_claim_gets_its_own_job(kv, task, monkeypatch):
+    queue = Queue(kv, "index")
+    first = await task.options(debounce="7").enqueue(1)
+    original = debounce.find_job
+    claimed = []
+
+    async def find_job(*args):
+        found = await original(*args)
+        if not claimed:
+            claimed.append(await jobs.claim())
+        return found
+
+    async with queue.consumer() as jobs:
+        monkeypatch.setattr(debounce, "find_job", find_job)
+        assert await debounce.put_debounced(queue, "7", b'{"version": 2}') != first
+        await claimed[0].ack()
+    assert await waiting(kv) == [2]
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+@pytest.mark.parametrize("arrives", ["in time", "late"])
+async def test_lost_response_neither_duplicates_the_call_nor_overwrites_a_later_one(
+    kv, task, monkeypatch, is_first, arrives
+):
+    debounced = task.options(debounce="7", delay=3600)
+    if not is_first:
+        await debounced.enqueue(1)
+    lost = lose_response(
+        monkeypatch, b'"version":2', lambda deliver: deliver() if arrives == "in time" else asyncio.sleep(0)
+    )
+    await debounced.enqueue(2)
+    assert await waiting(kv) == [2]
+    await debounced.enqueue(3)
+    await lost[0]()
+    assert await waiting(kv) == [3]
+
+
+async def test_full_queue_accepts_only_calls_that_add_no_job(svc):
+    index = svc.task(name="index", max_items=1)(lambda version: None)
+    await index.options(debounce="7").enqueue(1)
+    await index.options(debounce="7").enqueue(2)
+    with pytest.raises(QueueFullError):
+        await index.options(debounce="8").enqueue(1)
+
+
+async def test_invalid_options_are_rejected(task):
+    with pytest.raises(TypeError, match="the time to wait is delay="):
+        task.options(debounce=5)
+    with pytest.raises(ValueError, match="expected a key"):
+        task.options(debounce="")
+    with pytest.raises(ValueError, match="pass only one"):
+        task.options(id="7").options(debounce="7")
+    with pytest.raises(ValueError, match="cannot be part of a txn"):
+        task.options(debounce="7").prepare(1)
+    with pytest.raises(ValueError, match="priority=1000"):
+        await task.options(debounce="7", priority=1000).enqueue(1)

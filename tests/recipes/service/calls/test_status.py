@@ -1,0 +1,132 @@
+"""``task.status``, ``task.stats`` and ``options(at=)``."""
+
+from __future__ import annotations
+
+from datetime import UTC, date, datetime, timedelta, timezone
+
+import pytest
+
+from recipes import Queue, TaskStats
+from recipes.client.channel import Channel
+from recipes.jobs.queue.store import Tries
+
+pytestmark = pytest.mark.asyncio
+
+HOUR = timedelta(hours=1)
+
+
+async def fail(job, message="the index is locked"):
+    with pytest.raises(OSError, match=message):
+        async with job:
+            raise OSError(message)
+
+
+@pytest.mark.parametrize("options", [{}, {"id": "order-7"}, {"debounce": "7"}], ids=["generated", "custom", "debounce"])
+async def test_status_follows_a_call_through_every_state_without_a_search(kv, task, options, monkeypatch):
+    monkeypatch.delattr("recipes.service.calls.status._search")
+    job_id = await task.options(priority=7, **options).enqueue(1)
+    status = await task.status(job_id)
+    assert (status.id, status.state, status.attempt, status.error, status.worker) == (job_id, "queued", 0, "", "")
+    assert abs(datetime.now(UTC) - status.enqueued_at) < HOUR
+
+    queue = Queue(kv, "index", max_tries=2, retry_delay=0)
+    async with queue.consumer(owner="web 1") as jobs:
+        job = await jobs.claim()
+        status = await task.status(job_id)
+        assert (status.state, status.attempt, status.worker) == ("running", 1, "web 1")
+        await fail(job)
+        assert (await task.status(job_id)).state == "queued"
+        job = await jobs.claim()
+        status = await task.status(job_id)
+        assert (status.attempt, status.error, status.traceback) == (2, "OSError: the index is locked", "")
+        await fail(job, "the disk is full")
+        status = await task.status(job_id)
+        assert (status.state, status.attempt, status.error) == ("dead", 2, "OSError: the disk is full")
+        assert "in fail\n    raise OSError(message)" in status.traceback
+
+        await queue.retry(job_id)
+        status = await task.status(job_id)
+        assert (status.state, status.attempt, status.traceback) == ("queued", 0, "")
+        await (await jobs.claim()).nack("later", delay=2 * HOUR)
+        status = await task.status(job_id)
+        assert (status.state, status.attempt, status.worker) == ("delayed", 1, "")
+        assert status.due_at > datetime.now(UTC) + HOUR
+
+        finished = await task.enqueue(2)
+        await (await jobs.claim()).ack()
+    assert [await task.status(unknown) for unknown in (finished, "never-enqueued")] == [None, None]
+
+
+async def test_status_finds_jobs_whose_records_do_not_say_where_they_are(kv, task):
+    queue = Queue(kv, "index")
+    ids = [await queue.put("{}"), await queue.put("{}", id="dead"), await queue.put("{}", id="waiting")]
+    async with queue.consumer() as jobs:
+        await (await jobs.claim()).nack(delay=HOUR)
+        await (await jobs.claim()).reject()
+    await kv.put(f"queues/index/tries/{ids[0]}", Tries(1, "as 0.4.0 writes it").encode())
+    await kv.put("queues/index/tries/dead", Tries(1, place="ready/100/0000000000000001/").encode())
+
+    assert [(await task.status(job_id)).state for job_id in ids] == ["delayed", "dead", "queued"]
+
+
+async def test_stats_count_each_call_once(kv, task):
+    for version in range(5):
+        await task.enqueue(version)
+    for version in range(4):
+        await task.options(delay=HOUR).enqueue(version)
+    await kv.put("queues/index/delayed/00000000000001/200/overdue", "{}")
+    async with Queue(kv, "index").consumer() as jobs:
+        await (await jobs.claim()).reject()
+        await jobs.claim()
+        await jobs.claim()
+        assert await task.stats() == TaskStats(queued=3, delayed=4, running=2, dead=1)
+
+
+async def test_responses_do_not_grow_with_the_backlog(kv, task, monkeypatch):
+    queue = Queue(kv, "index")
+    retried = await task.enqueue(1)
+    finished = await task.enqueue(2)
+    async with queue.consumer() as jobs:
+        await (await jobs.claim()).nack(delay=2 * HOUR)
+        await (await jobs.claim()).ack()
+    await queue.put_many(["{}"] * 100)
+    await queue.put_many(["{}"] * 100, delay=HOUR)
+    sizes = []
+    original = Channel.unary
+
+    async def unary(*args, **options):
+        response = await original(*args, **options)
+        sizes.append(len(response))
+        return response
+
+    monkeypatch.setattr(Channel, "unary", unary)
+    await task.status(retried)
+    await task.status(finished)
+    await task.stats()
+
+    assert len(sizes) == 4
+    assert max(sizes) < 1000
+
+
+async def test_at_delays_a_call_until_that_time_and_a_past_time_means_now(kv, task):
+    at = datetime.now(timezone(timedelta(hours=9))) + 24 * HOUR
+    prepared = await task.options(delay=5).options(at=at).prepare(1)
+    await kv.txn(then=[prepared])
+    for job_id in (await task.options(at=at).enqueue(1), prepared.id):
+        assert abs((await task.status(job_id)).due_at - at) < HOUR / 10
+
+    past = await task.options(at=datetime(1999, 1, 1, tzinfo=UTC)).enqueue(1)
+    overridden = await task.options(at=at).options(delay=0).enqueue(1)
+    assert [(await task.status(job_id)).state for job_id in (past, overridden)] == ["queued", "queued"]
+
+
+async def test_invalid_times_are_rejected_with_the_fix(task):
+    with pytest.raises(ValueError, match=r"no time zone: use datetime.now\(UTC\)"):
+        task.options(at=datetime(2030, 1, 1))
+    for value in (1900000000, date(2030, 1, 1)):
+        with pytest.raises(TypeError, match="use delay="):
+            task.options(at=value)
+    with pytest.raises(ValueError, match="pass only one"):
+        task.options(at=datetime.now(UTC), delay=5)
+    with pytest.raises(ValueError, match="at most ten years"):
+        await task.options(at=datetime(9000, 1, 1, tzinfo=UTC)).enqueue(1)
