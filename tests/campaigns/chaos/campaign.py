@@ -21,7 +21,7 @@ from pathlib import Path
 from random import Random
 
 from recipes import Client, CompactedError, Get, LeaseNotFoundError, OutcomeUnknownError, Queue
-from tests.campaigns.chaos import limits, schedules, service_keys
+from tests.campaigns.chaos import limits, schedules, service_keys, task_calls
 from tests.campaigns.chaos.history import (
     EVENTS,
     FILES,
@@ -73,15 +73,17 @@ PATTERNS = (
     "fires",
     f"queues/{SERVICE}.",
     "queues.schedules/",
+    "/debounce-",
+    "/receipts/cancel",
     "leaders/",
     "partitions/",
     *limits.PATTERNS,
     "",
 )
 """What the proxy aims at: puts, acknowledgements, hand-offs, claims, locks, elections, cron, the service's tasks,
-schedules, leader and consumer group, and any request."""
+schedules, debounced calls, cancellations, leader and consumer group, and any request."""
 
-TASKS = (f"{SERVICE}.{SHIP}", f"{SERVICE}.{NOTIFY}", schedules.TASK)
+TASKS = (*(f"{SERVICE}.{task}" for task in (SHIP, NOTIFY, task_calls.INDEX, task_calls.EXPORT)), schedules.TASK)
 """The queues of the service."""
 
 PERMANENT = (

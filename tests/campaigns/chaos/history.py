@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from tests.campaigns.chaos import limits, schedules
+from tests.campaigns.chaos import limits, schedules, task_calls
 from tests.campaigns.chaos.proxy import DROPPED, LATE
 
 ASYNC, BLOCKING = STYLES = ("async", "blocking")
@@ -51,6 +51,7 @@ REVIVED = "revived"
 WORK = (
     *(f"{activity}/{style}" for activity in ("lock", "nested", ORDERS, HANDOFF, SHIP) for style in STYLES),
     *("shared", "leader", "cron", SERVICE_LEADER, SERVICE_CRON),
+    *(task_calls.INDEX, task_calls.EXPORT),
 )
 """Each of these, an activity or an activity in one style, has to make progress in every round of faults."""
 
@@ -104,6 +105,7 @@ class History:
         scheduled_calls: Each run of a stored schedule's call, as a :class:`~tests.campaigns.chaos.schedules.Call`.
         crashes: For each time that a poison item killed its worker, the other items that this worker held.
         limit_events: What the processes noted about their limit and their creates.
+        task_calls: What the debounced calls, the cancellations and their handlers were told, each with its subject.
         leftovers: Keys and leases that remained after the workers had stopped working.
         interrupts: The style and the activity of each interrupted call.
         findings: Violations that were observed during the campaign.
@@ -123,6 +125,7 @@ class History:
     scheduled_calls: list[list[object]] = field(default_factory=list)
     crashes: list[list[str]] = field(default_factory=list)
     limit_events: list[limits.Event] = field(default_factory=list)
+    task_calls: list[list[str]] = field(default_factory=list)
     leftovers: list[str] = field(default_factory=list)
     interrupts: list[str] = field(default_factory=list)
     findings: list[str] = field(default_factory=list)
@@ -137,6 +140,7 @@ class History:
             *self.findings,
             *self._items(),
             *(f"lost item: {item}" for item in self.unhandled()),
+            *task_calls.violations(self.writes, self.task_calls),
             *self._handoffs(),
             *self._dead_letters(),
             *schedules.violations(self.scheduled_calls),
@@ -232,6 +236,7 @@ class History:
                 f"critical sections and acknowledged items: {_listed(subjects)}",
                 f"calls and messages of the service: {_listed(Counter(self.handled_counts()))}",
                 f"calls of the limit, and creates: {_listed(Counter(kind for kind, _ in self.limit_events))}",
+                f"debounced and cancelled calls: {_listed(Counter(event for event, _ in self.task_calls))}",
                 f"interrupts: {_listed(Counter(self.interrupts))}",
                 f"dead letters: {len(self.dead_letters)}, of which {len(self._healthy_dead_letters())} are no poison",
             ]

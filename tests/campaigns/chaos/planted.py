@@ -13,8 +13,10 @@ from recipes.jobs.cron.active_runs import ActiveRuns
 from recipes.jobs.cron.worker_list import WorkerList
 from recipes.jobs.queue.producer import Enqueue
 from recipes.jobs.queue.store import Tries
+from recipes.service.calls.status import StoredJob
 
 _decode = Tries.decode
+_removal = StoredJob.removal
 
 
 class PlantedBug(NamedTuple):
@@ -47,6 +49,14 @@ BUGS = {
     # The items of a worker that died are retried like any others, so together.
     "crash-buries-neighbours": PlantedBug(
         mock.patch.object(Tries, "decode", lambda item: replace(_decode(item), running=False)), "healthy dead letter"
+    ),
+    # A debounced job runs without regard to the other jobs of its key.
+    "debounced-jobs-unordered": PlantedBug(
+        mock.patch("recipes.service.task.take_turn", mock.AsyncMock(return_value=True)), "debounce", in_service=True
+    ),
+    # Cancelling a running job leaves its claim, so that it can still be acknowledged.
+    "cancel-leaves-claim": PlantedBug(
+        mock.patch.object(StoredJob, "removal", lambda job: _removal(job)[:2]), "cancel", in_service=True
     ),
     # A cron run leaves its claim to the end of the lease, which a service keeps.
     "claim-left-on-lease": PlantedBug(

@@ -29,6 +29,7 @@ import recipes
 from recipes import sync
 from tests.campaigns.chaos import limits, schedules
 from tests.campaigns.chaos.history import ASYNC, MAX_TRIES, NEWS, NOTIFY, SERVICE, SERVICE_CRON, SERVICE_LEADER, SHIP
+from tests.campaigns.chaos.task_calls import TaskCalls
 from tests.campaigns.chaos.worker import HOLD_SECONDS, PAYLOAD, TTL, Worker, prepare_process
 from tests.campaigns.soak import stacks
 
@@ -53,6 +54,7 @@ class ServiceWorker(Worker):
         retries = {"max_tries": MAX_TRIES[SHIP], "retry_delay": 0}
         self.ship_task = self.svc.task(name=f"{SERVICE}.{SHIP}", **retries)(ship)
         self.notify_task = self.svc.task(name=f"{SERVICE}.{NOTIFY}", **retries)(notify)
+        self.task_calls = TaskCalls(self)
         self.svc.subscribe(NEWS, **retries)(read)
         self.svc.cron(1, name=f"{SERVICE}.tick")(tick)
         self.svc.leader("boss")(lead)
@@ -72,6 +74,7 @@ class ServiceWorker(Worker):
             (lambda: self._sending(NOTIFY), self.notify_task.enqueue),
             (lambda: self._sending(NEWS), lambda value: self.svc.publish(NEWS, value)),
             (nullcontext, lambda _: self.edit_schedule()),
+            *self.task_calls.senders(),
         ]
         yield from itertools.takewhile(lambda _: not self.stopping, itertools.cycle(senders))
         self.note("consuming", os.getpid())

@@ -22,6 +22,7 @@ from tests.campaigns.chaos.history import (
     History,
     Write,
 )
+from tests.campaigns.chaos.task_calls import EXPORT, INDEX
 
 
 @pytest.fixture
@@ -30,6 +31,7 @@ def history() -> History:
     kinds = [(activity, style) for activity in (*EXCLUSIVE, SHIP, ORDERS, FILES) for style in STYLES]
     writes = [Write(activity, style, f"handoff-{style}", 50, 50) for activity in (HANDOFF, ORDERS) for style in STYLES]
     writes += [Write(*kind, "-".join(kind), number, number) for number, kind in enumerate(kinds)]
+    writes += [Write(INDEX, "async", "key.1", 60, 60), Write(EXPORT, "async", "export-1", 61, 61)]
     return History(
         writes=writes,
         published=[f"handoff-{style}" for style in STYLES],
