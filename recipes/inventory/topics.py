@@ -14,7 +14,7 @@ from recipes.inventory.consumer_lag import Lag, Shard, read_lags
 from recipes.inventory.names import names_below
 from recipes.primitives.keys import COUNT
 from recipes.pubsub.consumer_group.lost_messages import lost_count
-from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.consumer_group.offsets import Failure, ShardProgress
 from recipes.pubsub.keys import CONSUMER_GROUPS, DEAD_LETTERS, FLOORS, SHARDS, TOPICS, TopicKeys
 
 
@@ -51,6 +51,7 @@ class ShardState:
         failing: Messages that failed and are being retried.
         dead: Dead-lettered messages.
         owner: The fencing token of the member that owns the shard, or 0.
+        failure: The latest failure of a message that is being retried, or None.
     """
 
     group: str
@@ -60,6 +61,7 @@ class ShardState:
     failing: int
     dead: int
     owner: int
+    failure: Failure | None = None
 
 
 async def topics(client: Client) -> list[TopicState]:
@@ -137,7 +139,9 @@ async def _shard(client: Client, keys: TopicKeys, shard: Shard, progress: ShardP
     group, number, total = shard
     first, end = keys.span(number, total)
     dead = await _dead(client, keys, group, first, end)
-    return ShardState(group, number, progress.offset, lag.messages, len(progress.tries), dead, progress.owner)
+    return ShardState(
+        group, number, progress.offset, lag.messages, len(progress.tries), dead, progress.owner, progress.failure
+    )
 
 
 async def _dead(client: Client, keys: TopicKeys, group: str, first: bytes, end: bytes) -> int:

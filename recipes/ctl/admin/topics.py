@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from kvserver.system.textfile import readable
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.ctl.admin.deletion import run_delete
@@ -25,11 +28,9 @@ def run(invocation: Invocation) -> None:
         show(invocation, listed(invocation, RecipeKind.TOPIC, _topics), columns)
     else:
         columns = ("group", "shard", "offset", "waiting", "failing", "dead", "lost")
-        show(
-            invocation,
-            listed(invocation, RecipeKind.TOPIC, lambda client: _groups(client, TopicKeys(topic)), topic),
-            columns,
-        )
+        found = listed(invocation, RecipeKind.TOPIC, lambda client: _groups(client, TopicKeys(topic)), topic)
+        show(invocation, found, columns)
+        _print_tracebacks(invocation, [shard["failure"] for shard in found])
 
 
 def dead(invocation: Invocation) -> None:
@@ -39,6 +40,17 @@ def dead(invocation: Invocation) -> None:
     name, group = invocation.words
     found = connected(invocation, lambda client: _dead(client, name, group))
     show(invocation, found, ("id", "offset", "tries", "error", "value", "headers"))
+    _print_tracebacks(invocation, found)
+
+
+def _print_tracebacks(invocation: Invocation, failures: Iterable[Json]) -> None:
+    """Print the tracebacks below a table, if they were asked for. JSON always has them."""
+    if not invocation.flags.on("tracebacks") or invocation.printer().name == "json":
+        return
+    for failure in failures:
+        if isinstance(failure, dict):
+            text = failure["traceback"] or failure["error"]
+            invocation.line(readable(f"\nmessage {failure['id']}:\n{text}", keep="\n\t"))
 
 
 def retry(invocation: Invocation) -> None:
@@ -73,6 +85,7 @@ async def _dead(client: Client, name: str, group: str) -> list[Record]:
             "offset": letter.message.offset,
             "tries": letter.tries,
             "error": letter.error,
+            "traceback": letter.traceback,
             "value": letter.message.value.decode(errors="replace"),
             "headers": {**letter.message.headers},
             "key": letter.message.key,
@@ -108,6 +121,7 @@ async def _groups(client: Client, keys: TopicKeys) -> list[Record]:
             "failing": one.failing,
             "dead": one.dead,
             "lost": lost.pop(one.group, None),
+            "failure": None if one.failure is None else one.failure._asdict(),
         }
         for one in states
     ]

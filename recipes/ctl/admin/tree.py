@@ -91,6 +91,43 @@ doublebarrier, election, group, latch, lock, once, partitioner, queue, ratelimit
 semaphore, service, topic, work."""
 
 
+_JOBS_LONG = """Lists running jobs first, then queued and delayed ones, then dead letters. With an ID, shows that
+job's state, value, attempts, worker, next retry and the traceback of its last attempt. A finished
+job leaves no record. In JSON each job has a cursor for --after. etcd does not record when a
+running job started.
+
+$ kvctl queue jobs shop.send_receipt --state running
+$ kvctl queue jobs shop.send_receipt order-7"""
+
+_CANCEL_LONG = """Removes a waiting or running job, so that it is neither acknowledged nor retried. A Service
+cancels the handler of a running task, or sets job.lost; other workers let it finish.
+Exits with 1 if the job is finished, unknown or a dead letter."""
+
+
+def _queue_job_commands() -> tuple[Command, ...]:
+    return (
+        Command(
+            "jobs <queue> [id]",
+            "Lists a queue's jobs, or shows one with its traceback",
+            "recipes.ctl.admin.queue_jobs:jobs",
+            flags=(
+                Flag("state", "", "only jobs in this state: running, queued, delayed or dead"),
+                Flag("limit", 50, "maximum number of jobs"),
+                Flag("after", "", "continue after this cursor, from the previous page"),
+            ),
+            long=_JOBS_LONG,
+            bare_is_name=True,
+        ),
+        Command(
+            "cancel <queue> <id>",
+            "Cancels a waiting or running job",
+            "recipes.ctl.admin.queue_jobs:cancel",
+            long=_CANCEL_LONG,
+            bare_is_name=True,
+        ),
+    )
+
+
 def grant_recipe() -> Command:
     """Declare ``role grant-recipe``."""
     return Command(
@@ -252,6 +289,7 @@ def recipe_commands() -> tuple[Command, ...]:
             "topics [topic]",
             "Lists topics, or the progress of a topic's consumer groups",
             "recipes.ctl.admin.topics:run",
+            flags=(Flag("tracebacks", False, "also print the latest failure in each shard that awaits a retry"),),
             shared=(_NAMESPACE,),
             children=(
                 *topic_commands(),
@@ -259,6 +297,7 @@ def recipe_commands() -> tuple[Command, ...]:
                     "dead <topic> <group>",
                     "Lists the dead letters of a consumer group",
                     "recipes.ctl.admin.topics:dead",
+                    flags=(Flag("tracebacks", False, "also print the traceback of each dead letter"),),
                 ),
                 Command(
                     "retry <topic> <group> [id...]",
@@ -281,6 +320,7 @@ def recipe_commands() -> tuple[Command, ...]:
             shared=(_NAMESPACE,),
             children=(
                 *queue_commands(),
+                *_queue_job_commands(),
                 Command(
                     "dead <queue>",
                     "Lists the dead letters of a work queue",

@@ -51,12 +51,14 @@ class DeadLetter:
         tries: The number of failed attempts.
         error: The last error.
         dead_at: When the message was dead-lettered, in Unix seconds on the consumer's clock, or 0 if unknown.
+        traceback: The traceback of the last attempt, or empty if it raised no exception or the store had no room.
     """
 
     message: Message
     tries: int
     error: str
     dead_at: int = field(default=0, compare=False)
+    traceback: str = field(default="", compare=False, repr=False)
 
 
 def _record(dead: PendingLetter, error: str, **value: str | bool) -> str:
@@ -89,10 +91,11 @@ class DeadLetters:
     def letter(self, dead: PendingLetter) -> list[Put]:
         """Return the writes that store a dead letter."""
         message, error = dead.message, dead.reason[:REASON_CHARACTERS_MAX]
-        letter = _record(dead, error, value=to_text(message.value))
+        traceback = {"traceback": dead.traceback} if dead.traceback else {}
+        letter = _record(dead, error, value=to_text(message.value), **traceback)
         if len(letter) <= LETTER_BYTES_MAX:  # JSON escapes what is not ASCII
             return self._announced(message, letter)
-        letter = _record(dead, error, value="", value_apart=True)
+        letter = _record(dead, error, value="", value_apart=True, **traceback)
         return [*self._announced(message, letter), Put(f"{self._values}{message._name}", message.value)]
 
     def _announced(self, message: Message, letter: str) -> list[Put]:
@@ -141,7 +144,9 @@ class DeadLetters:
             apart = await self._client.get(f"{self._values}{name}", timeout=timeout)
             value = b"" if apart is None else apart.value
         message = Message._of(self._keys.name, name, record["offset"], value)
-        return DeadLetter(message, record["tries"], record["error"], record.get("dead_at", 0))
+        return DeadLetter(
+            message, record["tries"], record["error"], record.get("dead_at", 0), record.get("traceback", "")
+        )
 
     async def revive(self, ids: Sequence[str], timeout: float | timedelta | None) -> int:
         """Requeue the dead letters with these ids, or all if ``ids`` is empty. Return how many were requeued."""

@@ -40,6 +40,7 @@ from recipes._core.first_write import create_key
 from recipes._core.handler_runner import Stoppable, drain_jobs, handle_one
 from recipes._core.host import STANDALONE
 from recipes._core.telemetry import Attempt
+from recipes._core.tracebacks import format_traceback
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.forking import Origin
@@ -161,11 +162,11 @@ class Delivery:
         """Alias of :meth:`nack`."""
         await self.nack(reason)
 
-    async def _fail(self, error: str, *, delay: float | None = None, final: bool = False) -> None:
+    async def _fail(self, error: str, *, delay: float | None = None, final: bool = False, traceback: str = "") -> None:
         if not self._settled:
             self._settled = True
             self._attempt.failed("reject" if final else "nack")
-            self._shard.failed(self.message, _text(str, error), delay=delay, final=final)
+            self._shard.failed(self.message, _text(str, error), delay=delay, final=final, traceback=traceback)
             await self._shard.stored()
 
     async def release(self) -> None:
@@ -192,7 +193,7 @@ class Delivery:
             self._shard.done(self.message)
         elif isinstance(error, Exception):
             try:
-                await self.nack(_text(repr, error))
+                await self._fail(_text(repr, error), traceback=format_traceback(error))
             except RecipeError as failure:
                 logger.info("%s", failure, extra=self._attempt.fields)  # the body's exception is more useful
         else:  # cancelled: it neither succeeded nor failed

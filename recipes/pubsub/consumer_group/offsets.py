@@ -40,6 +40,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 from types import MappingProxyType
+from typing import NamedTuple
 
 from bitarray.util import sc_decode, sc_encode, zeros
 
@@ -69,6 +70,18 @@ READ_BYTES_MAX = 4 * 1024 * 1024
 """Maximum prefetched bytes before reading pauses."""
 
 
+ERROR_CHARS_MAX = 1000
+"""Maximum length of the error of a message that awaits a retry."""
+
+
+class Failure(NamedTuple):
+    """The last attempt of a message that awaits a retry."""
+
+    id: str
+    error: str
+    traceback: str
+
+
 @dataclass(frozen=True, slots=True)
 class ShardProgress:
     """The committed record of a shard.
@@ -81,6 +94,7 @@ class ShardProgress:
         owner: The fencing token of the shard's owner, or 0 if it has none.
         alone: The id of the message that runs in isolation, or empty.
         ahead: How many messages beyond ``through`` the owner may have delivered.
+        failure: The latest failure, while its message is pending. Only one, because every commit repeats it.
     """
 
     offset: int
@@ -90,6 +104,7 @@ class ShardProgress:
     owner: int = 0
     alone: str = ""
     ahead: int = 0
+    failure: Failure | None = None
 
     def has_handled(self, offset: int) -> bool:
         """Return whether the shard's messages with this offset are handled."""
@@ -111,6 +126,8 @@ class ShardProgress:
             record |= self._pending_fields()
         if self.alone:
             record["alone"] = self.alone
+        if self.failure is not None:
+            record["failure"] = self.failure
         return json.dumps(record).encode()
 
     def _pending_fields(self) -> dict[str, str]:
@@ -146,8 +163,10 @@ class ShardProgress:
                 _, *far, through = accumulate(_decode_distances(parsed["far"]), initial=through)
                 left += far
             owner, alone = int(parsed.get("owner", 0)), str(parsed.get("alone", ""))
+            failure = Failure(*map(str, parsed["failure"])) if "failure" in parsed else None
             # Members of the first release have one message in flight, and omit "ahead".
-            return cls(offset, left, through, tries, owner, alone, int(parsed.get("ahead", 1 if owner else 0)))
+            ahead = int(parsed.get("ahead", 1 if owner else 0))
+            return cls(offset, left, through, tries, owner, alone, ahead, failure)
         except (KeyError, TypeError, AttributeError, StopIteration) as error:
             raise ValueError(f"invalid consumer group offsets: {record[:80]!r} ({error!r})") from error
 
@@ -178,11 +197,12 @@ def _decode_distances(text: str) -> Iterator[int]:
 
 @dataclass(frozen=True, slots=True)
 class PendingLetter:
-    """A message to be dead-lettered, with its attempt count and last error."""
+    """A message to be dead-lettered, with its attempt count, last error and traceback."""
 
     message: Message
     tries: int
     reason: str
+    traceback: str = ""
 
 
 class Backlog:
@@ -212,6 +232,7 @@ class Backlog:
         self._tries_max = tries_max
         self._taken_over_at = 0
         self._tries = dict(progress.tries)
+        self._failure = progress.failure
         self._through = max(progress.through, progress.offset)
         self._left = dict.fromkeys(progress.left, 0)
         """Unsettled message counts by revision, oldest first. 0 for revisions in the record that are not read yet."""
@@ -408,15 +429,16 @@ class Backlog:
         self._settle(message)
         self._next_behind(message)
 
-    def failed(self, message: Message, reason: str, *, final: bool = False) -> bool:
+    def failed(self, message: Message, reason: str, *, final: bool = False, traceback: str = "") -> bool:
         """Count a failed attempt. Return True to call :meth:`retry` after a backoff, False if it moved to ``dead``."""
         self._let_go(message)
         tries = self._tries[message.id] = self._tries.get(message.id, 0) + 1
         if final or tries >= self._tries_max:
-            self.dead.append(PendingLetter(message, tries, reason))
+            self.dead.append(PendingLetter(message, tries, reason, traceback))
             self._next_behind(message)
             return False
         self._failing += 1
+        self._failure = Failure(message.id, reason[:ERROR_CHARS_MAX], traceback)
         return True
 
     def retry(self, message: Message) -> None:
@@ -498,7 +520,14 @@ class Backlog:
         self._written = (alone, self._admitted, ahead)
         left = tuple(self._left)
         offset = left[0] - 1 if left else self._through
-        return ShardProgress(offset, left, self._through, dict(self._tries), owner, alone, ahead if owner else 0)
+        if self._failure is not None and self._failure.id not in self._tries:
+            self._failure = None
+        ahead = ahead if owner else 0
+        return ShardProgress(offset, left, self._through, dict(self._tries), owner, alone, ahead, self._failure)
+
+    def forget_failure(self) -> None:
+        """Omit the latest failure from the record, because the store has no room for it."""
+        self._failure = None
 
     def stored(self) -> None:
         """Record that the last result of :meth:`progress` was committed."""

@@ -6,8 +6,8 @@ does the I/O: one task prefetches messages, and another commits the record whene
 A commit is conditional on the claim and on the previous record, so a member that was paused cannot roll back progress.
 One txn is in flight at a time, and covers everything processed since the previous one.
 
-A commit that a full store rejects is repeated with less: with short error texts, then without its dead letters, and
-then without the attempt counts. A postponed letter's message stays pending until the letter is written.
+A commit that a full store rejects is repeated with less: without tracebacks, with short error texts, without its dead
+letters, and then without the attempt counts. A postponed letter's message stays pending until the letter is written.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from recipes.client.txn import Get, ModRevision, Put
 from recipes.client.types import TxnResult
 from recipes.errors import ClientError, CompactedError, RecipeError, SessionLostError
 from recipes.primitives.partitioner.partitioner import Partition
-from recipes.pubsub.consumer_group.dead_letters import LETTER_BYTES_MAX, DeadLetters
+from recipes.pubsub.consumer_group.dead_letters import LETTER_BYTES_MAX, REASON_CHARACTERS_MAX, DeadLetters
 from recipes.pubsub.consumer_group.lost_messages import count_handled_late, fold_expired
 from recipes.pubsub.consumer_group.offsets import Backlog, PendingLetter, ShardProgress
 from recipes.pubsub.handled_messages import had_handled
@@ -172,14 +172,16 @@ class Shard:
         self._backlog.done(message)
         self._has_changed()
 
-    def failed(self, message: Message, reason: str, *, delay: float | None = None, final: bool = False) -> None:
+    def failed(
+        self, message: Message, reason: str, *, delay: float | None = None, final: bool = False, traceback: str = ""
+    ) -> None:
         """Count a failed attempt. The message is redelivered after ``delay`` or the backoff, or dead-lettered.
 
         Raises:
             SessionLostError: the shard was lost or released.
         """
         self._check(message)
-        if self._backlog.failed(message, reason, final=final):
+        if self._backlog.failed(message, reason, final=final, traceback=traceback):
             pause = min(retry_seconds(self._settings.retry_delay(), self._backlog.tries(message)), RETRY_SECONDS_MAX)
             asyncio.get_running_loop().call_later(
                 pause if delay is None else delay, self._retry, message, context=Context()
@@ -519,9 +521,13 @@ class Shard:
             except ClientError as error:
                 if not is_store_full(error):
                     raise
-                if not is_shortened and any(len(dead.reason) > SHORT_ERROR_CHARS for dead in self._pending):
+                if progress.failure is not None or any(dead.traceback for dead in self._pending):
+                    self._backlog.forget_failure()
+                    self._pending[:] = [replace(dead, traceback="") for dead in self._pending]
+                    self._shorten_letters(REASON_CHARACTERS_MAX)
+                elif not is_shortened and any(len(dead.reason) > SHORT_ERROR_CHARS for dead in self._pending):
                     is_shortened = True
-                    self._shorten_letters()
+                    self._shorten_letters(SHORT_ERROR_CHARS)
                 elif self._pending:
                     self._postpone_letters()
                 elif has_counts and progress.tries:
@@ -529,8 +535,8 @@ class Shard:
                 else:
                     raise
 
-    def _shorten_letters(self) -> None:
-        shortened = [replace(dead, reason=dead.reason[:SHORT_ERROR_CHARS]) for dead in self._pending]
+    def _shorten_letters(self, reason_chars: int) -> None:
+        shortened = [replace(dead, reason=dead.reason[:reason_chars]) for dead in self._pending]
         self._letters = [put for dead in shortened for put in self._settings.letters.letter(dead)]
 
     def _postpone_letters(self) -> None:

@@ -148,6 +148,7 @@ def test_no_name_or_value_becomes_markup_or_widens_a_page(
         f"/locks?{inside}&lock={name}",
         f"/queues?{inside}",
         f"/queues?{inside}&queue={name}",
+        f"/queues/jobs?{inside}&queue={name}",
         f"/topics?{inside}",
         f"/topics?{inside}&topic={name}",
         f"/work?{inside}",
@@ -172,6 +173,35 @@ def test_no_name_or_value_becomes_markup_or_widens_a_page(
         assert browser.width <= PHONE, path
         browser.resize(DESKTOP)
         assert browser.width <= DESKTOP, path
+    assert browser.complaints() == []
+
+
+def test_a_failing_job_is_found_from_the_overview_and_cancelled(
+    browser: Browser, url: str, endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
+    svc = Service("shop", endpoints=endpoint, namespace=namespace, ttl=600)
+
+    @svc.task(retry_delay=3600)
+    def send_receipt(order: int) -> None:
+        raise ConnectionError("<img src=x> " + "unreachable" * 30)
+
+    with svc:
+        job_id = send_receipt.enqueue(7)
+        browser.open(f"{url}/?in={namespace}")
+        browser.click("Queues", within="nav")
+        browser.click("shop.send_receipt")
+        browser.click("Browse jobs")
+        browser.see("Delayed 1")
+        browser.click(job_id)
+        browser.see('"order": 7', "Next retry", "in send_receipt", "ConnectionError: <img src=x>")
+        assert browser.driver.execute_script(MARKUP) == 0
+        browser.resize(PHONE)
+        assert browser.width <= PHONE
+        browser.click("Cancel")
+        browser.click("Cancel the job")
+        browser.see("was waiting, and is removed", "All 0")
+        assert send_receipt.status(job_id) is None
     assert browser.complaints() == []
 
 

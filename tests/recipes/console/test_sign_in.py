@@ -100,6 +100,17 @@ async def test_each_sees_and_does_what_their_roles_allow(url: str) -> None:
     assert "Cannot read" in root.text
 
 
+async def test_cancelling_a_job_takes_write_access_to_its_queue(url: str, guarded: ServerProcess) -> None:
+    async with Client(guarded.endpoint, user="ann", password="ann's", namespace="app/", timeout=30) as kv:
+        await Queue(kv, "exports").put("report", id="7")
+    for user, outcome in (("bob", "Permission denied"), ("ann", "was waiting, and is removed")):
+        person = await sign_in(url, user)
+        await person.get("/queues/jobs?in=app/&queue=exports&id=7")
+        assert "report" in person.text
+        await person.send(person.form("/queues/jobs"), sure="yes")
+        assert outcome in person.text
+
+
 async def test_what_was_typed_outlives_the_sign_in(url: str, guarded: ServerProcess) -> None:
     ann = await sign_in(url, "ann")
     await ann.get("/keys/edit?key=app/greeting")

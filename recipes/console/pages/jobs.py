@@ -1,0 +1,89 @@
+"""Job pages: the jobs of a queue by state, and one job with its traceback."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from recipes.console import values
+from recipes.console.confirmation import ask
+from recipes.console.formatting import readable
+from recipes.console.pagination import ROWS_MAX, cursor_pager
+from recipes.console.request_context import Done, Page, RequestContext
+from recipes.console.revision_ages import ages
+from recipes.console.urls import RequestError
+from recipes.inventory.jobs import CANCEL_OUTCOMES, NO_RECORD, STATES, read_job, read_jobs
+from recipes.jobs.queue.keys import queue_base
+from recipes.jobs.queue.queue import Queue
+from recipes.service.calls.cancel import cancel_job
+from recipes.service.calls.status import read_stats
+
+PATH = "/queues/jobs"
+
+
+async def show(ctx: RequestContext) -> Page:
+    """Show the jobs of a queue, or one of them."""
+    queue = ctx.query.text("queue")
+    job_id = ctx.query.text("id").strip()
+    with _valid_arguments():
+        return await (_show_job(ctx, queue, job_id) if job_id else _show_jobs(ctx, queue))
+
+
+@contextmanager
+def _valid_arguments() -> Iterator[None]:
+    """Report an invalid name, id, state or cursor as the request's error."""
+    try:
+        yield
+    except ValueError as error:
+        raise RequestError(str(error)) from None
+
+
+async def _show_jobs(ctx: RequestContext, queue: str) -> Page:
+    state = ctx.query.text("state")
+    after = ctx.query.text("after")
+    page = await read_jobs(ctx.recipes, queue, state=state, after=after, limit=ROWS_MAX)
+    if after and not page.jobs:  # the page has become empty
+        after = ""
+        page = await read_jobs(ctx.recipes, queue, state=state, limit=ROWS_MAX)
+    stats = await read_stats(Queue(ctx.recipes, queue))
+    counts = {name: getattr(stats, name) for name in STATES}
+    counts = {"": sum(counts.values()), **counts}
+    details = {
+        "queue": queue,
+        "state": state,
+        "counts": counts,
+        "jobs": [(job, values.brief(job.stored.item.value)) for job in page.jobs],
+        "ages": await ages(ctx, {job.claimed_at for job in page.jobs} - {0}),
+        "pager": cursor_pager(ctx, len(page.jobs), counts[state], page.cursor, is_first=not after),
+    }
+    return Page("jobs.html", f"Jobs of {queue}", details, (ctx.below(queue_base(queue)),), every=5.0)
+
+
+async def _show_job(ctx: RequestContext, queue: str, job_id: str) -> Page:
+    job = await read_job(ctx.recipes, queue, job_id)
+    details = {
+        "queue": queue,
+        "id": job_id,
+        "job": job,
+        "no_record": NO_RECORD,
+        "shown": None if job is None else values.show(job.stored.item.value),
+        "ages": await ages(ctx, [job.claimed_at] if job is not None and job.claimed_at else []),
+    }
+    return Page("job.html", f"Job {job_id}", details, (ctx.below(queue_base(queue)),), every=5.0)
+
+
+async def change(ctx: RequestContext) -> Page | Done:
+    """Cancel a job."""
+    queue = ctx.query.text("queue")
+    job_id = ctx.query.text("id")
+    question = ask(
+        ctx,
+        "Cancel this job?",
+        f"Job {readable(job_id)} is removed and not retried. If it is running, what it has done so far is not undone.",
+        button="Cancel the job",
+    )
+    if question is not None:
+        return question
+    with _valid_arguments():
+        result = await cancel_job(Queue(ctx.recipes, queue), job_id)
+    return Done(f"Job {job_id} {CANCEL_OUTCOMES[result]}.", ctx.link(PATH, queue=queue))

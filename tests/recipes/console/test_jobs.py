@@ -1,0 +1,85 @@
+"""The pages of a queue's jobs."""
+
+from __future__ import annotations
+
+import pytest
+
+from recipes import Client, Queue, Topic
+from recipes.console.connection import Connection
+from recipes.console.options import Options
+from recipes.console.server import Console
+from tests.recipes.console.people import Form, Person
+
+pytestmark = pytest.mark.asyncio
+
+MARKUP = "<img src=x>"
+
+
+async def fail(job) -> None:
+    with pytest.raises(OSError, match="img"):
+        async with job:
+            raise OSError(MARKUP)
+
+
+async def test_jobs_are_paged_and_filtered(kv: Client, ann: Person, namespace: str) -> None:
+    queue = Queue(kv, "mail")
+    await queue.put_many([f"letter-{number}." for number in range(100)])
+    await queue.put("the last letter")
+    await queue.put("a reminder", delay=3600)
+    await ann.get(f"/queues?in={namespace}&queue=mail")
+    await ann.get(ann.link("/queues/jobs"))
+    assert "All 102 Running 0 Queued 101 Delayed 1 Dead 0" in ann.text
+    assert "letter-99." in ann.text
+
+    await ann.get(next(link for link in ann.links("/queues/jobs") if "after" in link))
+    assert "101 to 102 of 102" in ann.text
+    assert ("the last letter" in ann.text, "a reminder" in ann.text, "letter-99." in ann.text) == (True, True, False)
+    await ann.get(next(link for link in ann.links("/queues/jobs") if "state=delayed" in link))
+    assert ("a reminder" in ann.text, "the last letter" in ann.text) == (True, False)
+
+    for arguments in ("queue=mail&state=failed", "queue=mail&after=7", "queue=mail&id=a/b", ""):
+        await ann.get(f"/queues/jobs?{arguments}")
+        assert ann.status == 400
+
+
+async def test_job_shows_its_traceback_as_text_and_is_cancelled_after_a_confirmation(
+    kv: Client, ann: Person, endpoint: str, namespace: str
+) -> None:
+    queue = Queue(kv, "mail", retry_delay=3600)
+    await queue.put(MARKUP, id="7", headers={MARKUP: MARKUP})
+    async with queue.consumer() as jobs:
+        await fail(await jobs.claim())
+    path = f"/queues/jobs?in={namespace}&queue=mail&id=7"
+
+    async with Console(Connection((endpoint,), timeout=30), Options(port=0, read_only=True)) as console:
+        reader = Person(console.url)
+        await reader.get(path)
+        assert "Next retry" in reader.text
+        assert not reader.forms("/queues")
+
+    for page in (path.removesuffix("&id=7"), path):
+        await ann.get(page)
+        assert f"OSError: {MARKUP}" in ann.text
+        assert MARKUP not in ann.body
+    assert "in fail raise OSError(MARKUP)" in ann.text
+    form = ann.form("/queues/jobs")
+    await ann.send(Form(form.action, {"_xsrf": ""}), sure="yes")
+    assert ann.status == 403
+    await ann.send(form)
+    assert (await queue.stats()).delayed == 1
+    await ann.send(ann.form("/queues/jobs"))
+    assert "Job 7 was waiting, and is removed" in ann.text
+    await ann.get(path)
+    assert "a finished or cancelled job leaves no record" in ann.text
+
+
+async def test_topic_shows_tracebacks_as_text(kv: Client, ann: Person, namespace: str) -> None:
+    topic = Topic(kv, "orders")
+    await topic.publish("bad")
+    async with topic.consume("billing", shards=1, replay=True, max_tries=2, retry_delay=0) as group:
+        for heading in ("billing is retrying", "Oldest dead letters"):
+            await fail(await group.next())
+            await ann.get(f"/topics?in={namespace}&topic=orders")
+            assert heading in ann.text
+            assert f"raise OSError(MARKUP) OSError: {MARKUP}" in ann.text
+            assert MARKUP not in ann.body
