@@ -5,8 +5,10 @@ A stored traceback has a bounded size and no local variables. It is the user's t
 
 from __future__ import annotations
 
-from traceback import format_exception
+from traceback import format_exception, format_tb
 from types import TracebackType
+
+from recipes._core.redelivery import describe_error
 
 TRACEBACK_CHARS_MAX = 4000
 """Maximum stored length of a traceback: about twenty frames."""
@@ -25,7 +27,11 @@ def format_traceback(error: BaseException) -> str:
     >>> format_traceback(KeyError("size"))
     "KeyError: 'size'"
     """
-    parts = format_exception(type(error), error, _from_handler(error.__traceback__))
+    frames = _from_handler(error.__traceback__)
+    try:
+        parts = format_exception(type(error), error, frames)
+    except Exception:  # such as from the error's own __getattr__; the attempt must still be recorded
+        parts = [*format_tb(frames), describe_error(error)]
     text = "".join(_without_middle(_encodable(part), PART_CHARS_MAX) for part in parts)
     return _without_middle(text.rstrip("\n"), TRACEBACK_CHARS_MAX)
 

@@ -56,10 +56,13 @@ def test_long_chain_keeps_the_root_cause_and_the_final_error():
     assert text.endswith("RuntimeError: layer 100")
 
 
-def test_survives_a_broken_str_and_lone_surrogates():
+def test_survives_broken_exceptions_and_lone_surrogates():
     class BrokenError(Exception):
         def __str__(self):
             raise TypeError
+
+        def __getattr__(self, name):
+            raise KeyError(name)
 
     assert "BrokenError" in format_traceback(BrokenError())
     assert format_traceback(OSError("\udcff")) == "OSError: \\udcff"
