@@ -72,8 +72,6 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         self._deferral = deferral or Deferral()
         self._options: dict[str, Any] = {"headers": {}}  # so that a custom id does not omit the time
         self._retry_filter = retry_filter
-        self._at: datetime | None = None
-        self._debounce: str | None = None
 
     @property
     def __call__(self) -> F:  # a property, so that type checkers see the function's own signature
@@ -94,14 +92,15 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
     async def _put(self, item: bytes) -> str:
         queue = self._queue()
         options = await self._put_options(queue)
-        if self._debounce is None:
-            return await queue.put(item, **options)
-        return await put_debounced(queue, self._debounce, item, **options)
+        if "debounce" in options:
+            return await put_debounced(queue, options.pop("debounce"), item, **options)
+        return await queue.put(item, **options)
 
     async def _put_options(self, queue: Queue) -> dict[str, Any]:
-        if self._at is None:
-            return self._options
-        return self._options | {"delay": await seconds_until_due(queue, self._at)}
+        options = dict(self._options)
+        if "at" in options:
+            options["delay"] = await seconds_until_due(queue, options.pop("at"))
+        return options
 
     @overload
     def prepare(self: Task[P, F, str], /, *args: P.args, **kwargs: P.kwargs) -> Handoff: ...
@@ -116,7 +115,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
 
         Await it in an async service. See :meth:`recipes.Queue.prepare_put`.
         """
-        if self._debounce is not None:
+        if "debounce" in self._options:
             raise ValueError("a debounced call cannot be part of a txn: use enqueue(), or omit debounce=")
         item = self._arguments.encode(args, kwargs)
         return self._submit(partial(self._prepare_put, item))
@@ -152,12 +151,12 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         given = {"delay": delay, "priority": priority, "id": id, "headers": headers}
         task._options = self._options | {name: value for name, value in given.items() if value is not None}
         if at is not None:
-            task._at = check_due_time(at)
+            task._options["at"] = check_due_time(at)
         elif delay is not None:
-            task._at = None
+            task._options.pop("at", None)
         if debounce is not None:
-            task._debounce = check_debounce_key(debounce)
-        if task._debounce is not None and "id" in task._options:
+            task._options["debounce"] = check_debounce_key(debounce)
+        if "debounce" in task._options and "id" in task._options:
             raise ValueError("debounce= and id= both identify the call: pass only one")
         return task
 

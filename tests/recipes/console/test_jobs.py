@@ -9,6 +9,7 @@ from recipes.console.connection import Connection
 from recipes.console.options import Options
 from recipes.console.server import Console
 from tests.recipes.console.people import Form, Person
+from tests.recipes.leases import revoke_all
 
 pytestmark = pytest.mark.asyncio
 
@@ -71,6 +72,7 @@ async def test_job_shows_its_traceback_as_text_and_is_cancelled_after_a_confirma
     assert "Job 7 was waiting, and is removed" in ann.text
     await ann.get(path)
     assert "a finished or cancelled job leaves no record" in ann.text
+    revoke_all(endpoint)  # the receipt would outlast the test
 
 
 async def test_topic_shows_tracebacks_as_text(kv: Client, ann: Person, namespace: str) -> None:

@@ -12,6 +12,7 @@ from recipes import Client, Queue, Service, Topic
 from recipes.client.channel import Channel
 from recipes.inventory.jobs import read_jobs
 from tests.recipes.ctl.test_admin import Kvctl, kvctl
+from tests.recipes.leases import revoke_all
 from tests.support.waiting import eventually
 
 __all__ = ["kvctl"]
@@ -117,6 +118,7 @@ async def test_cancel_stops_a_running_task_and_fails_if_there_is_nothing_to_canc
         assert "was running, and is removed" in await kvctl("queue", "cancel", "shop.export", running)
         await eventually(lambda: events == ["started", "ended"])
     assert "leaves no record" in await kvctl("queue", "cancel", "shop.export", running, code=1)
+    revoke_all(endpoint)  # the receipts would outlast the test
 
 
 @pytest.mark.parametrize(

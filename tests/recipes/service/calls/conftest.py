@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import pytest
 
 from recipes import Service
+from tests.recipes.leases import revoke_all
 
 
 @pytest.fixture
-def svc(kv, endpoint, namespace, monkeypatch) -> Service:
+def svc(kv, endpoint, namespace, monkeypatch) -> Iterator[Service]:
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
-    return Service("shop", endpoints=endpoint, namespace=namespace, ttl=600)
+    yield Service("shop", endpoints=endpoint, namespace=namespace, ttl=600)
+    revoke_all(endpoint)  # receipts and dead letters would outlast the test
 
 
 @pytest.fixture

@@ -70,6 +70,7 @@ async def test_async_handler_is_cancelled_and_its_neighbour_is_not(svc):
     assert await export.stats() == EMPTY
 
 
+@pytest.mark.usefixtures("svc")
 async def test_prefetched_call_does_not_start(kv):
     queue = Queue(kv, "index")
     await queue.put_many(["first", "prefetched"])

@@ -160,5 +160,7 @@ async def test_invalid_options_are_rejected(task):
         task.options(id="7").options(debounce="7")
     with pytest.raises(ValueError, match="cannot be part of a txn"):
         task.options(debounce="7").prepare(1)
+    with pytest.raises(ValueError, match="does not apply to a schedule"):
+        await task.options(debounce="7").schedule("hourly", 3600, args=(1,))
     with pytest.raises(ValueError, match="priority=1000"):
         await task.options(debounce="7", priority=1000).enqueue(1)
