@@ -30,7 +30,9 @@ from recipes import (
     sync,
 )
 from recipes._core.redelivery import is_store_full
-from recipes.pubsub.consumer_group import offsets
+from recipes.pubsub.consumer_group import group_subscriber, offsets
+from recipes.service.calls.cancel import cancel_job
+from recipes.service.calls.status import read_status
 from tests.released.checkout import FOURTH, checkout, server
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
@@ -149,6 +151,35 @@ async def test_release_and_immediate_retry_keep_the_attempt_count(kv: Client, fi
             assert job.tries == attempt
             await job.nack(ERROR)
     assert await has_counts(queue, dead=1)
+
+
+async def test_waiting_and_running_jobs_can_be_cancelled(kv: Client, fill: Fill) -> None:
+    queue = Queue(kv, "mail")
+    ids = await queue.put_many(["running", "waiting"])
+    await fill()
+    async with queue.consumer() as jobs:
+        await jobs.claim(timeout=SECONDS)
+        assert [await cancel_job(queue, job_id) for job_id in ids] == ["interrupted", "removed"]
+        assert await has_counts(queue)
+
+
+async def test_traceback_is_omitted_before_the_error_is_shortened(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("recipes.jobs.queue.job.format_traceback", lambda _: "x" * QUOTA_BYTES)
+    monkeypatch.setattr(group_subscriber, "format_traceback", lambda _: "x" * QUOTA_BYTES)
+    queue, topic = Queue(kv, "mail", max_tries=1), Topic(kv, "orders")
+    job_id = await queue.put("bad")
+    await topic.publish("bad")
+    async with (
+        queue.consumer() as jobs,
+        topic.consume("billing", shards=1, replay=True, max_tries=2, retry_delay=0) as group,
+    ):
+        for source in (jobs, group, group):
+            with pytest.raises(ConnectionError):
+                async with await anext(source):
+                    raise ConnectionError(ERROR)
+        for failure in (await read_status(queue, job_id), *await group.dead_letters()):
+            assert (ERROR in failure.error, failure.traceback) == (True, "")
+        assert len(await group.dead_letters()) == 1
 
 
 async def test_work_reports_progress_stores_results_and_finds_failed_jobs(kv: Client, fill: Fill) -> None:

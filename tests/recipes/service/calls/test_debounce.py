@@ -136,7 +136,7 @@ async def test_lost_response_neither_duplicates_the_call_nor_overwrites_a_later_
     lost = lose_response(
         monkeypatch, b'"version":2', lambda deliver: deliver() if arrives == "in time" else asyncio.sleep(0)
     )
-    await debounced.enqueue(2)
+    await debounce.put_debounced(Queue(kv, "index"), "7", b'{"version":2}', delay=3600)
     assert await waiting(kv) == [2]
     await debounced.enqueue(3)
     await lost[0]()
