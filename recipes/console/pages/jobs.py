@@ -46,7 +46,7 @@ async def _show_jobs(ctx: RequestContext, queue: str) -> Page:
         after = ""
         page = await read_jobs(ctx.recipes, queue, state=state, limit=ROWS_MAX)
     stats = await read_stats(Queue(ctx.recipes, queue))
-    counts = {name: getattr(stats, name) for name in STATES}
+    counts: dict[str, int] = {name: getattr(stats, name) for name in STATES}
     counts = {"": sum(counts.values()), **counts}
     details = {
         "queue": queue,
