@@ -22,9 +22,6 @@ from recipes.jobs.queue.store import QueueStore
 GROUP_ITEMS_MAX = 50
 """An item takes up to two of a txn's 128 operations."""
 
-GROUP_BYTES_MAX = 256 * 1024
-"""Far below the default request limit. Sharing a larger request saves little."""
-
 Compose = Callable[[int], Sequence[Operation]]
 """Returns a put's writes, given the revision."""
 
@@ -34,7 +31,7 @@ Outcome = bool | ClientError
 _open: dict[object, _Group] = {}
 
 
-async def commit_in_group(store: QueueStore, compose: Compose, items: int, size: int, timeout: float) -> Outcome:
+async def commit_in_group(store: QueueStore, compose: Compose, items: int, timeout: float) -> Outcome:
     """Read the revision and send the writes once, conditional on the queue's fence.
 
     Raises:
@@ -42,10 +39,9 @@ async def commit_in_group(store: QueueStore, compose: Compose, items: int, size:
     """
     key = asyncio.get_running_loop(), store.client, store.base, timeout
     group = _open.get(key)
-    if group is None or group.items + items > GROUP_ITEMS_MAX or group.size + size > GROUP_BYTES_MAX:
+    if group is None or group.items + items > GROUP_ITEMS_MAX:
         group = _open[key] = _Group(key, store, now() + timeout)
     group.items += items
-    group.size += size
     outcome = asyncio.shield(group.task)
     group.puts[outcome] = compose
     try:
@@ -63,7 +59,7 @@ class _Group:
 
     def __init__(self, key: object, store: QueueStore, deadline: float) -> None:
         self._key = key
-        self.items = self.size = 0
+        self.items = 0
         self.puts: dict[asyncio.Future[Outcome], Compose] = {}
         self.task = asyncio.Task(self._commit(store, deadline))  # a task factory could start it eagerly
         self.task.add_done_callback(lambda _: self.close())

@@ -34,8 +34,8 @@ from recipes.jobs.queue.store import Origin, QueueStore, Tries
 
 logger = get_logger("recipes.queue.producer")
 
-SHARED_BYTES_MAX = 32 * 1024
-"""A shared attempt has less overhead, and could store an item that is too large to be delayed or dead-lettered."""
+SHARED_BYTES_MAX = 8 * 1024
+"""The largest put that joins a group. A full group of them stays far below the default request limit."""
 
 DUE_TICK_SECONDS = 0.001 + 2 * time.get_clock_info("monotonic").resolution
 """After this long the due time, in milliseconds, has certainly advanced, also with the coarse clock of Windows."""
@@ -98,7 +98,7 @@ class Enqueue:
             since, usage = await self._read()
             self._compose(Origin(priority, since, await store.due_ms(delay) if delay else 0), values)
         else:
-            outcome = await commit_in_group(store, compose, len(values), size, self._seconds)
+            outcome = await commit_in_group(store, compose, len(values), self._seconds)
             if outcome is True:
                 return self._ids
             failed = outcome or None

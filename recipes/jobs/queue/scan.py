@@ -142,7 +142,7 @@ class QueueScanner:
         ready = self._free(ready_keys, claimed)
         unfinished = [ready] if more else []
         if delayed.more and later is None:
-            due = await self._overdue.most_urgent(due, delayed[-1].key, claimed, time_ms, timeout)
+            due = await self._overdue.most_urgent(due, delayed, claimed, time_ms, timeout)
             unfinished.append(due)
         free = sorted(ready + due) if due else ready
         if not all(unfinished):

@@ -139,7 +139,6 @@ async def test_a_group_above_the_server_limits_is_split(
     kv: Client, monkeypatch: pytest.MonkeyPatch, count: int, size: int
 ) -> None:
     monkeypatch.setattr(group_commit, "GROUP_ITEMS_MAX", count)
-    monkeypatch.setattr(group_commit, "GROUP_BYTES_MAX", count * size)
     monkeypatch.setattr(producer, "SHARED_BYTES_MAX", size)
     queue = Queue(kv, "mail")
     await asyncio.gather(*(queue.put("x" * size) for _ in range(count)))
