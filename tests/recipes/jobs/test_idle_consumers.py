@@ -111,10 +111,11 @@ async def test_a_consumer_further_back_bypasses_a_front_that_is_all_stalled(kv: 
 async def test_a_polling_waiter_does_not_search_the_queue_again(kv: Client, monkeypatch):
     monkeypatch.setattr(contender, "POLL_SECONDS", 0.01)
     reads, read = [], contender.Contender._read
-    monkeypatch.setattr(contender.Contender, "_read", lambda self, *args: reads.extend(args[0]) or read(self, *args))
+    monkeypatch.setattr(contender.Contender, "_read", lambda *args: reads.extend(args[1].success) or read(*args))
     async with Lock(kv, "name", ttl=TTL) as held, running(Lock(kv, "name", ttl=TTL).acquire()):
         await eventually(lambda: len(reads) > 3)
-        assert {(one.key, one.prefix) for one in reads} == {(held.key.encode(), False)}
+        ranges = {(one.request_range.key, one.request_range.range_end) for one in reads}
+        assert ranges == {(kv.namespace + held.key.encode(), b"")}
 
 
 async def resign_during_outage(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
