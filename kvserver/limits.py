@@ -293,6 +293,9 @@ DISK_SNAPSHOT_GROWTH_SHARE = 0.125
 DISK_MARGIN_BYTES = 1024 * 1024
 """Free space for a snapshot's header and marker. With less, a volume counts as full."""
 
+DISK_MARGIN_USABLE_BYTES = 896 * 1024
+"""A snapshot is still attempted if the log has taken this much of the margin, since only a snapshot trims the log."""
+
 DISK_RESERVE_BYTES_MIN = 256 * 1024
 """A falling disk limit stops this far above the data and its reserve, so that even a tiny store keeps its locks."""
 

@@ -131,7 +131,7 @@ def test_log_leaves_the_room_that_a_snapshot_needs_once_a_foreign_file_is_gone()
         write(shell, item(number))
     while shell.fs.free_bytes() > 5 * MIB:
         write(shell, item(0))
-    shell.fs.foreign_bytes = 2 * MIB  # less than the next snapshot needs, and so is the rest
+    shell.fs.foreign_bytes = 5 * MIB // 2  # less than the next snapshot needs, and so is the rest
     while not shell.engine.is_disk_full:
         assert shell.now < 100
         shell.put(b"item/00000", VALUE)  # bypasses admission, as the entries of another leader do
@@ -260,3 +260,18 @@ def test_a_member_catches_up_on_a_backlog_that_is_larger_than_its_disk(victim: s
     cluster.tick(MEASURED_TICKS)
     cluster.check_equal()
     assert small.after_crash().raft.log.last >= small.machine.applied_index
+
+
+def test_a_snapshot_is_saved_although_the_log_has_taken_part_of_the_margin() -> None:
+    shell = on_small_disk()
+    for number in range(24):
+        write(shell, item(number))
+    with mock.patch.object(shell.driver._wal, "bytes_to_keep_free", return_value=0):  # as just after a snapshot
+        while shell.fs.free_bytes() > shell.machine.store.size_bytes + MIB:
+            shell.do(item(0))
+            shell.do(pb.CompactionRequest(revision=shell.machine.store.revision))
+    markers = len(shell.markers())
+    shell.ticks(2)
+    assert len(shell.markers()) > markers
+    for _ in range(40):
+        assert isinstance(write(shell, item(0)), bytes)

@@ -101,7 +101,7 @@ class DiskGuard:
         wal_capacity = data_capacity if self._is_shared else wal.free_bytes + wal.file_bytes
         self._foreign_bytes = max(data.used_bytes + data.free_bytes - data_capacity, 0)
         snapshot_bytes = self._snapshot_bytes()
-        has_room = data.free_bytes + self._saved_bytes >= snapshot_bytes
+        has_room = data.free_bytes + self._saved_bytes >= snapshot_bytes - limits.DISK_MARGIN_USABLE_BYTES
 
         limit = min(data_capacity, wal_capacity) // limits.DISK_STORE_COPIES
         if not has_room and not self._engine.is_snapshotting:
@@ -149,6 +149,8 @@ class DiskGuard:
         if isinstance(result, KvError):  # the driver has logged it
             self._snapshot_index = 0
             self._backoff_ticks = limits.DISK_SNAPSHOT_BACKOFF_TICKS
+        else:
+            self._drop_fallback()  # not at the next tick: until it is gone, the log takes the room of the next snapshot
 
     def _snapshot_bytes(self) -> int:
         """Return the room for a snapshot, assuming that it does not compress."""
@@ -166,6 +168,8 @@ class DiskGuard:
             return max(wanted - self._saved_bytes, 0)
         # The log must not wait for a snapshot that would free nothing, or that could never fit.
         can_trim = self._wal.segment_count > 1 and self._has_new_state()
-        if not can_trim or free_bytes + self._foreign_bytes < needed:
+        least = needed - limits.DISK_MARGIN_USABLE_BYTES
+        may_fit = free_bytes + self._foreign_bytes >= least or self._engine.space.is_removing
+        if not can_trim or not may_fit:
             return 0
-        return wanted if free_bytes >= needed else max(wanted - self._foreign_bytes, 0)
+        return wanted if free_bytes >= least else max(wanted - self._foreign_bytes, 0)
