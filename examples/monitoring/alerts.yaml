@@ -285,6 +285,15 @@ groups:
         annotations:
           summary: "No run of {{ $labels.prefix }}{{ $labels.name }} for {{ $value | humanizeDuration }}."
 
+      - alert: RecipesScheduleUnserved
+        expr: >-
+          recipes_timetable_overdue_seconds{job=~"recipes.*"} > 0
+          or recipes_task_schedules_overdue_seconds{job=~"recipes.*"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.prefix }}{{ $labels.name }} was due {{ $value | humanizeDuration }} ago."
+
       - alert: RecipesConfigRefused
         expr: recipes_config_refusals{job=~"recipes.*"} > 0
         for: 1m

@@ -12,6 +12,7 @@ from recipes.console.formatting import length, many, moment
 from recipes.console.request_context import RequestContext
 from recipes.inventory import growth, statistics
 from recipes.inventory.catalog import Catalog, Resource
+from recipes.inventory.cron_state import ALERT_SECONDS
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.live_catalog import LiveCatalog
 from recipes.inventory.queue_workers import without_worker
@@ -27,6 +28,7 @@ PAGES = {
     RecipeKind.POOL: "/work",
     RecipeKind.TOPIC: "/topics",
     RecipeKind.CRON: "/timetables",
+    RecipeKind.SCHEDULES: "/timetables",
     RecipeKind.PARTITIONS: "/partitions",
 }
 
@@ -92,6 +94,7 @@ def recipe_alerts(live: LiveCatalog, below: str, now: float) -> list[Alert]:
         *_stopped_queues(live.catalog, below, now),
         *_retention(live.catalog, below, now),
         *_failures(live.catalog, below),
+        *_cron_jobs(live.catalog, below, now),
         *_growth(live.catalog, below, now),
     ]
 
@@ -172,13 +175,27 @@ def _failures(catalog: Catalog, below: str) -> Iterator[Alert]:
             words = shlex.join([topic.name, group, *(["--namespace", topic.namespace] if topic.namespace else [])])
             advice = f"Inspect them with “kvctl topics dead {words}”; “kvctl topics retry” redelivers them."
             yield _about(topic, "topic", f"Group {group} has {many(dead, 'dead letter')} in {_name(topic)}", advice)
+
+
+def _cron_jobs(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:
     for job in _below(catalog, RecipeKind.CRON, below):
-        if [run.state for run in statistics.outcomes(job)[-1:]] == [MISSED]:
-            advice = "No process was available in time. Run it yourself if needed; this clears with the next run."
+        is_in_use, overdue = statistics.job_alerts(job, now)
+        if overdue:
+            advice = (
+                f"A run was due {length(overdue)} ago. Start a worker. If the job was removed on purpose, delete it "
+                f"with “kvctl cron delete”, or this alert clears in {length(ALERT_SECONDS - overdue)}."
+            )
+            yield _about(job, "job", f"Cron job {_name(job)} has no worker", advice)
+        elif is_in_use and [run.state for run in statistics.outcomes(job)[-1:]] == [MISSED]:
+            advice = "No process was available in time. Run it now if needed; this clears with the next run."
             yield _about(job, "job", f"The last run of {_name(job)} was missed", advice)
-        elif statistics.last_run_failed(job):
-            advice = "Check the log of the process that ran it. This clears with the next successful run."
+        elif is_in_use and statistics.last_run_failed(job):
+            advice = "Check its error. This clears with the next successful run."
             yield _about(job, "job", f"The last run of {_name(job)} failed", advice)
+    for task in _below(catalog, RecipeKind.SCHEDULES, below):
+        if overdue := statistics.schedules_overdue_seconds(task, now):
+            advice = f"A call was due {length(overdue)} ago. Start a worker of the task, or check the workers' logs."
+            yield _about(task, "task", f"Schedules of {_name(task)} are overdue", advice)
 
 
 def _growth(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:

@@ -48,9 +48,9 @@ class Backlog:
         is_empty: Whether none of the counted keys exists.
         items: A queue's item counts by state.
         oldest_ready: The create revision of its oldest unclaimed item without a delay, or 0.
-        first_due: The due time of its first unclaimed delayed item, in Unix time.
+        first_due: The due time of its first unclaimed delayed item, or of a task's stored schedules, in Unix time.
         valid_until: The time at which a delayed item becomes due, changing the counts without a write.
-        kept: The dead letters of a queue, or the results of a pool.
+        kept: The dead letters of a queue, the results of a pool, or the stored schedules of a task.
         dead: The dead letters of a topic, by consumer group.
         lags: The lag of each consumer group.
         written: The Unix write time of each of :attr:`revisions`.

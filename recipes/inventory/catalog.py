@@ -21,14 +21,14 @@ from recipes.inventory.key_classifier import BULK_PARTS, KeyRole, RecipeKind, ro
 from recipes.inventory.locks import queue_of
 
 READ_PARTS = frozenset(
-    {"instances", "contenders", "shards", "lost", "policy", "count", "runs", "processes", "handlers"}
+    {"instances", "contenders", "shards", "lost", "policy", "count", "runs", "declared", "processes", "handlers"}
 )
 """The parts whose value or lease is needed."""
 
 EMPTY_SECONDS = {RecipeKind.SERVICE: 86_400.0, RecipeKind.QUEUE: 3600.0}
 """How long empty resources are remembered. A service whose instances have all died leaves no key."""
 
-COUNTED_KINDS = (RecipeKind.QUEUE, RecipeKind.POOL, RecipeKind.TOPIC)
+COUNTED_KINDS = (RecipeKind.QUEUE, RecipeKind.POOL, RecipeKind.TOPIC, RecipeKind.SCHEDULES)
 """The kinds that have a backlog."""
 
 _NO_BACKLOG = Backlog(is_empty=True)
@@ -200,4 +200,6 @@ def _text_of(role: KeyRole, kv: kv_pb2.KeyValue) -> str | None:
             return Native().decode(role.name, role.rest, kv.value).status.value
         except ValueError:
             return None
+    if role.part == "runs":  # the owner and the state, without a traceback or a program's output
+        return " ".join(kv.value.decode(errors="replace").split(" ", 3)[:3])
     return kv.value.decode(errors="replace")

@@ -15,6 +15,7 @@ from recipes.discovery.keys import SERVICE_PATTERNS, SERVICES
 from recipes.jobs.cron.keys import CRON_PATTERNS
 from recipes.jobs.once.keys import ONCE, ONCE_PATTERNS
 from recipes.jobs.queue.keys import QUEUE_PATTERNS
+from recipes.jobs.schedules.keys import SCHEDULE_PATTERNS
 from recipes.jobs.work.keys import POOL_PATTERNS
 from recipes.locks.keys import LOCK_PATTERN
 from recipes.primitives.keys import PARTITIONER_PATTERNS
@@ -33,6 +34,7 @@ class RecipeKind(Enum):
     POOL = "worker pool", "worker pools"
     TOPIC = "topic", "topics"
     CRON = "cron job", "cron jobs"
+    SCHEDULES = "task with stored schedules", "tasks with stored schedules"
     PARTITIONS = "partitioned group", "partitioned groups"
     ONCE = "run-once task", "run-once tasks"
 
@@ -72,6 +74,7 @@ _SHAPES = {
         (RecipeKind.POOL, POOL_PATTERNS),
         (RecipeKind.TOPIC, TOPIC_PATTERNS),
         (RecipeKind.CRON, CRON_PATTERNS),
+        (RecipeKind.SCHEDULES, SCHEDULE_PATTERNS),
         (RecipeKind.PARTITIONS, PARTITIONER_PATTERNS),
         (RecipeKind.ONCE, ONCE_PATTERNS),
     )
@@ -79,7 +82,7 @@ _SHAPES = {
 }
 """By root: the pattern that follows ``<root><name>``. The name of the matching group is the key's part."""
 
-BULK_PARTS = frozenset({"ready", "delayed", "dead", "tries", "results", "messages"})
+BULK_PARTS = frozenset({"ready", "delayed", "dead", "tries", "results", "messages", "schedules", "due"})
 """Parts that can have any number of keys. They are counted instead of listed."""
 
 _ROOT = re.compile("|".join(map(re.escape, _SHAPES)))

@@ -31,6 +31,7 @@ from recipes.inventory.key_classifier import BULK_PARTS, KeyRole, RecipeKind, ro
 from recipes.inventory.locks import GETS_MAX
 from recipes.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix
 from recipes.inventory.statistics import shards_of
+from recipes.inventory.stored_schedules import schedules_backlog
 from recipes.inventory.timeline import Timeline
 
 logger = get_logger("recipes.inventory.survey")
@@ -174,6 +175,8 @@ class LiveCatalog(WatchSink):
         client = self._client.namespaced(to_bytes(resource.namespace)) if resource.namespace else self._client
         if resource.kind is RecipeKind.TOPIC:
             read = topic_backlog(client, resource.name, shards_of(self.catalog, resource))
+        elif resource.kind is RecipeKind.SCHEDULES:
+            read = schedules_backlog(client, resource.name)
         else:
             read = (queue_backlog if resource.kind is RecipeKind.QUEUE else pool_backlog)(client, resource.name)
         if resource.backlog.is_empty:

@@ -10,7 +10,6 @@ import heapq
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from itertools import pairwise
 
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
@@ -48,8 +47,12 @@ GAUGES = {
     "lock_contenders": "Holders and waiters of a lock.",
     "timetable_running": "Runs of a cron job in progress.",
     "timetable_last_run_timestamp_seconds": "Scheduled time of the latest run that a process claimed.",
-    "timetable_longest_gap_seconds": "Longest interval between two consecutive recorded runs.",
-    "timetable_last_run_failed": "1 if the latest completed run failed.",
+    "timetable_longest_gap_seconds": "Longest interval between consecutive recorded runs. Omitted for unused jobs.",
+    "timetable_last_run_failed": "1 if the latest completed run failed, and the job still has a worker.",
+    "timetable_workers": "Processes that can run a cron job, apart from loops that iterate over it.",
+    "timetable_overdue_seconds": "Time since a run was due without any worker. Returns to 0 after a day.",
+    "task_schedules": "Stored schedules of a task.",
+    "task_schedules_overdue_seconds": "Time since a stored schedule was due to be enqueued. Returns to 0 after a day.",
     "config_refusals": "Processes that rejected the active version or the canary version.",
 }
 """Help texts by metric name, without the ``recipes_`` prefix."""
@@ -88,7 +91,7 @@ class RecipeCollector(Collector):
         yield from _groups(catalog, now)
         yield from _services(catalog)
         yield from _locks(catalog, now)
-        yield from _cron_jobs(catalog)
+        yield from _cron_jobs(catalog, now)
         for configuration in catalog.all(RecipeKind.CONFIGURATION):
             refused = live.refused.get(configuration.name)
             yield "config_refusals", {"name": configuration.name}, 0 if refused is None else len(refused.refusals)
@@ -145,14 +148,19 @@ def _locks(catalog: Catalog, now: float) -> _Samples:
         yield "lock_contenders", {"name": lock.name}, len(lock.parts["contenders"])
 
 
-def _cron_jobs(catalog: Catalog) -> _Samples:
+def _cron_jobs(catalog: Catalog, now: float) -> _Samples:
     for job in catalog.all(RecipeKind.CRON):
         labels = _labels(job)
-        outcomes = statistics.outcomes(job)
-        times = [run.due for run in outcomes]
+        alerts = statistics.job_alerts(job, now)
         yield "timetable_running", labels, len(job.parts["claims"])
-        yield "timetable_last_run_failed", labels, statistics.last_run_failed(job)
-        if taken := [run.due for run in outcomes if run.state != MISSED]:
+        yield "timetable_workers", labels, len(job.parts["workers"])
+        yield "timetable_overdue_seconds", labels, alerts.overdue_seconds
+        yield "timetable_last_run_failed", labels, alerts.is_in_use and statistics.last_run_failed(job)
+        if taken := [run.due for run in statistics.outcomes(job) if run.state != MISSED]:
             yield "timetable_last_run_timestamp_seconds", labels, taken[-1]
-        if len(times) > 1:
-            yield "timetable_longest_gap_seconds", labels, max(after - before for before, after in pairwise(times))
+        may_alert = alerts.is_in_use or alerts.overdue_seconds > 0  # a rule compares the gap with the last run's age
+        if may_alert and (gap := statistics.longest_gap(job)):
+            yield "timetable_longest_gap_seconds", labels, gap
+    for task in catalog.all(RecipeKind.SCHEDULES):
+        yield "task_schedules", _labels(task), task.backlog.kept.size
+        yield "task_schedules_overdue_seconds", _labels(task), statistics.schedules_overdue_seconds(task, now)

@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections import Counter
 from contextlib import suppress
 from datetime import datetime
+from itertools import pairwise
 from typing import NamedTuple
 
 from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.consumer_lag import Shard
+from recipes.inventory.cron_state import ALERT_SECONDS, NO_WORKER, UNKNOWN, job_state
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.jobs.cron.active_runs import ENDED, FAILED, GIVEN_UP
+from recipes.jobs.cron.schedule import is_manual
+from recipes.jobs.schedules.record import LATE_SECONDS_MAX
 from recipes.pubsub.consumer_group.lost_messages import lost_count
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys
@@ -83,10 +87,12 @@ class RunOutcome(NamedTuple):
     Attributes:
         due: The scheduled Unix time.
         state: The recorded state, or "" if the run is in progress or not tracked.
+        is_manual: Whether it was triggered, at the time ``due``.
     """
 
     due: float
     state: str
+    is_manual: bool = False
 
 
 def outcomes(job: Resource) -> list[RunOutcome]:
@@ -94,7 +100,8 @@ def outcomes(job: Resource) -> list[RunOutcome]:
     found = []
     for time, record in job.parts["runs"].items():
         with suppress(ValueError):  # not a valid date, so a foreign key
-            found.append(RunOutcome(datetime.fromisoformat(time).timestamp(), f"{record.text}  ".split(" ")[2]))
+            due = datetime.fromisoformat(time).timestamp()
+            found.append(RunOutcome(due, f"{record.text}  ".split(" ")[2], is_manual(time)))
     return sorted(found)
 
 
@@ -102,3 +109,40 @@ def last_run_failed(job: Resource) -> bool:
     """Return whether the latest completed run failed."""
     states = [run.state for run in outcomes(job) if run.state in (ENDED, FAILED, GIVEN_UP)]
     return bool(states) and states[-1] != ENDED
+
+
+def longest_gap(job: Resource) -> float:
+    """Return the longest interval between two consecutive scheduled times that have a record, or 0."""
+    times = [run.due for run in outcomes(job) if not run.is_manual]
+    return max((after - before for before, after in pairwise(times)), default=0.0)
+
+
+class JobAlerts(NamedTuple):
+    """What a cron job may alert about.
+
+    Attributes:
+        is_in_use: Whether its runs' outcomes matter. They do not once no worker declares the job.
+        overdue_seconds: How long ago a run was due without any worker; 0 again after ``ALERT_SECONDS``.
+    """
+
+    is_in_use: bool
+    overdue_seconds: float = 0.0
+
+
+def job_alerts(job: Resource, now: float) -> JobAlerts:
+    """Return what a cron job may alert about."""
+    declarations = {name: record.text for name, record in job.parts["declared"].items()}
+    lists = {rest.partition("/")[0] for rest in job.parts["workers"]}
+    last_time = max((run.due for run in outcomes(job) if not run.is_manual), default=None)
+    state = job_state(declarations, lists, last_time, now)
+    if state.state == UNKNOWN:  # an earlier release ran it last, so only its silence shows that it is gone
+        written = max((record.at for record in job.parts["runs"].values()), default=now)
+        return JobAlerts(now - written < 2 * longest_gap(job) + ALERT_SECONDS)
+    overdue = 0.0 if state.overdue_since is None else now - state.overdue_since
+    return JobAlerts(state.state != NO_WORKER, overdue if overdue < ALERT_SECONDS else 0.0)
+
+
+def schedules_overdue_seconds(task: Resource, now: float) -> float:
+    """Return how long ago a stored schedule of a task should have been enqueued, or 0 if none is overdue."""
+    overdue = now - task.backlog.first_due
+    return overdue if LATE_SECONDS_MAX < overdue < ALERT_SECONDS else 0.0

@@ -453,6 +453,22 @@ tests:
             exp_annotations: {summary: "No run of report for 28m 0s."}
       - {alertname: RecipesRunOverdue, eval_time: 31m}
 
+  - name: RecipesScheduleUnserved comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_timetable_overdue_seconds{job="recipes", name="report"}', values: "0x9 120x19 0x10"}
+      - {series: 'recipes_task_schedules_overdue_seconds{job="recipes", name="sync"}', values: "0x9 180x19 0x10"}
+    alert_rule_test:
+      - {alertname: RecipesScheduleUnserved, eval_time: 10m}
+      - alertname: RecipesScheduleUnserved
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: recipes, name: "report"}
+            exp_annotations: {summary: "report was due 2m 0s ago."}
+          - exp_labels: {severity: warning, job: recipes, name: "sync"}
+            exp_annotations: {summary: "sync was due 3m 0s ago."}
+      - {alertname: RecipesScheduleUnserved, eval_time: 31m}
+
   - name: RecipesConfigRefused comes and goes
     interval: 1m
     input_series:

@@ -41,7 +41,7 @@ ROUTES = (
     Route("/queues/jobs", jobs.show, jobs.change),
     Route("/topics", topics.show),
     Route("/work", worker_pools.show),
-    Route("/timetables", cron_jobs.show),
+    Route("/timetables", cron_jobs.show, cron_jobs.change),
     Route("/partitions", partitions.show),
     Route("/members", members.show, members.change),
     Route("/users", users.show, users.change),

@@ -56,11 +56,21 @@ _PAUSE_LONG = """Running jobs finish, prefetched ones are released, and producer
 is stored in the cluster, so it outlasts restarts. Consumers of releases before 0.5.0 ignore
 it; the command names those that are running."""
 
-_CRON_LONG = """Lists a job's runs, newest first, with the process that claimed each and its state:
-running, ended, failed, skipped, waiting (for a retry) or given up. Jobs started by 'cron run'
-also show the exit code and last line of output; -w json shows more output. A scheduled run
-that no process started is listed as missed; the job list counts the missed runs among the
-last 20. A job appears in that list only after its first run."""
+_CRON_LONG = """Lists each job with its schedule, zone, next time and last outcome. Times are in UTC. A stored
+schedule of a task is named TASK/NAME. The state is 'no worker' if no process declares it.
+
+With a name, lists the job's runs, newest first, with the process that claimed each and its
+state: running, ended, failed, skipped, waiting (for a retry), given up, or missed if no process
+started it. The traceback of the latest failure follows; -w json has all of them. Jobs started
+by 'cron run' show the exit code and last line of output instead."""
+
+_TRIGGER_LONG = """One worker runs the job, under its overlap policy, and the run is marked as manual. The schedule
+is unchanged. The command returns once the run has started. It fails, and nothing runs, if the
+job has no worker, if none starts it within --command-timeout, or if the run is skipped.
+For a stored schedule, it enqueues one call.
+
+$ kvctl cron trigger shop.nightly_report
+$ kvctl cron trigger shop.sync_user/user-7"""
 
 
 _CONSOLE_LONG = """Serves a live web UI for inspecting and, where permitted, editing the cluster and its recipes.
@@ -370,12 +380,23 @@ def recipe_commands() -> tuple[Command, ...]:
         ),
         Command(
             "cron [job]",
-            "Lists cron jobs, or a job's recent runs",
+            "Lists cron jobs and stored schedules, or a job's recent runs",
             "recipes.ctl.admin.cron:run",
             shared=(_NAMESPACE,),
             children=(
                 cron_run(),
-                _delete("<job>", "Deletes a job with its history and pending retries", "recipes.ctl.admin.cron:delete"),
+                Command(
+                    "trigger <job>",
+                    "Runs a job once, now",
+                    "recipes.ctl.admin.cron:trigger_run",
+                    long=_TRIGGER_LONG,
+                    bare_is_name=True,
+                ),
+                _delete(
+                    "<job>",
+                    "Deletes a job with its history and pending retries, or a stored schedule",
+                    "recipes.ctl.admin.cron:delete",
+                ),
             ),
             long=_CRON_LONG,
             group=RECIPES,

@@ -38,7 +38,7 @@ from recipes.errors import ClientError
 from recipes.jobs.cron.changes import wait_for_change
 from recipes.jobs.cron.keys import OPEN_RUNS, RUN_CLAIMS, RUNS
 from recipes.jobs.cron.run_claim import ClaimTxn, RunClaim
-from recipes.jobs.cron.run_report import RunReport
+from recipes.jobs.cron.run_report import RunError, RunReport
 
 logger = get_logger("recipes.cron.begun_runs")
 
@@ -114,6 +114,11 @@ class ActiveRuns:
         self._mine: dict[Run, object] = {}  # run -> the task or thread that received it
         self._loop: asyncio.AbstractEventLoop | None = None
 
+    @property
+    def owner(self) -> str:
+        """The unique name of this process."""
+        return self._name
+
     def claims(self) -> Get:
         """Return the read that lists the active runs of all processes."""
         return Get(self._claims, prefix=True, keys_only=True)
@@ -175,9 +180,16 @@ class ActiveRuns:
             time = _time_of(first)
             if await self._client.txn(
                 when=[ModRevision(first.key) == first.mod_revision, CreateRevision(self._claims + time) == 0],
-                then=[Delete(first.key), Put(f"{RUNS}{self._job}/{time}", f"{owner} {GIVEN_UP}")],
+                then=[Delete(first.key), await self._abandoning(time, owner)],
             ):
                 self._log_abandoned(time, owner, tries)
+
+    async def _abandoning(self, time: str, owner: str) -> Put:
+        """Return the record of an abandoned run. It keeps the last error, and does not grow, as a full store needs."""
+        key = f"{RUNS}{self._job}/{time}"
+        record = await self._client.get(key)
+        error = None if record is None else RunError.decode(record.value.decode(errors="replace").split(" ", 4)[-1])
+        return Put(key, f"{owner} {GIVEN_UP}" if error is None else f"{owner} {GIVEN_UP} - {error.encode()}")
 
     async def retry_run(self, record: KeyValue, when: Sequence[Compare], host: Host) -> Run | None:
         """Start the next attempt of an open run. Return None if ``when`` fails or another process was first."""
@@ -229,14 +241,15 @@ class ActiveRuns:
         """Record that a run succeeded."""
         await self._settle(run, ENDED, Delete(self._open + run.time), report)
 
-    async def record_failure(self, run: Run, not_before: float, report: RunReport | None = None) -> None:
+    async def record_failure(self, run: Run, not_before: float, report: RunReport | RunError | None = None) -> None:
         """Record that a run failed. ``not_before`` is the earliest retry time, in Unix seconds."""
         key = self._open + run.time
         record = {"owner": self._name, "tries": run.tries, "not_before": not_before if run.tries < TRIES_MAX else 0}
-        stays_open = self.retry and (run.tries < TRIES_MAX or report is None)  # abandoning would overwrite the report
+        # After its last attempt, a program's run stays failed with its exit code; a handler's is abandoned.
+        stays_open = self.retry and (run.tries < TRIES_MAX or not isinstance(report, RunReport))
         await self._settle(run, FAILED, Put(key, json.dumps(record)) if stays_open else Delete(key), report)
 
-    async def _settle(self, run: Run, state: str, change: Operation, report: RunReport | None) -> None:
+    async def _settle(self, run: Run, state: str, change: Operation, report: RunReport | RunError | None) -> None:
         """Store a run's outcome and release its claim.
 
         If the write is rejected, retry without the report and then without the history record: a successful run must

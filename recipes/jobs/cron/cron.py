@@ -8,7 +8,8 @@ clock nor a delayed request can repeat an old time. A crash loses only that proc
 most once. With ``retry=True`` another process retries the run of a dead process (:mod:`recipes.jobs.cron.active_runs`).
 Those claims also let ``Cron.run`` detect overlapping runs: the claiming txn compares them. A time that no process
 claims is logged and recorded as missed (:mod:`recipes.jobs.cron.missed_runs`), unless it was before a change of the
-schedule (:mod:`recipes.jobs.cron.schedule_change`).
+schedule (:mod:`recipes.jobs.cron.schedule_change`). ``kvctl cron trigger`` adds a run outside the schedule
+(:mod:`recipes.jobs.cron.manual_runs`).
 
 Scheduling uses the server clock (:mod:`recipes.client.server_clock`). Claims on future times by a process with a wrong
 clock are deleted (:mod:`recipes.jobs.cron.premature_claims`).
@@ -30,7 +31,7 @@ from types import TracebackType
 from typing import Literal, get_args
 from zoneinfo import ZoneInfo
 
-from recipes._base.arguments import TimeLimit, default_owner, duration, plain_name
+from recipes._base.arguments import TimeLimit, default_owner, duration, in_seconds, plain_name
 from recipes._base.callables import Handler
 from recipes._base.lifecycle import Reader, first_of
 from recipes._base.loggers import get_logger
@@ -50,14 +51,25 @@ from recipes.errors import ClientError
 from recipes.jobs.cron.active_runs import SKIPPED, ActiveRuns, Orphan, Run
 from recipes.jobs.cron.held_run import HeldRun
 from recipes.jobs.cron.history import delete_job, trim
-from recipes.jobs.cron.keys import CRON_WORKERS, LAST_RUN, RUNS
+from recipes.jobs.cron.job_declaration import JobDeclaration, store_declaration
+from recipes.jobs.cron.keys import LAST_RUN, RUNS, workers_prefix
+from recipes.jobs.cron.manual_runs import ManualRuns
 from recipes.jobs.cron.missed_runs import MissedRuns, is_missed
 from recipes.jobs.cron.premature_claims import AHEAD_MAX, PrematureClaims
 from recipes.jobs.cron.run_claim import ClaimTxn
-from recipes.jobs.cron.schedule import NEVER, CronExpression, Every, Schedule, digest, from_timestamp, time_text
+from recipes.jobs.cron.schedule import (
+    NEVER,
+    CronExpression,
+    Every,
+    Schedule,
+    digest,
+    from_timestamp,
+    is_manual,
+    time_text,
+)
 from recipes.jobs.cron.schedule_change import ScheduleChange, owner_suffix
 from recipes.jobs.cron.worker_list import ON_DUTY, WorkerList
-from recipes.jobs.cron.workers import HandlerWorker, Overlap, Worker
+from recipes.jobs.cron.workers import HandlerWorker, Idle, Overlap, Worker
 
 logger = get_logger("recipes.cron")
 
@@ -97,9 +109,10 @@ class Fire:
 
     Attributes:
         job: The job's name.
-        time: The scheduled time, in UTC.
+        time: The scheduled time, in UTC. For a manual run, the time of the request.
         fencing_token: A number that increases with every run.
         tries: The attempt number: above 1 after a failure or a crash.
+        manual: Whether ``kvctl cron trigger`` or the console has requested the run.
     """
 
     job: str
@@ -107,23 +120,11 @@ class Fire:
     fencing_token: int
     _guard: Compare = field(repr=False)
     tries: int = 1
+    manual: bool = False
 
     def guard(self) -> Compare:
         """Return the txn condition that this process still owns the run."""
         return self._guard
-
-
-@dataclass(frozen=True, slots=True)
-class _Idle:
-    """What a worker with nothing to do waits for.
-
-    Attributes:
-        until: When to look again, in Unix seconds.
-        claims_revision: Also look when a claim is deleted after this revision, unless it is 0.
-    """
-
-    until: float
-    claims_revision: int = 0
 
 
 class Cron(Reader):
@@ -174,6 +175,7 @@ class Cron(Reader):
                 warnings.warn(surprise, stacklevel=2)
         else:
             self._schedule = Every(schedule)
+        self._declared = schedule if isinstance(schedule, str) else int(in_seconds(schedule)), str(zone)
         self._late = timedelta(seconds=duration("late", late, most=LATE_SECONDS_MAX))
         self._considered = NEVER
         self._started = NEVER
@@ -263,9 +265,10 @@ class Cron(Reader):
     def _worker(self, overlap: Overlap, host: Host) -> HandlerWorker:
         # A worker can rely only on those that would do the same in its place.
         duties = f"{self._schedule.text} {self._late} {overlap} {self._runs.retry} {self._runs.detects_crashes}"
-        prefix = f"{CRON_WORKERS}{self.name}/{digest(duties)}/"
+        list_name = digest(duties)
+        prefix = workers_prefix(self.name, list_name)
         workers = WorkerList(self._client, prefix, self._ttl, host, what=f"job {self.name!r}", fields=self._fields)
-        return HandlerWorker(overlap, host, workers)
+        return HandlerWorker(overlap, host, list_name, workers)
 
     def stop(self) -> None:
         """Stop every :meth:`run` call gracefully: start no new runs and wait for the active ones.
@@ -279,11 +282,12 @@ class Cron(Reader):
             return self._clock.estimate() + retry_seconds(retry_delay, tries)
 
         retry = Retry(logger, f"job {self.name!r}", level=logging.WARNING, stop=self._closed, extra=self._fields)
+        manual = ManualRuns(self._client, self.name, self._clock, self._runs, self._late.total_seconds(), HISTORY_FIRES)
         try:
             await worker.wait_for_rank(self._closed)
             while not self._closed.is_set():
                 try:
-                    run = await self._next(worker)
+                    run = await self._next(worker, manual)
                 except ClientError as error:
                     await retry.after(error)
                     continue
@@ -295,6 +299,7 @@ class Cron(Reader):
                 yield HeldRun(self.name, self._runs, worker.unstarted, retry_at, worker.lane)
             raise
         finally:
+            manual.close()
             worker.leave()  # before the active runs are drained, so that the next worker moves up
 
     async def next(self, *, timeout: float | timedelta | None = None) -> Fire:
@@ -332,7 +337,7 @@ class Cron(Reader):
         self._runs.hand_out(taken)
         return self._fire(taken)
 
-    async def _next(self, worker: Worker) -> Run | Fire | None:
+    async def _next(self, worker: Worker, manual: ManualRuns | None = None) -> Run | Fire | None:
         """Wait until this process claims a run. Return None if closed."""
         while not self._closed.is_set():
             worker.changed.clear()
@@ -344,40 +349,48 @@ class Cron(Reader):
                 self._started = current
             async with self._taking:  # two tasks that share this object must not get the same time
                 try:
-                    step = await self._step(worker, current)
+                    step = await self._step(worker, manual, current)
                 finally:
                     worker.cancel_reservation()
             if isinstance(step, Run | Fire):
                 return step
             if step is not None:
-                await self._wait(worker, current, step)
+                await self._wait(worker, manual, current, step)
         return None
 
-    async def _step(self, worker: Worker, current: datetime) -> Run | Fire | _Idle | None:
+    async def _step(self, worker: Worker, manual: ManualRuns | None, current: datetime) -> Run | Fire | Idle | None:
         """Do what is due at ``current``. Return a claimed run, what to wait for, or None to look again."""
         due = self._due(current)
         check_at = math.inf if due is None else self._check_at(worker, due)
         is_my_turn = check_at <= current.timestamp()
         wake_at = min(check_at, self._next_after(current).timestamp())
         if not is_my_turn and not worker.is_on_duty:
-            return _Idle(wake_at)
+            return Idle(wake_at)
         if not self._knows_schedule_start:
-            await self._find_schedule_start()
+            await self._find_schedule_start(worker)
             return None
         if due is not None and is_my_turn:
             if await self._clock.time() < check_at:  # a worker off duty had only an estimate
                 return None
             return await self._consider(due, worker)
         if due is not None:
-            return _Idle(wake_at)
+            return Idle(wake_at)
         orphan = await self._take_over(worker) if self._runs.detects_crashes else None
         if isinstance(orphan, Run):
             return orphan
+        claims_revision = 0
         if not await self._report_missed(current):
             wake_at = min(wake_at, self._clock.estimate() + RECHECK_SECONDS)
+        elif manual is not None:  # only now, because the newest record hides the missed runs before it
+            requested = await manual.take(worker, self._closed)
+            if isinstance(requested, Run):
+                return requested
+            if requested is not None:
+                wake_at = min(wake_at, requested.until)
+                claims_revision = requested.claims_revision
         if orphan is not None:
-            return _Idle(min(wake_at, orphan.not_before), orphan.revision)
-        return _Idle(wake_at)
+            return Idle(min(wake_at, orphan.not_before), orphan.revision or claims_revision)
+        return Idle(wake_at, claims_revision)
 
     async def _consider(self, due: datetime, worker: Worker) -> Run | Fire | None:
         taken = await self._take(due, worker)
@@ -400,12 +413,15 @@ class Cron(Reader):
         may_sample = worker.is_on_duty or self._started == NEVER
         return from_timestamp(await self._clock.time() if may_sample else self._clock.estimate())
 
-    async def _find_schedule_start(self) -> None:
-        """Exclude the times before a change of the schedule. Waits until the cluster is reachable."""
+    async def _find_schedule_start(self, worker: Worker) -> None:
+        """Declare the schedule, and exclude the times before it changed. Waits until the cluster is reachable."""
+        late = self._late.total_seconds()
+        declaration = JobDeclaration(*self._declared, late, worker.overlap or "allow", self._started.timestamp())
         change = ScheduleChange(self._client, self.name, self._schedule)
         retry = Retry(logger, f"job {self.name!r}", stop=self._closed, extra=self._fields)
         while not self._closed.is_set():
             try:
+                await store_declaration(self._client, self.name, worker.list_name, declaration)
                 since = await change.find(self._started, record=self._clock.is_told)
             except ClientError as error:
                 await retry.after(error)
@@ -453,11 +469,15 @@ class Cron(Reader):
 
     # waiting
 
-    async def _wait(self, worker: Worker, current: datetime, idle: _Idle) -> None:
+    async def _wait(self, worker: Worker, manual: ManualRuns | None, current: datetime, idle: Idle) -> None:
         """Wait, without polling, until there may be something to do."""
         wakers = [self._closed.wait(), worker.changed.wait(), self._sleep(worker, current, idle.until)]
         if worker.is_on_duty:
             wakers.append(self._premature.monitor())
+        if manual is not None and worker.is_on_duty:
+            wakers.append(manual.wait())
+        elif manual is not None:
+            manual.close()
         if idle.claims_revision:
             wakers.append(self._runs.wait_for_end(idle.claims_revision))
         await first_of(*wakers)
@@ -623,7 +643,7 @@ class Cron(Reader):
 
     def _fire(self, run: Run) -> Fire:
         guard = fence(self._client, run.claim.key, run.token)
-        return Fire(self.name, datetime.fromisoformat(run.time), run.token, guard, run.tries)
+        return Fire(self.name, datetime.fromisoformat(run.time), run.token, guard, run.tries, is_manual(run.time))
 
     def _bare_fire(self, due: datetime, revision: int) -> Fire:
         return Fire(self.name, due, revision, fence(self._client, self._prefix + time_text(due), revision))

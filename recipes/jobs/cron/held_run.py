@@ -9,7 +9,7 @@ from recipes._core.dispatcher import Lane
 from recipes._core.telemetry import Attempt
 from recipes.client.cancellation import closing
 from recipes.jobs.cron.active_runs import ActiveRuns, Run
-from recipes.jobs.cron.run_report import RunReport
+from recipes.jobs.cron.run_report import RunError, RunReport
 from recipes.locks.fencing import Claim, Held
 from recipes.locks.lock_loss import LossScope
 
@@ -54,7 +54,8 @@ class HeldRun(Held):
                 ending = self._runs.record_end(self.run, self.report)
             else:  # a cancelled run is retried immediately
                 not_before = self._retry_at(self.run.tries) if isinstance(error, Exception | None) else 0
-                ending = self._runs.record_failure(self.run, not_before, self.report)
+                details = self.report or (RunError.of(error) if isinstance(error, Exception) else None)
+                ending = self._runs.record_failure(self.run, not_before, details)
             await closing(self.session.client, ending)
 
     def __repr__(self) -> str:

@@ -1,9 +1,15 @@
-"""The outcome of a run's program: JSON at the end of the history record, which older readers ignore."""
+"""A program's outcome or a handler's exception: JSON at the end of a run's record, which older readers ignore."""
 
 from __future__ import annotations
 
 import json
 from typing import NamedTuple
+
+from recipes._core.redelivery import describe_error
+from recipes._core.tracebacks import format_traceback
+
+ERROR_CHARS_MAX = 200
+"""Maximum stored length of an error message. The traceback has more of it."""
 
 
 class RunReport(NamedTuple):
@@ -37,4 +43,35 @@ class RunReport(NamedTuple):
             found = json.loads(text)
             return cls(str(found["began"]), int(found["exit_code"]), str(found["output"]), bool(found["interrupted"]))
         except (ValueError, KeyError, TypeError, OverflowError):
+            return None
+
+
+class RunError(NamedTuple):
+    """The exception with which a handler failed.
+
+    Attributes:
+        error: Its type and message.
+        traceback: Its bounded traceback.
+    """
+
+    error: str
+    traceback: str
+
+    @classmethod
+    def of(cls, error: BaseException) -> RunError:
+        """Describe an exception."""
+        message = describe_error(error)[:ERROR_CHARS_MAX].encode(errors="backslashreplace").decode()
+        return cls(message, format_traceback(error))
+
+    def encode(self) -> str:
+        """Return the error as one line of JSON."""
+        return json.dumps(self._asdict(), ensure_ascii=False)
+
+    @classmethod
+    def decode(cls, text: str) -> RunError | None:
+        """Parse an error. Return None if the text has none."""
+        try:
+            found = json.loads(text)
+            return cls(str(found["error"]), str(found["traceback"]))
+        except (ValueError, KeyError, TypeError):
             return None

@@ -24,6 +24,9 @@ DAYS_AHEAD_MAX = 40 * 366
 
 INTERVAL_SECONDS_MAX = 366 * 86_400
 
+PARSED_SCHEDULES_MAX = 256
+"""How many parsed expressions a process caches. Thousands of schedules usually share a few."""
+
 NEVER = datetime.fromtimestamp(0, UTC)
 """Before every scheduled time."""
 
@@ -52,6 +55,23 @@ _CYCLES = {
 def time_text(moment: datetime) -> str:
     """Format a time for use in keys: in UTC, so that it sorts lexicographically."""
     return moment.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def manual_time_text(moment: datetime) -> str:
+    """Format the time of a manual run. Unlike a scheduled time, it has microseconds."""
+    return moment.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+
+
+def is_manual(text: str) -> bool:
+    """Return whether a run's time is that of a manual run.
+
+    >>> is_manual("2026-01-01T03:00:00.000000Z"), is_manual("2026-01-01T03:00:00Z")
+    (True, False)
+    """
+    try:
+        return manual_time_text(datetime.fromisoformat(text)) == text
+    except (ValueError, OverflowError):
+        return False
 
 
 def from_timestamp(seconds: float) -> datetime:
@@ -224,3 +244,17 @@ class CronExpression:
                 for fold in folds
             }
         )
+
+
+@lru_cache(maxsize=PARSED_SCHEDULES_MAX, typed=True)
+def parse_schedule(schedule: str | int, zone: str) -> Schedule:
+    """Return the times of a cron expression in a zone, or of an interval in seconds.
+
+    Raises:
+        ValueError: The schedule is invalid, or this machine does not know the zone.
+    """
+    try:
+        info = UTC if zone == "UTC" else ZoneInfo(zone)
+    except (LookupError, ValueError, OSError):
+        raise ValueError(f"zone={zone!r}: unknown time zone; expected a name such as 'Europe/Berlin'") from None
+    return CronExpression(schedule, info) if isinstance(schedule, str) else Every(schedule)

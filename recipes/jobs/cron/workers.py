@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine
 from contextlib import suppress
+from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Literal, Self, TypeAlias
 
 from recipes._base.lifecycle import first_of, start_detached
 from recipes._core.host import STANDALONE, Host
 from recipes.jobs.cron.active_runs import Run
+from recipes.jobs.cron.job_declaration import ITERATORS
 from recipes.jobs.cron.worker_list import ON_DUTY, WorkerList
 
 Overlap: TypeAlias = Literal["skip", "wait", "allow"]
@@ -25,6 +27,19 @@ CLAIM_GRACE_SECONDS = 1.0
 """How long a stopping worker waits for the response to a claim that is in flight."""
 
 
+@dataclass(frozen=True, slots=True)
+class Idle:
+    """What a worker with nothing to do waits for.
+
+    Attributes:
+        until: When to look again, in Unix seconds.
+        claims_revision: Also look when a claim is deleted after this revision, unless it is 0.
+    """
+
+    until: float
+    claims_revision: int = 0
+
+
 class Worker:
     """A caller of ``Cron.next``. It checks every scheduled time and needs no slot.
 
@@ -33,10 +48,12 @@ class Worker:
         host: Provides the session of its claims.
 
     Attributes:
+        list_name: The name of its list.
         changed: Set when :attr:`is_on_duty` or :meth:`turn` has changed.
     """
 
-    def __init__(self, overlap: Overlap | None, host: Host = STANDALONE) -> None:
+    def __init__(self, overlap: Overlap | None, host: Host = STANDALONE, list_name: str = ITERATORS) -> None:
+        self.list_name = list_name
         self.overlap = overlap
         self.host = host
         self.changed = asyncio.Event()
@@ -77,8 +94,8 @@ class HandlerWorker(Worker):
         unstarted: A run whose claim succeeded while the loop was being cancelled.
     """
 
-    def __init__(self, overlap: Overlap, host: Host, workers: WorkerList) -> None:
-        super().__init__(overlap, host)
+    def __init__(self, overlap: Overlap, host: Host, list_name: str, workers: WorkerList) -> None:
+        super().__init__(overlap, host, list_name)
         self.changed = workers.changed
         self.lane = host.lane(RUNS_MAX)
         self.unstarted: Run | None = None

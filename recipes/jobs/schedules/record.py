@@ -10,37 +10,18 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from functools import lru_cache
 from typing import Any
-from zoneinfo import ZoneInfo
 
 from recipes._base.arguments import whole_number
 from recipes._core.metadata import encode_metadata
 from recipes.jobs.cron.premature_claims import AHEAD_MAX
-from recipes.jobs.cron.schedule import CronExpression, Every, Schedule, time_text
+from recipes.jobs.cron.schedule import Schedule, parse_schedule, time_text
 from recipes.jobs.queue.queue import PRIORITY_MAX
 
 LATE_SECONDS_MAX = 60
 """A time that is later than this is skipped, unless it is the latest. Far longer than a failover takes."""
 
-PARSED_SCHEDULES_MAX = 256
-"""How many parsed expressions a process caches. Thousands of schedules usually share a few."""
-
 _SECOND = timedelta(seconds=1)
-
-
-@lru_cache(maxsize=PARSED_SCHEDULES_MAX, typed=True)
-def parse_schedule(schedule: str | int, zone: str) -> Schedule:
-    """Return the times of a cron expression in a zone, or of an interval in seconds.
-
-    Raises:
-        ValueError: The schedule is invalid, or this machine does not know the zone.
-    """
-    try:
-        info = UTC if zone == "UTC" else ZoneInfo(zone)
-    except (LookupError, ValueError, OSError):
-        raise ValueError(f"zone={zone!r}: unknown time zone; expected a name such as 'Europe/Berlin'") from None
-    return CronExpression(schedule, info) if isinstance(schedule, str) else Every(schedule)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +51,7 @@ class Definition:
 
     @property
     def times(self) -> Schedule:
-        """The scheduled times; see :func:`parse_schedule`."""
+        """The scheduled times; raises ``ValueError`` if the schedule or the zone is invalid."""
         return parse_schedule(self.schedule, self.zone)
 
 

@@ -91,6 +91,7 @@ PERMANENT = (
     "interrupted/",
     "fires/",
     "fires.last/",
+    "fires.schedule/",
     "topics/",
     "topics.buckets/",
     "topics.groups/",

@@ -270,7 +270,8 @@ async def test_without_the_servers_time_nothing_is_deleted(kv: Client, clock: Cl
     clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
     with pytest.raises(TimeoutError):
         await Cron(kv, "report", "0 3 * * *").next(timeout=0.1)
-    assert [item.key for item in await kv.range("fires", prefix=True)] == ["fires.last/report"]
+    assert [item.key for item in await kv.range("fires", range_end="fires.s")] == ["fires.last/report"]
+    assert not await kv.range("fires/", prefix=True)
 
 
 @pytest.mark.asyncio

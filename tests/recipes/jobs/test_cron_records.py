@@ -248,13 +248,13 @@ async def test_delete_removes_everything_of_a_job_and_nothing_of_its_neighbours(
                 await cron.next(timeout=SECONDS)
                 raise ConnectionError  # leaves a pending retry
     before = {item.key for item in await kv.range("", prefix=True)}
-    assert await kvctl("cron", "delete", "report") == "job report deleted: 3 keys removed\n"
+    assert await kvctl("cron", "delete", "report") == "job report deleted: 4 keys removed\n"
     assert {item.key for item in await kv.range("", prefix=True)} == {
         key for key in before if key.split("/")[1] != "report"
     }
     assert json.loads(await kvctl("cron", "delete", "report", "-w", "json")) == {"deleted": 0}
-    assert await Cron(kv, "report2", NIGHTLY).delete() == 3
-    assert "job name 'a/b'" in await kvctl("cron", "delete", "a/b", code=128)
+    assert await Cron(kv, "report2", NIGHTLY).delete() == 4
+    assert "job name 'a/'" in await kvctl("cron", "delete", "a/", code=128)
 
 
 async def test_delete_is_refused_while_a_worker_waits(kv: Client, machines: Machines, kvctl: Kvctl) -> None:
@@ -265,7 +265,7 @@ async def test_delete_is_refused_while_a_worker_waits(kv: Client, machines: Mach
     assert "--force" in await kvctl("cron", "delete", "report", code=1)
     await machines.stop()
     await eventually(lambda: no_keys(kv, "fires.workers/"))
-    assert await Cron(kv, "report", NIGHTLY).delete() == 2
+    assert await Cron(kv, "report", NIGHTLY).delete() == 3
 
 
 async def test_a_run_does_not_bring_back_a_job_that_was_deleted_by_force(kv: Client, clock: Clock) -> None:
@@ -274,7 +274,7 @@ async def test_a_run_does_not_bring_back_a_job_that_was_deleted_by_force(kv: Cli
         fire = await cron.next(timeout=SECONDS)
         with pytest.raises(InUseError, match="job 'report'"):
             await cron.delete()
-        assert await cron.delete(force=True) == 4
+        assert await cron.delete(force=True) == 5
         assert not await kv.txn(when=[fire.guard()])
     assert await no_keys(kv, "")
 

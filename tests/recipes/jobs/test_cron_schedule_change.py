@@ -121,5 +121,5 @@ async def test_delete_removes_the_time_of_the_change(kv: Client, clock: Clock) -
     clock.now = day(1)
     await Cron(kv, "report", NIGHTLY).next(timeout=SECONDS)
     await claims_nothing(Cron(kv, "report", MORNING))
-    assert await Cron(kv, "report", MORNING).delete() == 3
+    assert await Cron(kv, "report", MORNING).delete() == 4
     assert len(await kv.range("", prefix=True)) == 0

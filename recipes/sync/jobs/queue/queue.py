@@ -255,7 +255,7 @@ class Queue(BlockingProxy):
         call(self._inner.stop)
 
     def pop(self, *, timeout: float | timedelta | None = None) -> QueueItem | None:
-        """Remove and return the next item, or None if there is none. Delivery is at most once.
+        """Remove and return the next item, or None if there is none or the queue is paused. Delivery is at most once.
 
         Raises:
             OutcomeUnknownError: the response was lost, and an item may have been lost with it.

@@ -1,0 +1,81 @@
+"""The stored description of a cron job, from which tools know its schedule before and after it has any worker.
+
+There is one for each list of workers, so two releases that run at once each have theirs. Scheduling never reads them.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, replace
+
+from recipes._base.loggers import get_logger
+from recipes.client.client import Client
+from recipes.client.retry import is_outage
+from recipes.client.txn import Delete, Operation, Put, Txn, Version
+from recipes.errors import ClientError
+from recipes.jobs.cron.keys import declarations_prefix, workers_prefix
+
+logger = get_logger("recipes.cron")
+
+ITERATORS = "iterators"
+"""In place of a list's name, for the callers of ``Cron.next``. They join no list, so tools cannot see them."""
+
+REPLACED_MAX = 50
+"""How many declarations of earlier deploys one txn deletes."""
+
+
+@dataclass(frozen=True, slots=True)
+class JobDeclaration:
+    """How workers have declared a job.
+
+    Attributes:
+        schedule: A cron expression, or an interval in seconds.
+        zone: The name of the expression's time zone.
+        late: Seconds after its time in which a run may still start.
+        overlap: The overlap policy.
+        since: When it was first declared in this way, in Unix seconds.
+    """
+
+    schedule: str | int
+    zone: str
+    late: float
+    overlap: str
+    since: float
+
+    @classmethod
+    def decode(cls, value: str | bytes) -> JobDeclaration | None:
+        """Parse a declaration. Return None for a value that another program wrote."""
+        try:
+            stored = json.loads(value)
+            schedule = stored["schedule"] if isinstance(stored["schedule"], str) else int(stored["schedule"])
+            return cls(
+                schedule, str(stored["zone"]), float(stored["late"]), str(stored["overlap"]), float(stored["since"])
+            )
+        except (ValueError, KeyError, TypeError, OverflowError):
+            return None
+
+
+async def store_declaration(client: Client, job: str, list_name: str, declaration: JobDeclaration) -> None:
+    """Store a list's declaration unless it is unchanged, and delete those whose lists are empty.
+
+    Raises:
+        ClientError: The cluster is unreachable. A rejection is only logged, since the job runs without it.
+    """
+    prefix = declarations_prefix(job)
+    try:
+        found = await client.range(prefix, prefix=True)
+        stored = {item.key.removeprefix(prefix): JobDeclaration.decode(item.value) for item in found}
+        writes: list[Operation] = [
+            Txn([Version(workers_prefix(job, name), prefix=True) == 0], [Delete(prefix + name)])
+            for name in list(stored)[:REPLACED_MAX]
+            if name != list_name
+        ]
+        own = stored.get(list_name)
+        if own is None or replace(own, since=declaration.since) != declaration:
+            writes.append(Put(prefix + list_name, json.dumps(asdict(declaration))))
+        if writes:
+            await client.txn(then=writes)
+    except ClientError as error:
+        if is_outage(error):
+            raise
+        logger.info("job %r: its schedule is not shown by tools: %s", job, error, extra={"cron_job": job})
