@@ -78,7 +78,8 @@ def _pinned(name: str, versions: Mapping[str, str]) -> Interpreter:
     (home / "constraints.txt").write_text("\n".join(pins.values()))
     python = home / "venv" / "bin" / "python"
     _install(f"--python={python}", f"--overrides={home / 'overrides.txt'}", f"--constraints={home / 'constraints.txt'}")
-    return Interpreter((str(python),), os.environ)
+    # The anyio that suits the oldest typing-extensions has a pytest plugin that no longer loads. No test needs it.
+    return Interpreter((str(python),), {**os.environ, "PYTEST_ADDOPTS": "-p no:anyio"})
 
 
 def windows() -> Interpreter:
