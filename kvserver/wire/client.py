@@ -36,7 +36,7 @@ CLIENT_MESSAGE_BYTES_MAX = (1 << 31) - 1
 FINISH_SECONDS_MAX = 0.3
 """How long ``close`` waits for ``runs_to_end`` calls: enough for a healthy server, short enough for Ctrl-C."""
 
-CALLS_PER_WRITE_MAX = 50
+CALLS_PER_WRITE_MAX = 128
 """Calls are written once this many are queued, so that the server works on them while the client prepares the next.
 
 Otherwise the calls of concurrent tasks travel as one batch, and client and server take turns to be idle.
