@@ -61,8 +61,10 @@ class Console:
             max_body_size=REQUEST_BYTES_MAX,
             ssl_options=tls if self._options.cert_file else None,  # reloaded for each connection
         )
-        self._server.add_sockets(sockets)
-        await self._visitors.anonymous.monitor.start()
+        try:
+            await self._visitors.anonymous.monitor.start()  # before that, pages would report an unreachable cluster
+        finally:
+            self._server.add_sockets(sockets)  # the server closes them
         return self
 
     async def close(self) -> None:

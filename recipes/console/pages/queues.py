@@ -31,6 +31,7 @@ async def show(ctx: RequestContext) -> Page:
         queues = {name: counts for name, (_, counts) in (await read_queues(ctx.recipes, names)).items()}
         listed = {
             "queues": list(queues.items()),
+            "now": time.time(),
             "without_worker": await _without_worker(ctx, queues),
             "pager": pager,
             "elsewhere": [] if queues else await elsewhere(ctx, RecipeKind.QUEUE),

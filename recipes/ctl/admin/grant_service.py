@@ -20,7 +20,12 @@ from recipes.errors import ClientError
 from recipes.inventory.service_grants import Grant, grants_for, is_unbounded
 from recipes.service.recipe_use import RecipeUse
 
-_NAME_FLAGS = {"publish": ("publish", "topic"), "enqueue": ("enqueue", "task"), "call": ("discovery", "service")}
+_NAME_FLAGS = {
+    "publish": ("publish", "topic"),
+    "enqueue": ("enqueue", "task"),
+    "call": ("discovery", "service"),
+    "limit": ("limit", "limit"),
+}
 """By flag: the kind of use that it adds, and what its values name."""
 
 

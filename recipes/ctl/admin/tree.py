@@ -167,6 +167,7 @@ def grant_service() -> Command:
             Flag("publish", [], "topics that it publishes to", kind="stringSlice"),
             Flag("enqueue", [], "tasks or queues of other services that it enqueues to", kind="stringSlice"),
             Flag("call", [], "services that it calls without declaring them", kind="stringSlice"),
+            Flag("limit", [], "rate limits that it creates inside functions, with svc.limit", kind="stringSlice"),
             Flag("read", [], "key prefixes that it reads", kind="stringSlice"),
             Flag("write", [], "key prefixes that it reads and writes", kind="stringSlice"),
             Flag("dry-run", False, "only print the permissions; needs no cluster"),

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import socket
+
 import pytest
+from tornado.httpserver import HTTPServer
 
 from recipes.client.cluster import Cluster
+from recipes.console import server
 from recipes.console.connection import Connection
 from recipes.console.monitor import Monitor
+from recipes.console.options import Options
 from recipes.errors import DeadlineExceededError
 
 pytestmark = pytest.mark.asyncio
@@ -26,3 +31,21 @@ async def test_who_leads_is_known_before_the_list_of_members(endpoint: str, monk
         monitor.check()
     finally:
         await monitor.close()
+
+
+async def test_no_page_is_served_before_the_first_poll(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    steps, start = [], Monitor.start
+
+    async def poll(monitor: Monitor) -> None:
+        await start(monitor)
+        steps.append("polled")
+
+    class Server(HTTPServer):
+        def add_sockets(self, sockets: list[socket.socket]) -> None:
+            steps.append("accepting")
+            super().add_sockets(sockets)
+
+    monkeypatch.setattr(Monitor, "start", poll)
+    monkeypatch.setattr(server, "HTTPServer", Server)
+    async with server.Console(Connection((endpoint,), timeout=30), Options(port=0)):
+        assert steps == ["polled", "accepting"]

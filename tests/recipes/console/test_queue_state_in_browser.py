@@ -60,6 +60,10 @@ def test_a_queue_is_found_paused_and_resumed(browser: Browser, url: str, endpoin
             browser.see("is paused")
             browser.click("View", within="li[contains(., 'is paused')]")
             assert browser.width <= PHONE
+            browser.click("Queues")
+            browser.see("Paused for")
+            assert browser.width <= PHONE
+            browser.click("shop.mail")
             browser.click("Resume")
             wait_for(ready=0, waiting=2)
 
