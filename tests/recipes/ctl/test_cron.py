@@ -20,6 +20,7 @@ from recipes.jobs.schedules.record import Definition, Record
 from recipes.jobs.schedules.store import ScheduleStore
 from tests.recipes.ctl.test_admin import Kvctl, kvctl
 from tests.recipes.inventory.test_metrics import exporting
+from tests.recipes.leases import revoke_all
 from tests.recipes.unreliable import lose_response
 from tests.support.waiting import eventually
 
@@ -154,7 +155,7 @@ async def test_an_abandoned_run_keeps_its_last_error(kv: Client):
         ("allow", ("running", "running"), ("ended", "ended")),
     ],
 )
-async def test_a_manual_run_follows_the_overlap_policy(make, kv: Client, overlap, during, after):
+async def test_a_manual_run_follows_the_overlap_policy(make, kv: Client, endpoint, overlap, during, after):
     may_end = asyncio.Event()
 
     async def report() -> None:
@@ -173,8 +174,7 @@ async def test_a_manual_run_follows_the_overlap_policy(make, kv: Client, overlap
         finally:
             may_end.set()
         await reach(kv, *after)
-    for lease in await kv.leases():  # that of a request that had to wait
-        await kv.revoke_lease(lease)
+    await asyncio.to_thread(revoke_all, endpoint)  # the lease of a request that had to wait
 
 
 @pytest.mark.parametrize("request_with", [b"/triggers/2", b"fires.claims/report/2"], ids=["request", "claim"])
@@ -249,8 +249,7 @@ async def test_stored_schedules_are_listed_triggered_and_deleted(kv: Client, kvc
     for name in ("user-7", "zz"):
         await kvctl("cron", "delete", f"sync/{name}")
     assert not await kv.range("queues.schedules/", prefix=True)
-    for lease in await kv.leases():  # that of the dead letters
-        await kv.revoke_lease(lease)
+    await asyncio.to_thread(revoke_all, endpoint)  # the lease of the dead letters
 
 
 WORKER = f"""

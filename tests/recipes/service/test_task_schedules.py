@@ -91,11 +91,14 @@ async def only_overdue(kv: Client, *names: str) -> None:
 
 
 async def schedulers(kv: Client, count: int) -> list[Any]:
+    entries: list[Any] = []
+
     async def are_listed() -> bool:
-        return len(await kv.range(SCHEDULERS, prefix=True)) == count
+        entries[:] = await kv.range(SCHEDULERS, prefix=True)
+        return len(entries) == count
 
     await eventually(are_listed)
-    return list(await kv.range(SCHEDULERS, prefix=True))
+    return entries
 
 
 @pytest.mark.asyncio
@@ -129,6 +132,7 @@ async def test_schedules_are_stored_replaced_listed_and_deleted(make, kv: Client
         ({"name": "a/b"}, ValueError, "slash"),
         ({"name": "x" * 257}, ValueError, "at most 256 bytes"),
         ({"options": {"delay": 5}}, ValueError, r"options\(delay=\) does not apply"),
+        ({"options": {"debounce": "k"}}, ValueError, r"options\(debounce=\) does not apply"),
         ({"options": {"priority": 1000}}, ValueError, "priority=1000"),
     ],
 )
@@ -168,8 +172,8 @@ async def test_competing_enqueuers_enqueue_each_overdue_schedule_once(kv: Client
     before = (await kv.range(BASE)).revision
     async with enqueuers(kv, 3):
         await only_overdue(kv)
+        await eventually(lambda: "not enqueued in time, such as 'user-0' at 2016-02-29T03:00:00Z" in caplog.text)
     assert await queued(kv) == users
-    assert "skipped times that were not enqueued in time, such as 'user-0' at 2016-02-29T03:00:00Z" in caplog.text
     last = (await ScheduleStore(kv, "sync").all())[0]
     assert last.last_time.year >= 2024
     assert await kv.get(f"queues/sync/tries/{last.last_job_id}")
