@@ -5,6 +5,7 @@ A stored traceback has a bounded size and no local variables. It is the user's t
 
 from __future__ import annotations
 
+import re
 from traceback import format_exception, format_tb
 from types import TracebackType
 
@@ -15,6 +16,9 @@ TRACEBACK_CHARS_MAX = 4000
 
 PART_CHARS_MAX = 1000
 """Maximum length of one frame or message, so that a long message does not displace the frames."""
+
+_CARETS = re.compile(r"^[ |]+[~^]+\n", re.MULTILINE)
+"""The lines that underline an expression. They take a third of the space, and are useless once a line wraps."""
 
 _OMISSION = "\n[...]\n"
 
@@ -32,7 +36,7 @@ def format_traceback(error: BaseException) -> str:
         parts = format_exception(type(error), error, frames)
     except Exception:  # such as from the error's own __getattr__; the attempt must still be recorded
         parts = [*format_tb(frames), describe_error(error)]
-    text = "".join(_without_middle(_encodable(part), PART_CHARS_MAX) for part in parts)
+    text = "".join(_without_middle(_encodable(_CARETS.sub("", part)), PART_CHARS_MAX) for part in parts)
     return _without_middle(text.rstrip("\n"), TRACEBACK_CHARS_MAX)
 
 

@@ -7,6 +7,7 @@ come and go. A job that changes its state between two pages may be on both, or o
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from typing import NamedTuple
 
 from recipes.client.client import Client
@@ -86,21 +87,23 @@ async def read_jobs(client: Client, queue: str, *, state: str = "", after: str =
     store = Queue(client, queue)._store
     now_ms = await store.due_ms(0)
     jobs: list[ListedJob] = []
-    for span in _remaining_spans(now_ms, state, after):
+    spans = _remaining_spans(now_ms, state, after)
+    claims = await client.range(store.base + CLAIMS, prefix=True, keys_only=True)
+    claimed = {id_in(claim.key) for claim in claims}
+    for span in spans:
         start = store.base + span.start
-        while start < store.base + span.end:
-            # One more job shows whether there is a next page. Running jobs are among the queued ones, and are skipped.
-            size = BATCH_JOBS if span.state == "queued" else min(BATCH_JOBS, limit - len(jobs) + 1)
-            page = await client.range(start, range_end=store.base + span.end, limit=size)
-            read = _claimed_jobs if span.state == "running" else _unclaimed_jobs
-            for key, stored in (await read(store, page)).items():
+        end = store.base + span.end
+        while start < end:
+            wanted = min(BATCH_JOBS, limit - len(jobs) + 1)  # one more job shows that there is a next page
+            if span.state == "running":
+                batch, start = await _claimed_jobs(store, start, end, wanted, len(claimed))
+            else:
+                batch, start = await _unclaimed_jobs(store, start, end, wanted, claimed)
+            for key, stored in batch.items():
                 if len(jobs) == limit:
                     return JobPage(jobs, jobs[-1].cursor)
                 cursor = f"{span.state}:{key.removeprefix(store.base)}"
                 jobs.append(ListedJob(stored, stored.status(now_ms), cursor))
-            if not page.more:
-                break
-            start = page[-1].key + "\0"
     return JobPage(jobs, "")
 
 
@@ -129,24 +132,30 @@ def _remaining_spans(now_ms: int, state: str, after: str) -> list[_Span]:
     ]
 
 
-async def _unclaimed_jobs(store: QueueStore, page: RangeResult) -> dict[str, StoredJob]:
-    """Return the jobs of a page of items, by their keys."""
-    items = [item for item in page if _ITEM.fullmatch(item.key, len(store.base))]
-    keys = [key(id_in(item.key)) for item in items for key in (store.claim_key, store.tries_key)]
-    found = await _read_all(store, keys, page.revision)
-    return {
-        item.key: StoredJob(store, item, None, Tries.decode(record))
-        for item, claim, record in zip(items, found[::2], found[1::2], strict=True)
-        if claim is None
-    }
+async def _unclaimed_jobs(
+    store: QueueStore, start: str, end: str, wanted: int, claimed: Collection[str]
+) -> tuple[dict[str, StoredJob], str]:
+    """Return up to ``wanted`` jobs of a range of items, by their keys, and where the rest of the range starts."""
+    page = await store.client.range(start, range_end=end, limit=wanted + len(claimed), keys_only=True)
+    keys = [item.key for item in page if _ITEM.fullmatch(item.key, len(store.base)) and id_in(item.key) not in claimed]
+    rest = keys[wanted] if len(keys) > wanted else _rest(page, end)
+    del keys[wanted:]
+    found = await _read_all(store, [*keys, *(store.tries_key(id_in(key)) for key in keys)], page.revision)
+    pairs = zip(found[: len(keys)], found[len(keys) :], strict=True)
+    jobs = {item.key: StoredJob(store, item, None, Tries.decode(record)) for item, record in pairs if item is not None}
+    return jobs, rest
 
 
-async def _claimed_jobs(store: QueueStore, page: RangeResult) -> dict[str, StoredJob]:
-    """Return the jobs of a page of claims, by the keys of those."""
+async def _claimed_jobs(
+    store: QueueStore, start: str, end: str, wanted: int, claims: int
+) -> tuple[dict[str, StoredJob], str]:
+    """Like :func:`_unclaimed_jobs`, for a range of claims. The queue has about ``claims`` in all."""
+    page = await store.client.range(start, range_end=end, limit=wanted)
     ids = [id_in(claim.key) for claim in page]
     records = [Tries.decode(record) for record in await _read_all(store, [*map(store.tries_key, ids)], page.revision)]
+    heads = await _head_keys(store, claims + BATCH_JOBS, page.revision) if ids else {}
     keys = [
-        next(iter(likely_keys(store, job_id, tries.place)), store.base)
+        heads.get(job_id) or next(iter(likely_keys(store, job_id, tries.place)), store.base)
         for job_id, tries in zip(ids, records, strict=True)
     ]
     jobs = {}
@@ -154,7 +163,21 @@ async def _claimed_jobs(store: QueueStore, page: RangeResult) -> dict[str, Store
         stored = await find_job(store, id_in(claim.key)) if item is None else StoredJob(store, item, claim, tries)
         if stored is not None and stored.claim is not None:
             jobs[claim.key] = stored
-    return jobs
+    return jobs, _rest(page, end)
+
+
+async def _head_keys(store: QueueStore, count: int, revision: int) -> dict[str, str]:
+    """Return the keys of the first items by id. Most claimed items are there, even if no record says where."""
+    reads = [
+        Get(store.base + segment, prefix=True, keys_only=True, limit=count, revision=revision)
+        for segment in (READY, DELAYED)
+    ]
+    result = await store.client.txn(then=reads)
+    return {id_in(item.key): item.key for index in range(len(reads)) for item in result.range(index)}
+
+
+def _rest(page: RangeResult, end: str) -> str:
+    return page[-1].key + "\0" if page.more else end
 
 
 async def _read_all(store: QueueStore, keys: list[str], revision: int) -> list[KeyValue | None]:

@@ -198,7 +198,7 @@ def test_a_failing_job_is_found_from_the_overview_and_cancelled(
         assert browser.driver.execute_script(MARKUP) == 0
         browser.resize(PHONE)
         assert browser.width <= PHONE
-        browser.click("Cancel")
+        browser.click("Cancel job")
         browser.click("Cancel the job")
         browser.see("was waiting, and is removed", "All 0")
         assert send_receipt.status(job_id) is None

@@ -19,6 +19,9 @@ def traceback_of(function: Callable[[], object]) -> str:
 def test_starts_at_the_handler_and_has_no_local_variables():
     def charge():
         password = "swordfish".upper()
+        return 1 + connect(password)
+
+    def connect(password):
         raise ConnectionError(len(password))
 
     lines = traceback_of(charge).splitlines()
@@ -27,6 +30,7 @@ def test_starts_at_the_handler_and_has_no_local_variables():
     assert lines[1].endswith("in charge")
     assert lines[-1] == "ConnectionError: 9"
     assert "SWORDFISH" not in "".join(lines)
+    assert "^" not in "".join(lines)
 
 
 def test_long_message_does_not_displace_the_frames():

@@ -57,10 +57,14 @@ async def test_jobs_are_listed_once_by_state_and_page(kv: Client, kvctl: Kvctl) 
         assert r"no\x1b[2J route" in table
 
 
-async def test_page_takes_three_small_requests_whatever_the_backlog(kv: Client, monkeypatch) -> None:
+async def test_page_takes_a_few_small_requests_whatever_the_backlog(kv: Client, monkeypatch) -> None:
     queue = Queue(kv, "mail")
     for _ in range(5):
         await queue.put_many(["x" * 1000] * 100)
+    for number in range(20):
+        await queue.put("without headers", id=f"custom-{number}", priority=1)
+    for number in range(20):
+        await kv.put(f"queues/mail/claims/custom-{number}", "web-1 a1")
     sizes = []
     original = Channel.unary
 
@@ -70,12 +74,12 @@ async def test_page_takes_three_small_requests_whatever_the_backlog(kv: Client, 
         return response
 
     monkeypatch.setattr(Channel, "unary", unary)
-    page = await read_jobs(kv, "mail", state="queued", limit=10)
+    page = await read_jobs(kv, "mail", limit=30)
 
-    assert len(page.jobs) == 10
+    assert [job.status.state for job in page.jobs] == ["running"] * 20 + ["queued"] * 10
     assert page.cursor == page.jobs[-1].cursor
-    assert len(sizes) == 3
-    assert sum(sizes) < 100_000
+    assert len(sizes) == 8
+    assert sum(sizes) < 50_000
 
 
 async def test_one_job_is_shown_with_its_next_retry_and_traceback(kv: Client, kvctl: Kvctl) -> None:
