@@ -1,7 +1,7 @@
 """Debounced and cancelled calls in the chaos campaign: what the ``Service`` processes do, and the checkers.
 
 Each process debounces numbered versions under a key of its own. Their handler writes to the journal when it starts,
-under its claim, and in its acknowledgement. It also enqueues exports and cancels each at a random moment.
+under its claim, and in its acknowledgement. It also enqueues exports and cancels them at random moments.
 
 The workload is written once, as generators that yield each call: an async process awaits what they yield.
 """
@@ -108,11 +108,16 @@ class TaskCalls:
         yield job.ack(then=self._worker.record(INDEX, subject, job))
 
     def _cancelling(self) -> Steps:
-        subject = f"{EXPORT}-{secrets.token_hex(6)}"
-        job_id = yield self._export.options(delay=self._worker.rng.choice((0, STEP_SECONDS))).enqueue(subject)
-        yield self._sleep(self._worker.rng.choice((1, 4)) * self._jitter())
-        result = yield self._export.cancel(job_id)
-        self._note(result.value, subject)
+        """Cancel a batch one by one, so that its calls are waiting, running and finished. The first one is spared."""
+        ids = {}
+        for _ in range(5):
+            subject = f"{EXPORT}-{secrets.token_hex(6)}"
+            ids[subject] = yield self._export.enqueue(subject)
+        while len(ids) > 1:
+            subject, job_id = ids.popitem()
+            result = yield self._export.cancel(job_id)
+            self._note(result.value, subject)
+            yield self._sleep(self._jitter() / 2)
 
     def _exporting(self, job: Any, subject: str) -> Steps:
         yield self._sleep(self._jitter())
