@@ -51,7 +51,7 @@ def missed_targets(results: dict[int, Figures]) -> list[str]:
             "messages": MESSAGES_PER_SECOND_MAX,
             "server_core": CORE_PERCENT_MAX.get(size, 100),
             "lost_idle": 0,
-            "replace_kb": results[smallest].replace_kb * size / smallest,  # linear at worst
+            "replace_kb": results[smallest].replace_kb * (size / smallest),  # linear at worst
         }
         for name, limit in limits.items():
             if getattr(figures, name) > limit:

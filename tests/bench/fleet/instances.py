@@ -1,4 +1,4 @@
-"""A process that runs many instances of one service. It uses only the API of 0.4.0, so either release can run it.
+"""A process that runs many instances of one service. Release 0.4.0 can run it too, without the newer features.
 
 It reads commands from its input: ``declare COUNT``, ``start``, ``replace`` and ``release``. It prints a line for each
 event.
@@ -10,7 +10,10 @@ import asyncio
 import gc
 import logging
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import nullcontext
+from itertools import cycle
+from typing import Any
 
 from recipes import Service
 
@@ -18,6 +21,13 @@ SERVICE = "fleet"
 TASKS = [f"{SERVICE}.task{number}" for number in range(30)]
 CRON_JOBS = [f"{SERVICE}.job{number}" for number in range(10)]
 TOPICS = [f"topic{number}" for number in range(5)]
+
+BROADCASTS = "broadcasts"
+
+POOLS = ["default", "imports"]
+CONCURRENCY = 20
+
+HAS_NEWER_FEATURES = hasattr(Service, "around")
 
 JOIN_ROUND_TRIPS = 15
 
@@ -38,11 +48,31 @@ def task_handler(released: asyncio.Event) -> Callable[..., Awaitable[None]]:
     return handle
 
 
+def newer(**options: object) -> dict[str, Any]:
+    """Return options that release 0.4.0 lacks, or none if that is running."""
+    return options if HAS_NEWER_FEATURES else {}
+
+
+def declare_newer_features(service: Service) -> None:
+    service.limit("login", 5, per=60)
+    service.resource(nullcontext())
+
+    @service.around
+    def hook(call: object) -> Iterator[None]:
+        yield
+
+    @service.subscribe(BROADCASTS, broadcast=True)
+    async def invalidate(probe: str) -> None:
+        report(f"broadcast {probe}")
+
+
 def declare(endpoint: str, released: asyncio.Event) -> Service:
-    """Return an instance with default settings. Each declaration gets a function of its own."""
-    service = Service(SERVICE, endpoints=endpoint)
-    for name in TASKS:
-        service.task(name=name)(task_handler(released))
+    """Return an instance. Each declaration gets a function of its own."""
+    service = Service(SERVICE, endpoints=endpoint, **newer(concurrency=CONCURRENCY, pools=POOLS))
+    for name, pool in zip(TASKS, cycle(POOLS)):
+        service.task(name=name, **newer(pool=pool))(task_handler(released))
+    if HAS_NEWER_FEATURES:
+        declare_newer_features(service)
     for name in CRON_JOBS:
 
         @service.cron(LEAP_DAY, name=name)

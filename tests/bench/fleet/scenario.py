@@ -15,7 +15,7 @@ from recipes.jobs.queue.keys import IDLE_CONSUMERS, queue_base
 from recipes.primitives.keys import PARTITION_CLAIMS, partitioner_base
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import SHARDS
-from tests.bench.fleet.instances import SERVICE, TASKS, TOPICS
+from tests.bench.fleet.instances import BROADCASTS, LEAP_DAY, SERVICE, TASKS, TOPICS
 from tests.bench.fleet.processes import WAIT_SECONDS_MAX, Fleet
 from tests.bench.memory import resident_bytes
 from tests.bench.versions import cpu_seconds
@@ -88,6 +88,7 @@ class Scenario:
         self._idle_seconds = idle_seconds
         self._client = sync.Client(node.endpoint, timeout=WAIT_SECONDS_MAX)
         self._fleet = Fleet(node.endpoint, size, PROCESSES, library)
+        self._has_newer_features = library is None
         self._figures = Figures()
         self._renewal_bytes = 0.0
 
@@ -109,8 +110,17 @@ class Scenario:
             time.sleep(POLL_SECONDS)
         return changed_at
 
+    def _store_schedules(self) -> None:
+        """Store as many schedules as there are instances, spread over the tasks."""
+        service = sync.Service(SERVICE, endpoints=self._node.endpoint, workers=False)
+        tasks = [service.task(name=name)(lambda probe: None) for name in TASKS]
+        for number in range(self._size):
+            tasks[number % len(tasks)].schedule(f"user-{number}", LEAP_DAY, args=("schedule",))
+
     def _start(self) -> None:
         fleet = self._fleet
+        if self._has_newer_features:
+            self._store_schedules()
         fleet.command({number: f"declare {size}" for number, size in enumerate(fleet.sizes)})
         began = time.monotonic()
         fleet.command({0: "start"})
@@ -162,6 +172,9 @@ class Scenario:
         self._node.start()
         events = self._enqueue("restart") + self._publish("restart")
         self._figures.restart = self._fleet.wait_for(events) - began
+        if self._has_newer_features:
+            sync.Topic(self._client, BROADCASTS).publish("restart")
+            self._fleet.wait_for(["broadcast restart"] * self._size)
         time.sleep(self._idle_seconds)  # long enough for a lease that is not renewed to expire
         self._settle()
         self._figures.lost_restart = len(leases - set(self._client.leases()))
