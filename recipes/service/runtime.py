@@ -140,11 +140,25 @@ class Runtime:
         is_started = self.loop is not None
         is_serving = is_started and not run.is_draining
         if loops is None or not loops.has_handlers:
-            return Health(is_serving, is_started, False, False, run.is_draining, ())
+            return Health(
+                ok=is_serving,
+                started=is_started,
+                handlers_running=False,
+                session_alive=False,
+                draining=run.is_draining,
+                failing=(),
+            )
         failing = loops.failing
         are_running = is_serving and not failing
         is_alive = loops.is_session_alive
-        return Health(are_running and is_alive, is_started, are_running, is_alive, run.is_draining, failing)
+        return Health(
+            ok=are_running and is_alive,
+            started=is_started,
+            handlers_running=are_running,
+            session_alive=is_alive,
+            draining=run.is_draining,
+            failing=failing,
+        )
 
     def running_loop(self, action: str) -> asyncio.AbstractEventLoop:
         """Return the event loop, or raise ``RuntimeError`` if the service is not open."""

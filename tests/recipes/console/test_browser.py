@@ -21,6 +21,7 @@ from recipes.testing import EmbeddedNode
 from tests.recipes.console import browser as browsers
 from tests.recipes.console.browser import DESKTOP, PHONE, Browser
 from tests.support.processes import ServerProcess
+from tests.support.waiting import until
 from tests.web.proxies import NGINX, installed
 
 pytestmark = pytest.mark.processes
@@ -252,6 +253,7 @@ def test_the_overview_leads_to_the_workers_and_to_draining(
         browser.click("shop")
         browser.click("Drain")
         browser.see("set manually")
+        until(lambda: svc.client.get("services.workers/shop/10.0.0.5:80.status"))
         browser.click("Overview", within="nav")
         browser.click("1 worker")
         browser.see("imports", "1 worker", "1 task")

@@ -138,9 +138,10 @@ async def test_an_async_hook_sees_a_timeout_but_no_invalid_call(kv_service):
         log.append(asyncio.current_task())
         await asyncio.Future()
 
+    svc.task(name="invalid")(hang.function)
     harness = kv_service(svc)
     async with svc:
-        await Queue(svc.client, "shop.hang").put({"order": "seven"})
+        await Queue(svc.client, "invalid").put({"order": "seven"})
         await hang.enqueue(7)
         await harness.arun_until_idle(allow_dead_letters=True)
         assert len(await harness.adead_letters()) == 2

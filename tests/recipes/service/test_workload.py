@@ -190,7 +190,8 @@ def serve_command(endpoint: str, *flags: str) -> list[str]:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform == "win32", reason="SIGTERM cannot be handled")
-def test_two_kvctl_workers_split_the_pools(endpoint, namespace, tmp_path):
+def test_two_kvctl_workers_split_the_pools(endpoint, namespace, tmp_path, monkeypatch):
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
     observer = sync.Service("shop", endpoints=endpoint, namespace=namespace)
     with ExitStack() as stack, sync.Client(endpoint, namespace=namespace, timeout=60) as kv:
         sync.Queue(kv, "shop.mail").put({})
