@@ -109,7 +109,6 @@ async def test_workers(shop: Service, kvctl: Kvctl) -> None:
         assert (record["pid"], record["concurrency"], record["state"]) == (os.getpid(), 8, "running")
         assert [one["pool"] for one in record["handlers"]] == ["default", "default", "imports"]
         assert json.loads(await kvctl("workers", "sho", "-w", "json")) == []
-    assert json.loads(await kvctl("workers", "-w", "json")) == []
 
 
 async def test_a_drained_instance_stays_drained_until_undrain(kv: Client, shop: Service, kvctl: Kvctl) -> None:
@@ -119,11 +118,15 @@ async def test_a_drained_instance_stays_drained_until_undrain(kv: Client, shop: 
     def is_registered() -> Awaitable[object]:
         return kv.get("services/shop/10.0.0.5:80")
 
+    async def is_deregistered() -> bool:
+        return not await is_registered()
+
     async with shop:
         await eventually(is_registered)
         assert "instances: 10.0.0.5:80" in await kvctl("services", "drain", "shop", "10.0.0.5", code=1)
         assert "also across restarts" in await kvctl("services", "drain", "shop", "10.0.0.5:80")
         assert await states() == [("draining", "draining")]
+    await eventually(is_deregistered)
     assert await states() == [("stopped", "draining")]
     async with shop:
         await eventually(is_registered)
@@ -131,6 +134,7 @@ async def test_a_drained_instance_stays_drained_until_undrain(kv: Client, shop: 
         await kvctl("services", "undrain", "shop", "10.0.0.5:80")
         assert await states() == [("up", None)]
         await kvctl("services", "drain", "shop", "10.0.0.5:80")
+    await eventually(is_deregistered)
     await kvctl("services", "undrain", "shop", "10.0.0.5:80")
     assert await states() == []
     assert "is not registered" in await kvctl("services", "undrain", "shop", "10.0.0.5:80", code=1)

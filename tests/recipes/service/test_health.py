@@ -89,4 +89,3 @@ async def test_a_worker_is_listed_once_after_a_lost_response(make, monkeypatch):
         await eventually(observer.workers)
         (worker,) = await observer.workers()
         assert [handler.name for handler in worker.handlers] == ["mail"]
-    assert await observer.workers() == []

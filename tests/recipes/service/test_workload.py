@@ -112,6 +112,11 @@ async def test_start_runs_the_services_pools_and_serve_runs_its_own(make, kv: Cl
         assert "leaves these pools to other processes: imports" in caplog.text
         assert "runs at most 1 calls at a time, not 9" in caplog.text
         assert "task 'late'" not in caplog.text
+
+    async def is_unlisted() -> bool:
+        return not await web.workers()
+
+    await eventually(is_unlisted)
     serving = asyncio.create_task(worker.serve(pools=["imports"], concurrency=3))
     try:
         await eventually(lambda: len(ran) == 2)
