@@ -23,6 +23,7 @@ LISTS = [
     ("topic", "topics", "/topics"),
     ("service", "services", "/services"),
     ("service", "workers", "/workers"),
+    ("cron", "cron", "/timetables"),
     ("lock", "locks", "/locks"),
     ("config-editor", "config list", "/configurations"),
     ("once", "once", None),

@@ -36,6 +36,15 @@ async def ship(job: Job, text: str) -> None:
         await job.reject("by the test")
 
 
+@orders.task(pool="imports")
+async def endless() -> None:
+    seen.append("endless")
+    try:
+        await asyncio.Event().wait()
+    finally:
+        seen.append("cancelled")
+
+
 @orders.cron("0 3 1 1 *")
 async def yearly() -> None:
     seen.append("yearly")

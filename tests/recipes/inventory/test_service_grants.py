@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import json
 from contextlib import AsyncExitStack
 
@@ -101,7 +102,7 @@ async def test_two_services_run_with_their_own_roles(
         finally:
             assert not denials, app.seen
 
-    app.seen.clear()
+    importlib.reload(app)  # a service remembers positions and limits of the other cluster
     for name, flags in (("orders", "--write orders/"), ("billing", "--enqueue orders.ship")):
         await asyncio.to_thread(cluster.run, f"role grant-service {name} {MODULE}:{name} {flags}")
         await asyncio.to_thread(cluster.add_user, name)
@@ -136,6 +137,21 @@ async def test_two_services_run_with_their_own_roles(
         await eventually(lambda: all(one.position for one in app.billing._runtime.broadcasts.values()))
         await Topic(clients["root"], "prices").publish("book")
         await sees("book")
+
+        await app.orders.client.put("orders/seen", "1", ttl=3600, if_absent=True)
+        await app.ship.options(debounce="key", delay=0.001).enqueue("debounced")
+        await app.ship.schedule("often", 1, args=("scheduled",))
+        job_id = await app.endless.enqueue()
+        await sees("debounced", "scheduled", "endless")
+        assert await app.ship.unschedule("often")
+        assert (await app.endless.status(job_id)).state == "running"
+        await app.endless.cancel(job_id)
+        await asyncio.to_thread(cluster.run, "cron trigger orders.yearly --namespace eu/")
+        await sees("cancelled", "yearly")
+        await eventually(app.orders.workers)
+        (instance,) = await clients["root"].range("services/orders/", prefix=True)
+        drain = f"services drain orders {instance.key.removeprefix('services/orders/')} --namespace eu/"
+        await asyncio.to_thread(cluster.run, drain)
 
         await app.orders.stop()
         await app.billing.stop()
