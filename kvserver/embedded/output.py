@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import sys
 from contextlib import suppress
+from io import TextIOWrapper
 
 from kvserver import limits
 from kvserver.system.embedded_files import EmbeddedFiles
@@ -21,6 +23,8 @@ class Output:
         with open(self._files.log, "ab") as log:
             os.dup2(log.fileno(), 1)
             os.dup2(log.fileno(), 2)
+        assert isinstance(sys.stderr, TextIOWrapper)
+        sys.stderr.reconfigure(encoding="utf-8", errors="backslashreplace")  # whatever the client's locale
         self.rotate_log()
 
     def rotate_log(self) -> None:

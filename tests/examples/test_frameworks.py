@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -19,6 +20,7 @@ import pytest
 from recipes.discovery.keys import workers_prefix
 from recipes.sync import Client, ConfigStore, Registry
 from recipes.testing import EmbeddedNode
+from tests.support.embedded import end_servers
 from tests.support.processes import free_port
 from tests.support.waiting import until
 
@@ -69,24 +71,29 @@ def test_fastapi(kv_node: EmbeddedNode, tmp_path: Path) -> None:
         assert not kv.range("services/greeter/", prefix=True).first
 
 
-def test_the_quickstart_of_the_readme(kv_node: EmbeddedNode, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_the_quickstart_of_the_readme(
+    tmp_path: Path, request: pytest.FixtureRequest, capfd: pytest.CaptureFixture[str]
+) -> None:
     """Only the port differs from the README, and the cron job runs every second."""
     pytest.importorskip("fastapi")
     pytest.importorskip("uvicorn")
     port = free_port()
     source = (EXAMPLES / "quickstart.py").read_text().replace("8000", str(port)).replace('"0 3 * * *"', "1")
     (tmp_path / "quickstart.py").write_text(source)
-    env = environment(kv_node, tmp_path, PYTHONUNBUFFERED="1")
+    (endpoint,) = re.findall(r"export KVCTL_ENDPOINTS=(\S+)", (ROOT / "README.md").read_text())
+    env = {**os.environ, "KVCTL_ENDPOINTS": endpoint, "KVCTL_COMMAND_TIMEOUT": "60s", "PYTHONUNBUFFERED": "1"}
+    data_dir = (tmp_path / endpoint.removeprefix("embedded:")).resolve()
+    request.addfinalizer(lambda: end_servers(data_dir))
     order = f"http://127.0.0.1:{port}/orders/1"
     with (
-        Client(kv_node.endpoint) as kv,
-        Registry(kv).discover("shop") as shops,
         program(tmp_path, "uvicorn", "quickstart:app", f"--port={port}", env=env) as server,
+        Client(f"embedded:{data_dir}", timeout=SECONDS) as kv,
+        Registry(kv).discover("shop") as shops,
     ):
         shops.wait_for(lambda view: view.available, timeout=SECONDS)
         assert call(order, "POST") == '{"order":1,"price":10}'
         change = [sys.executable, "-m", "recipes.ctl", "config", "set", "config/shop", "price=12"]
-        subprocess.run(change, env=env, timeout=SECONDS, check=True)
+        subprocess.run(change, cwd=tmp_path, env=env, timeout=SECONDS, check=True)
         until(lambda: call(order, "POST") == '{"order":1,"price":12}', "the price was not reloaded")
         until(lambda: "sending the report" in capfd.readouterr().out, "the cron job did not run")
         server.kill()  # SIGTERM would drain for five seconds

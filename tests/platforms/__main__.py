@@ -34,8 +34,8 @@ WHOLE = {
     "oldest": [*_PARALLEL, "--suite=main", *(f"--ignore={path}" for path in _NEEDS_NEW_PROTOBUF)],
     "protobuf5": _PROTOBUF,
     "protobuf-newest": _PROTOBUF,
-    "newest": [*_PARALLEL, "tests/platforms", "tests/recipes", "tests/storage", "tests/wire"],
-    "windows": [*_PARALLEL, "tests/platforms", "tests/recipes", "tests/storage"],
+    "newest": [*_PARALLEL, "tests/embedded", "tests/platforms", "tests/recipes", "tests/storage", "tests/wire"],
+    "windows": [*_PARALLEL, "tests/embedded", "tests/platforms", "tests/recipes", "tests/storage"],
 }
 
 _LONG = [
@@ -88,7 +88,7 @@ SHORT = {
         "not (slow or hypothesis)",
         *(f"--ignore-glob=tests/{name}" for name in _LONG),
     ],
-    "windows": ["--timeout=300", "tests/platforms", "tests/storage/test_fs.py"],
+    "windows": ["--timeout=300", "tests/embedded/test_lifecycle.py", "tests/platforms", "tests/storage/test_fs.py"],
 }
 """What continuous integration has time for."""
 
