@@ -109,6 +109,7 @@ def run(files: EmbeddedFiles) -> int:
         os.chdir(files.folder)
         output.open_log()
         set_up_logging(log_format="console")
+        logging.getLogger("kvserver.web.server").setLevel(logging.WARNING)  # it calls any address without TLS insecure
         faulthandler.enable()
         log.info(
             "starting an embedded server",

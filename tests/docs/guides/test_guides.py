@@ -165,16 +165,16 @@ def test_systemd_stops_an_application_with_its_embedded_server(reader: Reader) -
     desk.write("/etc/systemd/system/shop.service", unit)
     desk.write(
         "/opt/shop/shop.py",
-        "from recipes.sync import Service\nsvc = Service('shop')\nsvc.leader('boss')(lambda held: held.lost.wait())\n",
+        "from recipes.sync import Service\nsvc = Service('shop')\nsvc.task(name='note')(lambda: None)\n",
     )
     desk.run("useradd --system shop; ln -s /opt/kvserver /opt/shop/venv; systemctl start shop")
-    candidates = "kvctl --endpoints embedded:/var/lib/shop/data get --prefix --keys-only '' | grep -c boss"
-    desk.until(f"test -S /var/lib/shop/data/embedded/socket; {candidates}")
+    leases = "kvctl --endpoints embedded:/var/lib/shop/data lease list"
+    desk.until(f"test -S /var/lib/shop/data/embedded/socket; {leases} | grep 'found [1-9]'")
     desk.run("systemctl stop shop")
     assert desk.run("systemctl show --property Result --value shop") == "success\n"
     assert desk.attempt("grep -x kvserver-embed /proc/*/comm").returncode
-    assert "belongs to user" in desk.attempt(candidates).stdout  # root must not start it
-    assert desk.attempt(f"setpriv --reuid shop {candidates}").stdout == "0\n"  # the leader resigned
+    assert "belongs to user" in desk.attempt(leases).stdout  # root must not start it
+    assert desk.run(f"setpriv --reuid shop {leases}") == "found 0 leases\n"  # the service could release its own
 
 
 @long
