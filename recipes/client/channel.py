@@ -42,6 +42,7 @@ from recipes.client.background import on_background_thread, post_after_fork
 from recipes.client.calling_thread import on_error, running_loop, to_loop
 from recipes.client.connection_pool import Pool
 from recipes.client.direct import DirectCalls, DirectWrite
+from recipes.client.embedded import RestartError
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import after_fork_hooks, keep, notice_fork, register_after_fork
 from recipes.client.health_check import ServerHealthCheck
@@ -462,7 +463,7 @@ class Channel:
             if not done:
                 names = ", ".join(map(str, self.config.endpoints))
                 if self._pool.embedded is not None:
-                    raise UnavailableError(self._pool.embedded.not_ready_reason)
+                    raise UnavailableError(self._last_failure or self._pool.embedded.not_ready_reason)
                 raise UnavailableError(
                     self._last_failure
                     or rejection
@@ -474,7 +475,8 @@ class Channel:
             error = task.exception()
             if error is None:
                 continue
-            if not isinstance(error, UnavailableError) or now() >= deadline:
+            is_retryable = isinstance(error, UnavailableError) and not isinstance(error, RestartError)
+            if not is_retryable or now() >= deadline:
                 raise error
 
     async def _connect(self) -> GrpcConnection:

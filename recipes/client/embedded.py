@@ -8,7 +8,14 @@ import socket
 from kvserver.errors import Code
 from recipes._base.embedded.sockets import connect
 from recipes._base.embedded.user import POLL_SECONDS, EmbeddedUser, StartError
-from recipes.errors import ClientError
+from recipes.errors import ClientError, UnavailableError
+
+_reached: set[str] = set()
+"""The directories whose server this process has reached."""
+
+
+class RestartError(UnavailableError):
+    """An outage, which locks, watches and workers outlast. A call reports it without waiting for its deadline."""
 
 
 class EmbeddedDialer(EmbeddedUser):
@@ -18,13 +25,17 @@ class EmbeddedDialer(EmbeddedUser):
         """Return a connection, however long the start takes. Each call that waits for it has its own deadline.
 
         Raises:
-            ClientError: The server cannot start. It is not an ``UnavailableError``, which callers would retry.
+            ClientError: The server cannot start. That is a permanent error, as for any wrong setting.
+            RestartError: It cannot start, but this process has used it before.
         """
         try:
             while (connected := self.try_connect()) is None:  # noqa: ASYNC110, another process is awaited
                 await asyncio.sleep(POLL_SECONDS)
         except StartError as error:
-            raise ClientError(Code.ABORTED, str(error)) from None
+            if self._files.data_dir not in _reached:
+                raise ClientError(Code.ABORTED, str(error)) from None
+            raise RestartError(str(error)) from None
+        _reached.add(self._files.data_dir)
         return connected
 
     def dial_running(self) -> socket.socket:

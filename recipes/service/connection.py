@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -18,6 +17,7 @@ from recipes._base.environment import EMBEDDED, PREFIXES, split_endpoints, varia
 from recipes.client.background import background_loop, on_background_thread
 from recipes.client.client import Client
 from recipes.client.cross_thread import run_on_loop
+from recipes.client.embedded import RestartError
 from recipes.client.environment import config_of
 from recipes.client.forking import register_after_fork
 from recipes.client.multi_loop import CorePerLoop, MultiLoopClient
@@ -127,9 +127,14 @@ class Connection:
             ClientError: It cannot start.
         """
         core = self._cores.current()
-        if isinstance(core.config.endpoints[0], EmbeddedEndpoint):
-            with suppress(UnavailableError):  # it is slow, and the handlers will wait for it
-                await core.channel.connection(core.config.timeout_seconds)
+        if not isinstance(core.config.endpoints[0], EmbeddedEndpoint):
+            return
+        try:
+            await core.channel.connection(core.config.timeout_seconds)
+        except RestartError:
+            raise
+        except UnavailableError:
+            pass  # it is still starting, and the handlers will wait for it
 
     def attach(self) -> None:
         """Note that the service has started on the running loop."""

@@ -6,6 +6,7 @@ import io
 import os
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -18,8 +19,9 @@ from recipes._base.embedded.user import EmbeddedUser, StartError
 from recipes.ctl.cli import main
 from recipes.errors import ClientError, UnavailableError, is_transient
 from recipes.sync import Client, Lock, Service
-from tests.support.embedded import end_servers, start_count
+from tests.support.embedded import end_servers, kill_server, start_count
 from tests.support.platforms import not_on_windows
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -30,7 +32,6 @@ LONG_SECONDS = 240
 def error_of(data_dir: Path) -> str:
     with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv, pytest.raises(ClientError) as raised:
         kv.put("key", "value")
-    assert not is_transient(raised.value)
     assert EmbeddedFiles(str(data_dir)).log in raised.value.message
     return raised.value.message
 
@@ -41,8 +42,10 @@ def test_every_kind_of_caller_gets_the_cause(data_dir: Path) -> None:
     cause = "Not a directory"
     assert cause in error_of(data_dir)
 
-    with Client(f"embedded:{data_dir}") as kv, pytest.raises(ClientError, match=cause), Lock(kv, "lock"):
+    with Client(f"embedded:{data_dir}") as kv, pytest.raises(ClientError) as raised, Lock(kv, "lock"):
         pass
+    assert cause in raised.value.message
+    assert not is_transient(raised.value)
 
     svc = Service("shop", endpoints=f"embedded:{data_dir}")
     svc.task(name="task")(lambda: None)
@@ -68,6 +71,27 @@ def test_directory_in_use_is_reported_without_a_restart_loop(data_dir: Path, mon
 
     with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv:
         assert kv.get("key") is None
+
+
+@pytest.mark.slow
+def test_failed_restart_is_an_outage_that_a_watch_outlasts(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(user, "RESTART_SECONDS", (0.1,))
+    obstacle = data_dir / "member" / "cluster"
+    with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv, kv.watch("key") as changes:
+        obstacle.mkdir()
+        kill_server(data_dir)
+        with pytest.raises(UnavailableError, match="belongs to a member of a cluster"):
+            kv.get("key")
+        obstacle.rmdir()
+
+        def put() -> bool:
+            with suppress(UnavailableError):  # a start that began before the fix
+                kv.put("key", "value")
+                return True
+            return False
+
+        until(put)
+        assert next(changes).is_put
 
 
 def test_waiting_client_gets_the_failure_of_another_clients_start(data_dir: Path) -> None:
@@ -115,13 +139,10 @@ def test_another_users_directory_is_left_untouched(data_dir: Path) -> None:
 
 
 @pytest.mark.slow
-def test_damaged_data_and_a_cluster_members_directory_are_reported(data_dir: Path) -> None:
+def test_damaged_data_is_reported(data_dir: Path) -> None:
     with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv:
         kv.put("key", "value")
     end_servers(data_dir)
-
-    (data_dir / "member" / "cluster").mkdir()
-    assert "belongs to a member of a cluster" in error_of(data_dir)
 
     with next((data_dir / "member" / "wal").glob("*.wal")).open("r+b") as segment:
         segment.write(b"damaged")
