@@ -6,8 +6,10 @@ import asyncio
 import logging
 import os
 import sys
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager
 from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
 
 from recipes._base.environment import split_endpoints
@@ -26,7 +28,6 @@ def run(invocation: Invocation) -> None:
     if not module or not name or module.startswith("."):
         raise bad_args("serve takes a module and the Service in it: kvctl serve shop.orders:svc")
     service = load_service(module, name)
-    service._import_included()
     if not service._runtime.declarations:
         raise bad_args(f"{module}:{name} has no handlers; list the modules that declare them in include=[...]")
     if service._runtime.loop is not None:
@@ -62,8 +63,40 @@ def _serve_async(serving: Coroutine[Any, Any, None]) -> None:
 
 
 def load_service(module: str, name: str) -> Any:
-    """Import a module from the working directory or the path, and return one of its services."""
+    """Return a service of a module in the working directory or on the path, with its included modules imported."""
     sys.path.insert(0, os.getcwd())
+    with _explaining_django_errors(module):
+        service = _import_service(module, name)
+        # Only now: the module may choose the settings, or prepare the environment and set Django up itself.
+        _set_up_django()
+        service._import_included()
+    return service
+
+
+def _set_up_django() -> None:
+    """Load the applications of a Django project, as ``manage.py`` does, so that handlers can import models."""
+    if os.environ.get("DJANGO_SETTINGS_MODULE") and find_spec("django") and not import_module("django.apps").apps.ready:
+        import_module("django").setup()
+
+
+@contextmanager
+def _explaining_django_errors(module: str) -> Iterator[None]:
+    """Name the fix if an import needs Django before it is set up."""
+    try:
+        yield
+    except Exception as error:
+        django = sys.modules.get("django.core.exceptions")
+        if django is None or not isinstance(error, (django.ImproperlyConfigured, django.AppRegistryNotReady)):
+            raise
+        has_settings = os.environ.get("DJANGO_SETTINGS_MODULE") or import_module("django.conf").settings.configured
+        if not has_settings:
+            raise bad_args(f"{module} needs Django: set DJANGO_SETTINGS_MODULE, as manage.py does") from None
+        if isinstance(error, django.AppRegistryNotReady):
+            error.add_note(f"Django is set up after {module} is imported: move model imports to modules in include=")
+        raise
+
+
+def _import_service(module: str, name: str) -> Any:
     try:
         imported = import_module(module)
     except ModuleNotFoundError as error:

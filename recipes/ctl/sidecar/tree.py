@@ -42,7 +42,8 @@ $ kvctl serve shop.orders:svc --pools imports --concurrency 8
 Handlers without pool= are in the pool "default". --concurrency limits all handlers together;
 the concurrency= of each, which defaults to 1, still applies.
 
-The module is imported from the current directory. At SIGTERM or SIGINT running handlers finish
+The module is imported from the current directory. If DJANGO_SETTINGS_MODULE is then set, Django
+is set up before the modules in include= are imported. At SIGTERM or SIGINT running handlers finish
 first. Connection flags replace the environment's settings, but not Service(endpoints=...)."""
 
 _ENV_LONG = """Runs a program with environment variables from the configuration at the key, or else from the
