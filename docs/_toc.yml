@@ -26,6 +26,8 @@ subtrees:
               - file: how-to/call-a-service
               - file: how-to/test-your-code
               - file: how-to/trace-and-monitor-services
+              - file: how-to/background-tasks
+              - file: how-to/migrate-from-celery
               - file: how-to/choose-a-queue
               - file: how-to/job-queues
               - file: how-to/hand-off-work

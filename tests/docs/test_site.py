@@ -51,6 +51,8 @@ def browser() -> Iterator[Browser]:
         ("leader election", "tutorials/leader-election.html"),
         ("feature flag", "how-to/use-feature-flags.html"),
         ("pub/sub", "tutorials/publish-subscribe.html"),
+        ("background task", "how-to/background-tasks.html"),
+        ("Celery", "how-to/migrate-from-celery.html"),
         ("retry", "how-to/job-queues.html"),
         ("dead-letter queue", "how-to/job-queues.html"),
         ("TLS", "how-to/secure-a-cluster.html"),
