@@ -3,24 +3,37 @@
 from __future__ import annotations
 
 import asyncio
-import importlib
 import io
 import re
 import shlex
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 
 import pytest
 
 from kvserver.proto import auth_pb2
 from kvserver.proto import rpc_pb2 as pb
-from recipes import Client, ConfigStore, Put, Topic
+from recipes import (
+    Client,
+    ConfigStore,
+    CountDownLatch,
+    Counter,
+    Election,
+    Lock,
+    Once,
+    Put,
+    Queue,
+    Registry,
+    Semaphore,
+    Topic,
+)
 from recipes.client.auth import Permission
 from recipes.client.permission_advice import Need, grant_command
 from recipes.client.permission_errors import missing_permission
 from recipes.ctl.cli import main as kvctl
 from recipes.errors import ClientError
 from recipes.inventory.permissions import RECIPES, permissions
-from tests.recipes.inventory.test_permissions import EXAMPLES, as_user, guarded  # noqa: F401
+from tests.recipes.inventory.test_permissions import as_user, guarded  # noqa: F401
 from tests.support.processes import NodeProcess
 
 ROOTED = [(recipe, one) for recipe, rows in RECIPES.items() for one in rows if not one[1].startswith("{}")]
@@ -66,25 +79,37 @@ async def follow_advice(node: NodeProcess, kv: Client, use: Callable[[], Awaitab
         else:
             return commands
         commands.append(found[1].replace("<role> ", ""))
-        assert len(commands) <= 6, commands
+        assert len(commands) <= 4, commands
         words = shlex.split(found[1].replace("<role>", kv._core.config.user))
         words += ["--user=root:root", "--endpoints", node.endpoint, "--command-timeout=60s", "--dial-timeout=60s"]
         assert await asyncio.to_thread(kvctl, words, io.BytesIO(), io.BytesIO(), io.BytesIO(), {}) == 0
 
 
+async def enter(recipe: AbstractAsyncContextManager[object]) -> None:
+    async with recipe:
+        pass
+
+
+USES: dict[str, Callable[[Client], Awaitable[object]]] = {
+    "lock": lambda kv: enter(Lock(kv, "jobs/lock", ttl=600)),
+    "semaphore": lambda kv: enter(Semaphore(kv, "jobs/semaphore", 2, ttl=600)),
+    "election": lambda kv: enter(Election(kv, "boss", ttl=600).lead()),
+    "once": lambda kv: enter(Once(kv, "migration", ttl=600)),
+    "service": lambda kv: enter(Registry(kv).register("web", "10.0.0.1:80", ttl=600)),
+    "counter": lambda kv: Counter(kv, "visits").add(),
+    "latch": lambda kv: CountDownLatch(kv, "ready", 2).count_down(),
+    "queue": lambda kv: Queue(kv, "mail").put("a"),
+}
+"""Uses of the recipes that write keys with generated names."""
+
+
 @pytest.mark.asyncio
 @pytest.mark.processes
 @pytest.mark.slow
-@pytest.mark.parametrize("recipe", [recipe for recipe, _, _ in EXAMPLES])
-async def test_an_example_runs_after_following_the_advice(guarded: NodeProcess, recipe: str) -> None:  # noqa: F811
-    main = importlib.import_module(f"examples.{recipe}").main
-    async with as_user(guarded, []) as kv, Client(guarded.endpoint, user="root", password="root", timeout=60) as root:
-
-        async def run() -> None:
-            await root.delete("", prefix=True)  # what the failed run has left
-            await main(kv)
-
-        assert await follow_advice(guarded, kv, run)
+@pytest.mark.parametrize("recipe", USES)
+async def test_a_recipe_works_after_following_the_advice(guarded: NodeProcess, recipe: str) -> None:  # noqa: F811
+    async with as_user(guarded, []) as kv:
+        assert await follow_advice(guarded, kv, lambda: USES[recipe](kv))
 
 
 @pytest.mark.asyncio

@@ -65,8 +65,9 @@ async def test_config_list(kv: Client, kvctl: Kvctl) -> None:  # noqa: F811
 
 
 @pytest.mark.asyncio
-async def test_locks_omits_the_keys_of_other_recipes(endpoint: str, namespace: str, kvctl: Kvctl) -> None:  # noqa: F811
-    svc = Service("shop", endpoints=endpoint, namespace=namespace, ttl=600)
+async def test_locks_omits_the_keys_of_other_recipes(kv: Client, namespace: str, kvctl: Kvctl) -> None:  # noqa: F811
+    svc = Service("shop", namespace=namespace, ttl=600)
+    svc._connection.override(kv._core.config)  # for its long timeout
     handled, leads = asyncio.Event(), asyncio.Event()
 
     @svc.task

@@ -77,13 +77,13 @@ async def test_a_consumer_between_two_items_counts(
 
 @pytest.mark.slow
 async def test_a_service_that_is_busy_with_another_task_counts(
-    endpoint: str,
     namespace: str,
     kv: Client,
     kvctl: Kvctl,  # noqa: F811
     exported: Exported,  # noqa: F811
 ) -> None:
-    svc = Service("shop", endpoints=endpoint, namespace=namespace, ttl=600, concurrency=1)
+    svc = Service("shop", namespace=namespace, ttl=600, concurrency=1)
+    svc._connection.override(kv._core.config)  # for its long timeout
     started, proceed = asyncio.Event(), asyncio.Event()
 
     @svc.task

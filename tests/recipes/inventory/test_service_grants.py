@@ -12,6 +12,7 @@ import pytest
 from recipes import Client, ConfigStore, Queue, Topic
 from recipes.client import channel, watch
 from recipes.errors import ClientError
+from recipes.inventory import services
 from tests.recipes.inventory import granted_services as app
 from tests.recipes.inventory.guarded_cluster import GuardedCluster, cluster  # noqa: F401
 from tests.recipes.inventory.test_commands import kvctl
@@ -95,7 +96,10 @@ def denials(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 async def test_two_services_run_with_their_own_roles(
     cluster: GuardedCluster,  # noqa: F811
     denials: list[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr(services, "RESPONSE_SECONDS_MAX", 60)
+
     async def sees(*events: str) -> None:
         try:
             await eventually(lambda: denials or all(app.seen.count(one) >= events.count(one) for one in events))
@@ -146,6 +150,7 @@ async def test_two_services_run_with_their_own_roles(
         assert await app.ship.unschedule("often")
         assert (await app.endless.status(job_id)).state == "running"
         await app.endless.cancel(job_id)
+        await eventually(lambda: clients["root"].range("fires.workers/orders.yearly/", prefix=True))
         await asyncio.to_thread(cluster.run, "cron trigger orders.yearly --namespace eu/")
         await sees("cancelled", "yearly")
         await eventually(app.orders.workers)
