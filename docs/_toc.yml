@@ -47,6 +47,7 @@ subtrees:
       - file: console
   - caption: Operations
     entries:
+      - file: how-to/on-call
       - file: troubleshooting
       - file: sizing
       - file: how-to/run-without-a-server

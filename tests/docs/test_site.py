@@ -55,6 +55,7 @@ def browser() -> Iterator[Browser]:
         ("Celery", "how-to/migrate-from-celery.html"),
         ("retry", "how-to/job-queues.html"),
         ("dead-letter queue", "how-to/job-queues.html"),
+        ("pause a queue", "how-to/on-call.html"),
         ("TLS", "how-to/secure-a-cluster.html"),
         ("backup", "how-to/back-up-and-restore.html"),
         ("cron", "how-to/cron-jobs.html"),
