@@ -582,6 +582,9 @@ EMBEDDED_IDLE_SECONDS = 15.0
 EMBEDDED_POLL_SECONDS = 0.5
 """How often an embedded server checks whether it has users."""
 
+EMBEDDED_TICK_MS = 200
+"""The tick of an embedded server. It has no peers to send heartbeats to, and ticks are most of its idle CPU time."""
+
 EMBEDDED_STOP_SECONDS_MAX = 5.0
 """How long an embedded server keeps serving its users after SIGTERM."""
 

@@ -46,6 +46,7 @@ class EmbeddedServer:
             data_dir=self._files.data_dir,
             listen_client_urls=(self._address.listen_url,),
             advertise_client_urls=self._address.advertised_urls,
+            heartbeat_interval=limits.EMBEDDED_TICK_MS,
             auto_compaction_retention=limits.EMBEDDED_HISTORY,
         )
         async with Server(config, standalone=True, credential=self._address.credential) as server:
