@@ -465,7 +465,7 @@ class Job(Held, Payload):
                 if unknown is None or not ends_claim or not await self._lease_lives():
                     break
                 if await self._client.get(cancelled_key(self._store.name, self.id, self.fencing_token)) is not None:
-                    unknown = None
+                    unknown = None  # the cancellation deleted the claim, so the earlier attempt did not
                     break
                 return result.revision  # only the earlier attempt can have deleted the claim
             except ClientError as error:
