@@ -1,7 +1,7 @@
 """Debounced and cancelled calls in the chaos campaign: what the ``Service`` processes do, and the checkers.
 
 Each process debounces numbered versions under a key of its own. Their handler writes to the journal when it starts,
-under its claim, and in its acknowledgement. It also enqueues exports and cancels them at random moments.
+under its claim, and in its acknowledgement. It also enqueues exports and cancels them around their claims.
 
 The workload is written once, as generators that yield each call: an async process awaits what they yield.
 """
@@ -33,6 +33,7 @@ ACKNOWLEDGED = "acknowledged"
 """The events of an ``enqueue`` and of an export's ``ack`` that returned. The other events are results of ``cancel``."""
 
 STEP_SECONDS = 0.1
+STATUS_POLLS_MAX = 20
 FAILURE_RATE = 0.2
 
 Steps = Generator[Any, Any, None]
@@ -108,16 +109,18 @@ class TaskCalls:
         yield job.ack(then=self._worker.record(INDEX, subject, job))
 
     def _cancelling(self) -> Steps:
-        """Cancel a batch one by one, so that its calls are waiting, running and finished. The first one is spared."""
-        ids = {}
-        for _ in range(5):
+        """Enqueue a call that is spared, one whose cancellation races with the claim, and two that get claimed."""
+        yield self._export.enqueue(f"{EXPORT}-{secrets.token_hex(6)}")
+        for polls in (0, STATUS_POLLS_MAX, STATUS_POLLS_MAX):
             subject = f"{EXPORT}-{secrets.token_hex(6)}"
-            ids[subject] = yield self._export.enqueue(subject)
-        while len(ids) > 1:
-            subject, job_id = ids.popitem()
+            job_id = yield self._export.enqueue(subject)
+            for _ in range(polls):
+                status = yield self._export.status(job_id)
+                if status is None or status.state != "queued":
+                    break
+                yield self._sleep(STEP_SECONDS / 5)
             result = yield self._export.cancel(job_id)
             self._note(result.value, subject)
-            yield self._sleep(self._jitter() / 2)
 
     def _exporting(self, job: Any, subject: str) -> Steps:
         yield self._sleep(self._jitter())
