@@ -315,6 +315,7 @@ class Campaign:
         return {
             **writes,
             **self._history.handled_counts(),
+            **schedules.call_counts(self._history.scheduled_calls),
             **{kind: self._proxy.injected[kind] for kind in (DROPPED, LATE)},
         }
 

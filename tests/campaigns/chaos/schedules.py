@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
-from itertools import pairwise
+from itertools import cycle, pairwise
 from random import Random
 from typing import Any, NamedTuple
 
@@ -39,11 +39,18 @@ def declare(svc: Any, note: Callable[[str, object], None], rng: Random) -> Calla
         time = datetime.fromisoformat(job.headers["scheduled_at"])
         note("scheduled_calls", Call(job.headers["schedule"], time.timestamp(), job.id, job.enqueued_at.timestamp()))
 
+    edits = cycle([(STEADY, 1), (EDITED, 1), (STEADY, 1), (EDITED, 2)])
+
     def edit() -> Any:
-        name, seconds = rng.choice([(STEADY, 1), (STEADY, 1), (EDITED, 1), (EDITED, 2)])
+        name, seconds = next(edits)
         return scheduled.schedule(name, seconds, args=(rng.randrange(1000),))
 
     return edit
+
+
+def call_counts(noted: Sequence[Sequence[Any]]) -> dict[str, int]:
+    """Return how often each schedule has run. A round waits for both, so both exist at the end."""
+    return {name: sum(Call(*values).schedule == name for values in noted) for name in (STEADY, EDITED)}
 
 
 async def delete(kv: Client) -> list[str]:

@@ -73,7 +73,7 @@ class ServiceWorker(Worker):
             (self.putting, self.ship_task.enqueue),
             (lambda: self._sending(NOTIFY), self.notify_task.enqueue),
             (lambda: self._sending(NEWS), lambda value: self.svc.publish(NEWS, value)),
-            (nullcontext, lambda _: self.edit_schedule()),
+            *[(nullcontext, lambda _: self.edit_schedule())] * 2,  # one for each schedule
             *self.task_calls.senders(),
         ]
         yield from itertools.takewhile(lambda _: not self.stopping, itertools.cycle(senders))

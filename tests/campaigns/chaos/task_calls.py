@@ -33,6 +33,9 @@ ACKNOWLEDGED = "acknowledged"
 """The events of an ``enqueue`` and of an export's ``ack`` that returned. The other events are results of ``cancel``."""
 
 STEP_SECONDS = 0.1
+EXPORT_SECONDS_MAX = 2.0
+"""Longer than the proxy delays a cancellation."""
+
 STATUS_POLLS_MAX = 20
 FAILURE_RATE = 0.2
 
@@ -123,7 +126,7 @@ class TaskCalls:
             self._note(result.value, subject)
 
     def _exporting(self, job: Any, subject: str) -> Steps:
-        yield self._sleep(self._jitter())
+        yield self._sleep(self._worker.rng.uniform(0, EXPORT_SECONDS_MAX))
         yield job.ack(then=self._worker.record(EXPORT, subject, job))
         self._note(ACKNOWLEDGED, subject)
 
