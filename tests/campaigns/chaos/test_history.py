@@ -30,8 +30,8 @@ def history() -> History:
     """A clean history of one round, with tokens and revisions below 100."""
     kinds = [(activity, style) for activity in (*EXCLUSIVE, SHIP, ORDERS, FILES) for style in STYLES]
     writes = [Write(activity, style, f"handoff-{style}", 50, 50) for activity in (HANDOFF, ORDERS) for style in STYLES]
-    writes += [Write(*kind, "-".join(kind), number, number) for number, kind in enumerate(kinds)]
     writes += [Write(INDEX, "async", "key.1", 60, 60), Write(EXPORT, "async", "export-1", 61, 61)]
+    writes += [Write(*kind, "-".join(kind), number, number) for number, kind in enumerate(kinds)]
     return History(
         writes=writes,
         published=[f"handoff-{style}" for style in STYLES],
