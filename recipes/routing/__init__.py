@@ -2,4 +2,5 @@
 
 ``resolver`` decides which hosts are services. ``failures`` is the table of failures, and ``upstream`` the policy that
 implements it: retries, the retry budget and ejection. ``http_call`` has what the HTTP adapters share.
+``grpc_call`` routes a gRPC call over the channels in ``grpc_pool``; ``grpc_blocking`` and ``grpc_aio`` do its I/O.
 """

@@ -93,19 +93,20 @@ class Resolver:
 
     async def resolve(self, host: str) -> Upstream | None:
         """Return the upstream of a host, or None if it cannot be a service. Check its ``is_service``."""
-        upstream = self._find(host)
+        upstream = self.find(host)
         if upstream is None and self._may_be_service(host):
             return await self._on_loop(self._open_once(host))
         return upstream
 
     def resolve_blocking(self, host: str) -> Upstream | None:
         """Like :meth:`resolve`. It blocks only the first time that it sees a host."""
-        upstream = self._find(host)
+        upstream = self.find(host)
         if upstream is None and self._may_be_service(host):
             return _block_on(self._open_once(host))
         return upstream
 
-    def _find(self, host: str) -> Upstream | None:
+    def find(self, host: str) -> Upstream | None:
+        """Return the upstream of a host if it is known without I/O."""
         if host in self._given:
             return self._given[host]
         if self._core is not None and self._core.channel.closed:  # a Service's client connects again, its views do not
@@ -126,7 +127,7 @@ class Resolver:
         return await work
 
     async def _open_once(self, host: str) -> Upstream:
-        if (upstream := self._find(host)) is not None:
+        if (upstream := self.find(host)) is not None:
             return upstream
         if host not in self._opening:
             self._opening[host] = start_detached(self._open(host), name=f"recipes-resolve {host}")

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from recipes._base.callables import comes_from_signal
 from recipes._base.instance import Instance
 from recipes.client.lease_clock import now
-from recipes.discovery.call_failures import instance_failed
 from recipes.discovery.discovery import Discovery
 from recipes.errors import ClientError, NoInstanceError
 from recipes.routing.failures import Failure, Fault, Retried, Sent, causes
@@ -221,35 +220,3 @@ class Attempts(ABC):
         counts, self._counts = self._counts, None
         if counts is not None:
             self._upstream.view._release(self._tried[-1], counts, failed if self.is_counted else None)
-
-
-class Call(Attempts):
-    """The attempts of a call whose exceptions :func:`~recipes.discovery.call_failures.instance_failed` understands.
-
-    Args:
-        upstream: The service.
-        is_repeatable: Whether the call may be sent again although an instance may have received it.
-        is_unsent: Returns whether an error proves that the attempt sent nothing.
-        unavailable: Creates the library's connection error from a message.
-    """
-
-    __slots__ = ("_is_unsent", "_unavailable")
-
-    def __init__(
-        self,
-        upstream: Upstream,
-        is_repeatable: bool,
-        is_unsent: Callable[[Exception], bool],
-        unavailable: Callable[[str], Exception],
-    ) -> None:
-        self._is_unsent = is_unsent
-        self._unavailable = unavailable
-        super().__init__(upstream, is_repeatable)
-
-    def classify(self, error: Exception) -> Failure:
-        if self._is_unsent(error):
-            return Failure.CONNECT_FAILED
-        return Failure.NO_RESPONSE if instance_failed(error) else Failure.OTHER
-
-    def unavailable(self, message: str) -> Exception:
-        return self._unavailable(message)

@@ -3,47 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
 import trustme
 from google.protobuf import descriptor_pb2, descriptor_pool
 
-from recipes import sync
+from recipes import Ejection, sync
 from recipes.integrations.grpc import AsyncChannel, Channel
+from recipes.routing.failures import Failure
+from recipes.routing.grpc_blocking import BlockingCall
+from recipes.routing.grpc_failures import Progress
 from tests.recipes.integrations.conftest import register
+from tests.recipes.integrations.grpc_server import IGNORE_POLLING_THREAD, Server
 from tests.support.processes import refusing_port
-from tests.support.waiting import until
+from tests.support.waiting import eventually, until
 
+pytestmark = IGNORE_POLLING_THREAD
 
-class Server:
-    """Echoes requests, or fails them with ``code`` and the text of a failed connect, as a forwarding server does."""
-
-    def __init__(self, code: Any = None, credentials: Any = None) -> None:
-        self.received: list[bytes] = []
-
-        def echo(request: bytes, context: Any) -> bytes:
-            self.received.append(request)
-            if code is not None:
-                context.abort(code, "failed to connect to all addresses")
-            return request
-
-        methods = {name: grpc.unary_unary_rpc_method_handler(echo) for name in ("Get", "Reserve", "Declared")}
-        methods["Split"] = grpc.unary_stream_rpc_method_handler(lambda request, _: iter(request.split()))
-        methods["Join"] = grpc.stream_unary_rpc_method_handler(lambda requests, _: b"".join(requests))
-        methods["Chat"] = grpc.stream_stream_rpc_method_handler(lambda requests, _: requests)
-        self.server = grpc.server(ThreadPoolExecutor(2), [grpc.method_handlers_generic_handler("t.Stock", methods)])
-        if credentials is None:
-            port = self.server.add_insecure_port("127.0.0.1:0")
-        else:
-            port = self.server.add_secure_port("127.0.0.1:0", credentials)
-        self.address = f"127.0.0.1:{port}"
-        self.server.start()
-
-
+Code = grpc.StatusCode
 Start = Callable[..., Server]
 Unary = Callable[[str, bytes], bytes]
 
@@ -58,16 +41,20 @@ def server() -> Iterator[Start]:
 
     yield start
     for each in started:
-        each.server.stop(None).wait()
+        each.stop()
+
+
+@pytest.fixture(autouse=True)
+def _patient_connects(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On an overloaded machine, a healthy instance must not be skipped."""
+    monkeypatch.setattr("recipes.routing.grpc_call.CONNECT_SECONDS_MAX", 60)
 
 
 @pytest.fixture(params=["blocking", "aio"])
 def unary(request: pytest.FixtureRequest, cluster: sync.Client) -> Iterator[Unary]:
     if request.param == "blocking":
         with Channel(cluster, "payments", idempotent=["Get"]) as channel:
-            yield lambda name, value: channel.unary_unary(f"/t.Stock/{name}", _registered_method=True)(
-                value, timeout=60
-            )
+            yield lambda name, value: channel.unary_unary(f"/t.Stock/{name}")(value, timeout=60)
         return
     pool = AsyncChannel(cluster, "payments", idempotent=["Get"])
 
@@ -121,8 +108,10 @@ def test_blocking_streams_futures_and_departed_instances(cluster: sync.Client, s
         moved = server()
         register(cluster, moved.address)
         view.wait_for(lambda view: view.available[0].address == moved.address, timeout=60)
-        channel.unary_unary("/t.Stock/Get")(b"b")
-        assert list(channel._channels) == [("0", moved.address)]
+        (departed,) = channel._destination.pool._current.values()
+        assert channel.unary_unary("/t.Stock/Get")(b"b") == b"b"
+        until(lambda: departed.state() is grpc.ChannelConnectivity.SHUTDOWN)
+        assert moved.received == [b"b"]
 
 
 @pytest.mark.asyncio
@@ -138,19 +127,21 @@ async def test_async_streams_and_cancellation(cluster: sync.Client, server: Star
         chat.add_done_callback(lambda _: ended.set())
         await chat.write(b"a")
         assert await chat.read() == b"a"
-        view = channel._resolver._opened["payments"].view
+        view = channel._destination.resolver._opened["payments"].view
         assert view._outstanding == {"0": 1}
         assert chat.cancel()
         await ended.wait()
         assert (chat.cancelled(), view._outstanding) == (True, {})
 
 
+def certificate(ca: trustme.CA) -> Any:
+    leaf = ca.issue_cert("payments")
+    return grpc.ssl_server_credentials([(leaf.private_key_pem.bytes(), leaf.cert_chain_pems[0].bytes())])
+
+
 def test_certificates_are_verified_against_the_service_name(cluster: sync.Client, server: Start) -> None:
     ca = trustme.CA()
-    leaf = ca.issue_cert("payments")
-    secure = server(
-        None, grpc.ssl_server_credentials([(leaf.private_key_pem.bytes(), leaf.cert_chain_pems[0].bytes())])
-    )
+    secure = server(None, certificate(ca))
     register(cluster, secure.address)
     register(cluster, secure.address, service="billing")
     credentials = grpc.ssl_channel_credentials(ca.cert_pem.bytes())
@@ -162,3 +153,181 @@ def test_certificates_are_verified_against_the_service_name(cluster: sync.Client
         with grpc.secure_channel(secure.address, credentials) as plain, pytest.raises(grpc.RpcError):
             plain.unary_unary("/t.Stock/Get")(b"3")
     assert secure.received == [b"1"]
+
+
+def test_a_failed_handshake_keeps_its_reason(unary: Unary, cluster: sync.Client, server: Start) -> None:
+    untrusted = server(None, certificate(trustme.CA()))
+    register(cluster, f"https://{untrusted.address}")
+    with pytest.raises(grpc.RpcError, match="service 'payments': attempted") as info:
+        unary("Get", b"1")
+    assert "handshake" in info.value.details().lower()
+
+
+@pytest.mark.parametrize("scheme", ["https", "grpcs", "sftp"])
+def test_no_plaintext_is_sent_unless_the_scheme_allows_it(
+    unary: Unary, cluster: sync.Client, server: Start, scheme: str
+) -> None:
+    skipped = server()
+    register(cluster, f"{scheme}://{skipped.address}", f"grpc://{server().address}/")
+    assert unary("Reserve", b"1") == b"1"
+    assert skipped.received == []
+
+
+def test_a_registered_scheme_uses_the_given_credentials(cluster: sync.Client, server: Start) -> None:
+    ca = trustme.CA()
+    register(cluster, f"grpcs://{server(None, certificate(ca)).address}")
+    with Channel(cluster, "payments", credentials=grpc.ssl_channel_credentials(ca.cert_pem.bytes())) as channel:
+        assert channel.unary_unary("/t.Stock/Get")(b"1") == b"1"
+
+
+def test_an_unknown_scheme_is_named(unary: Unary, cluster: sync.Client) -> None:
+    register(cluster, f"sftp://127.0.0.1:{refusing_port()}")
+    with pytest.raises(grpc.RpcError, match=r"the registered address 'sftp://.*' is not usable"):
+        unary("Get", b"1")
+
+
+def test_futures_and_streams_move_on_after_a_failed_connect(cluster: sync.Client, server: Start) -> None:
+    register(cluster, f"127.0.0.1:{refusing_port()}", server().address)
+    with Channel(cluster, "payments") as channel:
+        for _ in range(2):
+            assert channel.unary_unary("/t.Stock/Reserve").future(b"a").result() == b"a"
+            assert list(channel.unary_stream("/t.Stock/Split")(b"a b")) == [b"a", b"b"]
+            assert channel.stream_unary("/t.Stock/Join")(iter([b"a", b"b"])) == b"ab"
+            assert list(channel.stream_stream("/t.Stock/Chat")(iter([b"a", b"b"]))) == [b"a", b"b"]
+
+
+def test_a_call_moves_on_before_the_subscription_reports_a_stopped_instance(
+    cluster: sync.Client, server: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recipes.routing.grpc_blocking_connection.STATE_DELAY_SECONDS_MAX", 60)
+    register(cluster, f"127.0.0.1:{refusing_port()}", server().address)
+    with Channel(cluster, "payments") as channel:
+        # As if the first instance's state were still READY.
+        monkeypatch.setattr(BlockingCall, "_is_connected", AsyncMock(return_value=True))
+        assert channel.unary_unary("/t.Stock/Reserve")(b"1") == b"1"
+
+
+def test_a_pending_future_neither_blocks_nor_sees_later_changes_to_its_request(
+    cluster: sync.Client, server: Start
+) -> None:
+    register(cluster, f"127.0.0.1:{refusing_port()}")
+    with Channel(cluster, "payments") as channel:
+        reserve = channel.unary_unary("/t.Stock/Reserve", bytes)
+        request = bytearray(b"1")
+        metadata = [("x-user", "ada")]
+        waiting = reserve.future(request, metadata=metadata, wait_for_ready=True)
+        request[:] = b"2"
+        metadata.clear()
+        assert reserve.future(request, wait_for_ready=True).cancel()
+        other = server()
+        register(cluster, other.address)
+        assert waiting.result(60) == b"1"
+        assert waiting.initial_metadata() == (("x-user", "ada"),)
+    assert other.received == [b"1"]
+
+
+@pytest.mark.asyncio
+async def test_wait_for_ready_waits_for_a_registration(cluster: sync.Client, server: Start) -> None:
+    async with AsyncChannel(cluster, "payments") as channel:
+        call = channel.unary_unary("/t.Stock/Reserve")(b"1", wait_for_ready=True)
+        await eventually(lambda: channel._destination.resolver.find("payments"))
+        register(cluster, server().address)
+        assert await call == b"1"
+
+
+def test_a_hanging_connect_moves_on(
+    unary: Unary, cluster: sync.Client, server: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recipes.routing.grpc_call.CONNECT_SECONDS_MAX", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        register(cluster, f"127.0.0.1:{silent.getsockname()[1]}", server().address)
+        assert unary("Reserve", b"1") == b"1"
+
+
+class Outcomes:
+    """A view of one instance, and what is reported to it for ejection."""
+
+    def __init__(self, view: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.view = view
+        self.failures: list[bool] = []
+        monkeypatch.setattr(view._inner, "report", lambda _, failed: self.failures.append(failed))
+
+    def is_idle(self) -> bool:
+        return not self.view._inner._outstanding
+
+
+@pytest.fixture
+def outcomes(cluster: sync.Client, server: Start, monkeypatch: pytest.MonkeyPatch) -> Iterator[Outcomes]:
+    monkeypatch.setattr("recipes.routing.grpc_call.SLOW_CONNECT_SECONDS", 3600)
+    register(cluster, server().address)
+    with sync.Registry(cluster).discover("payments", ejection=Ejection()) as view:
+        yield Outcomes(view, monkeypatch)
+
+
+def broken_requests() -> Iterator[bytes]:
+    yield b"a"
+    raise OSError("cannot read the upload")
+
+
+def test_only_the_instances_failures_count_when_blocking(cluster: sync.Client, outcomes: Outcomes) -> None:
+    finished = threading.Event()
+    with Channel(cluster, outcomes.view) as channel:
+        join = channel.stream_unary("/t.Stock/Join")
+        troubles = [
+            lambda: channel.unary_unary("/t.Stock/Hang")(b"", timeout=0),
+            lambda: channel.unary_unary("/t.Stock/Get", lambda _: 1 / 0)(b""),
+            lambda: join(broken_requests()),
+            lambda: join.future(broken_requests()).result(),
+            lambda: join(iter(finished.wait, True), timeout=0.05),
+            lambda: list(channel.stream_stream("/t.Stock/Chat")(broken_requests())),
+        ]
+        for trouble in troubles:
+            with pytest.raises(grpc.RpcError):
+                trouble()
+        finished.set()
+        assert next(channel.unary_stream("/t.Stock/Watch")(b"")) == b"first"
+        assert channel.unary_unary("/t.Stock/Hang").future(b"").cancel()
+        until(outcomes.is_idle)
+        assert outcomes.failures == []
+        assert channel.unary_unary("/t.Stock/Get").future(b"INTERNAL").code() is Code.INTERNAL
+        assert channel.unary_stream("/t.Stock/Split")(b"UNAVAILABLE").code() is Code.UNAVAILABLE
+        until(lambda: outcomes.failures == [True, True], lambda: str(outcomes.failures))
+
+
+@pytest.mark.asyncio
+async def test_only_the_instances_failures_count_when_async(cluster: sync.Client, outcomes: Outcomes) -> None:
+    async with AsyncChannel(cluster, outcomes.view) as channel:
+        join = channel.stream_unary("/t.Stock/Join")
+        assert await channel.unary_unary("/t.Stock/Hang")(b"", timeout=0).code() is Code.DEADLINE_EXCEEDED
+        assert await join(broken_requests()).code() is Code.CANCELLED
+        assert await join(timeout=0.05).code() is Code.DEADLINE_EXCEEDED
+        assert await channel.unary_stream("/t.Stock/Watch")(b"", timeout=0.05).code() is Code.DEADLINE_EXCEEDED
+        assert await channel.unary_stream("/t.Stock/Watch")(b"").read() == b"first"
+        await eventually(outcomes.is_idle)
+        assert outcomes.failures == []
+        assert await channel.unary_unary("/t.Stock/Get")(b"INTERNAL").code() is Code.INTERNAL
+        assert await channel.unary_stream("/t.Stock/Split")(b"UNAVAILABLE").code() is Code.UNAVAILABLE
+        await eventually(lambda: outcomes.failures == [True, True])
+
+
+def test_failing_call_credentials_do_not_count(cluster: sync.Client, outcomes: Outcomes, server: Start) -> None:
+    ca = trustme.CA()
+    secure = server(None, certificate(ca))
+    register(cluster, secure.address)
+    outcomes.view.wait_for(lambda view: view.available[0].address == secure.address, timeout=60)
+    expired = grpc.metadata_call_credentials(lambda _, callback: callback((), OSError("no token")))
+    credentials = grpc.ssl_channel_credentials(ca.cert_pem.bytes())
+    with Channel(cluster, outcomes.view, credentials=credentials) as channel, pytest.raises(grpc.RpcError):
+        channel.unary_unary("/t.Stock/Get")(b"1", credentials=expired)
+    assert outcomes.failures == []
+
+
+def test_a_deadline_counts_only_if_the_caller_waited_in_vain() -> None:
+    unary = Progress(3600, streams_requests=False, streams_responses=False)
+    assert unary.deadline_failure() is Failure.DEADLINE_EXCEEDED
+    stream = Progress(3600, streams_requests=False, streams_responses=True)
+    assert stream.deadline_failure() is Failure.DEADLINE_SPENT
+    stream.reading()
+    assert stream.deadline_failure() is Failure.DEADLINE_EXCEEDED
+    stream.received()
+    assert stream.deadline_failure() is Failure.DEADLINE_SPENT

@@ -16,8 +16,9 @@ import pytest
 from recipes import Client, ClientError, Ejection, Instance, NoInstanceError, Registry, Service, sync
 from recipes.integrations.httpx import Transport
 from recipes.integrations.requests import Adapter
+from recipes.routing.failures import Failure
 from recipes.routing.resolver import REOPEN_SECONDS, UNKNOWN_HOSTS_MAX, Resolver
-from recipes.routing.upstream import Call, RetryBudget
+from recipes.routing.upstream import Attempts, RetryBudget
 from recipes.testing import EmbeddedNode
 from tests.recipes.integrations.backends import Backend
 from tests.recipes.integrations.conftest import register
@@ -26,6 +27,16 @@ from tests.support.processes import refusing_port
 from tests.support.waiting import eventually
 
 Start = Callable[..., Backend]
+
+
+class Call(Attempts):
+    """A call whose every error is a lost connection."""
+
+    def classify(self, error: Exception) -> Failure:
+        return Failure.NO_RESPONSE
+
+    def unavailable(self, message: str) -> Exception:
+        return OSError(message)
 
 
 def test_the_budget_allows_a_burst_then_a_fifth_of_the_calls_plus_ten_per_second() -> None:
@@ -52,7 +63,7 @@ def test_attempts_end_at_the_limit_or_with_the_budget(cluster: sync.Client) -> N
     upstream.budget = RetryBudget(lambda: 0.0)
 
     def attempts() -> int:
-        call, tried = Call(upstream, True, lambda _: False, OSError), set()
+        call, tried = Call(upstream, True), set()
         with pytest.raises(ConnectionResetError, match="service 'payments': attempted"):
             while True:
                 with call as instance:
@@ -111,7 +122,7 @@ async def test_a_rejected_view_is_reported_and_requested_again(kv: Client, monke
     assert listed is not None
     assert not unlisted.is_service
     with pytest.raises(OSError, match=r"'payments' has no available instance.*permission denied"):
-        Call(listed, True, lambda _: False, OSError)
+        Call(listed, True)
     listed.created -= REOPEN_SECONDS + 1
     reopened = await resolver.resolve("payments")
     assert reopened is not None
