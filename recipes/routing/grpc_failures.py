@@ -59,7 +59,8 @@ class UnsentError(grpc.aio.AioRpcError, grpc.Call, grpc.Future):  # type: ignore
         return self
 
     def traceback(self, timeout: float | None = None) -> TracebackType | None:
-        return self.exception().__traceback__
+        error: BaseException = self.exception()
+        return error.__traceback__
 
     def add_done_callback(self, fn: Callable[[Self], object]) -> None:
         fn(self)
