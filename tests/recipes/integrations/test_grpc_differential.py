@@ -75,7 +75,9 @@ def status(call: Any) -> object:
 async def async_status(call: Any) -> object:
     code = await call.code()
     flags = (call.done(), call.cancel())
-    return code, flags, list(await call.initial_metadata()), list(await call.trailing_metadata())
+    initial = list(await call.initial_metadata())
+    # grpc.aio drops the initial metadata if an error status overtakes it.
+    return code, flags, initial if code is Code.OK else None, list(await call.trailing_metadata())
 
 
 async def collect(call: Any) -> Any:
