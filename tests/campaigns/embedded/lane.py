@@ -71,12 +71,13 @@ class Lane:
             else:
                 self._join_users()
                 self._wait(lambda: not os.path.exists(self._socket), "the server did not begin to exit")
-                self._add_users(self._rng.randint(0, 2))  # they arrive during the exit
-                time.sleep(self._rng.uniform(0, 0.005))
+                time.sleep(self._rng.uniform(0, 0.002))
 
         victims = self._rng.choice(("server", "server", "users", "both"))
         if victims != "users":
             self._kill_servers(servers, phase)
+        if phase == "exiting":  # only now, because a fork takes longer than the exit
+            self._add_users(self._rng.randint(0, 2))
         if victims != "server":
             self._kill_users(phase)
         self._join_users()
