@@ -1,7 +1,7 @@
 """The counts of a :class:`~recipes.Limit` in the store. One txn checks and counts a call, without a read before it.
 
-A txn cannot add, but it can compare a key's version, which every put increments. Keys under ``limits.windows/<name>/``,
-all on shared leases that outlast their window:
+A txn cannot add, but it can compare a key's version, which every put increments. Keys under
+``limits.windows/<name>/<period>ms.``, all on shared leases that outlast their window:
 
 - ``<id>.first``: written by the call that opens a window. The value starts with the window's end, in digits of fixed
   width, so that the server can compare it with the time;
@@ -84,7 +84,8 @@ class CountedCall:
         self._client = client
         self._calls = calls
         self._per = per
-        self._prefix = f"{LIMIT_WINDOWS}{name}/"
+        # With the period, or a short window would keep resetting the count of a long one that has the same name.
+        self._prefix = f"{LIMIT_WINDOWS}{name}/{round(per * 1000)}ms."
         self._window = self._prefix + digest.hex()
         self._shared = f"{self._prefix}shared.{int.from_bytes(digest) % SHARED_WINDOWS}"
         self._mark = secrets.token_hex(6).encode()

@@ -81,6 +81,20 @@ async def test_a_window_starts_with_its_first_call(kv: Client, clock: SimpleName
 
 
 @pytest.mark.asyncio
+async def test_limits_of_one_name_share_counts_only_if_their_periods_are_equal(
+    kv: Client, clock: SimpleNamespace
+) -> None:
+    hourly = Limit(kv, "login", 2, per=DAY / 24)
+    daily = Limit(kv, "login", 3, per=DAY)
+    calls = 0
+    for _ in range(5):
+        calls += await hourly.allow("ada") and await daily.allow("ada")
+        clock.now += DAY / 12
+    assert calls == 3
+    assert await allowed(Limit(kv, "login", 4, per=DAY), "ada", 4) == 1
+
+
+@pytest.mark.asyncio
 async def test_an_allowed_call_costs_one_request_and_repeated_rejections_none(
     connect: Connect, requests: list[bytes]
 ) -> None:
