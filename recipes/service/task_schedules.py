@@ -24,6 +24,9 @@ _Awaited: TypeAlias = Coroutine[Any, Any, str]
 _OPTIONS = ("priority", "headers")
 """The options that apply to every call of a schedule alike."""
 
+EXPRESSION_CHARS_MAX = 1000
+"""Enough to list every value of each field. Expressions may come from end users, and each time parses them again."""
+
 
 class TaskSchedules(Generic[Enqueued]):
     """The part of :class:`~recipes.service.task.Task` that manages stored schedules."""
@@ -87,6 +90,8 @@ class TaskSchedules(Generic[Enqueued]):
             raise ValueError(f"options({unsupported[0]}=) does not apply to a schedule; only priority and headers do")
         if not isinstance(schedule, str):
             schedule = whole_seconds("schedule", schedule, most=INTERVAL_SECONDS_MAX)
+        elif len(schedule) > EXPRESSION_CHARS_MAX:
+            raise ValueError(f"cron expression {schedule[:40]!r}...: must be at most {EXPRESSION_CHARS_MAX} characters")
         definition = Definition(schedule, _zone_name(zone), self._encode_call(args, kwargs or {}), **self._options)
         encode_metadata(call_headers(name, definition, NEVER), in_id=True)  # validates their size
         if isinstance(times := definition.times, CronExpression):

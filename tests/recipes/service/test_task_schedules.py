@@ -122,6 +122,7 @@ async def test_schedules_are_stored_replaced_listed_and_deleted(make, kv: Client
     ("change", "error", "message"),
     [
         ({"args": ("seven",)}, ValueError, "invalid arguments"),
+        ({"schedule": "0," * 500 + "0 * * * *"}, ValueError, "at most 1000 characters"),
         ({"args": ()}, TypeError, "missing a required argument"),
         ({"args": "7"}, TypeError, r"args=\('7',\)"),
         ({"kwargs": {"note": "x" * ITEM_BYTES_MAX}}, ValueError, "pass an id instead"),
