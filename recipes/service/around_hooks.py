@@ -94,7 +94,8 @@ class AroundHooks:
         """Wrap the call of a plain handler."""
         with ExitStack() as stack:
             for hook in self._hooks:
-                stack.enter_context(hook.open(call))
+                with _expecting_yield(hook):
+                    stack.enter_context(hook.open(call))
             yield
 
     @asynccontextmanager
@@ -102,11 +103,23 @@ class AroundHooks:
         """Wrap the call of an async handler."""
         async with AsyncExitStack() as stack:
             for hook in self._hooks:
-                if hook.is_async:
-                    await stack.enter_async_context(hook.open(call))
-                else:
-                    stack.enter_context(hook.open(call))
+                with _expecting_yield(hook):
+                    if hook.is_async:
+                        await stack.enter_async_context(hook.open(call))
+                    else:
+                        stack.enter_context(hook.open(call))
             yield
+
+
+@contextmanager
+def _expecting_yield(hook: _Hook) -> Iterator[None]:
+    """Name a hook that returns early. The error of contextlib does not, and the hook is not in its traceback."""
+    try:
+        yield
+    except RuntimeError as error:
+        if error.args != ("generator didn't yield",):
+            raise
+        raise RuntimeError(f"{hook.label} returned without yielding: yield once, or raise to fail the call") from None
 
 
 def _mismatch(hook: str, handler: str) -> TypeError:

@@ -181,3 +181,29 @@ def test_an_async_hook_and_a_plain_handler_are_rejected_in_either_order():
     second.task(name="plain")(lambda: None)
     with pytest.raises(TypeError, match="cannot run on the thread of @task"):
         second.around(async_hook)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_a_hook_that_does_not_yield_is_named(kv_service, is_async):
+    svc = Service("shop")
+
+    def skip(call):
+        if call.name != "mail":
+            yield
+
+    async def skip_on_loop(call):
+        if call.name != "mail":
+            yield
+
+    async def send_on_loop() -> None: ...
+
+    svc.around(skip_on_loop if is_async else skip)
+    mail = svc.task(name="mail", max_tries=1)(send_on_loop if is_async else lambda: None)
+    harness = kv_service(svc)
+    async with svc:
+        job_id = await mail.enqueue()
+        await harness.arun_until_idle(allow_dead_letters=True)
+        error = (await mail.status(job_id)).error
+    assert "skip" in error
+    assert "returned without yielding" in error
