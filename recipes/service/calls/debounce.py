@@ -137,7 +137,7 @@ class _DebouncedPut:
         origin = Origin(self._priority, records.revision, await store.due_ms(self._delay) if self._delay else 0)
         if newest is not None and newest.claim is None:
             job_id = newest.id
-            txn = self._replacing(newest, origin)
+            txn = await self._replacing(newest, origin)
         else:
             job_id = f"{self._key_part}{_REVISION_MAX - origin.revision:012x}-{secrets.token_hex(4)}"
             txn = await self._adding(job_id, origin)
@@ -152,10 +152,15 @@ class _DebouncedPut:
         """Return whether a job is this call's. The metadata has the time of the call."""
         return job.item.value == self._value and job.tries.metadata == self._record.metadata
 
-    def _replacing(self, job: StoredJob, origin: Origin) -> Txn:
+    async def _replacing(self, job: StoredJob, origin: Origin) -> Txn:
         """Return the txn that gives a waiting job the new arguments and new attempts. It only ever moves it forward."""
-        if origin.due_ms < job.due_ms:
-            writes = [Delete(job.item.key), *self._puts(self._store.origin_key(origin, job.id))]
+        priority = job.to_item().priority
+        # A delayed job that is due goes before the backlog, so it would lose by a move to the end of that.
+        is_delayed = job.due_ms > 0 and job.due_ms > await self._store.due_ms(0)
+        due_ms = job.due_ms if is_delayed else 0
+        if origin.due_ms < due_ms or origin.priority < priority:
+            forward = Origin(min(origin.priority, priority), origin.revision, min(origin.due_ms, due_ms))
+            writes = [Delete(job.item.key), *self._puts(self._store.origin_key(forward, job.id))]
         else:
             writes = self._puts(job.item.key)
         return Txn(job.unchanged(), writes)

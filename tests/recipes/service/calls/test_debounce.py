@@ -34,6 +34,30 @@ async def test_waiting_call_takes_the_latest_arguments_and_is_never_postponed(kv
         assert (job.id, job.json(), job.headers) == (first, {"version": 3}, {"by": "ada"})
 
 
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ({}, {"priority": 1}),
+        ({"priority": 1, "delay": 3600}, {}),
+        ({"delay": 0.001}, {}),
+        ({"delay": 0.001, "priority": 200}, {"delay": 3600, "priority": 1}),
+    ],
+    ids=["more urgent", "earlier but less urgent", "already due", "later but more urgent"],
+)
+async def test_further_call_moves_the_job_only_forward(kv, task, first, second):
+    await task.enqueue(0)
+    job_id = await task.options(debounce="7", **first).enqueue(1)
+
+    async def is_due() -> bool:
+        return (await task.status(job_id)).state == "queued"
+
+    if first.get("delay") == 0.001:
+        await eventually(is_due)
+    await task.options(debounce="7", **second).enqueue(2)
+    async with Queue(kv, "index").consumer() as jobs:
+        assert (await jobs.claim()).json() == {"version": 2}
+
+
 async def test_concurrent_calls_share_one_job(task):
     debounced = task.options(debounce="7", delay=3600)
     ids = await asyncio.gather(*map(debounced.enqueue, range(20)))
