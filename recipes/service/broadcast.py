@@ -11,9 +11,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
+from typing import TypeVar
 
 from recipes._base.arguments import plain_name
-from recipes._base.callables import ABANDONED, UNWIND_SECONDS, Handler
+from recipes._base.callables import ABANDONED, UNWIND_SECONDS, Handler, perform
 from recipes._base.lifecycle import first_of, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.telemetry import Attempt
@@ -21,8 +23,11 @@ from recipes.client.client import Client
 from recipes.client.retry import Retry
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.subscriber import Message, Resync, Subscriber
+from recipes.service.health import FailingLoops
 
 logger = get_logger(__name__)
+
+T = TypeVar("T")
 
 START_SECONDS = 2.0
 """How long a start waits for the subscriptions. One that begins later reports a gap."""
@@ -82,8 +87,8 @@ class Broadcast:
         self._began = asyncio.Event()
         return self._began
 
-    async def run(self) -> None:
-        """Handle messages one at a time."""
+    async def run(self, backoff: Callable[[Retry], Awaitable[object]] = Retry.backoff) -> None:
+        """Handle messages one at a time. After a failure of the subscription, restart it once ``backoff`` returns."""
         stop = self._stop
         retry = Retry(logger, f"topic {self.keys.name}", stop=stop, max_backoff=RESTART_SECONDS_MAX)
         while not stop.is_set():
@@ -92,7 +97,7 @@ class Broadcast:
             except Exception as error:
                 self._began.set()  # the start need not wait for a missing permission
                 logger.exception("topic %s: this process receives no broadcasts; retrying: %s", self.keys.name, error)
-                await retry.backoff()
+                await backoff(retry)
 
     async def _follow(self, stop: asyncio.Event) -> None:
         if self.position is None:
@@ -122,7 +127,7 @@ class Broadcast:
         fields = {"topic": message.topic, "group": "", "message_id": message.id, "attempt": 1}
         with (attempt := Attempt(fields, message)).begin():
             try:
-                await self._handle(message)
+                await perform(_call_in_own_task, self._handle, message)
             except Exception as error:
                 attempt.failed(error)
                 logger.exception("topic %s: a broadcast handler failed on %s", message.topic, message.id, extra=fields)
@@ -137,10 +142,15 @@ class Broadcast:
 
     async def _call_on_gap(self, gap: Resync) -> None:
         try:
-            await self._on_gap(gap)
+            await perform(_call_in_own_task, self._on_gap, gap)
         except Exception:
             self.failures += 1
             logger.exception("topic %s: on_gap failed", self.keys.name)
+
+
+async def _call_in_own_task(handler: Handler[T], item: T) -> None:
+    """Keep a call from leaving context variables to the next one, and from ending the loop by cancelling its task."""
+    await asyncio.ensure_future(handler(item))
 
 
 class BroadcastLoops:
@@ -150,12 +160,16 @@ class BroadcastLoops:
         broadcasts: By description. The service may add more, and then calls :meth:`add_missing`.
         drain: Seconds that a running handler gets to finish.
         hurried: Set when the shutdown must not wait any longer.
+        failing: Where a subscription that fails is recorded.
     """
 
-    def __init__(self, broadcasts: Mapping[str, Broadcast], drain: float, hurried: asyncio.Event) -> None:
+    def __init__(
+        self, broadcasts: Mapping[str, Broadcast], drain: float, hurried: asyncio.Event, failing: FailingLoops
+    ) -> None:
         self._broadcasts = broadcasts
         self._drain = drain
         self._hurried = hurried
+        self._failing = failing
         self._stop = asyncio.Event()
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._began: list[asyncio.Event] = []
@@ -178,7 +192,8 @@ class BroadcastLoops:
         for description, broadcast in list(self._broadcasts.items()):  # a copy: another thread may be importing
             if description not in self._tasks:
                 self._began.append(broadcast.prepare(self._stop))
-                self._tasks[description] = start_detached(broadcast.run(), name=description)
+                backoff = partial(self._failing.backoff, description)
+                self._tasks[description] = start_detached(broadcast.run(backoff), name=description)
 
     async def close(self) -> None:
         """Let running handlers finish, and abandon them after the drain period."""

@@ -83,7 +83,7 @@ class Declaration:
     def describe(self) -> dict[str, object]:
         """Return what tools can know about the handler, as JSON. An interval is given in seconds."""
         fields: dict[str, object] = {"kind": self.kind, "name": self.name, "concurrency": self.concurrency}
-        fields["pool"] = self.pool
+        fields["pool"] = "" if self.kind == "broadcast" else self.pool
         if self.kind == "subscription":
             fields["group"] = self.group
         if self.kind == "cron":

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from datetime import timedelta
 from typing import NoReturn
 
@@ -18,6 +17,7 @@ from recipes.client.client import Client
 from recipes.client.lease_clock import SessionState, now
 from recipes.client.retry import Retry
 from recipes.service.declaration_record import Declaration, Declarations
+from recipes.service.health import FailingLoops
 from recipes.service.scheduler_loop import SchedulerLoop
 from recipes.service.shutdown import coordinator
 from recipes.service.worker_record import WorkerRecord
@@ -27,9 +27,6 @@ logger = get_logger(__name__)
 
 RESTART_SECONDS_MAX = 30.0
 """The longest backoff before a failed handler loop is restarted. A loop that ran this long resets the backoff."""
-
-RECOVERY_SECONDS = 5.0
-"""A restarted loop counts as failing for this long, or one that fails at each start would look healthy in between."""
 
 UNWIND_SECONDS = 5.0
 """How long the handlers that were cancelled at the end of the drain period get to clean up and return their jobs."""
@@ -56,6 +53,7 @@ class HandlerLoops:
         workload: Workload,
         ttl: int | timedelta,
         drain: float,
+        failing: FailingLoops,
     ) -> None:
         self._name = name
         self._client = client
@@ -65,11 +63,11 @@ class HandlerLoops:
         self._session = SharedSession(client, ttl)
         self.host = Host(self._session, Dispatcher(workload.concurrency or UNLIMITED))
         self.deadline: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._record = WorkerRecord(client, name, self._session, self._selected, workload.concurrency)
+        self._record = WorkerRecord(client, name, self._session, self._listed, workload.concurrency)
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._failing_until: dict[str, float] = {}
+        self._failing = failing
         self._draining: asyncio.Task[None] | None = None
-        self._scheduler = SchedulerLoop(name, client, self.host, ttl)
+        self._scheduler = SchedulerLoop(name, client, self.host, ttl, failing)
         self._hurried = asyncio.Event()
 
     @property
@@ -87,13 +85,11 @@ class HandlerLoops:
         """Whether the shared lease has been granted and is still valid. Safe on any thread."""
         return self._session.current.state is not SessionState.LOST
 
-    @property
-    def failing(self) -> tuple[str, ...]:
-        """The descriptions of the loops that have failed recently. Safe on any thread."""
-        return tuple(description for description, until in self._failing_until.copy().items() if now() < until)
-
     def _selected(self) -> list[Declaration]:
         return self._workload.select(self._declarations)
+
+    def _listed(self) -> list[Declaration]:
+        return [*self._selected(), *self._declarations.of_kind("broadcast")]
 
     def start(self) -> None:
         """Start the loops that do not run yet."""
@@ -118,9 +114,7 @@ class HandlerLoops:
                 raise asyncio.CancelledError
             if now() - began > RESTART_SECONDS_MAX:
                 retry.reset()
-            self._failing_until[declaration.description] = math.inf
-            await retry.backoff()
-            self._failing_until[declaration.description] = now() + RECOVERY_SECONDS
+            await self._failing.backoff(declaration.description, retry)
 
     def drain(self) -> asyncio.Task[None]:
         """Stop claiming and begin the drain period, unless it has begun. Return the task that waits for handlers."""

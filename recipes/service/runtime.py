@@ -32,7 +32,7 @@ from recipes.service.broadcast import Broadcast, BroadcastLoops
 from recipes.service.connection import Connection
 from recipes.service.declaration_record import Declaration, Declarations
 from recipes.service.handler_loops import HandlerLoops
-from recipes.service.health import Health
+from recipes.service.health import FailingLoops, Health
 from recipes.service.shutdown import coordinator, in_handler
 from recipes.service.startup_report import report_late, report_shutdown_limits
 from recipes.service.workload import Workload
@@ -61,6 +61,7 @@ class _Run:
     loops: HandlerLoops | None = None
     broadcasts: BroadcastLoops | None = None
     stopping: asyncio.Task[None] | None = None
+    failing: FailingLoops = field(default_factory=FailingLoops)
     starting: asyncio.Lock = field(default_factory=asyncio.Lock)  # a stop waits for it
     hurried: asyncio.Event = field(default_factory=asyncio.Event)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
@@ -139,17 +140,17 @@ class Runtime:
         loops = run.loops
         is_started = self.loop is not None
         is_serving = is_started and not run.is_draining
+        failing = run.failing.descriptions
+        are_running = is_serving and not failing
         if loops is None or not loops.has_handlers:
             return Health(
-                ok=is_serving,
+                ok=are_running,
                 started=is_started,
                 handlers_running=False,
                 session_alive=False,
                 draining=run.is_draining,
-                failing=(),
+                failing=failing,
             )
-        failing = loops.failing
-        are_running = is_serving and not failing
         is_alive = loops.is_session_alive
         return Health(
             ok=are_running and is_alive,
@@ -187,6 +188,8 @@ class Runtime:
         if (loops := self._run.broadcasts) is not None and self.loop is not None:
             report_late(self._name, declaration)
             self.loop.call_soon_threadsafe(loops.add_missing)
+            if (handlers := self._run.loops) is not None:  # updates the worker record
+                self.loop.call_soon_threadsafe(handlers.start)
 
     def check_not_running(self, declaration: str) -> None:
         """Raise ``RuntimeError`` for a declaration that comes too late to take effect."""
@@ -239,11 +242,11 @@ class Runtime:
                 self.connection.attach()
                 run.resources = EnteredResources(self._name, self.app_resources, run.hurried)
                 await run.resources.enter()
-                run.broadcasts = BroadcastLoops(self.broadcasts, self._drain, run.hurried)
+                run.broadcasts = BroadcastLoops(self.broadcasts, self._drain, run.hurried, run.failing)
                 await run.broadcasts.start()
                 if workload is not None and not run.is_draining:
                     run.loops = HandlerLoops(
-                        self._name, self.client, self.declarations, workload, self._ttl, self._drain
+                        self._name, self.client, self.declarations, workload, self._ttl, self._drain, run.failing
                     )
             except BaseException:
                 await self._close(run)

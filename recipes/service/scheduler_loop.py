@@ -17,6 +17,7 @@ from recipes.jobs.cron.worker_list import WorkerList
 from recipes.jobs.schedules.scheduler import Scheduler
 from recipes.jobs.schedules.store import ScheduleStore
 from recipes.service.declaration_record import Declaration
+from recipes.service.health import FailingLoops
 from recipes.service.keys import schedulers_prefix
 
 logger = get_logger(__name__)
@@ -27,11 +28,12 @@ RESTART_SECONDS_MAX = 30.0
 class SchedulerLoop:
     """Runs a :class:`~recipes.jobs.schedules.scheduler.Scheduler` for this process's tasks. It needs no slot."""
 
-    def __init__(self, service: str, client: Client, host: Host, ttl: int | timedelta) -> None:
+    def __init__(self, service: str, client: Client, host: Host, ttl: int | timedelta, failing: FailingLoops) -> None:
         self._service = service
         self._client = client
         self._host = host
         self._ttl = check_ttl(ttl)
+        self._failing = failing
         self._queues: list[str] = []
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -69,6 +71,6 @@ class SchedulerLoop:
                 await Scheduler(stores, WorkerList(self._client, prefix, self._ttl, self._host, what=what)).run()
             except Exception:
                 logger.exception("service %s: the %s failed; restarting it", self._service, "scheduler")
-                await retry.backoff()
+                await self._failing.backoff("scheduler", retry)
             else:
                 return

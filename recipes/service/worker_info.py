@@ -27,9 +27,9 @@ class HandlerInfo:
     """A handler that a worker runs.
 
     Attributes:
-        kind: ``"task"``, ``"subscription"``, ``"cron"`` or ``"leader"``.
+        kind: ``"task"``, ``"subscription"``, ``"broadcast"``, ``"cron"`` or ``"leader"``.
         name: The name of its queue, topic, cron job or election.
-        pool: Its pool.
+        pool: Its pool. Empty for a broadcast subscription, which runs in every pool.
         concurrency: How many calls the worker runs concurrently. None for a cron job whose runs may overlap.
         group: A subscription's consumer group.
         schedule: A cron job's expression, or its interval in seconds.

@@ -115,7 +115,7 @@ class WorkerRecord:
 
     async def _write(self, session: Session) -> None:
         declarations = self._handlers()
-        pools = sorted({declaration.pool for declaration in declarations})
+        pools = sorted({declaration.pool for declaration in declarations if declaration.kind != "broadcast"})
         handlers = orjson.dumps(describe_handlers(declarations), option=orjson.OPT_SORT_KEYS)
         digest = hashlib.blake2b(handlers, digest_size=DIGEST_BYTES).hexdigest()
         key = processes_prefix(self._service, digest) + self._process

@@ -16,7 +16,12 @@ from recipes.service.keys import PROCESSES
 POOLS_MAX = 30
 """The maximum number of pools in the summary above the workers."""
 
-_HANDLER_PAGES = {"task": ("/queues", "queue"), "subscription": ("/topics", "topic"), "cron": ("/timetables", "job")}
+_HANDLER_PAGES = {
+    "task": ("/queues", "queue"),
+    "subscription": ("/topics", "topic"),
+    "broadcast": ("/topics", "topic"),
+    "cron": ("/timetables", "job"),
+}
 """By kind of handler: the page of its recipe, and the argument that names it."""
 
 

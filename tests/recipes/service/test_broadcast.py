@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextvars import ContextVar
 
 import pytest
 
@@ -28,6 +29,9 @@ def listening(endpoint, namespace, log, **options):
     async def invalidate(key: str):
         if key == "fails":
             raise OSError("the handler's own error")
+        if key == "cancels its task":
+            asyncio.current_task().cancel()
+            await asyncio.Future()
         log.append(key)
 
     return svc
@@ -87,10 +91,26 @@ async def test_a_late_subscription_and_a_long_outage_are_gaps(kv: Client, endpoi
 async def test_a_failed_or_invalid_message_is_a_gap(kv: Client, endpoint, namespace, caplog):
     log, topic = [], Topic(kv, "cache")
     async with listening(endpoint, namespace, log):
-        offsets = [await topic.publish(value) for value in ("fails", b"\xff", "next")]
+        offsets = [await topic.publish(value) for value in ("fails", b"\xff", "cancels its task", "next")]
         await eventually(lambda: "next" in log)
-    assert [gap.trimmed for gap in log[:-1]] == offsets[:2]
+    assert [gap.trimmed for gap in log[:-1]] == offsets[:3]
     assert "the handler's own error" in caplog.text
+
+
+@pytest.mark.asyncio
+async def test_a_message_does_not_see_the_context_of_the_previous_one(kv: Client, endpoint, namespace):
+    svc, seen = Service("shop", endpoints=endpoint, namespace=namespace), []
+    tenant = ContextVar("tenant", default=None)
+
+    @svc.subscribe("cache", broadcast=True)
+    async def invalidate(key: str):
+        seen.append(tenant.get())
+        tenant.set(key)
+
+    async with svc:
+        await Topic(kv, "cache").publish_many(["a", "b"])
+        await eventually(lambda: len(seen) == 2)
+    assert seen == [None, None]
 
 
 @pytest.mark.asyncio

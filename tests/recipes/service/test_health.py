@@ -9,7 +9,9 @@ from dataclasses import asdict, replace
 import pytest
 
 from recipes import Health, Service
-from recipes.service import handler_loops
+from recipes.jobs.schedules.scheduler import Scheduler
+from recipes.pubsub.subscriber import Subscriber
+from recipes.service import health
 from recipes.testing import FaultProxy
 from tests.recipes.unreliable import lose_response
 from tests.support.waiting import eventually
@@ -18,6 +20,9 @@ pytestmark = pytest.mark.asyncio
 
 STOPPED = Health(ok=False, started=False, handlers_running=False, session_alive=False, draining=False, failing=())
 HEALTHY = Health(ok=True, started=True, handlers_running=True, session_alive=True, draining=False, failing=())
+
+
+async def invalidate(key: str) -> None: ...
 
 
 @pytest.fixture
@@ -64,7 +69,7 @@ async def test_health_reports_an_outage_and_the_recovery(node, namespace):
 
 
 async def test_health_names_a_failing_loop_until_it_has_recovered(make, monkeypatch):
-    monkeypatch.setattr(handler_loops, "RECOVERY_SECONDS", 0)
+    monkeypatch.setattr(health, "RECOVERY_SECONDS", 0)
     svc, errors = make(), [OSError("denied")]
     (mail,) = svc._runtime.declarations
 
@@ -79,6 +84,48 @@ async def test_health_names_a_failing_loop_until_it_has_recovered(make, monkeypa
         await eventually(lambda: svc.health() == failing)
         errors.clear()
         await eventually(lambda: svc.health() == HEALTHY)
+
+
+@pytest.mark.parametrize(
+    ("workers", "broken", "method", "name"),
+    [
+        (False, Subscriber, "next", "broadcast subscription to 'cache' by invalidate"),
+        (True, Subscriber, "next", "broadcast subscription to 'cache' by invalidate"),
+        (True, Scheduler, "run", "scheduler"),
+    ],
+)
+async def test_health_names_a_failing_broadcast_or_scheduler(make, monkeypatch, workers, broken, method, name):
+    monkeypatch.setattr(health, "RECOVERY_SECONDS", 0)
+    svc = make(workers=workers)
+    svc.subscribe("cache", broadcast=True)(invalidate)
+
+    async def fail(_: object) -> None:
+        raise OSError("denied")
+
+    with monkeypatch.context() as outage:
+        outage.setattr(broken, method, fail)
+        async with svc:
+            await eventually(lambda: (now := svc.health()).failing == (name,) and not now.ok)
+            outage.undo()
+            await eventually(svc.health)
+
+
+async def test_a_worker_lists_its_broadcasts_in_no_pool(make):
+    svc = make(pools=["imports"])
+    svc.task(name="load", pool="imports")(lambda: None)
+    svc.subscribe("cache", broadcast=True)(invalidate)
+
+    async def lists(*handlers: tuple[str, str, str]) -> bool:
+        listed = [[(one.kind, one.name, one.pool) for one in worker.handlers] for worker in await svc.workers()]
+        return listed == [list(handlers)]
+
+    async with svc:
+        await eventually(lambda: lists(("broadcast", "cache", ""), ("task", "load", "imports")))
+        svc.subscribe("late", broadcast=True)(invalidate)
+        await eventually(
+            lambda: lists(("broadcast", "cache", ""), ("broadcast", "late", ""), ("task", "load", "imports"))
+        )
+        assert [worker.pools for worker in await svc.workers()] == [("imports",)]
 
 
 async def test_a_worker_is_listed_once_after_a_lost_response(make, monkeypatch):
