@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import PurePath
 from typing import Any, Generic, TypeVar, cast
 
@@ -398,8 +399,8 @@ def raw_of(document: str, format: DocumentFormat | None) -> Raw:
 
 
 def _unwrapped(value: object) -> object:
-    """Unwrap the values that pydantic cannot dump without a type: pure paths, and before 2.10 secrets."""
-    if isinstance(value, PurePath):
+    """Unwrap the values that pydantic cannot dump without a type. For secrets and addresses, it can from 2.10 on."""
+    if isinstance(value, PurePath | IPv4Address | IPv6Address | IPv4Network | IPv6Network):
         return str(value)
     if isinstance(value, pydantic.SecretStr | pydantic.SecretBytes | pydantic.Secret):
         return value.get_secret_value()

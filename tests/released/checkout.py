@@ -12,6 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
+from google import protobuf
 
 from tests import CACHE
 
@@ -41,6 +42,8 @@ def checkout(commit: str, *packages: str) -> Path:
         packages: Which ones; the node and the library when none is named.
     """
     wanted = packages or ("kvserver", "recipes")
+    if int(protobuf.__version__.partition(".")[0]) < 6:
+        pytest.skip("earlier releases need protobuf 6")
     directory = CACHE / "-".join((commit, *wanted))
     if directory.exists():
         return directory

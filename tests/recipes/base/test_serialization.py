@@ -10,7 +10,7 @@ from enum import Enum
 from typing import Any, Generic, Literal, TypeVar
 
 import pytest
-from pydantic import BaseModel, Field, RootModel, SecretStr, computed_field, create_model
+from pydantic import VERSION, BaseModel, Field, RootModel, SecretStr, computed_field, create_model
 
 from recipes import STM, Client, ConfigStore, Topic, Transaction
 from recipes._base.serialization import parse_model, to_value
@@ -124,6 +124,7 @@ def test_a_subclass_in_a_field_of_its_base_class_is_written_with_one_warning(cap
     assert caplog.text.count("a SoftDelete is read back as its base class Delete") == 1
 
 
+@pytest.mark.skipif(VERSION.startswith("2.9."), reason="pydantic 2.9 does not accept a Box as a Box[Any]")
 def test_classes_that_can_be_told_apart_come_back() -> None:
     item = TypeVar("item")
 
