@@ -58,7 +58,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         name: str,
         deferral: Deferral | None = None,
         *,
-        schedules: ScheduleStore,
+        schedules: ScheduleStore | None = None,
         retry_filter: RetryFilter | None = None,
     ) -> None:
         update_wrapper(self, function, updated=())  # type: ignore[arg-type]
@@ -66,7 +66,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         self.function = function
         self._arguments = TaskArguments(signature)
         self._queue = queue
-        self._schedules = schedules
+        self._schedules = lambda: schedules or ScheduleStore(queue()._client, name)
         self._invoke = invoke
         self._submit = submit
         self._deferral = deferral or Deferral()

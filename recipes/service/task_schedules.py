@@ -34,7 +34,7 @@ class TaskSchedules(Generic[Enqueued]):
     name: str
     _arguments: TaskArguments
     _options: dict[str, Any]
-    _schedules: ScheduleStore
+    _schedules: Callable[[], ScheduleStore]
     _submit: Callable[[Callable[[], Awaitable[Any]]], Enqueued]
 
     @overload
@@ -97,7 +97,7 @@ class TaskSchedules(Generic[Enqueued]):
         if isinstance(times := definition.times, CronExpression):
             for surprise in times.surprises:
                 warnings.warn(surprise, stacklevel=2)
-        return self._request(lambda: self._schedules.put(name, definition))
+        return self._request(lambda: self._schedules().put(name, definition))
 
     def _request(self, send: Callable[[], Awaitable[T]]) -> T | Awaitable[T]:
         return cast("T | Awaitable[T]", self._submit(send))
@@ -125,7 +125,7 @@ class TaskSchedules(Generic[Enqueued]):
         No call is enqueued afterwards. Those that are already in the queue still run.
         """
         check_name(name)
-        return self._request(lambda: self._schedules.remove(name))
+        return self._request(lambda: self._schedules().remove(name))
 
     @overload
     def schedules(self: TaskSchedules[str]) -> list[StoredSchedule]: ...
@@ -135,7 +135,7 @@ class TaskSchedules(Generic[Enqueued]):
 
     def schedules(self) -> list[StoredSchedule] | Awaitable[list[StoredSchedule]]:
         """Return the task's schedules, sorted by name. Await it in an async service."""
-        return self._request(self._schedules.all)
+        return self._request(lambda: self._schedules().all())
 
 
 class AsyncTaskSchedules(TaskSchedules[_Awaited]):

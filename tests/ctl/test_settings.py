@@ -43,6 +43,7 @@ ARGUMENTS = {
     "user passwd": "a --interactive=false",
     "role grant-permission": "a read b",
     "role grant-recipe": "a lock b",
+    "role grant-service": "a application:service",
     "snapshot save|snapshot diff": "backup.db",
     "config set": "a b=1",
     "config publish|config stage": "a settings.json",

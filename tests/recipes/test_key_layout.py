@@ -23,6 +23,8 @@ def test_key_roots_are_spelled_only_in_keys_modules() -> None:
         name = path.relative_to(PACKAGE).as_posix()
         if path.name == "keys.py" and not name.startswith("console/"):
             continue
+        if name == "client/permission_advice.py":  # below the recipes; its own test compares it with all grants
+            continue
         for node in ast.walk(ast.parse(path.read_bytes())):
             if isinstance(node, ast.Constant) and isinstance(node.value, str | bytes):
                 text = node.value if isinstance(node.value, str) else node.value.decode("latin-1")

@@ -16,7 +16,7 @@ from recipes import Client
 NO_DURATIONS = {"weight", "percent", "rate", "share_max", "bytes_per_second", "done", "clock"}
 """Parameters whose numbers are something else."""
 
-RESULTS = {"QueueStats", "Registration"}
+RESULTS = {"QueueStats", "Registration", "TaskStats"}
 """Classes that the recipes make, not programs."""
 
 

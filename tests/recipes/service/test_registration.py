@@ -126,9 +126,10 @@ async def test_an_operators_drain_outlasts_all_workers_until_it_is_undone(kv: Cl
 @pytest.mark.asyncio
 async def test_a_drain_can_be_undone_while_the_instance_is_not_running(kv: Client):
     await kv.put(requested_status_key("orders", "a:1"), "draining")
+    assert await set_status(kv, "orders", "a:1", Status.UP)
+    assert not await kv.range("services", prefix=True)
     with pytest.raises(LookupError):
         await set_status(kv, "orders", "a:1", Status.UP)
-    assert not await kv.range("services", prefix=True)
 
 
 @pytest.mark.asyncio
