@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -24,9 +26,14 @@ STATE_DELAY_SECONDS_MAX = 1.0
 
 
 class _Connectivity:
-    """The state that a subscription last reported. It does not refer to the channel, which can thus be collected."""
+    """The state that a subscription last reported.
 
-    def __init__(self) -> None:
+    Through it, grpcio's polling thread keeps the channel alive. Otherwise the channel would be finalized when the
+    interpreter exits, and wait forever for that thread.
+    """
+
+    def __init__(self, channel: Any) -> None:
+        self.channel = channel
         self.state = State.IDLE
         self.is_lost = False
         self.changed = threading.Condition()
@@ -52,8 +59,9 @@ class BlockingConnection(Connection):
             super().__init__(grpc.insecure_channel(target, options), target)
         else:
             super().__init__(grpc.secure_channel(target, credentials, options), target)
-        self._connectivity = _Connectivity()
+        self._connectivity = _Connectivity(self.channel)
         self.channel.subscribe(self._connectivity.update, try_to_connect=True)
+        weakref.finalize(self, self.channel.unsubscribe, self._connectivity.update).atexit = False
 
     def state(self, try_to_connect: bool = False) -> Any:
         return self._connectivity.state
@@ -96,6 +104,8 @@ class BlockingConnection(Connection):
 
 def close_all(connections: Sequence[BlockingConnection]) -> None:
     """Close connections, which cancels their calls."""
+    if sys.is_finalizing():  # the polling threads no longer run
+        return
     for connection in connections:
         connection.unsubscribe()
     if connections:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -19,6 +21,7 @@ from recipes.integrations.grpc import AsyncChannel, Channel
 from recipes.routing.failures import Failure
 from recipes.routing.grpc_blocking import BlockingCall
 from recipes.routing.grpc_failures import Progress
+from recipes.testing import EmbeddedNode
 from tests.recipes.integrations.conftest import register
 from tests.recipes.integrations.grpc_server import IGNORE_POLLING_THREAD, Server
 from tests.support.processes import refusing_port
@@ -242,6 +245,27 @@ def test_a_hanging_connect_moves_on(
     with socket.create_server(("127.0.0.1", 0)) as silent:
         register(cluster, f"127.0.0.1:{silent.getsockname()[1]}", server().address)
         assert unary("Reserve", b"1") == b"1"
+
+
+UNCLOSED = """
+import sys
+from recipes import sync
+from recipes.integrations.grpc import Channel
+
+kv = sync.Client(sys.argv[1], namespace=sys.argv[2], timeout=30)
+channel = Channel(kv, "payments")
+channel.unary_unary("/t.Stock/Get")(b"1", wait_for_ready=True)
+kv.close()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_process_exits_with_an_open_channel(
+    cluster: sync.Client, node: EmbeddedNode, namespace: str, server: Start
+) -> None:
+    register(cluster, server().address)
+    subprocess.run([sys.executable, "-c", UNCLOSED, node.endpoint, namespace], check=True, timeout=60)
 
 
 class Outcomes:

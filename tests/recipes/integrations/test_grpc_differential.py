@@ -24,7 +24,7 @@ from tests.support.processes import refusing_port
 from tests.support.telemetry import reset_providers
 from tests.support.waiting import eventually, until
 
-pytestmark = IGNORE_POLLING_THREAD
+pytestmark = [IGNORE_POLLING_THREAD, pytest.mark.slow]
 
 Code = grpc.StatusCode
 METADATA = (("x-user", "ada"), ("x-key-bin", b"\x00\xff"))
