@@ -8,7 +8,7 @@ from contextlib import suppress
 from io import TextIOWrapper
 
 from kvserver import limits
-from kvserver.system.embedded_files import EmbeddedFiles
+from kvserver.system.embedded_files import REPORT_MARK, EmbeddedFiles
 
 
 class Output:
@@ -17,6 +17,8 @@ class Output:
     def __init__(self, files: EmbeddedFiles) -> None:
         self._files = files
         self._pipe: int | None = os.dup(1)
+        with suppress(OSError):  # the client may have exited
+            os.write(self._pipe, REPORT_MARK)
 
     def open_log(self) -> None:
         """Send both streams to the log file, so that it also gets the output of a crash."""

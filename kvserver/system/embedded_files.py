@@ -23,6 +23,9 @@ SOCKET_PATH_BYTES_MAX = 103
 PROCESS_NAME = "kvserver-embed"
 """The server's name in ``ps`` on Linux, which allows 15 characters."""
 
+REPORT_MARK = b"\0"
+"""Precedes the server's report of its start. Earlier output, such as a loader's warning, may be harmless."""
+
 IDLE_VARIABLE = "_KVSERVER_EMBEDDED_IDLE_SECONDS"
 """Internal: shortens the server's wait for another user, in tests."""
 

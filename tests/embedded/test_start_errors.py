@@ -160,3 +160,20 @@ def test_read_only_and_full_disks_are_reported(options: str, cause: str, tmp_pat
     error = subprocess.run(command, env=env, capture_output=True, text=True).stderr
     assert "cannot start" in error
     assert cause in error
+
+
+def test_output_of_the_interpreter_is_not_a_failure(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONWARNINGS", "no-such-action")  # Python complains, and continues
+    with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv:
+        assert kv.get("key") is None
+
+
+@not_on_windows("cannot delete a working directory")
+def test_start_needs_no_working_directory(data_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    release = tmp_path / "release"
+    release.mkdir()
+    with monkeypatch.context() as patch, Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv:
+        patch.setattr(sys, "path", [*sys.path, ""])
+        patch.chdir(release)
+        release.rmdir()
+        assert kv.get("key") is None

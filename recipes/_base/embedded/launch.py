@@ -16,7 +16,7 @@ from functools import cache
 from typing import Any
 
 import kvserver
-from kvserver.system.embedded_files import PROCESS_NAME
+from kvserver.system.embedded_files import PROCESS_NAME, REPORT_MARK
 
 REAP_POLL_SECONDS = 0.5
 """How often process 1 of a container looks for a dead server that it has inherited."""
@@ -52,7 +52,8 @@ class Launch:
 
     def _follow(self, reading: int, reap: Callable[[], object]) -> None:
         with open(reading, "rb") as pipe:
-            lines = pipe.read().decode(errors="replace").strip().splitlines()
+            report = pipe.read().rpartition(REPORT_MARK)[2]  # without a mark, all output: the program did not load
+        lines = report.decode(errors="replace").strip().splitlines()
         self.report = lines[-1] if lines else ""  # of a traceback, the last line has the cause
         with suppress(ChildProcessError):  # the application reaps all children, as gunicorn's master does
             reap()
@@ -74,7 +75,10 @@ def _environment() -> dict[str, str]:
     """
     standard_library = os.path.dirname(os.__file__)
     installation = os.path.dirname(os.path.dirname(kvserver.__file__))
-    search_path = [os.path.abspath(entry) for entry in (standard_library, installation, *sys.path)]
+    search_path = []
+    for entry in (standard_library, installation, *sys.path):
+        with suppress(FileNotFoundError):  # it is relative, and the working directory was deleted
+            search_path.append(os.path.abspath(entry))
     return {**os.environ, "PYTHONPATH": os.pathsep.join(dict.fromkeys(search_path))}
 
 
