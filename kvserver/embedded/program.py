@@ -7,6 +7,8 @@ import faulthandler
 import logging
 import os
 import signal
+import stat
+import sys
 import time
 
 from kvserver import limits
@@ -35,6 +37,7 @@ class EmbeddedServer:
         self._idle_seconds = float(os.environ.get(IDLE_VARIABLE) or limits.EMBEDDED_IDLE_SECONDS)
         self._poll_seconds = min(limits.EMBEDDED_POLL_SECONDS, self._idle_seconds / 2)
         self._stop_at = float("inf")
+        self._member_lock = os.path.join(files.data_dir, "member", "lock")
 
     async def serve(self) -> None:
         """Start, serve and stop.
@@ -42,6 +45,7 @@ class EmbeddedServer:
         Raises:
             StartupError: The server failed to start or hit a fatal error.
         """
+        self._restrict_folder()
         config = Config(
             data_dir=self._files.data_dir,
             listen_client_urls=(self._address.listen_url,),
@@ -50,12 +54,13 @@ class EmbeddedServer:
             auto_compaction_retention=limits.EMBEDDED_HISTORY,
         )
         async with Server(config, standalone=True, credential=self._address.credential) as server:
+            member_lock = os.stat(self._member_lock)
             freeze_heap()
             on_stop_signals(self._stop_soon)
             self._address.publish(server.client_url)
             self._output.report_ready()
             failing = asyncio.create_task(server.wait_closed())
-            waiting = asyncio.create_task(self._wait_until_unused())
+            waiting = asyncio.create_task(self._wait_until_unused(member_lock))
             try:
                 done, _ = await asyncio.wait((failing, waiting), return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
@@ -71,12 +76,13 @@ class EmbeddedServer:
         self._idle_seconds = 0.0
         self._stop_at = min(self._stop_at, time.monotonic() + limits.EMBEDDED_STOP_SECONDS_MAX)
 
-    async def _wait_until_unused(self) -> None:
+    async def _wait_until_unused(self, member_lock: os.stat_result) -> None:
         used_at = time.monotonic()
         last_arrival = 0
         while time.monotonic() < self._stop_at:
             await asyncio.sleep(self._poll_seconds)
-            self._exit_if_directory_is_gone()
+            self._exit_if_directory_is_gone(member_lock)
+            self._restrict_folder()
             if not self._address.is_published:
                 log.info("the address was deleted, so no client can connect; shutting down")
                 return
@@ -96,9 +102,14 @@ class EmbeddedServer:
                     log.info("no users are left; shutting down")
                     return
 
-    def _exit_if_directory_is_gone(self) -> None:
+    def _restrict_folder(self) -> None:
+        """Close the private folder to other users again, as after ``chmod -R`` or a copy."""
+        if sys.platform != "win32" and stat.S_IMODE(os.stat(os.curdir).st_mode) & 0o077:
+            os.chmod(os.curdir, 0o700)
+
+    def _exit_if_directory_is_gone(self, member_lock: os.stat_result) -> None:
         """Exit as in a crash. A graceful stop would write to the path, which may belong to another server by now."""
-        if not is_at(0, self._files.server_lock):
+        if not is_at(0, self._files.server_lock) or not is_at(member_lock, self._member_lock):
             log.info("the data directory was deleted or moved; exiting")
             os._exit(0)
 

@@ -32,9 +32,13 @@ def try_lock(path: str, *, shared: bool) -> FileIO | None:
     return file
 
 
-def is_at(descriptor: int, path: str) -> bool:
-    """Return whether an open file is still at a path. The lock on a deleted or moved file excludes no newcomer."""
+def is_at(file: int | os.stat_result, path: str) -> bool:
+    """Return whether an open file is still at a path. The lock on a deleted or moved file excludes no newcomer.
+
+    Args:
+        file: Its descriptor or its status.
+    """
     try:
-        return os.path.samestat(os.fstat(descriptor), os.stat(path))
+        return os.path.samestat(os.fstat(file) if isinstance(file, int) else file, os.stat(path))
     except (FileNotFoundError, NotADirectoryError):
         return False

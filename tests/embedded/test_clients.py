@@ -143,6 +143,13 @@ def test_directories_are_private(shared: Path) -> None:
     assert [stat.S_IMODE(path.stat().st_mode) for path in (shared, shared / "embedded")] == [0o700, 0o700]
 
 
+@needs_file_modes
+def test_running_server_makes_its_folder_private_again(shared: Path) -> None:
+    folder = shared / "embedded"
+    folder.chmod(0o777)
+    until(lambda: stat.S_IMODE(folder.stat().st_mode) == 0o700)
+
+
 @linux_only
 def test_server_inherits_nothing_and_listens_on_no_port(shared: Path) -> None:
     pid = server_pid(shared)

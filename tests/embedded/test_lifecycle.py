@@ -102,6 +102,15 @@ def test_clients_of_a_replaced_directory_move_to_its_new_server(data_dir: Path) 
 
 
 @pytest.mark.slow
+@not_on_windows("cannot move a directory that is in use")
+def test_server_stops_writing_to_a_removed_member_directory(data_dir: Path) -> None:
+    with client(data_dir) as kv:
+        kv.put("old", "1")
+        (data_dir / "member").rename(data_dir.with_name("moved"))
+        until(lambda: kv.get("old") is None, "the old server is still serving")
+
+
+@pytest.mark.slow
 @needs_fork
 def test_forked_child_is_a_user_of_its_own(data_dir: Path) -> None:
     run(*programs.command("fork", data_dir))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import stat
 import sys
 from contextlib import suppress
 
@@ -43,12 +42,6 @@ def check_owner(files: EmbeddedFiles) -> None:
                 f"{path} belongs to user {owner}, but this process runs as user {user}: run it as the owner, "
                 "or use another directory"
             )
-
-
-def restrict_folder(files: EmbeddedFiles) -> None:
-    """Close the private folder to other users again, as after ``chmod -R`` or a copy."""
-    if sys.platform != "win32" and stat.S_IMODE(os.stat(files.folder).st_mode) & 0o077:
-        os.chmod(files.folder, 0o700)
 
 
 def _create_private(path: str) -> None:

@@ -15,7 +15,7 @@ from io import FileIO
 
 from kvserver.system.embedded_files import EmbeddedFiles
 from kvserver.system.file_lock import is_at, try_lock
-from recipes._base.embedded.directory import check_owner, prepare_directory, restrict_folder
+from recipes._base.embedded.directory import check_owner, prepare_directory
 from recipes._base.embedded.launch import Launch, reap_inherited_servers
 from recipes._base.embedded.sockets import connect
 
@@ -157,7 +157,6 @@ class EmbeddedUser:
     def _start(self, lock: FileIO) -> None:
         files = self._files
         check_owner(files)
-        restrict_folder(files)
         for stale in (files.failure, files.address):
             with suppress(FileNotFoundError):
                 os.unlink(stale)
