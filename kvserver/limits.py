@@ -588,6 +588,9 @@ EMBEDDED_TICK_MS = 200
 EMBEDDED_STOP_SECONDS_MAX = 5.0
 """How long an embedded server keeps serving its users after SIGTERM."""
 
+EMBEDDED_EXPIRY_SECONDS_MAX = 2.0
+"""How long a starting embedded server delays its clients to revoke the leases that expired while no server ran."""
+
 EMBEDDED_LOG_BYTES_MAX = 1 << 20
 """The size at which an embedded server rotates its log. It keeps one older file."""
 

@@ -58,6 +58,7 @@ from kvserver.wire.server import GrpcServer
 
 if TYPE_CHECKING:
     from kvserver.cluster.manager import ClusterManager
+    from kvserver.node.core.engine import Engine
 
 log = logging.getLogger(__name__)
 
@@ -401,6 +402,13 @@ class Server:
         if self._service is None:
             raise RuntimeError("the server is not running")
         return self._service
+
+    @property
+    def engine(self) -> Engine:
+        """The node's state."""
+        if self._assembly is None:
+            raise RuntimeError("the server is not running")
+        return self._assembly.engine
 
     # -- internals ------------------------------------------------------------------------------------------------
 

@@ -15,6 +15,7 @@ from kvserver import limits
 from kvserver.cli import EXIT_FAILURE, raise_descriptor_limit, set_up_logging
 from kvserver.config import Config
 from kvserver.embedded.address import Address
+from kvserver.embedded.lease_deadlines import restore_deadlines, save_deadlines
 from kvserver.embedded.output import Output
 from kvserver.errors import StartupError
 from kvserver.server import Server
@@ -37,6 +38,7 @@ class EmbeddedServer:
         self._idle_seconds = float(os.environ.get(IDLE_VARIABLE) or limits.EMBEDDED_IDLE_SECONDS)
         self._poll_seconds = min(limits.EMBEDDED_POLL_SECONDS, self._idle_seconds / 2)
         self._stop_at = float("inf")
+        self._is_unused = False
         self._member_lock = os.path.join(files.data_dir, "member", "lock")
 
     async def serve(self) -> None:
@@ -55,6 +57,8 @@ class EmbeddedServer:
         )
         async with Server(config, standalone=True, credential=self._address.credential) as server:
             member_lock = os.stat(self._member_lock)
+            engine = server.engine
+            await restore_deadlines(engine, self._files.deadlines)
             freeze_heap()
             on_stop_signals(self._stop_soon)
             self._address.publish(server.client_url)
@@ -69,6 +73,8 @@ class EmbeddedServer:
                 failing.cancel()
                 waiting.cancel()
                 self._address.withdraw()
+        if self._is_unused:
+            save_deadlines(engine, self._files.deadlines)
 
     def _stop_soon(self, received: signal.Signals) -> None:
         """Let the users finish first: systemd signals them at the same time, and they have locks to release."""
@@ -99,6 +105,7 @@ class EmbeddedServer:
                     used_at = time.monotonic()
                 if time.monotonic() - used_at >= self._idle_seconds:
                     self._address.withdraw()
+                    self._is_unused = True
                     log.info("no users are left; shutting down")
                     return
 

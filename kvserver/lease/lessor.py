@@ -254,11 +254,15 @@ class Lessor:
         Call this once all entries of earlier leaders are applied: an acknowledged renewal may clear a checkpoint.
         """
         for lease_id, seconds in self.checkpoints.items():
-            lease = self._leases[lease_id]
-            if lease.expiry is not None and now + seconds + extend < lease.expiry:
-                lease.expiry = now + seconds + extend
-                lease.is_inherited = True
-                self._queue(lease, lease.expiry)
+            self.shorten(lease_id, now + seconds + extend)
+
+    def shorten(self, lease_id: int, expiry: float) -> None:
+        """Make a lease expire no later than this, unless it is renewed. Does nothing if it does not exist."""
+        lease = self._leases.get(lease_id)
+        if lease is not None and lease.expiry is not None and expiry < lease.expiry:
+            lease.expiry = expiry
+            lease.is_inherited = True
+            self._queue(lease, expiry)
 
     def demote(self) -> None:
         """Stop tracking expiry."""

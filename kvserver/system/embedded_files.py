@@ -10,6 +10,7 @@ because a server keeps running while the library is upgraded.
 - The address exists while the server accepts clients: ``socket``, or ``port`` where a Unix socket is not possible. That
   file has a loopback port, and a credential that each connection must send first.
 - ``failure`` has the cause of the last failed start, for the clients that were waiting for it.
+- ``deadlines`` tells the next server when the leases expire (``kvserver.embedded.lease_deadlines``).
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ class EmbeddedFiles:
         self.socket = os.path.join(self.folder, "socket")
         self.port = os.path.join(self.folder, "port")
         self.failure = os.path.join(self.folder, "failure")
+        self.deadlines = os.path.join(self.folder, "deadlines")
         self.log = os.path.join(self.folder, "server.log")
 
     @property
