@@ -491,7 +491,7 @@ def test_outputs_errors_and_exit_codes_are_those_of_etcdctl(twin: Twin, name: st
     assert not differences, "\n".join(differences)
 
 
-def test_enough_is_compared() -> None:
+def test_scripts_cover_at_least_120_commands() -> None:
     assert sum(map(len, SCRIPTS.values())) >= 120
 
 

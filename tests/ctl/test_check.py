@@ -47,7 +47,7 @@ def test_perf_writes_at_its_rate_and_cleans_up(endpoint: str, monkeypatch: pytes
     assert count(endpoint) == 0
 
 
-def test_datascale_tells_the_memory(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_datascale_reports_memory_use(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(check.DATASCALE, "s", Load(500, 50))
     code, out, _ = kvctl(endpoint, "check", "datascale")
     assert code == 0
@@ -55,7 +55,7 @@ def test_datascale_tells_the_memory(endpoint: str, monkeypatch: pytest.MonkeyPat
     assert count(endpoint) == 0
 
 
-def test_a_prefix_with_keys_is_left_alone(endpoint: str) -> None:
+def test_perf_rejects_a_nonempty_prefix(endpoint: str) -> None:
     kvctl(endpoint, "put", "/mine/1", "x")
     code, _, err = kvctl(endpoint, "check", "perf", "--prefix=/mine/")
     assert code == 3
@@ -73,13 +73,13 @@ def test_a_prefix_with_keys_is_left_alone(endpoint: str) -> None:
         (Report(1.0, [0.01] * 100, Counter({"etcdserver: no leader": 3})), "FAIL: ERROR(etcdserver: no leader) -> 3"),
     ],
 )
-def test_what_fails_says_why(report: Report, line: str) -> None:
+def test_failed_check_prints_the_reason(report: Report, line: str) -> None:
     lines: list[str] = []
     assert judge(report, 100, lines.append) == (not line)
     assert not line or line in lines
 
 
-def test_hashes_that_should_be_equal_are_pointed_at() -> None:
+def test_hashkv_reports_a_mismatch_at_the_same_revision() -> None:
     with NodeProcess() as one, NodeProcess() as other:
         both = f"{one.endpoint},{other.endpoint}"
         kvctl(one.endpoint, "put", "a", "1")

@@ -85,5 +85,5 @@ def test_outputs_errors_and_exit_codes_are_those_on_etcd(twin: Twin, name: str) 
     assert not differences, "\n".join(differences)
 
 
-def test_a_hundred_and_fifty_lines_are_compared() -> None:
+def test_scripts_cover_at_least_150_commands() -> None:
     assert len({(step.arguments, step.stdin) for name in NAMES for step in SCRIPTS[name]}) >= 150

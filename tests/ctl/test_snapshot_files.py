@@ -53,7 +53,7 @@ def test_a_revision_can_be_hashed(snapshot: Path) -> None:
     assert (code, errors) == (1, "Error: etcdserver: mvcc: required revision has been compacted\n")
 
 
-def test_a_restore_says_where_the_data_is(snapshot: Path, tmp_path: Path) -> None:
+def test_restore_reports_the_data_dir_and_refuses_to_overwrite_it(snapshot: Path, tmp_path: Path) -> None:
     made = tmp_path / "made"
     code, output, errors = kvctl("snapshot", "restore", str(snapshot), f"--data-dir={made}")
     assert (code, output) == (0, "")
@@ -73,7 +73,7 @@ def test_a_restore_says_where_the_data_is(snapshot: Path, tmp_path: Path) -> Non
         ("absent.db --initial-cluster=a", 1, "--initial-cluster=a: expected name=url pairs separated by commas"),
     ],
 )
-def test_a_restore_that_cannot_be(tmp_path: Path, arguments: str, code: int, error: str) -> None:
+def test_failed_restore_creates_no_data_dir(tmp_path: Path, arguments: str, code: int, error: str) -> None:
     made = tmp_path / "made"
     found, _, errors = kvctl("snapshot", "restore", *arguments.split(), f"--data-dir={made}")
     assert found == code

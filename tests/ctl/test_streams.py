@@ -67,7 +67,7 @@ def test_watch_prints_events_in_other_formats_as_etcdctl(server: Server, history
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_watch_with_a_format_that_has_no_events_ends_at_the_first(server: Server, history: int, program: str) -> None:
+def test_watch_fails_on_an_unsupported_output_format(server: Server, history: int, program: str) -> None:
     outcome = server.run(program, "watch", "w/a", f"--rev={history}", "-w", "table").end()
     assert (outcome.code, outcome.stderr) == (4, b"Error: table not supported as output format\n")
 
@@ -103,7 +103,7 @@ def test_watch_ends_when_the_program_fails(server: Server, history: int, program
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_interactive_watch_takes_orders(server: Server, history: int, program: str) -> None:
+def test_interactive_watch_reads_commands_from_stdin(server: Server, history: int, program: str) -> None:
     running = server.run(program, "watch", "-i")
     running.say(f"watch w/b --rev={history}\n")
     assert running.lines(2) == ["PUT", "w/b"]
@@ -160,7 +160,7 @@ def test_lock_is_held_until_a_signal(server: Server, program: str, number: signa
         (["notthere"], 1, b'Error: exec: "notthere": executable file not found in $PATH\n'),
     ],
 )
-def test_lock_around_a_program_ends_as_the_program(
+def test_lock_exits_with_the_program_exit_code(
     server: Server, program: str, command: list[str], code: int, stderr: bytes
 ) -> None:
     outcome = server.run(program, "lock", "around", "--", *command).end()
@@ -169,7 +169,7 @@ def test_lock_around_a_program_ends_as_the_program(
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_lock_tells_the_program_its_key_and_revision(server: Server, program: str) -> None:
+def test_lock_exports_its_key_and_revision_to_the_program(server: Server, program: str) -> None:
     script = 'echo "$ETCD_LOCK_KEY" "$ETCD_LOCK_REV"'
     outcome = server.run(program, "lock", "told", "--ttl=20", "--", "sh", "-c", script).end()
     key, revision = outcome.stdout.decode().split()
@@ -249,7 +249,7 @@ def test_lock_runs_its_program_to_the_end(server: Server, words: list[str]) -> N
 
 
 @pytest.mark.parametrize(("leader", "follower"), PAIRS)
-def test_elections_take_turns_and_are_observed(server: Server, leader: str, follower: str) -> None:
+def test_leadership_passes_to_the_next_candidate_and_is_observed(server: Server, leader: str, follower: str) -> None:
     name = f"election-{leader}-{follower}"
     observers = [server.run(program, "elect", name, "-l") for program in PROGRAMS]
     first = server.run(leader, "elect", name, "first")

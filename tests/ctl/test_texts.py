@@ -38,12 +38,12 @@ def commands(command: Command) -> list[Command]:
 
 
 @pytest.mark.parametrize("value", [b"", b"plain", b'q"\\', b"\x00\x7f\xff\xfe", "ünï\u200b\U0001f600".encode(), b"\n"])
-def test_quoting_can_be_undone(value: bytes) -> None:
+def test_quote_round_trips(value: bytes) -> None:
     assert unquote(quote(value).encode()) == value
 
 
 @pytest.mark.parametrize("literal", [b'"', b"", b"x", b'"\\q"', b'"\\x1"', b'"\\400"', b'"\\ud800"', b'"a"b"', b'"\\'])
-def test_literals_that_mean_nothing_are_refused(literal: bytes) -> None:
+def test_unquote_rejects_invalid_literals(literal: bytes) -> None:
     with pytest.raises(ValueError, match="invalid syntax"):
         unquote(literal)
 
@@ -52,24 +52,24 @@ def test_literals_that_mean_nothing_are_refused(literal: bytes) -> None:
     ("text", "base", "expected"),
     [("0x1f", 0, 31), ("-0b11", 0, -3), ("017", 0, 15), ("+5", 10, 5), ("ff", 16, 255), ("1_000", 0, 1000)],
 )
-def test_numbers(text: str, base: int, expected: int) -> None:
+def test_parse_int_accepts_go_syntax(text: str, base: int, expected: int) -> None:
     assert gotext.parse_int(text, base) == expected
 
 
 @pytest.mark.parametrize("text", ["", "-", "1e3", "0x10", " 1", "1 ", "٣", "1_000"])
-def test_numbers_that_are_none(text: str) -> None:
+def test_parse_int_rejects_invalid_syntax(text: str) -> None:
     with pytest.raises(ValueError, match="invalid syntax"):
         gotext.parse_int(text)
 
 
 @pytest.mark.parametrize("text", ["5", "5x", "x", "", "1.2.3s", ".s", "-"])
-def test_durations_that_are_none(text: str) -> None:
+def test_parse_duration_rejects_invalid_syntax(text: str) -> None:
     with pytest.raises(ValueError, match=r"^time: "):
         gotext.parse_duration(text)
 
 
 @pytest.mark.parametrize("text", ["1h2m3.5s", "1.5ms", "999ns", "2µs", "0s", "-3s"])
-def test_durations_can_be_read_back(text: str) -> None:
+def test_duration_round_trips(text: str) -> None:
     assert gotext.format_duration(gotext.parse_duration(text)) == text
 
 
@@ -83,7 +83,7 @@ def test_words_are_split_at_spaces_outside_quotes() -> None:
     ]
 
 
-def test_words_with_unknown_escapes_are_refused() -> None:
+def test_words_with_unknown_escapes_are_rejected() -> None:
     with pytest.raises(CommandError):
         split_words(b'put "\\q"')
 
@@ -91,7 +91,7 @@ def test_words_with_unknown_escapes_are_refused() -> None:
 @pytest.mark.parametrize(
     ("text", "found"), [(b'"k") = "v"', 3), (b'"k") =', 2), (b'"k")', 1), (b'"k" = "v"', 1), (b"k", 0), (b'"k', 0)]
 )
-def test_comparisons_are_understood_as_far_as_they_go(text: bytes, found: int) -> None:
+def test_scan_comparison_parses_partial_input(text: bytes, found: int) -> None:
     assert scan_comparison(text)[0] == found
 
 
@@ -104,7 +104,7 @@ def test_operations_take_the_flags_of_their_commands() -> None:
     assert (operation.key, operation.range_end, operation.limit, operation.sort_order) == (b"k", b"l", 3, 2)
 
 
-def test_an_unambiguous_beginning_names_a_command() -> None:
+def test_unambiguous_prefix_selects_a_command() -> None:
     root = build()
     assert root.find(["--endpoints", "get", "lea", "gra", "5"])[0].path == "kvctl lease grant"
     assert root.find(["-w", "json", "get", "a"]) == (root.children[0], ["-w", "json", "a"])
@@ -129,13 +129,13 @@ def test_arguments_after_two_dashes_are_no_flags() -> None:
         (["--"[:2] + "-x"], "bad flag syntax: ---x"),
     ],
 )
-def test_wrong_flags(arguments: list[str], text: str) -> None:
+def test_invalid_flags_raise_flag_error(arguments: list[str], text: str) -> None:
     with pytest.raises(FlagError) as caught:
         build().find(["get"])[0].flag_set().parse(arguments)
     assert str(caught.value) == text
 
 
-def test_what_is_wrong_stands_before_the_usage() -> None:
+def test_error_is_printed_before_the_usage() -> None:
     screen = io.BytesIO()
     assert main(["get", "a", "--nope"], io.BytesIO(), screen, screen, {}) == 1
     first, second, *_ = screen.getvalue().decode().splitlines()
@@ -157,7 +157,7 @@ def test_every_command_has_help() -> None:
         assert f"  {command.path} " in out
 
 
-def test_version_names_what_it_follows_and_itself() -> None:
+def test_version_prints_compatibility_api_and_own_versions() -> None:
     code, out, _ = run("version")
     assert code == 0
     assert out.startswith("etcdctl version: 3.7.4\nAPI version: 3.7\nkvctl version: ")
@@ -177,17 +177,17 @@ def test_the_bash_completion_completes() -> None:
     assert done.stdout == b"grant\n"
 
 
-def test_completion_of_an_unknown_shell_is_refused() -> None:
+def test_completion_of_an_unknown_shell_is_rejected() -> None:
     assert run("completion", "csh")[0] == 128
 
 
-def test_our_own_environment_wins_and_gives_way_to_flags() -> None:
+def test_kvctl_variables_take_precedence_and_flags_override_them() -> None:
     environ = {"KVCTL_ENDPOINTS": NOBODY, "KVCTL_COMMAND_TIMEOUT": "1ms", "ETCDCTL_COMMAND_TIMEOUT": "1h"}
     assert run("get", "a", environ=environ)[0] == 1
     assert run("get", "a", "--command-timeout=2ms", environ={**environ, "ETCDCTL_COMMAND_TIMEOUT": ""})[0] == 1
 
 
-def test_a_conflict_of_etcdctl_environment_and_flag_is_refused() -> None:
+def test_conflicting_etcdctl_variable_and_flag_are_rejected() -> None:
     code, _, err = run("get", "a", f"--endpoints={NOBODY}", environ={"ETCDCTL_ENDPOINTS": NOBODY})
     assert code == 1
     assert "ETCDCTL_ENDPOINTS is shadowed by corresponding command-line flag" in err
@@ -203,12 +203,12 @@ def test_a_conflict_of_etcdctl_environment_and_flag_is_refused() -> None:
         ("noport", None, False),
     ],
 )
-def test_endpoints(text: str, address: object, secure: bool) -> None:
+def test_target_parses_address_and_scheme(text: str, address: object, secure: bool) -> None:
     target = Target(text, False)
     assert (target.address, target.secure) == (address, secure)
 
 
-def test_errors_that_are_not_etcds_name_their_code() -> None:
+def test_non_etcd_errors_include_the_grpc_code() -> None:
     assert str(CallError(13, "boom")) == "rpc error: code = Internal desc = boom"
     assert str(CallError(5, "etcdserver: requested lease not found")) == "etcdserver: requested lease not found"
 

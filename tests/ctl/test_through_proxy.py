@@ -81,7 +81,9 @@ async def proxy(node: NodeProcess) -> AsyncIterator[Proxy]:
 
 
 @pytest.mark.parametrize("words", [("watch", "--prefix"), ("lock",)])
-async def test_a_command_waits_on_after_resets(node: NodeProcess, proxy: Proxy, words: tuple[str, ...]) -> None:
+async def test_command_keeps_waiting_after_stream_resets(
+    node: NodeProcess, proxy: Proxy, words: tuple[str, ...]
+) -> None:
     name = words[0]
     async with Client(node.endpoint, timeout=SECONDS) as kv, asyncio.timeout(SECONDS):
         await kv.put(f"{name}/first", "")
@@ -93,7 +95,7 @@ async def test_a_command_waits_on_after_resets(node: NodeProcess, proxy: Proxy, 
         await said.readuntil(f"{name}/".encode())
 
 
-async def test_a_listener_goes_on_when_its_revision_was_compacted_meanwhile(node: NodeProcess, proxy: Proxy) -> None:
+async def test_elect_listener_resumes_after_compaction(node: NodeProcess, proxy: Proxy) -> None:
     async with Client(node.endpoint, timeout=SECONDS) as kv, asyncio.timeout(SECONDS):
         lease = await kv.grant_lease(600)  # a key without one would be data
         await kv.put("boss/1", "old", lease=lease)

@@ -32,7 +32,7 @@ def test_watch_works_over_tls(server: Server) -> None:
     running.interrupt()
 
 
-def test_an_unknown_certificate_is_refused(server: Server) -> None:
+def test_untrusted_certificate_is_rejected(server: Server) -> None:
     outcome = server.kvctl(["get", "k", "--insecure-transport=false", "--command-timeout=300ms"])
     assert (outcome.code, outcome.stdout) == (1, b"")
     assert outcome.stderr.endswith(b"Error: context deadline exceeded\n")

@@ -34,7 +34,7 @@ def promised(name: str) -> str:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("name", PROGRAMS)
-async def test_prints_what_it_says_also_when_run_again(
+async def test_output_matches_the_docstring_on_repeated_runs(
     name: str, kv: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for _ in range(2):
@@ -49,7 +49,7 @@ def test_runs_as_a_program(kv_node: EmbeddedNode) -> None:
     assert done.stdout == promised("lock")
 
 
-def test_says_when_there_is_no_server() -> None:
+def test_unreachable_server_is_reported_without_a_traceback() -> None:
     nowhere = f"127.0.0.1:{refusing_port()}"
     command = [sys.executable, "-m", "examples.lock", "--endpoints", nowhere]
     done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS, check=False)

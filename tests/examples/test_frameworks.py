@@ -55,7 +55,7 @@ def call(url: str, method: str = "GET") -> str:
         return body.decode()
 
 
-def test_fastapi(kv_node: EmbeddedNode, tmp_path: Path) -> None:
+def test_fastapi_example_registers_runs_tasks_and_reloads_config(kv_node: EmbeddedNode, tmp_path: Path) -> None:
     pytest.importorskip("fastapi")
     pytest.importorskip("uvicorn")
     port = free_port()
@@ -129,7 +129,7 @@ def test_flask_under_gunicorn_stays_up_during_a_reload_and_drains_at_sigterm(
         assert statuses[-1] == (True, "draining")
 
 
-def test_django(kv_node: EmbeddedNode, tmp_path: Path) -> None:
+def test_django_view_enqueues_a_task_that_the_worker_runs(kv_node: EmbeddedNode, tmp_path: Path) -> None:
     pytest.importorskip("django")
     env, module = environment(kv_node, tmp_path), "examples.frameworks.django_service"
     request = "from django.test import Client; print(Client().get('/invoice/7', headers={'host': '127.0.0.1'}).text)"
@@ -153,7 +153,7 @@ def test_django_check_does_not_contact_the_cluster() -> None:
             cluster.accept()
 
 
-def test_celery(kv_node: EmbeddedNode, tmp_path: Path) -> None:
+def test_celery_workers_update_the_balance_without_lost_writes(kv_node: EmbeddedNode, tmp_path: Path) -> None:
     pytest.importorskip("celery")
     env = environment(kv_node, tmp_path, BROKER="filesystem://")
     folders = {f"data_folder_{way}": str(tmp_path) for way in ("in", "out")}  # the broker is a directory

@@ -18,7 +18,7 @@ def test_counts_primes(first: int, last: int, count: int) -> None:
     assert count_primes(first, last) == count
 
 
-def test_worker_pool(kv_node: EmbeddedNode) -> None:
+def test_worker_pool_reassigns_work_of_a_crashed_worker(kv_node: EmbeddedNode) -> None:
     command = [sys.executable, "-m", "examples.worker_pool", "--endpoints", kv_node.endpoint]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=True)
     lines = done.stdout.splitlines()

@@ -45,7 +45,9 @@ def group(kv: Client) -> Lasting:
 
 @pytest.mark.parametrize("moment", ["early", "late"])
 @pytest.mark.parametrize("make", [registration, discovery, config, group])
-async def test_opening_leaves_nothing_behind(kv: Client, make: Callable[[Client], Lasting], moment: Moment) -> None:
+async def test_cancelled_open_leaves_nothing_behind(
+    kv: Client, make: Callable[[Client], Lasting], moment: Moment
+) -> None:
     tasks = asyncio.all_tasks()
     opened: list[Lasting] = []
 
@@ -88,7 +90,7 @@ async def test_a_client_whose_closing_is_cancelled_is_closed(endpoint: str, step
 
 
 @pytest.mark.parametrize("moment", ["early", "late"])
-async def test_a_cancelled_change_happened_whole_or_not_at_all(kv: Client, moment: Moment) -> None:
+async def test_cancelled_publish_is_atomic(kv: Client, moment: Moment) -> None:
     store = ConfigStore(kv, "c")
     await store.publish('{"size": 0}')
     sizes = iter(range(1, 1000))

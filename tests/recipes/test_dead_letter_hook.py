@@ -99,7 +99,7 @@ async def test_a_call_outlives_its_worker_and_is_retried(source: Source) -> None
     assert (letters.qsize(), await source.calls.dead_letters()) == (0, [])
 
 
-async def test_an_item_whose_workers_died(kv: Client) -> None:
+async def test_hook_runs_for_an_item_whose_workers_died(kv: Client) -> None:
     queue, letters = Queue(kv, "mail", max_tries=1), asyncio.Queue[QueueItem]()
     await queue.put("a", headers=HEADERS)
     async with queue.consumer() as dying:
@@ -109,7 +109,7 @@ async def test_an_item_whose_workers_died(kv: Client) -> None:
     assert (*summary(letter), letter.error) == ("a", HEADERS, 1, "its consumers died or lost their sessions")
 
 
-async def test_a_message_whose_members_died(kv: Client) -> None:
+async def test_hook_runs_for_a_message_whose_members_died(kv: Client) -> None:
     topic, letters = Topic(kv, "mail"), asyncio.Queue[DeadLetter]()
     await topic.publish("a", headers=HEADERS)
     (message,) = await topic.messages()

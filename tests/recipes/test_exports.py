@@ -72,12 +72,12 @@ def test_everything_exported_is_documented() -> None:
                 assert inspect.getdoc(value), f"{name}.{attribute}"
 
 
-def test_testing_surface() -> None:
+def test_testing_exports_are_sorted_and_exist() -> None:
     assert recipes.testing.__all__ == sorted(recipes.testing.__all__)
     assert all(hasattr(recipes.testing, name) for name in recipes.testing.__all__)
 
 
-def test_every_error_is_a_recipe_error_with_a_way_to_travel() -> None:
+def test_errors_derive_from_recipe_error_and_can_be_pickled() -> None:
     import pickle
 
     from recipes import errors

@@ -47,7 +47,7 @@ async def make_room(kv: Client) -> None:
         await kv.maintenance.disarm(alarm)
 
 
-async def test_a_queue_goes_on_once_there_is_room(small: str) -> None:
+async def test_queue_resumes_when_space_is_freed(small: str) -> None:
     async with Client(small, timeout=SECONDS) as kv:
         queue = Queue(kv, "mail")
         await queue.put("first")

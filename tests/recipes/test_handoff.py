@@ -102,7 +102,7 @@ async def test_an_ack_hands_off_to_another_namespace(kv: Client, endpoint: str, 
     assert (stats.ready, stats.delayed, (await orders.stats()).ready) == (1, 1, 0)
 
 
-async def test_limits_apply(kv: Client) -> None:
+async def test_prepared_operations_respect_max_items_and_retention(kv: Client) -> None:
     queue, topic = Queue(kv, "ship", max_items=2), Topic(kv, "orders", keep_messages=2)
     await kv.txn(then=[await queue.prepare_put("a"), await queue.prepare_put("b")])
     with pytest.raises(QueueFullError):

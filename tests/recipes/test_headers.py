@@ -79,7 +79,7 @@ async def test_a_custom_id_has_a_time_only_with_a_headers_argument(kv: Client) -
     assert [bool(item and item.enqueued_at) for item in (await queue.pop(), await queue.pop())] == [False, True]
 
 
-async def test_the_largest_batches_with_the_largest_headers(kv: Client) -> None:
+async def test_largest_batch_fits_with_the_largest_headers(kv: Client) -> None:
     headers = {"h": "x" * (HEADER_BYTES_MAX - 2)}
     queue, topic = Queue(kv, "mail", max_items=100), Topic(kv, "orders")
     ids = await queue.put_many(["a"] * 100, headers=headers)
@@ -99,7 +99,7 @@ async def test_the_largest_batches_with_the_largest_headers(kv: Client) -> None:
         ([("a", "b")], TypeError, "expected a dict"),
     ],
 )
-async def test_invalid_headers(kv: Client, headers: Any, error: type[Exception], text: str) -> None:
+async def test_invalid_headers_are_rejected(kv: Client, headers: Any, error: type[Exception], text: str) -> None:
     for send in (Queue(kv, "mail").put, Work(kv, "pool").submit, Topic(kv, "orders").publish):
         with pytest.raises(error, match=text):
             await send("a", headers=headers)
@@ -179,7 +179,7 @@ asyncio.run(main())
 
 
 @pytest.mark.processes
-async def test_consumers_of_the_previous_release(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_previous_release_consumes_items_with_headers(kv: Client, endpoint: str, namespace: str) -> None:
     queue, topic = Queue(kv, "mail"), Topic(kv, "orders")
     for name in (None, "named"):
         await queue.put(VALUE, id=name, headers=HEADERS)

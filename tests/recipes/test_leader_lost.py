@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 SECONDS = 60
 
 
-async def test_nobody_vanishes_and_nothing_is_lost(kv_cluster: EmbeddedCluster) -> None:  # noqa: F811
+async def test_recipes_survive_cluster_leader_loss(kv_cluster: EmbeddedCluster) -> None:  # noqa: F811
     leader = await asyncio.to_thread(kv_cluster.leader)
     changes: list[str] = []
     async with (

@@ -53,7 +53,7 @@ async def empty(queue: Queue) -> None:
 
 
 @both
-async def test_a_failed_item_is_reported_and_the_others_go_on(
+async def test_failed_item_is_logged_and_the_others_continue(
     kv: Client, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     fleet = Fleet(kv, kind, max_tries=2)
@@ -80,7 +80,7 @@ async def test_a_failed_item_is_reported_and_the_others_go_on(
 
 @both
 @pytest.mark.parametrize("how", ["stop", "cancel"])
-async def test_stopping_waits_for_what_is_under_way(kv: Client, kind: str, how: str) -> None:
+async def test_stop_waits_for_running_handlers(kv: Client, kind: str, how: str) -> None:
     fleet = Fleet(kv, kind)
     await fleet.queue.put_many(["a", "b", "c"])
     under_way = asyncio.Semaphore(0)
@@ -113,7 +113,7 @@ async def test_stopping_waits_for_what_is_under_way(kv: Client, kind: str, how: 
 
 
 @pytest.mark.parametrize("how", ["drain", "twice"])
-async def test_handlers_that_do_not_end_are_cancelled_and_their_items_free(kv: Client, how: str) -> None:
+async def test_hung_handlers_are_cancelled_and_their_items_released(kv: Client, how: str) -> None:
     queue = Queue(kv, "mail")
     await queue.put("x")
     under_way = asyncio.Event()
@@ -137,7 +137,7 @@ async def test_handlers_that_do_not_end_are_cancelled_and_their_items_free(kv: C
 
 
 @both
-async def test_an_outage_longer_than_the_session_is_waited_out(
+async def test_run_survives_an_outage_longer_than_the_session_ttl(
     endpoint: str, namespace: str, connect: Connect, kind: str
 ) -> None:
     outside = Fleet(await connect(), kind)
@@ -167,9 +167,7 @@ async def test_an_outage_longer_than_the_session_is_waited_out(
 
 
 @both
-async def test_iterating_goes_on_after_an_outage_too(
-    endpoint: str, namespace: str, connect: Connect, kind: str
-) -> None:
+async def test_iteration_resumes_after_an_outage(endpoint: str, namespace: str, connect: Connect, kind: str) -> None:
     outside = Fleet(await connect(), kind)
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as kv:
         fleet = Fleet(kv, kind)
@@ -195,7 +193,7 @@ async def gone(kv: Client, prefix: str) -> None:
             await events.next()
 
 
-async def test_results_and_dead_letters_are_kept_as_long_as_wanted(kv: Client) -> None:
+async def test_results_and_dead_letters_expire_after_keep(kv: Client) -> None:
     work = Work(kv, "mail", max_tries=1, keep=1)
     job_id, _ = await work.queue.put_many(["good", "bad"])
 
@@ -223,7 +221,7 @@ async def revoke_keeping(kv: Client) -> None:
             await kv.revoke_lease(lease)
 
 
-async def test_a_lease_that_is_gone_keeps_no_result_and_no_dead_letter_from_being_written(kv: Client) -> None:
+async def test_results_and_dead_letters_are_stored_after_their_lease_is_revoked(kv: Client) -> None:
     work = Work(kv, "mail", max_tries=1, keep=600)
 
     async def handler(job: WorkJob) -> None:
@@ -243,7 +241,7 @@ async def test_a_lease_that_is_gone_keeps_no_result_and_no_dead_letter_from_bein
         await running
 
 
-async def test_dead_letters_go_back_into_the_queue(kv: Client) -> None:
+async def test_retry_requeues_dead_letters(kv: Client) -> None:
     queue = Queue(kv, "mail", max_tries=1, keep=600)
     names = await queue.put_many(["a", "b", "c"])
     async with queue.consumer() as jobs:
@@ -261,7 +259,7 @@ async def test_dead_letters_go_back_into_the_queue(kv: Client) -> None:
 
 
 @both
-async def test_no_limit_waits_for_servers_that_are_away(
+async def test_timeouts_are_honoured_during_an_outage(
     endpoint: str, namespace: str, connect: Connect, kind: str
 ) -> None:
     outside = Fleet(await connect(), kind)

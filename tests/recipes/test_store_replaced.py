@@ -56,9 +56,7 @@ async def advance(kv: Client, writes: int) -> None:
 
 
 @pytest.mark.parametrize("passed", [False, True], ids=["lower", "already higher"])
-async def test_views_become_current_and_watches_say_so(
-    stores: tuple[str, str], proxy: FaultProxy, passed: bool
-) -> None:
+async def test_views_resync_and_watches_raise(stores: tuple[str, str], proxy: FaultProxy, passed: bool) -> None:
     async with Client(stores[0], timeout=30) as old, Client(stores[1], timeout=30) as new, Client(proxy.endpoint) as kv:
         for name in ("gone", "same", "x"):
             await old.put(f"app/{name}", "1")
@@ -113,7 +111,7 @@ async def test_views_become_current_and_watches_say_so(
 
 
 @pytest.mark.parametrize("passed", [False, True], ids=["lower", "already higher"])
-async def test_topics_tell_of_the_gap_and_begin_with_the_oldest_message(
+async def test_topics_report_a_gap_and_restart_at_the_oldest_message(
     stores: tuple[str, str], proxy: FaultProxy, passed: bool
 ) -> None:
     async with Client(stores[0], timeout=30) as old, Client(stores[1], timeout=30) as new, Client(proxy.endpoint) as kv:
@@ -149,7 +147,7 @@ async def test_topics_tell_of_the_gap_and_begin_with_the_oldest_message(
             await asyncio.wait([group])
 
 
-async def test_a_silent_watch_is_told_though_the_new_store_has_passed_the_old_revision(
+async def test_idle_watch_raises_even_if_the_new_store_has_a_higher_revision(
     stores: tuple[str, str], proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     learned = asyncio.Event()
@@ -171,7 +169,7 @@ async def test_a_silent_watch_is_told_though_the_new_store_has_passed_the_old_re
                 await events.next(timeout=SECONDS)
 
 
-async def test_the_same_store_is_recognised(stores: tuple[str, str]) -> None:
+async def test_store_identity_distinguishes_the_same_store_from_another(stores: tuple[str, str]) -> None:
     async with Client(stores[0], timeout=30) as kv, Client(stores[1], timeout=30) as other:
         await kv.put("k", "1")
         await advance(kv, 5)

@@ -18,7 +18,7 @@ from tests.support.certificates import TestAuthority
 pytest_plugins = ["pytester"]
 
 
-def test_a_node_without_a_loop() -> None:
+def test_embedded_node_works_without_an_event_loop() -> None:
     with EmbeddedNode() as node:
         assert node.endpoint.startswith("127.0.0.1:")
     with pytest.raises(RuntimeError, match="not running"):
@@ -26,7 +26,7 @@ def test_a_node_without_a_loop() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_node_as_an_async_context_manager() -> None:
+async def test_embedded_node_is_an_async_context_manager() -> None:
     async with EmbeddedNode() as node, node.client(namespace="x/") as kv:
         await kv.put("k", "v")
         assert await kv.get("k") is not None
@@ -62,7 +62,7 @@ async def test_a_cluster_over_tls_has_the_same_faults() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_network_that_loses_one_direction() -> None:
+async def test_fault_proxy_can_hold_one_direction() -> None:
     async with (
         EmbeddedNode() as node,
         node.client() as direct,
@@ -125,7 +125,7 @@ async def test_a_cut_also_breaks_a_connection_that_is_being_made(monkeypatch: py
         writer.close()
 
 
-def test_fixtures(pytester: pytest.Pytester) -> None:
+def test_plugin_fixtures_give_each_test_an_empty_store(pytester: pytest.Pytester) -> None:
     pytester.makeconftest('pytest_plugins = ["recipes.testing.plugin"]')
     pytester.makepyfile(
         """

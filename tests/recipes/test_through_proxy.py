@@ -14,15 +14,15 @@ from tests.support.reruns import NESTED_OUTPUT
 
 TESTS = (
     "client/test_watch.py::test_a_start_that_was_compacted_is_reported",
-    "config/test_config.py::test_outages_and_compaction",
+    "config/test_config.py::test_catches_up_after_an_outage_with_compaction",
     "locks/test_lock.py",
-    "pubsub/test_topic.py::test_compaction_while_disconnected",
+    "pubsub/test_topic.py::test_subscriber_catches_up_after_compaction_during_an_outage",
 )
 
 
 @pytest.mark.processes
 @pytest.mark.timeout(600)  # it runs whole files of tests
-def test_through_the_proxy(record_property: Callable[[str, object], None]) -> None:
+def test_recipe_tests_pass_through_the_grpc_proxy(record_property: Callable[[str, object], None]) -> None:
     folder = Path(__file__).parent
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *(str(folder / test) for test in TESTS)]
     environment = {**os.environ, "RECIPES_THROUGH_GRPC_PROXY": "1"}

@@ -47,7 +47,7 @@ class Settings(BaseModel):
     size: int = 1
 
 
-async def test_waiting_in_vain_ends_with_a_sentence(node: EmbeddedNode) -> None:
+async def test_wait_timeout_error_names_what_was_awaited(node: EmbeddedNode) -> None:
     async with (
         node.client(namespace="in-vain/") as kv,
         Cache(kv, "app") as cache,
@@ -77,7 +77,7 @@ async def test_waiting_in_vain_ends_with_a_sentence(node: EmbeddedNode) -> None:
             assert isinstance(caught.value, RecipeError)
 
 
-async def test_what_has_a_name_says_it(node: EmbeddedNode) -> None:
+async def test_repr_includes_the_recipe_name(node: EmbeddedNode) -> None:
     async with node.client() as kv:
         for named in (
             Lock(kv, b"a/b"),
@@ -99,7 +99,7 @@ async def test_what_has_a_name_says_it(node: EmbeddedNode) -> None:
         assert repr(session) == "Session(ttl=10, not open)"
 
 
-async def test_a_view_that_is_not_open_does_not_look_empty(node: EmbeddedNode) -> None:
+async def test_reading_an_unopened_view_raises(node: EmbeddedNode) -> None:
     async with node.client() as kv:
         readings: list[Callable[[], object]] = [
             lambda: Cache(kv, "app").get("app/color"),
@@ -121,7 +121,7 @@ async def test_a_view_that_is_not_open_does_not_look_empty(node: EmbeddedNode) -
         assert len(cache) == 0, "what was read stays readable"
 
 
-async def test_a_txn_names_what_does_not_belong_into_it(node: EmbeddedNode) -> None:
+async def test_txn_rejects_wrong_argument_types(node: EmbeddedNode) -> None:
     async with node.client() as kv:
         with pytest.raises(TypeError, match=r"when=Version\('k'\) == 0: expected a list of conditions"):
             await kv.txn(when=Version("k") == 0, then=[Put("k", "v")])  # type: ignore[arg-type]
@@ -133,7 +133,7 @@ async def test_a_txn_names_what_does_not_belong_into_it(node: EmbeddedNode) -> N
             await kv.txn(then=[Put("k", 5)])  # type: ignore[arg-type]
 
 
-async def test_a_registration_takes_texts(node: EmbeddedNode) -> None:
+async def test_register_validates_status_address_and_metadata(node: EmbeddedNode) -> None:
     async with node.client() as kv:
         with pytest.raises(ValueError, match="status='ready': must be one of up, draining, down"):
             Registry(kv).register("web", "a:1", status="ready")
@@ -143,7 +143,7 @@ async def test_a_registration_takes_texts(node: EmbeddedNode) -> None:
             Registry(kv).register("web", "a:1", metadata={"zone": 1})  # type: ignore[dict-item]
 
 
-async def test_a_registration_that_outlives_its_client_is_one_line_in_the_log(
+async def test_registration_that_outlives_its_client_logs_one_line(
     node: EmbeddedNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     kv: Client = node.client()

@@ -142,7 +142,7 @@ print("done")
 
 @pytest.mark.parametrize("program", [BLOCKING, ASYNC], ids=["blocking", "async"])
 @needs_fork
-def test_in_a_forked_child_views_follow_anew_and_watches_say_so(
+def test_views_resume_and_watches_raise_in_a_forked_child(
     endpoint: str, namespace: str, program: str, tmp_path: os.PathLike[str]
 ) -> None:
     done = subprocess.run(

@@ -63,7 +63,7 @@ async def test_no_program_starts_with_unusable_settings(endpoint: str, kv: Clien
     assert (code, out, said in err) == (125, "", True), err
 
 
-async def test_machines_restart_in_turn(endpoint: str, kv: Client, tmp_path: Path) -> None:
+async def test_machines_restart_one_at_a_time(endpoint: str, kv: Client, tmp_path: Path) -> None:
     await kv.put("app/size", "1")
     words = (*ENV, f"--check=test -e {tmp_path}/well", *SHOW)
     async with kvctl(endpoint, *words) as one, kvctl(endpoint, *words) as other, Cache(kv, "app@restart") as queue:
@@ -81,7 +81,7 @@ async def test_machines_restart_in_turn(endpoint: str, kv: Client, tmp_path: Pat
         assert await end_of(second) == (143, "", "restarting sh for changed settings: size\n")
 
 
-async def test_bad_or_deleted_settings_leave_the_last_good_ones(endpoint: str, kv: Client) -> None:
+async def test_invalid_or_deleted_settings_keep_the_last_valid_ones(endpoint: str, kv: Client) -> None:
     await kv.put("app", '{"size": 1}')
     async with kvctl(endpoint, *ENV, "--check=test $size != fatal", "--label=zone=a", *SHOW) as env:
         assert await line_of(env) == "1"
@@ -133,7 +133,7 @@ async def test_the_rollout_waits_for_an_inner_run_to_register(endpoint: str, kv:
         assert len(await kv.range("services/web/", prefix=True)) == 1
 
 
-async def test_an_inner_run_drains_before_its_program_is_told(endpoint: str, kv: Client) -> None:
+async def test_inner_run_drains_before_its_program_is_signalled(endpoint: str, kv: Client) -> None:
     await kv.put("app/size", "1")
     inner = kvctl_command(endpoint, *RUN, "--drain=1h")
     async with kvctl(endpoint, *ENV, "--", *inner, *SHOW) as env:

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.asyncio
 WITH_CHILD = ("--", "sh", "-c", "sleep 200 & echo $KVCTL_FENCING_TOKEN; wait")
 
 
-async def test_all_processes_are_gone_before_the_next_holder_begins(endpoint: str) -> None:
+async def test_process_tree_exits_before_the_next_holder_starts(endpoint: str) -> None:
     starting = asyncio.Lock()
     control, *margins = await asyncio.gather(
         trial(endpoint, "paused", 10, starting, "--keep-running"),
@@ -81,7 +81,9 @@ async def test_sigterm_keeps_the_lock_until_the_program_is_gone(endpoint: str, k
 
 @pytest.mark.parametrize("command", ["lock", "elect"])
 @pytest.mark.parametrize("flag", ["--try", "--timeout=3s", "--timeout=0"])
-async def test_giving_up_names_the_holder_and_leaves_no_key(endpoint: str, kv: Client, command: str, flag: str) -> None:
+async def test_failed_acquire_names_the_holder_and_leaves_no_key(
+    endpoint: str, kv: Client, command: str, flag: str
+) -> None:
     words = (command, "job", flag, "--", "echo", "ran")
     async with Lock(kv, "job", owner="ann", ttl=200):
         assert await kvctl_here(endpoint, *words) == (75, "", "Error: job is held by ann\n")
@@ -97,7 +99,7 @@ async def test_closed_streams_count_as_the_null_device(endpoint: str, kv: Client
     assert (code, err) == (0, "")
 
 
-async def test_one_word_behind_the_dashes_stays_a_proposal(endpoint: str, kv: Client) -> None:
+async def test_single_word_after_dashes_is_the_elect_proposal(endpoint: str, kv: Client) -> None:
     async with kvctl(endpoint, "elect", "boss", "--", "true") as leader:
         await line_of(leader)
         assert await line_of(leader) == "true"
@@ -113,5 +115,5 @@ async def test_one_word_behind_the_dashes_stays_a_proposal(endpoint: str, kv: Cl
         "elect a b --owner=c",
     ],
 )
-async def test_contradictions_are_refused(endpoint: str, line: str) -> None:
+async def test_conflicting_arguments_are_usage_errors(endpoint: str, line: str) -> None:
     assert (await kvctl_here(endpoint, *line.split()))[0] == 128

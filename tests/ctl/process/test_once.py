@@ -14,7 +14,7 @@ ECHO = ("--", "echo", "ran")
 WAITS = ("--", "sh", "-c", "trap 'exit 0' TERM; echo $KVCTL_FENCING_TOKEN; while :; do sleep 0.1; done")
 
 
-async def test_a_failure_is_repeated_when_asked_and_a_success_never(endpoint: str) -> None:
+async def test_retry_flag_reruns_a_failure_but_not_a_success(endpoint: str) -> None:
     assert (await kvctl_here(endpoint, *ONCE, "--", "/no/such/program"))[0] == 127
     assert await kvctl_here(endpoint, *ONCE, "--", "sh", "-c", "exit 3") == (3, "", "")
     assert "exit code 3" in (await kvctl_here(endpoint, "once"))[1]
@@ -36,7 +36,7 @@ async def test_an_interrupted_program_is_not_done(endpoint: str, kv: Client, how
     assert (await kvctl_here(endpoint, *ONCE, *ECHO))[:2] == (125, "")
 
 
-async def test_others_wait_until_it_is_done_or_they_give_up(endpoint: str, kv: Client) -> None:
+async def test_waiter_can_time_out_or_be_interrupted_and_skips_completed_work(endpoint: str, kv: Client) -> None:
     async with Once(kv, "migrate", ttl=600):
         async with kv.watch("once/migrate/lock/", prefix=True) as events, kvctl(endpoint, *ONCE, *ECHO) as process:
             await events.next(timeout=STEP_SECONDS)
@@ -54,7 +54,7 @@ async def test_names_like_the_subcommand_are_still_listed(endpoint: str, kv: Cli
         assert " ada " in (await kvctl_here(endpoint, command, "--namespace", "shop/", name))[1]
 
 
-async def test_a_timeout_of_zero_does_not_mean_for_ever(endpoint: str) -> None:
+async def test_zero_timeout_is_rejected(endpoint: str) -> None:
     code, out, err = await kvctl_here(endpoint, *ONCE, "--timeout=0", *ECHO)
     assert (code, out, "more than 0" in err) == (128, "", True)
 

@@ -106,7 +106,7 @@ async def test_after_the_drain_a_program_that_ignores_sigterm_is_killed(endpoint
         assert await end_of(run) == (137, "", "")
 
 
-async def test_the_program_needs_neither_servers_nor_its_lease(endpoint: str, kv: Client) -> None:
+async def test_program_survives_an_outage_and_a_revoked_lease(endpoint: str, kv: Client) -> None:
     async with FaultProxy(endpoint) as proxy:
         proxy.cut()
         async with kvctl(proxy.endpoint, *RUN, "--id=one", *ECHO) as run:
@@ -140,7 +140,7 @@ async def test_the_program_starts_before_the_servers_name_resolves(
     assert (await running)[0] == 0
 
 
-async def test_an_http_check_takes_out_and_brings_back(endpoint: str, kv: Client, tmp_path: Path) -> None:
+async def test_http_check_deregisters_and_reregisters_the_instance(endpoint: str, kv: Client, tmp_path: Path) -> None:
     health = tmp_path / "health"
     health.touch()
     check = ("--check=http://127.0.0.1:{port}/health", "--check-interval=300ms", "--check-failures=1")
@@ -154,7 +154,7 @@ async def test_an_http_check_takes_out_and_brings_back(endpoint: str, kv: Client
         await registered(kv, "up")
 
 
-async def test_a_tcp_check_follows_something_that_runs_elsewhere(endpoint: str, kv: Client) -> None:
+async def test_register_deregisters_when_its_tcp_check_fails(endpoint: str, kv: Client) -> None:
     async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
         address = f"--address=127.0.0.1:{server.sockets[0].getsockname()[1]}"
         async with kvctl(endpoint, "register", "web", address, "--check=tcp", "--check-interval=100ms") as register:
@@ -190,7 +190,9 @@ async def test_a_command_that_hangs_fails_its_check(endpoint: str, kv: Client, t
         ("register web --port=1 --meta=a", 128, "name=value"),
     ],
 )
-async def test_failures_leave_nothing_behind(endpoint: str, kv: Client, line: str, code: int, said: str) -> None:
+async def test_failed_command_leaves_no_registration(
+    endpoint: str, kv: Client, line: str, code: int, said: str
+) -> None:
     ended, out, err = await kvctl_here(endpoint, *line.split())
     assert (ended, out, said in err) == (code, "", True), err
     await registered(kv)

@@ -53,7 +53,7 @@ def hold(remaining: float) -> SimpleNamespace:
     return SimpleNamespace(session=session, lost=LostEvent(lambda: False), fencing_token=7)
 
 
-async def test_many_programs_at_a_time_have_each_their_own_input_and_code(programs: Supervisor) -> None:
+async def test_concurrent_programs_have_separate_stdin_and_exit_codes(programs: Supervisor) -> None:
     runs = [
         programs.run(["sh", "-c", "cat; exit $N"], stdin=b"%d" % n, environ={"N": str(n)}, tail_bytes=9)
         for n in range(100)
@@ -61,13 +61,13 @@ async def test_many_programs_at_a_time_have_each_their_own_input_and_code(progra
     assert [(end.code, end.tail) for end in await asyncio.gather(*runs)] == [(n, b"%d" % n) for n in range(100)]
 
 
-async def test_a_large_binary_input_arrives_whole_or_is_ignored(programs: Supervisor, out: Output) -> None:
+async def test_large_binary_stdin_is_delivered_intact_or_may_go_unread(programs: Supervisor, out: Output) -> None:
     item = os.urandom(1 << 20)
     assert [(await programs.run([name], stdin=item)).code for name in ("cat", "true")] == [0, 0]
     assert out.getvalue() == item
 
 
-async def test_of_a_flood_only_the_tail_is_kept(programs: Supervisor, out: Output) -> None:
+async def test_only_the_tail_of_large_output_is_kept(programs: Supervisor, out: Output) -> None:
     ended = await programs.run(["sh", "-c", "yes | head -c 50000000; echo end >&2"], tail_bytes=6, quiet=True)
     assert (ended.code, ended.tail, out.getvalue()) == (0, b"y\nend\n", b"")
 
@@ -89,7 +89,7 @@ async def test_a_program_inherits_no_blocked_signals_and_no_descriptors(programs
         (b"\xef\xbb\xbf#!/bin/sh\n", 0o755, 126, "without BOM or CR"),
     ],
 )
-async def test_a_program_that_cannot_start_has_a_shells_code(
+async def test_start_failure_has_the_shell_exit_code(
     programs: Supervisor, tmp_path: Path, text: bytes | None, mode: int, code: int, said: str
 ) -> None:
     script = tmp_path / "script"
@@ -123,7 +123,7 @@ async def test_a_cancellation_ends_descendants_that_ignore_sigterm(
 
 
 @pytest.mark.parametrize("leaves", [False, True])
-async def test_children_end_with_their_program_unless_they_are_left(
+async def test_children_are_killed_on_exit_unless_leaves_children_is_set(
     programs: Supervisor, out: Output, leaves: bool
 ) -> None:
     await programs.run(["sh", "-c", "sleep 200 >&- 2>&- & echo $!"], leaves_children=leaves)
@@ -134,7 +134,7 @@ async def test_children_end_with_their_program_unless_they_are_left(
 
 
 @pytest.mark.parametrize("how", ["lost", "not renewed"])
-async def test_a_program_that_loses_its_hold_has_not_succeeded(programs: Supervisor, out: Output, how: str) -> None:
+async def test_program_that_loses_its_lock_is_reported_as_lost(programs: Supervisor, out: Output, how: str) -> None:
     held = hold(200)
     script = 'trap "exit 0" TERM; echo $KVCTL_FENCING_TOKEN; while :; do sleep 0.05; done'
     child = await programs.start(["sh", "-c", script], held=held)
@@ -146,7 +146,7 @@ async def test_a_program_that_loses_its_hold_has_not_succeeded(programs: Supervi
     assert (await child.wait()).lost
 
 
-async def test_nothing_begins_too_late(programs: Supervisor, out: Output) -> None:
+async def test_program_does_not_start_after_lock_loss_or_stop(programs: Supervisor, out: Output) -> None:
     held = hold(0.1)
     asyncio.get_running_loop().call_soon(held.lost.set)
     assert (await programs.run(["echo", "ran"], held=held)).lost
@@ -181,7 +181,7 @@ async def test_without_its_watchdog_the_command_fails(out: Output) -> None:
     assert raised.value.code == 125
 
 
-async def test_signals_are_passed_on() -> None:
+async def test_signals_are_forwarded() -> None:
     numbers = [signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT, signal.SIGINT, signal.SIGTERM]
     script = f"""import signal
 numbers = {[int(number) for number in numbers]}

@@ -82,7 +82,7 @@ async def test_an_item_with_an_id_is_sent_once(endpoint: str, side: Side) -> Non
     assert [await side.take(), await side.take()] == [(b"a", 1), (b"", 1)]
 
 
-async def test_the_exit_code_settles_the_item(endpoint: str, side: Side) -> None:
+async def test_exit_code_acks_retries_or_dead_letters_the_item(endpoint: str, side: Side) -> None:
     for value in ("0", "65", "3"):
         await side.put(value)
     program = ("sh", "-c", "c=$(cat); : ${KVCTL_ITEM_ID:?} ${KVCTL_FENCING_TOKEN:?}; echo $c:$KVCTL_TRY; exit $c")
@@ -97,20 +97,20 @@ async def test_the_exit_code_settles_the_item(endpoint: str, side: Side) -> None
     assert await side.take() == (b"next", 1)
 
 
-async def test_programs_run_side_by_side(endpoint: str, side: Side, tmp_path: Path) -> None:
+async def test_jobs_flag_runs_programs_concurrently(endpoint: str, side: Side, tmp_path: Path) -> None:
     os.mkfifo(fifo := tmp_path / "fifo")
     await side.put(f"cat '{fifo}'")
     await side.put(f"echo met > '{fifo}'")
     assert await kvctl_here(endpoint, *side.works, "--jobs=2", "--count=2", "--", "sh") == (0, "met\n", "")
 
 
-async def test_a_program_that_hangs_has_failed(endpoint: str, side: Side) -> None:
+async def test_timed_out_program_is_a_failed_attempt(endpoint: str, side: Side) -> None:
     await side.put("a")
     await kvctl_here(endpoint, *side.works, "--count=1", "--tries=1", "--timeout=100ms", *OBEYS)
     assert await dead_letters(endpoint, side) == {"a": (1, "sh did not end in 0.1 s")}
 
 
-async def test_a_missing_program_costs_no_try(endpoint: str, side: Side, tmp_path: Path) -> None:
+async def test_missing_program_uses_no_attempt(endpoint: str, side: Side, tmp_path: Path) -> None:
     script = tmp_path / "script"
     works = (*side.works, "--tries=1", "--jobs=3", "--", str(script))
     assert (await kvctl_here(endpoint, *works))[0] == 127
@@ -124,7 +124,7 @@ async def test_a_missing_program_costs_no_try(endpoint: str, side: Side, tmp_pat
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP])
-async def test_a_stop_signal_lets_the_program_finish_and_takes_no_more(endpoint: str, side: Side, number: int) -> None:
+async def test_stop_signal_drains_the_program_and_claims_no_new_item(endpoint: str, side: Side, number: int) -> None:
     await side.put("a")
     await side.put("b")
     script = "trap 'exit 0' USR2; trap 'echo alive' USR1; echo begun; while :; do sleep 0.05; done"
@@ -139,7 +139,7 @@ async def test_a_stop_signal_lets_the_program_finish_and_takes_no_more(endpoint:
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 0), (signal.SIGINT, -signal.SIGINT)])
-async def test_a_stopped_program_costs_no_try(endpoint: str, side: Side, number: int, status: int) -> None:
+async def test_stopped_program_uses_no_attempt(endpoint: str, side: Side, number: int, status: int) -> None:
     await side.put("a")
     async with kvctl(endpoint, *side.works, "--drain=0" if status == 0 else "--drain=5m", *OBEYS) as worker:
         await line_of(worker)
@@ -148,7 +148,9 @@ async def test_a_stopped_program_costs_no_try(endpoint: str, side: Side, number:
     assert await side.take() == (b"a", 1)
 
 
-async def test_a_lost_claim_ends_the_program_and_the_worker_goes_on(endpoint: str, kv: Client, side: Side) -> None:
+async def test_lost_claim_terminates_the_program_and_the_worker_continues(
+    endpoint: str, kv: Client, side: Side
+) -> None:
     await side.put("a")
     async with kvctl(endpoint, *side.works, "--ttl=12", *OBEYS) as worker:  # the next renewal finds the loss
         first = int(await line_of(worker))
@@ -209,7 +211,7 @@ async def test_the_name_of_a_subcommand_is_still_a_name(endpoint: str, kv: Clien
         ("topics consume mail -- cat", "--group"),
     ],
 )
-async def test_mistakes_are_named(endpoint: str, line: str, text: str) -> None:
+async def test_invalid_arguments_are_reported(endpoint: str, line: str, text: str) -> None:
     code, out, err = await kvctl_here(endpoint, *line.split())
     assert (code != 0, out, text in err) == (True, "", True), err
 

@@ -23,7 +23,7 @@ GREETING=
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_every_editor_gives_the_same_jobs(encoding: str, end: str) -> None:
+def test_parsing_is_independent_of_encoding_and_line_endings(encoding: str, end: str) -> None:
     backup, cat = Crontab(TEXT.replace("\n", end).encode(encoding)).entries.values()
     assert (backup.name, backup.schedule, str(backup.zone)) == ("backup", "0 3 * * mon-fri", "Europe/Berlin")
     assert (backup.command, backup.stdin) == ("./backup  $(date +%F) A=b", "")
@@ -54,12 +54,12 @@ def test_every_editor_gives_the_same_jobs(encoding: str, end: str) -> None:
         (b"@daily x\0", "NUL byte"),
     ],
 )
-def test_mistakes_are_named(data: bytes, said: str) -> None:
+def test_invalid_crontab_is_rejected_with_the_cause(data: bytes, said: str) -> None:
     with pytest.raises(ValueError, match=said):
         Crontab(data)
 
 
-def test_surprises_are_noted() -> None:
+def test_surprising_lines_get_a_note() -> None:
     notes = Crontab(b"MAILTO=me\nTZ=Asia/Tokyo\n@daily a\n*/90 * * * * b\n@daily date +%F").notes
     expected = [("no mail", 1), ("UTC", 3), ("@every", 4), ("percent", 5)]
     for (note, line), (word, number) in zip(notes.items(), expected, strict=True):
@@ -97,6 +97,6 @@ def test_a_range_may_end_on_sunday(weekdays: str, expected: set[int]) -> None:
 
 
 @pytest.mark.parametrize("above", ["# job: my backup", "# job: backup\n", "# job: backup\n# all of /home"])
-def test_a_name_that_does_not_count_is_noted(above: str) -> None:
+def test_ineffective_job_name_comment_gets_a_note(above: str) -> None:
     (note,) = Crontab(f"{above}\n@every 1h a\n@every 1h b\n# job: c\n@every 1h c".encode()).notes
     assert "line 1 does not name this job" in note

@@ -118,7 +118,7 @@ def texts(section: list[dns.rrset.RRset]) -> list[str]:
         *((f"{name}.kv", "A", None) for name in ("web", "no.service", "a.b.web.service", "zz.addr", "a\\000b")),
     ],
 )
-def test_records(name: str, kind: str, expected: list[str] | None) -> None:
+def test_queries_return_expected_records_case_insensitively(name: str, kind: str, expected: list[str] | None) -> None:
     server = loaded()
     for spelling in (name, name.upper(), name):
         response = ask(server, spelling, kind)
@@ -129,7 +129,7 @@ def test_records(name: str, kind: str, expected: list[str] | None) -> None:
         assert {records.ttl for records in response.answer + response.authority} == {5}
 
 
-def test_each_instance_comes_first_in_turn_and_with_its_address() -> None:
+def test_srv_records_rotate_and_include_addresses() -> None:
     server = loaded()
     responses = [ask(server, "web.service.kv", "SRV") for _ in WEB]
     assert texts([response.answer[0] for response in responses]) == WEB
@@ -171,7 +171,7 @@ def test_cached_responses_follow_the_addresses_of_host_names() -> None:
     assert not zone.external_hosts()
 
 
-def test_what_is_not_answered() -> None:
+def test_bad_or_unanswerable_queries_get_the_matching_rcode() -> None:
     server = DnsResponder(ServiceZone("kv", 5, resolve))
     assert ask(server, "web.service.kv").rcode() == Rcode.SERVFAIL
     server.update({})
@@ -186,7 +186,7 @@ def test_what_is_not_answered() -> None:
     assert dns.message.from_wire(server.answer(query.to_wire(), False)).rcode() == Rcode.NOTIMP
 
 
-def test_a_long_answer_is_cut_to_the_size_that_the_client_takes() -> None:
+def test_large_response_is_truncated_to_the_client_payload_size() -> None:
     server = loaded({f"services/web/{number}": record(f"10.0.0.{number}:80") for number in range(100)})
     for options, count in [({}, 30), ({"payload": 1232}, 74), ({"payload": 4096}, 100), ({"tcp": True}, 100)] * 2:
         response = ask(server, "web.service.kv", **options)
@@ -198,7 +198,7 @@ SERVICES = ["a", "A", "b", "a.b", "_a"]
 
 @given(st.lists(st.tuples(st.sampled_from(SERVICES), st.integers(1, 2), st.booleans()), max_size=4))
 @settings(max_examples=20)
-def test_kept_answers_are_those_of_a_new_server(steps: list[tuple[str, int, bool]]) -> None:
+def test_cached_responses_match_a_fresh_responder(steps: list[tuple[str, int, bool]]) -> None:
     server, records = loaded({}), {}
     for service, number, is_there in steps:
         change = {
@@ -211,7 +211,7 @@ def test_kept_answers_are_those_of_a_new_server(steps: list[tuple[str, int, bool
             assert (old.rcode(), texts(old.answer)) == (new.rcode(), texts(new.answer))
 
 
-def test_kept_answers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_response_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(responder, "CACHE_BYTES_MAX", 5000)
     server = loaded()
     for number in range(50):
@@ -219,7 +219,7 @@ def test_kept_answers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         assert 0 < len(server._cache) <= 5
 
 
-def test_a_damaged_question_gets_a_whole_answer_or_none() -> None:
+def test_malformed_query_gets_a_well_formed_response_or_none() -> None:
     server = loaded()
     whole = dns.message.make_query("blue.web.service.kv", "SRV", use_edns=0).to_wire()
     for place in range(len(whole)):
@@ -231,7 +231,7 @@ def test_a_damaged_question_gets_a_whole_answer_or_none() -> None:
 
 
 @pytest.mark.asyncio
-async def test_tcp_takes_several_questions_and_idle_clients_make_room(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tcp_serves_several_queries_and_evicts_idle_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "CONNECTIONS_MAX", 1)
     monkeypatch.setattr(listener, "IDLE_SECONDS_MAX", 3600)
     query = dns.message.make_query("web.service.kv", "SRV")
@@ -256,11 +256,11 @@ def failure(*arguments: str) -> str:
 
 
 @pytest.mark.parametrize("flag", ["--domain=", "--domain=a..b", "--ttl=-1s", "--ttl=1ms", "--listen=", "--listen=::1"])
-def test_a_wrong_flag_is_named(flag: str) -> None:
+def test_invalid_flag_is_named_in_the_error(flag: str) -> None:
     assert failure("dns", flag).startswith(f"Error: {flag.partition('=')[0]}")
 
 
-def test_a_port_that_is_taken_is_named() -> None:
+def test_port_in_use_is_reported() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         place = f"127.0.0.1:{taken.getsockname()[1]}"
         assert f"cannot listen on {place}" in failure("dns", "--listen", place)
@@ -269,6 +269,8 @@ def test_a_port_that_is_taken_is_named() -> None:
 @pytest.mark.parametrize(
     ("command", "module", "package"), [("dns", "dns", "dnspython"), ("template", "jinja2", "Jinja2")]
 )
-def test_a_missing_library_is_named(command: str, module: str, package: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_dependency_suggests_pip_install(
+    command: str, module: str, package: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(sys.modules, module, None)
     assert f"pip install {package}" in failure(command)

@@ -65,7 +65,7 @@ def lead(kv: Client, port: int) -> None:
 
 @needs("haproxy")
 @pytest.mark.parametrize("template", ["haproxy.cfg.j2", "haproxy-patroni.cfg.j2"])
-def test_haproxy(site: tuple[Client, Daemons], template: str) -> None:
+def test_haproxy_follows_the_leader(site: tuple[Client, Daemons], template: str) -> None:
     kv, daemons = site
 
     class Member(BaseHTTPRequestHandler):
@@ -104,7 +104,7 @@ def test_haproxy(site: tuple[Client, Daemons], template: str) -> None:
 
 @needs("pgbouncer")
 @pytest.mark.parametrize("template", ["pgbouncer.ini.j2", "pgbouncer-patroni.ini.j2"])
-def test_pgbouncer(site: tuple[Client, Daemons], template: str) -> None:
+def test_pgbouncer_follows_the_leader(site: tuple[Client, Daemons], template: str) -> None:
     kv, daemons = site
     port = free_port()
     (daemons.folder / "users").write_text('"app" ""\n')
@@ -169,7 +169,7 @@ def test_an_unresolvable_instance_is_left_out_and_a_canary_keeps_its_share(
 
 
 @needs("nginx", "php")
-def test_nginx_loses_no_call_but_the_one_that_a_killed_instance_was_answering(tmp_path: Path) -> None:
+def test_nginx_fails_only_the_request_in_flight_on_a_killed_instance(tmp_path: Path) -> None:
     counts = traffic.run(tmp_path, hurry=True)
     assert counts["failed calls"] <= 1
     assert counts["failed attempts at the stopped one"] == 0

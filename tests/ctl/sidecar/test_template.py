@@ -121,7 +121,7 @@ def test_a_template_that_fails_leaves_the_file(once: Once, template: bytes, code
     assert FILE.read_text() == "old\n"
 
 
-def test_an_empty_list_is_written_where_nothing_is_lost_or_when_allowed(once: Once) -> None:
+def test_empty_result_is_written_to_a_new_file_or_with_allow_empty(once: Once) -> None:
     SOURCE.write_text("{{ ls('nothing') }}")
     once("in.j2:first")
     once("in.j2:first")
@@ -160,13 +160,13 @@ def test_the_file_stays_if_no_host_resolves(once: Once, hosts: Hosts) -> None:
         renderer.render(content)
 
 
-def test_without_servers_the_file_stays(once: Once) -> None:
+def test_outage_leaves_the_file_unchanged(once: Once) -> None:
     SOURCE.write_text("{{ key('a', 'default') }}")
     assert "no server" in once("in.j2:out", "--command-timeout=50ms", endpoint=f"127.0.0.1:{refusing_port()}", code=1)
     assert FILE.read_text() == "old\n"
 
 
-def test_a_refusal_at_the_start_ends_the_command(once: Once) -> None:
+def test_auth_error_at_startup_exits(once: Once) -> None:
     SOURCE.write_text("{{ key('a', 'default') }}")
     with EmbeddedNode() as node, Client(node.endpoint, timeout=SECONDS) as kv:
         kv.auth.add_user("root", "secret")
@@ -175,7 +175,7 @@ def test_a_refusal_at_the_start_ends_the_command(once: Once) -> None:
         assert "user name is empty" in once("in.j2:out", "--once=false", endpoint=node.endpoint, code=1)
 
 
-def test_owner_mode_and_links_stay_and_equal_bytes_do_nothing(once: Once) -> None:
+def test_preserves_owner_mode_and_symlink_and_skips_unchanged_content(once: Once) -> None:
     FILE.chmod(0o640)
     owner = os.getuid() or 1234
     os.chown(FILE, owner, -1)
@@ -246,7 +246,7 @@ class StoppedError(Exception):
 
 
 @pytest.mark.parametrize("is_reachable", [True, False])
-def test_it_is_ready_with_a_file_that_has_to_stay(
+def test_reports_ready_when_it_keeps_the_existing_file(
     once: Once, store: str, monkeypatch: pytest.MonkeyPatch, is_reachable: bool
 ) -> None:
     monkeypatch.setattr(updater, "notify_ready", Mock(side_effect=StoppedError))
@@ -267,9 +267,7 @@ def test_a_failed_reload_is_retried_and_a_missing_file_delays_readiness(
     assert (Path("first").read_text(), Path("attempts").read_text()) == ("new\n", "\n" * 3)
 
 
-def test_a_host_name_that_resolves_later_causes_a_round(
-    once: Once, hosts: Hosts, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_late_host_resolution_triggers_a_render(once: Once, hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(updater, "notify_ready", Mock(side_effect=StoppedError))
     monkeypatch.setattr(resolver, "REFRESH_SECONDS", 0.01)
     hosts["a.test"] = lambda: ["10.0.0.1"] if Path("other").exists() else []
@@ -280,7 +278,7 @@ def test_a_host_name_that_resolves_later_causes_a_round(
     assert Path("first").read_text() == "10.0.0.1"
 
 
-def test_an_owner_that_cannot_be_kept_is_named(once: Once, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chown_failure_is_reported(once: Once, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "fchown", Mock(side_effect=PermissionError(1, "Operation not permitted")))
     assert "run kvctl as that user" in once("in.j2:out", code=1)
     assert FILE.read_text() == "old\n"
@@ -296,14 +294,16 @@ def test_an_owner_that_cannot_be_kept_is_named(once: Once, monkeypatch: pytest.M
         (["in.j2:no/folder"], "No such file"),
     ],
 )
-def test_a_failure_puts_all_files_back(once: Once, flags: list[str], said: str) -> None:
+def test_failure_restores_all_files(once: Once, flags: list[str], said: str) -> None:
     assert said in once("in.j2:out", "in.j2:other", "--reload=touch reloaded", *flags, code=1)
     assert sorted(os.listdir()) == ["in.j2", "out"]
     assert FILE.read_text() == "old\n"
 
 
 @pytest.mark.parametrize("name", ["out", "first"])
-def test_what_a_killed_process_left_unchecked_is_checked(once: Once, store: str, tmp_path: Path, name: str) -> None:
+def test_file_left_unchecked_by_a_killed_process_is_checked_on_restart(
+    once: Once, store: str, tmp_path: Path, name: str
+) -> None:
     with Daemons(tmp_path, store) as daemons:
         assert daemons.start("kvctl", "template", f"in.j2:{name}", "--check=kill -9 $PPID").wait() == -signal.SIGKILL
     assert Path(name).read_text() == "new\n"
@@ -318,7 +318,7 @@ def test_a_dry_run_only_prints(once: Once) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_files_of_a_toml_file_reload_once_and_fail_apart(once: Once, encoding: str) -> None:
+def test_config_file_templates_share_a_reload_and_fail_independently(once: Once, encoding: str) -> None:
     SOURCE.write_text("é\n", encoding, newline="\r\n")
     tables = [f'[[template]]\nsource = "../in.j2"\ndestination = "{name}"\n' for name in "abc"]
     tables[0] += 'reload = "false"\n'
@@ -347,14 +347,14 @@ def test_files_of_a_toml_file_reload_once_and_fail_apart(once: Once, encoding: s
         ("", "[[template]]\nmode = “640”", "curly quotation mark"),
     ],
 )
-def test_wrong_arguments_are_named(once: Once, arguments: str, toml: str, said: str) -> None:
+def test_invalid_arguments_are_usage_errors(once: Once, arguments: str, toml: str, said: str) -> None:
     Path("files.toml").write_text(toml)
     assert said in once("--config=files.toml", *arguments.split(), code=128)
 
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("changes", "due"), [([0], 2), ([0, 1, 2], 4), (range(10), 10)])
-async def test_changes_are_due_after_quiet_or_at_the_latest(changes: list[int], due: int) -> None:
+async def test_debouncer_fires_after_quiet_period_or_max_wait(changes: list[int], due: int) -> None:
     debouncer = Debouncer(2, 10)
     with pytest.MonkeyPatch.context() as patch:
         for start in (0, 100):

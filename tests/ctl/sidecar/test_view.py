@@ -21,7 +21,7 @@ SERVICES = Selection("services/", True)
 
 
 @pytest.mark.asyncio
-async def test_after_an_outage_leased_keys_get_time_to_come_back(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leased_keys_get_a_grace_period_after_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "SETTLE_SECONDS", 3600)
     told: asyncio.Queue[Changes] = asyncio.Queue()
     async with (
@@ -49,7 +49,7 @@ async def test_after_an_outage_leased_keys_get_time_to_come_back(monkeypatch: py
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("is_listed_early", [False, True])
-async def test_a_service_stays_until_the_new_store_has_it_or_is_a_backup(
+async def test_services_are_retained_after_a_wipe_but_not_after_a_restore(
     is_listed_early: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "SETTLE_SECONDS", 0)
@@ -95,7 +95,7 @@ async def test_a_service_stays_until_the_new_store_has_it_or_is_a_backup(
 
 
 @pytest.mark.asyncio
-async def test_a_refusal_leaves_the_view_which_asks_again(
+async def test_rejected_watch_keeps_the_view_and_is_retried(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(module, "RETRY_SECONDS", 0.01)
@@ -124,5 +124,5 @@ async def test_a_refusal_leaves_the_view_which_asks_again(
 
 
 @pytest.mark.processes
-def test_files_and_answers_outlast_a_store_that_is_away_wiped_and_restored(tmp_path: Path) -> None:
+def test_files_and_dns_survive_outage_wipe_and_restore(tmp_path: Path) -> None:
     outage.run(tmp_path, away_seconds=0)

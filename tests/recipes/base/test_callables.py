@@ -85,7 +85,7 @@ async def test_a_generator_never_counts_as_done(function: Callable[[object], obj
 
 
 @pytest.mark.parametrize("timeout", [None, SECONDS])
-async def test_the_workers_cancellation_is_no_failure(timeout: float | None) -> None:
+async def test_outer_cancellation_is_not_a_handler_failure(timeout: float | None) -> None:
     with pytest.raises(TimeoutError, match=r"^$"):
         async with asyncio.timeout(0.01):
             await Handler(hangs, timeout)(1)
@@ -102,7 +102,7 @@ async def test_an_exit_by_a_signal_still_ends_the_worker(wrapped: bool) -> None:
         signal.signal(signal.SIGTERM, before)
 
 
-async def test_the_limit_holds_for_a_handler_whose_cleanup_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_timeout_applies_when_handler_cleanup_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(callables, "UNWIND_SECONDS", 0.01)
     meeting = asyncio.Barrier(2)
 
@@ -123,7 +123,7 @@ async def test_an_async_listener_is_run() -> None:
     assert await asyncio.wait_for(heard.get(), SECONDS) == 7
 
 
-async def test_a_blocking_listener_that_exits_is_told_again() -> None:
+async def test_serial_executor_continues_after_a_listener_calls_exit() -> None:
     heard = threading.Event()
     lane = SerialExecutor(lambda step: step())
     lane.submit((sys.exit,))
@@ -131,7 +131,7 @@ async def test_a_blocking_listener_that_exits_is_told_again() -> None:
     assert await asyncio.to_thread(heard.wait, SECONDS)
 
 
-async def test_an_early_stop_ends_the_loops_that_were_started_and_no_later_one() -> None:
+async def test_early_stop_ends_only_loops_already_started() -> None:
     loops = Stoppable()
     started = asyncio.gather(loops.run(hangs(1)), loops.run(hangs(2)))
     loops.stop()
@@ -160,7 +160,7 @@ def runner(library: Any, kv: object, kind: str) -> tuple[Any, Callable[..., Any]
 @pytest.mark.parametrize(
     ("fault", "said"), [(meets_cancellation, "CancelledError"), (exits, "SystemExit(2)"), (hangs, "timed out after")]
 )
-async def test_an_odd_end_is_a_failed_try(kv: Client, kind: str, fault: Any, said: str) -> None:
+async def test_abnormal_handler_exit_is_a_failed_attempt(kv: Client, kind: str, fault: Any, said: str) -> None:
     worker, put, dead_letters = runner(recipes, kv, kind)
     await put("bad")
     await put("good")
@@ -172,7 +172,7 @@ async def test_an_odd_end_is_a_failed_try(kv: Client, kind: str, fault: Any, sai
 
 
 @each_runner
-async def test_a_blocking_worker_refuses_async_and_leaves_a_hung_thread(
+async def test_blocking_worker_rejects_async_handlers_and_abandons_a_hung_thread(
     endpoint: str, namespace: str, kind: str
 ) -> None:
     released = threading.Event()
@@ -209,7 +209,7 @@ async def test_a_coroutine_behind_a_lambda_is_run_for_a_blocking_recipe(endpoint
         assert sync.STM(kv).run(lambda _: asyncio.sleep(0, "ran")) == "ran"
 
 
-async def test_plain_functions_do_for_transactions_and_health_checks(kv: Client) -> None:
+async def test_stm_and_health_checks_accept_plain_functions(kv: Client) -> None:
     await STM(kv).run(lambda transaction: transaction.put("k", "v"))
     assert await kv.get("k") is not None
     registry = Registry(kv)
@@ -217,7 +217,7 @@ async def test_plain_functions_do_for_transactions_and_health_checks(kv: Client)
         await view.wait_for(timeout=SECONDS)
 
 
-async def test_an_async_condition_is_not_taken_for_true(kv: Client) -> None:
+async def test_wait_for_rejects_an_async_predicate(kv: Client) -> None:
     config = recipes.HotConfig(kv, "config", model=dict, default={})
     for view in (Cache(kv, "k/"), Group(kv, "g").view(), Registry(kv).discover("api"), config):
         async with view:

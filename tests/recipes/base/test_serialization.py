@@ -51,12 +51,12 @@ LETTER = Letter("Zoë", date(2026, 1, 2))
 
 
 @pytest.mark.parametrize("value", [LETTER, Order(orderId=7), WrittenOtherwise(size=5), RootModel[set[int]]({1, 9})])
-def test_a_model_comes_back_equal_alone_and_in_a_list(value: Any) -> None:
+def test_model_round_trips_alone_and_in_a_list(value: Any) -> None:
     assert parse_model(to_value(value), type(value)) == value
     assert parse_model(to_value([value]), list[type(value)]) == [value]
 
 
-def test_what_a_model_leaves_open_or_out_is_no_fault() -> None:
+def test_untyped_and_excluded_fields_serialize_without_error() -> None:
     assert to_value(Loose(anything={1: (LETTER.day,)}, scratch=3)) == b'{"anything":{"1":["2026-01-02"]}}'
 
 
@@ -72,7 +72,7 @@ def test_what_a_model_leaves_open_or_out_is_no_fault() -> None:
         (None, "not NoneType"),
     ],
 )
-def test_what_would_be_lost_is_refused(value: Any, said: str) -> None:
+def test_lossy_serialization_is_rejected(value: Any, said: str) -> None:
     with pytest.raises((TypeError, ValueError), match=said) as refusal:
         to_value(value)
     assert "s3cret" not in str(refusal.value)
@@ -111,7 +111,7 @@ Door, Shop = Enum("Door", {"OPEN": 1}), Enum("Shop", {"OPEN": 1})
         (Door | Shop, Shop.OPEN, "Shop is read as Door"),
     ],
 )
-def test_what_would_be_read_as_another_class_is_refused(kind: Any, action: object, said: str) -> None:
+def test_ambiguous_union_member_is_rejected(kind: Any, action: object, said: str) -> None:
     command = create_model("Command", action=(kind, ...))(action=action)
     for value in (command, [command]):
         with pytest.raises(ValueError, match=said):
@@ -125,7 +125,7 @@ def test_a_subclass_in_a_field_of_its_base_class_is_written_with_one_warning(cap
 
 
 @pytest.mark.skipif(VERSION.startswith("2.9."), reason="pydantic 2.9 does not accept a Box as a Box[Any]")
-def test_classes_that_can_be_told_apart_come_back() -> None:
+def test_distinguishable_union_members_round_trip() -> None:
     item = TypeVar("item")
 
     class Box(BaseModel, Generic[item]):

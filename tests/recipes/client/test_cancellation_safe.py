@@ -79,7 +79,7 @@ async def limited(work: Awaitable[object]) -> None:
 
 
 @pytest.mark.parametrize("acquire", ACQUIRE.values(), ids=ACQUIRE)
-async def test_a_timeout_is_one_while_no_server_answers(
+async def test_acquire_timeout_is_honoured_during_an_outage(
     proxy: FaultProxy,
     fail: Callable[[], None],
     namespace: str,
@@ -100,7 +100,7 @@ async def test_a_timeout_is_one_while_no_server_answers(
         await gone(observer, leases)
 
 
-async def test_a_timeout_is_one_in_line(
+async def test_timeout_and_cancellation_are_honoured_while_queued(
     proxy: FaultProxy, fail: Callable[[], None], namespace: str, connect: Connect
 ) -> None:
     observer = await connect()
@@ -136,7 +136,7 @@ HOLD: dict[str, Callable[[Client], AbstractAsyncContextManager[Any]]] = {
 
 
 @pytest.mark.parametrize("hold", HOLD.values(), ids=HOLD)
-async def test_what_is_held_is_left_in_time_and_given_up_later(
+async def test_release_honours_the_deadline_and_cleans_up_in_the_background(
     proxy: FaultProxy,
     fail: Callable[[], None],
     namespace: str,
@@ -160,7 +160,7 @@ async def test_what_is_held_is_left_in_time_and_given_up_later(
         await gone(observer, leases)
 
 
-async def test_without_a_limit_the_clients_timeout_is_one(
+async def test_client_timeout_applies_when_no_timeout_is_given(
     proxy: FaultProxy, fail: Callable[[], None], namespace: str
 ) -> None:
     async with patient(proxy, namespace) as kv, AsyncExitStack() as holding:
@@ -178,7 +178,9 @@ async def test_without_a_limit_the_clients_timeout_is_one(
         proxy.restore()
 
 
-async def test_a_timeout_beyond_the_clients_is_used_up(proxy: FaultProxy, namespace: str, connect: Connect) -> None:
+async def test_acquire_timeout_may_exceed_the_client_timeout(
+    proxy: FaultProxy, namespace: str, connect: Connect
+) -> None:
     proxy.cut()
     async with patient(proxy, namespace) as kv:
         with short_timeout(kv, 0.1):
@@ -193,7 +195,7 @@ async def test_a_timeout_beyond_the_clients_is_used_up(proxy: FaultProxy, namesp
         await held.session.close()
 
 
-async def test_a_session_that_is_not_wanted_any_more_is_not_sought_for_long(proxy: FaultProxy, namespace: str) -> None:
+async def test_cancelled_session_open_stops_retrying(proxy: FaultProxy, namespace: str) -> None:
     proxy.cut()
     async with Client(proxy.endpoint, namespace=namespace) as kv:
         opening = asyncio.ensure_future(Session(kv, ttl=2).open(timeout=TTL))
@@ -205,7 +207,9 @@ async def test_a_session_that_is_not_wanted_any_more_is_not_sought_for_long(prox
                 await asyncio.sleep(0.02)
 
 
-async def test_closing_the_client_ends_what_is_unfinished(proxy: FaultProxy, namespace: str, connect: Connect) -> None:
+async def test_closing_the_client_cancels_background_cleanup(
+    proxy: FaultProxy, namespace: str, connect: Connect
+) -> None:
     observer = await connect()
     kv = patient(proxy, namespace)
     lock = Lock(kv, "x", ttl=TTL)

@@ -18,14 +18,14 @@ from tests.support.waiting import SECONDS_MAX
 pytestmark = pytest.mark.asyncio
 
 
-async def test_dead_endpoints_are_passed_over(endpoint: str, namespace: str) -> None:
+async def test_dead_endpoints_are_skipped(endpoint: str, namespace: str) -> None:
     dead = f"127.0.0.1:{free_port()}"
     async with Client(f"{dead},{endpoint}", namespace=namespace) as kv:
         await kv.put("k", "v")
         assert await kv.get("k") is not None
 
 
-async def test_reads_are_repeated_after_a_lost_connection(endpoint: str, namespace: str) -> None:
+async def test_reads_are_retried_after_a_lost_connection(endpoint: str, namespace: str) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace) as kv:
         await kv.put("k", "v")
         proxy.hold_answers()
@@ -36,7 +36,7 @@ async def test_reads_are_repeated_after_a_lost_connection(endpoint: str, namespa
         assert [item.text for item in await asyncio.gather(*reads) if item] == ["v"] * 10
 
 
-async def test_a_write_whose_answer_is_lost_is_not_repeated(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_write_with_a_lost_response_is_not_retried(endpoint: str, namespace: str, connect: Connect) -> None:
     observer = await connect()
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace) as kv:
         await kv.put("k", "first")
@@ -53,7 +53,7 @@ async def test_a_write_whose_answer_is_lost_is_not_repeated(endpoint: str, names
             assert item.version == 2
 
 
-async def test_a_txn_of_reads_is_repeated_and_one_with_writes_is_not(endpoint: str, namespace: str) -> None:
+async def test_only_read_only_txns_are_retried(endpoint: str, namespace: str) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace) as kv:
         await kv.put("k", "v")
         proxy.hold_answers()
@@ -83,7 +83,7 @@ async def test_a_write_that_was_never_sent_waits_for_the_server(endpoint: str, n
             assert isinstance(write.exception(), OutcomeUnknownError)
 
 
-async def test_deadlines(endpoint: str, namespace: str) -> None:
+async def test_deadline_fails_a_read_and_leaves_a_write_outcome_unknown(endpoint: str, namespace: str) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=0.3) as kv:
         await kv.put("k", "v", timeout=SECONDS_MAX)
         proxy.freeze()
@@ -96,7 +96,7 @@ async def test_deadlines(endpoint: str, namespace: str) -> None:
         assert await kv.get("k", timeout=SECONDS_MAX) is not None
 
 
-async def test_an_outage_ends_in_unavailable_and_is_over_when_it_is_over(endpoint: str, namespace: str) -> None:
+async def test_outage_raises_unavailable_and_the_client_recovers(endpoint: str, namespace: str) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=0.5) as kv:
         await kv.put("k", "v", timeout=SECONDS_MAX)
         proxy.cut()
@@ -107,7 +107,7 @@ async def test_an_outage_ends_in_unavailable_and_is_over_when_it_is_over(endpoin
         assert await kv.get("k", timeout=SECONDS_MAX) is not None
 
 
-async def test_one_endpoint_dies_and_the_other_takes_over(endpoint: str, namespace: str) -> None:
+async def test_fails_over_when_an_endpoint_dies(endpoint: str, namespace: str) -> None:
     async with (
         FaultProxy(endpoint) as one,
         FaultProxy(endpoint) as two,
@@ -120,7 +120,7 @@ async def test_one_endpoint_dies_and_the_other_takes_over(endpoint: str, namespa
         assert other.connections == 1
 
 
-async def test_cancelling_a_call_leaves_the_connection_in_order(kv: Client) -> None:
+async def test_connection_is_usable_after_a_cancelled_call(kv: Client) -> None:
     for _ in range(20):
         task = asyncio.ensure_future(kv.put("cancelled", "v"))  # it may happen, now or later
         await asyncio.sleep(0)
@@ -142,7 +142,7 @@ async def test_drop_connection_is_survived(kv: Client) -> None:
         assert item.text == str(number)
 
 
-async def test_calls_that_time_out_cost_the_others_nothing() -> None:
+async def test_timed_out_calls_do_not_break_the_shared_connection() -> None:
     """After each timeout the client pings, and etcd ends connections that ping more often than every 5 s."""
     with GenuineEtcd(release=newest()) as etcd:
         async with Client(etcd.endpoint, timeout=30) as kv:

@@ -65,14 +65,14 @@ async def test_keys_and_values_that_are_not_text(kv: Client) -> None:
         await kv.put("k", 7)  # type: ignore[arg-type]
 
 
-async def test_json(kv: Client) -> None:
+async def test_item_json_parses_the_value(kv: Client) -> None:
     await kv.put("k", '{"a": [1, null]}')
     item = await kv.get("k")
     assert item is not None
     assert item.json() == {"a": [1, None]}
 
 
-async def test_empty_key_is_refused_before_it_is_sent(kv: Client) -> None:
+async def test_empty_key_is_rejected_before_it_is_sent(kv: Client) -> None:
     bare = Client(kv.endpoints[0].__str__())
     for call in (bare.get(""), bare.put("", "v"), bare.range(""), bare.delete("")):
         with pytest.raises(ValueError, match="empty"):
@@ -80,7 +80,7 @@ async def test_empty_key_is_refused_before_it_is_sent(kv: Client) -> None:
     await bare.close()
 
 
-async def test_ranges(kv: Client) -> None:
+async def test_range_supports_prefix_limit_order_and_count(kv: Client) -> None:
     for name in ("a", "b", "c", "d"):
         await kv.put(name, name.upper())
     everything = await kv.range("", prefix=True)
@@ -134,7 +134,7 @@ async def test_historical_reads_until_compacted(kv: Client) -> None:
     assert caught.value.message == "etcdserver: mvcc: required revision has been compacted"
 
 
-async def test_txn_conditions(kv: Client) -> None:
+async def test_txn_compares_version_revision_value_and_lease(kv: Client) -> None:
     lease = await kv.grant_lease(60)
     created = await kv.put("k", "v", lease=lease)
     changed = await kv.put("k", "v2", lease=lease)
@@ -175,14 +175,14 @@ async def test_txn_branches_and_results(kv: Client) -> None:
     assert await kv.get("k") is None
 
 
-async def test_a_condition_is_no_truth_value() -> None:
+async def test_condition_rejects_bool_conversion_and_wrong_operand_type() -> None:
     with pytest.raises(TypeError, match="when="):
         assert Version("k") == 0
     with pytest.raises(TypeError, match="int"):
         _ = Version("k") == "0"
 
 
-async def test_leases(kv: Client) -> None:
+async def test_lease_grant_renew_and_revoke(kv: Client) -> None:
     lease = await kv.grant_lease(600)
     assert lease in await kv.leases()
     assert 300 <= await kv.lease_ttl(lease) <= 600
@@ -248,19 +248,19 @@ async def test_raw_rpcs_are_those_of_the_protocol() -> None:
     await client.close()
 
 
-async def test_nobody_there_says_where_and_what_to_do() -> None:
+async def test_unavailable_error_names_the_endpoint_and_a_fix() -> None:
     port = free_port()
     async with Client(f"127.0.0.1:{port}", timeout=0.3) as kv:
         with pytest.raises(UnavailableError, match=f"127.0.0.1:{port}.*is one running there"):
             await kv.get("k")
 
 
-async def test_tls_asked_of_a_server_that_speaks_none(node: EmbeddedNode) -> None:
+async def test_tls_to_a_plaintext_server_suggests_http(node: EmbeddedNode) -> None:
     async with Client(f"https://{node.endpoint}", dial_timeout=SECONDS_MAX) as kv:
         assert re.search("TLS; if .* http://", await why_unavailable(kv))
 
 
-async def test_a_closed_client_says_so(endpoint: str) -> None:
+async def test_closed_client_raises(endpoint: str) -> None:
     kv = Client(endpoint)
     await kv.get("k")
     await kv.close()
@@ -272,7 +272,7 @@ async def test_a_closed_client_says_so(endpoint: str) -> None:
 
 
 @pytest.mark.parametrize("arguments", [{"timeout": 0}, {"dial_timeout": -1}])
-async def test_senseless_timeouts_are_refused(arguments: dict[str, float]) -> None:
+async def test_invalid_timeouts_are_rejected(arguments: dict[str, float]) -> None:
     with pytest.raises(ValueError, match="timeout"):
         Client("a:1", **arguments)  # type: ignore[arg-type]
 
@@ -310,7 +310,7 @@ async def test_durations_may_be_timedeltas(endpoint: str, namespace: str) -> Non
                 await events.next(timedelta(milliseconds=1))
 
 
-async def test_pickling_says_what_to_do_instead(kv: Client, endpoint: str) -> None:
+async def test_pickling_raises_with_advice(kv: Client, endpoint: str) -> None:
     for thing in (kv, Lock(kv, "job"), sync.Client(endpoint)):
         with pytest.raises(TypeError, match="create one in each process"):
             pickle.dumps(thing)

@@ -37,7 +37,7 @@ def test_the_first_reason_for_a_loss_stays() -> None:
 
 
 @given(st.lists(st.tuples(st.floats(0, 5), st.floats(0, 5)), max_size=30))
-def test_never_believed_beyond_ttl_after_the_last_acknowledged_sending(steps: list[tuple[float, float]]) -> None:
+def test_lease_is_lost_one_ttl_after_the_last_acknowledged_renewal_was_sent(steps: list[tuple[float, float]]) -> None:
     clock = LeaseClock(6, sent_at=0)
     present, acknowledged, lost = 0.0, 0.0, False
     for wait, delay in steps:

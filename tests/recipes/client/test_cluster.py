@@ -23,7 +23,7 @@ FAULTS: dict[str, Callable[[EmbeddedCluster, ClusterMember], None]] = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-async def test_the_leader_is_lost(kv_cluster: EmbeddedCluster, fault: str) -> None:  # noqa: F811
+async def test_watch_has_no_gaps_or_duplicates_after_leader_loss(kv_cluster: EmbeddedCluster, fault: str) -> None:  # noqa: F811
     leader = await asyncio.to_thread(kv_cluster.leader)
     async with (
         await connected_to(kv_cluster, leader) as connected,
@@ -70,7 +70,7 @@ async def connected_to(cluster: EmbeddedCluster, member: ClusterMember) -> Clien
         await kv.close()
 
 
-async def test_a_client_that_only_listens_leaves_a_member_that_is_cut_off(
+async def test_watch_only_client_fails_over_from_a_partitioned_member(
     kv_cluster: EmbeddedCluster,  # noqa: F811
 ) -> None:
     leader = await asyncio.to_thread(kv_cluster.leader)
@@ -87,7 +87,7 @@ async def test_a_client_that_only_listens_leaves_a_member_that_is_cut_off(
         session.check()
 
 
-async def test_the_leadership_is_moved(kv_cluster: EmbeddedCluster) -> None:  # noqa: F811
+async def test_move_leader_transfers_leadership(kv_cluster: EmbeddedCluster) -> None:  # noqa: F811
     async with kv_cluster.client() as kv:
         before = await asyncio.to_thread(kv_cluster.leader)
         members = await kv.cluster.members()

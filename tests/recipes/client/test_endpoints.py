@@ -20,7 +20,7 @@ from recipes.client.endpoints import Endpoint, parse_endpoints
         (["a:1", "b:2,c:3"], [Endpoint("a", 1), Endpoint("b", 2), Endpoint("c", 3)]),
     ],
 )
-def test_addresses_as_people_write_them(text: str | list[str], expected: list[Endpoint]) -> None:
+def test_parses_common_endpoint_formats(text: str | list[str], expected: list[Endpoint]) -> None:
     assert list(parse_endpoints(text)) == expected
 
 
@@ -31,6 +31,6 @@ def test_a_bad_address_is_named_in_the_error(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["39769", "http://39769/", "a:1,39769", "a: 39769", "2379:39769"])
-def test_a_number_is_no_host(text: str) -> None:
+def test_numeric_host_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r'has a number for a host.*"127\.0\.0\.1:39769"'):
         parse_endpoints(text)

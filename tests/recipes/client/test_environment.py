@@ -38,7 +38,7 @@ def test_blocking_client_from_env(endpoint: str, namespace: str, monkeypatch: py
         assert item.text == "v"
 
 
-def test_what_the_variables_say() -> None:
+def test_variables_set_endpoints_credentials_and_timeouts() -> None:
     config = config_of({}, None)
     assert ([str(server) for server in config.endpoints], config.timeout_seconds, config.dial_timeout_seconds) == (
         ["127.0.0.1:2379"],
@@ -97,6 +97,6 @@ def test_tls_from_env() -> None:
         ({"ETCDCTL_DISCOVERY_SRV": "example.com"}, "list the servers in ETCDCTL_ENDPOINTS"),
     ],
 )
-def test_a_variable_that_does_not_fit_is_named(variables: dict[str, str], text: str) -> None:
+def test_invalid_variable_is_named_in_the_error(variables: dict[str, str], text: str) -> None:
     with pytest.raises(ValueError, match=text):
         Client.from_env(variables)

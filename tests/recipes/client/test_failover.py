@@ -49,7 +49,7 @@ async def value(kv: Client) -> str:
     return item.text
 
 
-async def test_a_member_without_a_leader_is_left_for_reads_and_writes(pair: Pair) -> None:
+async def test_fails_over_from_a_leaderless_member(pair: Pair) -> None:
     used, other = await pair.both()
     used.mood = "no leader"
     asked = used.calls
@@ -59,7 +59,7 @@ async def test_a_member_without_a_leader_is_left_for_reads_and_writes(pair: Pair
     assert other.calls == 2
 
 
-async def test_nobody_with_a_leader_is_waited_for(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_write_waits_for_a_leader_until_its_deadline(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     for member in pair.members:
         member.mood = "no leader"
     write = asyncio.ensure_future(pair.kv.put("k", "v"))
@@ -83,7 +83,7 @@ async def test_deadline_during_a_failover_reports_the_rejection(pair: Pair, monk
         await pair.kv.put("k", "v", timeout=2)
 
 
-async def test_a_read_that_hangs_is_answered_by_another_member(pair: Pair) -> None:
+async def test_hung_read_fails_over_to_another_member(pair: Pair) -> None:
     used, other = await pair.both()
     used.mood = "hang"
     assert await value(pair.kv) == other.name  # long before its deadline
@@ -91,7 +91,7 @@ async def test_a_read_that_hangs_is_answered_by_another_member(pair: Pair) -> No
     assert await value(pair.kv) == other.name
 
 
-async def test_a_silent_member_is_left_while_a_write_waits_for_it() -> None:
+async def test_fails_over_from_a_silent_member_without_resending_the_write() -> None:
     async with (
         FakeMember("a") as a,
         FakeMember("b") as b,
@@ -113,7 +113,7 @@ async def test_a_silent_member_is_left_while_a_write_waits_for_it() -> None:
         assert member.calls == writes
 
 
-async def test_an_endpoint_that_accepts_and_says_nothing_is_passed_over() -> None:
+async def test_endpoint_that_accepts_but_never_responds_is_skipped() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         endpoint = f"127.0.0.1:{silent.getsockname()[1]}"
         async with FakeMember("a") as a:
@@ -122,7 +122,7 @@ async def test_an_endpoint_that_accepts_and_says_nothing_is_passed_over() -> Non
                     assert await value(kv) == "a"
 
 
-async def test_when_nobody_is_there_the_error_names_everybody() -> None:
+async def test_unavailable_error_lists_every_endpoint() -> None:
     endpoints = [f"127.0.0.1:{free_port()}" for _ in range(3)]
     async with Client(endpoints, timeout=0.5) as kv:
         with pytest.raises(UnavailableError) as caught:
@@ -139,7 +139,7 @@ async def test_clients_spread_over_the_members() -> None:
     assert first == {"a", "b", "c"}
 
 
-async def test_an_endpoint_that_fails_again_is_avoided_longer_and_forgiven_in_the_end() -> None:
+async def test_endpoint_backoff_grows_and_eventually_resets() -> None:
     server = Server(parse_endpoints("a:1")[0])
     now = 1000.0
     last = 0.0
@@ -157,7 +157,7 @@ async def test_an_endpoint_that_fails_again_is_avoided_longer_and_forgiven_in_th
     assert server.avoid_until - now < 1
 
 
-async def test_when_every_endpoint_fails_they_are_tried_in_turn() -> None:
+async def test_failing_endpoints_are_retried_round_robin() -> None:
     async def prepare(connection: object) -> None:
         raise AssertionError
 

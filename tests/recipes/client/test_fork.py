@@ -68,7 +68,7 @@ print("parent done", flush=True)
 
 
 @needs_fork
-def test_a_forked_child_begins_anew_and_disturbs_nobody() -> None:
+def test_forked_child_reconnects_without_affecting_the_parent() -> None:
     with EmbeddedNode() as node:
         done = subprocess.run(
             [sys.executable, "-c", PROGRAM, node.endpoint], capture_output=True, text=True, timeout=100, check=False

@@ -34,7 +34,7 @@ def in_child(check: Callable[[], None]) -> None:
 
 
 @needs_fork
-def test_an_origin_tells_what_is_the_parents() -> None:
+def test_origin_detects_objects_inherited_from_the_parent() -> None:
     origin = Origin()
     assert not origin.is_parent
     origin.check("the watch")
@@ -56,7 +56,7 @@ def test_an_origin_tells_what_is_the_parents() -> None:
 
 
 @needs_fork
-def test_everything_forgets_the_parent_before_anything_resumes() -> None:
+def test_all_after_fork_resets_run_before_any_resume_hook() -> None:
     happened: list[str] = []
 
     class View:

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.asyncio
 SECONDS = 30
 
 
-async def test_an_answer_that_was_lost_stays_unknown_when_no_server_is_left(
+async def test_lost_response_during_an_outage_raises_outcome_unknown_with_an_id(
     endpoint: str, namespace: str, connect: Connect
 ) -> None:
     other = await connect()
@@ -44,7 +44,7 @@ async def test_an_answer_that_was_lost_stays_unknown_when_no_server_is_left(
         assert await commit_once(kv, "m", [Put("m", "")], timeout=SECONDS) == stored.revision
 
 
-async def test_errors_made_as_ever_have_no_id() -> None:
+async def test_outcome_unknown_error_has_no_id_by_default() -> None:
     error = OutcomeUnknownError(Code.UNAVAILABLE, "lost")
     assert error.id == ""
     assert (error.code, error.message) == (Code.UNAVAILABLE, "lost")
@@ -70,7 +70,7 @@ NO_SPACE = ClientError(Code.RESOURCE_EXHAUSTED, NO_SPACE_TEXT)
 LOST = OutcomeUnknownError(Code.UNAVAILABLE, "lost")
 
 
-async def test_a_write_that_fills_the_store_has_happened(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_space_error_after_commit_counts_as_success(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kv, "txn", Refusing(kv, (True, NO_SPACE)))
     revision = await commit_once(kv, "m", [Put("m", "")])
     item = await kv.get("m")
@@ -83,7 +83,7 @@ async def test_a_write_that_fills_the_store_has_happened(kv: Client, monkeypatch
 
 
 @pytest.mark.parametrize("refusal", [LeaseNotFoundError(), NO_SPACE, UnavailableError("away")])
-async def test_no_later_failure_says_that_nothing_happened(
+async def test_later_rejection_does_not_mask_an_unknown_outcome(
     kv: Client, monkeypatch: pytest.MonkeyPatch, refusal: ClientError
 ) -> None:
     monkeypatch.setattr(kv, "txn", Refusing(kv, (False, LOST), *[(False, refusal)] * 100))

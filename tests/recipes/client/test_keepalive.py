@@ -16,9 +16,7 @@ SECONDS = 60
 
 
 @not_through_proxy("answers a renewal when it makes one of its own, however long ago it was asked")
-async def test_the_deadline_counts_from_the_sending_of_a_renewal_not_from_its_answer(
-    endpoint: str, namespace: str
-) -> None:
+async def test_deadline_counts_from_the_renewal_request_not_its_response(endpoint: str, namespace: str) -> None:
     async with (
         FaultProxy(endpoint) as proxy,
         Client(proxy.endpoint, namespace=namespace) as kv,
@@ -55,7 +53,7 @@ async def test_the_deadline_counts_from_the_sending_of_a_renewal_not_from_its_an
         assert lease.acknowledged_at < released_at - 0.2
 
 
-async def test_many_sessions_share_one_stream_and_each_is_told_of_its_own_loss(kv: Client) -> None:
+async def test_sessions_on_a_shared_stream_are_lost_independently(kv: Client) -> None:
     sessions = [await Session(kv, ttl=30).open() for _ in range(20)]
     for session in sessions[::2]:
         await kv.revoke_lease(session)

@@ -44,7 +44,7 @@ async def revoked(kv: Client, lease: int) -> None:
 
 @pytest.mark.parametrize("tasks", [1, 30])
 @pytest.mark.parametrize("kind", ["lock", "election", "write", "semaphore2"])
-async def test_a_free_one_takes_two_requests_and_reads_no_key(
+async def test_uncontended_lock_takes_two_requests_and_reads_no_key(
     kv: Client, costs: Costs, kind: str, tasks: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leased_key, "FOLLOW_AFTER_SECONDS", 600)
@@ -61,14 +61,14 @@ async def test_a_free_one_takes_two_requests_and_reads_no_key(
     assert (costs.requests, costs.keys) == ({"Txn": tasks, "DeleteRange": tasks}, 0)
 
 
-async def test_only_a_lock_with_the_same_ttl_gets_it(kv: Client) -> None:
+async def test_lease_is_reused_only_for_the_same_ttl(kv: Client) -> None:
     lease = await lease_of_a_lock(kv)
     assert await lease_of_a_lock(kv, TTL + 1) != lease
     assert await lease_of_a_lock(kv, timedelta(seconds=TTL)) == lease
 
 
 @pytest.mark.parametrize("by", ["session", "number of the key"])
-async def test_keys_attached_to_it_go_at_the_release(kv: Client, by: str) -> None:
+async def test_release_deletes_keys_attached_to_the_lease(kv: Client, by: str) -> None:
     await lease_of_a_lock(kv)
     async with Lock(kv, "x", ttl=TTL) as held:
         await kv.put("mine", "", lease=held.session if by == "session" else (await kv.range(held.key))[0].lease_id)
@@ -76,7 +76,7 @@ async def test_keys_attached_to_it_go_at_the_release(kv: Client, by: str) -> Non
 
 
 @pytest.mark.parametrize("kind", MAKERS)
-async def test_what_is_held_with_its_session_goes_at_the_release(kv: Client, kind: str) -> None:
+async def test_release_ends_other_holds_on_the_same_session(kv: Client, kind: str) -> None:
     async with AsyncExitStack() as later:
         async with Lock(kv, "x", ttl=TTL) as held:
             second = await later.enter_async_context(MAKERS[kind](kv, "y", session=held.session, on_lost="event"))
@@ -84,13 +84,13 @@ async def test_what_is_held_with_its_session_goes_at_the_release(kv: Client, kin
         assert not await kv.txn(when=[second.guard()])
 
 
-async def test_a_lock_tried_with_its_session_goes_at_the_release(kv: Client) -> None:
+async def test_release_ends_a_try_acquire_on_the_same_session(kv: Client) -> None:
     async with Lock(kv, "x", ttl=TTL) as held:
         second = await Lock(kv, "y", session=held.session).try_acquire()
     assert not await kv.txn(when=[second.guard()])
 
 
-async def test_no_session_reaches_another_lock(kv: Client) -> None:
+async def test_expiring_one_session_does_not_affect_another_lock(kv: Client) -> None:
     async with Lock(kv, "x", ttl=TTL) as earlier:
         pass
     async with Lock(kv, "x", ttl=TTL) as held, Lock(kv, "y", ttl=TTL, on_lost="event") as beside:
@@ -104,14 +104,14 @@ async def test_no_session_reaches_another_lock(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("blocking", [True, False])
-async def test_one_that_was_revoked_meanwhile_is_replaced(kv: Client, blocking: bool) -> None:
+async def test_revoked_idle_lease_is_replaced(kv: Client, blocking: bool) -> None:
     await kv.revoke_lease(await lease_of_a_lock(kv))
     lock = Lock(kv, "x", ttl=TTL)
     assert await lock.acquire(blocking)
     assert await lock.release()
 
 
-async def test_one_that_runs_out_in_an_outage_does_not_end_the_wait(endpoint: str, namespace: str) -> None:
+async def test_idle_lease_expiry_during_an_outage_does_not_fail_acquire(endpoint: str, namespace: str) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as kv:
         async with Lock(kv, "x", ttl=TTL) as held:
             clock = held.session._clock
@@ -127,14 +127,14 @@ async def test_one_that_runs_out_in_an_outage_does_not_end_the_wait(endpoint: st
 
 
 @pytest.mark.parametrize("moment", ["early", "late"])
-async def test_a_cancelled_attempt_ends_it(kv: Client, moment: Moment) -> None:
+async def test_cancelled_acquire_revokes_the_lease(kv: Client, moment: Moment) -> None:
     lease = await lease_of_a_lock(kv)
     with pytest.raises(asyncio.CancelledError):
         await asyncio.ensure_future(CancelAt(Lock(kv, "x", ttl=TTL).acquire(), 1, moment))
     assert lease not in await kv.leases()
 
 
-async def test_a_release_whose_answer_is_lost_ends_it(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_release_with_a_lost_response_revokes_the_lease(kv: Client, endpoint: str, namespace: str) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as other:
         lock = Lock(other, "x", ttl=TTL)
         held = await lock.acquire()
@@ -150,19 +150,19 @@ async def test_a_release_whose_answer_is_lost_ends_it(kv: Client, endpoint: str,
 
 
 @pytest.mark.parametrize("limit", ["IDLE_SECONDS", "AGE_SECONDS_MAX"])
-async def test_it_is_not_kept_for_ever(kv: Client, limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_lease_is_eventually_revoked(kv: Client, limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lease_reuse, limit, 0.05 if limit == "IDLE_SECONDS" else 0)
     for _ in range(2):
         await revoked(kv, await lease_of_a_lock(kv))
 
 
-async def test_it_ends_with_the_client(kv: Client, connect: Connect) -> None:
+async def test_closing_the_client_revokes_the_idle_lease(kv: Client, connect: Connect) -> None:
     async with await connect() as other:
         lease = await lease_of_a_lock(other)
     await revoked(kv, lease)
 
 
-async def test_one_that_nobody_renews_is_not_kept(kv: Client) -> None:
+async def test_lease_of_a_paused_session_is_not_reused(kv: Client) -> None:
     async with Lock(kv, "x", ttl=TTL) as held:
         lease = held.session._lease_id
         pause_session(held.session)

@@ -26,7 +26,7 @@ async def filled(kv: Client, monkeypatch: pytest.MonkeyPatch) -> int:
     return result.revision
 
 
-async def test_a_large_range_comes_whole_whatever_the_server_offers(
+async def test_large_range_is_complete_with_or_without_streaming(
     kv: Client, endpoint: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     revision = await filled(kv, monkeypatch)
@@ -38,7 +38,7 @@ async def test_a_large_range_comes_whole_whatever_the_server_offers(
     assert kv.rpc.streams_ranges == (offered and not THROUGH_PROXY)
 
 
-async def test_a_stream_that_breaks_goes_on_where_it_was(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_broken_range_stream_resumes(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     await filled(kv, monkeypatch)
     parts = pagination.stream_parts
     broken = []

@@ -45,7 +45,7 @@ raise SystemExit("the input file is missing")
 """
 
 
-def test_a_programs_own_error_is_all_that_is_said() -> None:
+def test_exit_prints_only_the_application_error() -> None:
     with NodeProcess() as node:  # of its own: the script leaves leases behind
         command = [sys.executable, "-W", "ignore::ResourceWarning", "-c", SCRIPT, node.endpoint]
         ended = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)

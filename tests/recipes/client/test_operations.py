@@ -21,7 +21,7 @@ from tests.support.processes import refusing_port
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
 
-async def test_status_and_hash(kv: Client, endpoint: str) -> None:
+async def test_status_and_hash_reflect_writes(kv: Client, endpoint: str) -> None:
     written = await kv.put("k", "v")
     status = await kv.maintenance.status()
     assert status.is_leader
@@ -40,7 +40,7 @@ async def test_status_and_hash(kv: Client, endpoint: str) -> None:
 
 
 @not_through_proxy("answers in place of the members")
-async def test_members(kv: Client) -> None:
+async def test_member_list_matches_status(kv: Client) -> None:
     status = await kv.maintenance.status()
     (member,) = await kv.cluster.members()
     assert member.id == status.member_id
@@ -48,7 +48,7 @@ async def test_members(kv: Client) -> None:
     assert member.client_urls
 
 
-async def test_a_leader_that_nobody_knows_is_an_error() -> None:
+async def test_move_leader_raises_when_the_leader_is_unreachable() -> None:
     async with Client(f"127.0.0.1:{refusing_port()}", timeout=0.2) as kv:
         with pytest.raises(UnavailableError, match="list every member"):
             await kv.maintenance.move_leader(1, timeout=0.2)
@@ -84,7 +84,7 @@ def check_snapshot(path: Path, size: int) -> None:
         subprocess.run([ETCDUTL, "snapshot", "status", str(path)], check=True, capture_output=True, timeout=60)
 
 
-async def test_a_snapshot_is_whole_and_readable(etcd: GenuineEtcd, tmp_path: Path) -> None:
+async def test_saved_snapshot_is_complete_and_readable(etcd: GenuineEtcd, tmp_path: Path) -> None:
     async with Client(etcd.endpoint, timeout=30) as kv:
         await kv.put("snapshot", "x" * 100_000)
         path = tmp_path / "copy.db"

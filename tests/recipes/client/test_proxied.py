@@ -45,7 +45,7 @@ async def test_each_watch_gets_its_own_events(proxied: Client, kv: Client) -> No
         assert (await again.next(SECONDS)).text == "last"
 
 
-async def test_nothing_is_missed_or_told_twice_over_reconnections(proxied: Client, kv: Client) -> None:
+async def test_no_event_is_missed_or_duplicated_across_reconnects(proxied: Client, kv: Client) -> None:
     first = await kv.put("app/0", "0")
     async with (
         proxied.watch("app/", prefix=True, start_revision=first.revision) as events,
@@ -61,7 +61,7 @@ async def test_nothing_is_missed_or_told_twice_over_reconnections(proxied: Clien
         await cache.wait_for(lambda cache: len(cache) == 40, timeout=SECONDS)
 
 
-async def test_a_watch_of_compacted_history_is_told(proxied: Client, kv: Client) -> None:
+async def test_watch_of_a_compacted_revision_raises(proxied: Client, kv: Client) -> None:
     first = await kv.put("k", "1")
     await kv.put("k", "2")
     await compact(kv)
@@ -83,7 +83,7 @@ async def test_a_session_is_renewed_in_step_with_the_proxy(proxied: Client) -> N
         assert states == []
 
 
-async def test_only_a_proxy_earns_a_session_a_grace(proxied: Client, kv: Client) -> None:
+async def test_session_grace_applies_only_behind_a_proxy(proxied: Client, kv: Client) -> None:
     for client, grace in ((proxied, 1.0), (kv, 0.0)):
         async with Session(client, ttl=9, tied_to_loop=True) as session:
             hub = session._hub()

@@ -57,7 +57,7 @@ async def test_the_server_survives_closed_clients(
     assert (await kv.txn(then=LONG_READS)).range(0).count == KEYS
 
 
-async def test_the_server_survives_that_another_answers_first(kv: Client) -> None:
+async def test_the_server_survives_a_txn_abandoned_for_an_earlier_response(kv: Client) -> None:
     await fill(kv)
     for _ in range(5):
         reading = await under_way(kv)

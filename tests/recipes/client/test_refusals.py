@@ -27,12 +27,12 @@ KV = b"/etcdserverpb.KV/"
         (b"\0", b"\0", "may not read all keys: kvctl role grant-permission <role> read '' --prefix"),
     ],
 )
-def test_ranges(key: bytes, end: bytes, text: str) -> None:
+def test_range_error_names_the_missing_permission(key: bytes, end: bytes, text: str) -> None:
     request = pb.RangeRequest(key=key, range_end=end).SerializeToString()
     assert missing_permission(KV + b"Range", request, "ada").endswith(text)
 
 
-def test_a_txn_says_all_that_it_needs_but_not_without_end() -> None:
+def test_txn_error_lists_a_bounded_number_of_missing_permissions() -> None:
     puts = [pb.RequestOp(request_put=pb.PutRequest(key=b"k%d" % number)) for number in range(5)]
     txn = pb.TxnRequest(compare=[pb.Compare(key=b"c")], success=[pb.RequestOp(request_txn=pb.TxnRequest(failure=puts))])
     text = missing_permission(KV + b"Txn", txn.SerializeToString(), "ada")
@@ -51,7 +51,7 @@ class Terminal(io.BytesIO):
 
 
 @pytest.mark.processes
-def test_programs_and_people_are_told_and_what_they_are_told_helps() -> None:
+def test_permission_error_suggests_a_grant_command_that_works() -> None:
     with NodeProcess(args=["--bcrypt-cost=4"]) as node:
 
         def run(*words: str, err: io.BytesIO | None = None) -> tuple[int, str]:

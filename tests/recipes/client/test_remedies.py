@@ -52,7 +52,7 @@ async def kvctl(endpoints: str, *words: str) -> tuple[int, str]:
 
 
 @pytest.mark.parametrize("status", ELSEWHERE)
-async def test_the_client_goes_on_with_the_next_member(
+async def test_client_fails_over_to_the_next_member(
     kv: Client, endpoint: str, namespace: str, status: tuple[int, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.client.channel.Pool", lambda config, _, prepare: Pool(config, FIRST, prepare))
@@ -77,7 +77,7 @@ async def test_the_client_goes_on_with_the_next_member(
 
 
 @pytest.mark.parametrize("status", ELSEWHERE)
-async def test_kvctl_goes_on_with_the_next_member(
+async def test_kvctl_fails_over_to_the_next_member(
     kv: Client, endpoint: str, namespace: str, status: tuple[int, str]
 ) -> None:
     lease, written = await kv.grant_lease(SECONDS), await kv.put("k", "seen")
@@ -90,7 +90,7 @@ async def test_kvctl_goes_on_with_the_next_member(
     await kv.revoke_lease(lease)
 
 
-async def test_a_learner_alone_is_an_error() -> None:
+async def test_learner_as_the_only_endpoint_is_an_error() -> None:
     async with refusing(*LEARNER) as learner, Client(learner, timeout=600) as kv, asyncio.timeout(SECONDS):
         with pytest.raises(ClientError, match="learner"):
             await kv.put("k", "v")
@@ -109,7 +109,9 @@ async def test_a_learner_alone_is_an_error() -> None:
         ("what a proxy says", OutcomeUnknownError),
     ],
 )
-async def test_no_room_means_not_written_only_where_the_text_says_so(text: str, kind: type[ClientError]) -> None:
+async def test_resource_exhausted_is_a_definite_failure_only_for_known_messages(
+    text: str, kind: type[ClientError]
+) -> None:
     async with refusing(Code.RESOURCE_EXHAUSTED, text) as full, Client(full, timeout=SECONDS) as kv:
         with pytest.raises(ClientError) as caught:
             await kv.put("k", "v")

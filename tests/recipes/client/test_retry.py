@@ -58,7 +58,7 @@ def test_errors_are_classified(error, outage, transient):
 
 
 @pytest.mark.asyncio
-async def test_a_call_is_repeated_until_it_succeeds_and_a_full_store_is_one_warning(failures, caplog):
+async def test_call_is_retried_until_success_and_a_full_store_warns_once(failures, caplog):
     caplog.set_level(logging.INFO, __name__)
     assert await Retry(logger, "job").call(AsyncMock(side_effect=[DOWN, FULL, FULL, 7])) == 7
     assert failures == [1, 2, 3]
@@ -68,7 +68,7 @@ async def test_a_call_is_repeated_until_it_succeeds_and_a_full_store_is_one_warn
 
 @pytest.mark.parametrize(("options", "error"), [({}, DENIED), ({"on": is_outage}, FULL), ({"seconds": 0}, DOWN)])
 @pytest.mark.asyncio
-async def test_what_is_not_retried_is_raised_without_a_backoff(failures, options, error):
+async def test_non_retryable_error_is_raised_without_backoff(failures, options, error):
     with pytest.raises(ClientError) as raised:
         await Retry(logger, "job", **options).call(AsyncMock(side_effect=[error, 7]))
     assert (raised.value, failures) == (error, [])

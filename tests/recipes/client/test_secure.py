@@ -40,7 +40,7 @@ def tls(certificates: Certificates) -> Tls:
     return Tls(ca=certificates.ca, cert=certificates.client_cert, key=certificates.client_key, server_name=SERVER_NAME)
 
 
-async def test_certificates(server: SecureEtcd, tls: Tls, certificates: Certificates) -> None:
+async def test_mutual_tls_verifies_both_certificates(server: SecureEtcd, tls: Tls, certificates: Certificates) -> None:
     async with Client(server.client_url, tls=tls, timeout=30) as kv:
         await kv.put("k", "v")
         async with Lock(kv, "jobs", ttl=30) as held, kv.watch("k") as events:  # over connections of their own
@@ -90,7 +90,7 @@ async def test_an_empty_ca_file_does_not_select_the_systems_cas(tmp_path: Path) 
         tls_context(flags)
 
 
-async def test_files_that_do_not_fit_are_refused_by_name(certificates: Certificates, tmp_path: Path) -> None:
+async def test_invalid_tls_files_are_named_in_the_error(certificates: Certificates, tmp_path: Path) -> None:
     junk = tmp_path / "junk.pem"
     junk.write_text("junk")
     for tls, message in (
@@ -108,7 +108,7 @@ async def test_files_that_do_not_fit_are_refused_by_name(certificates: Certifica
     assert isinstance(Tls().context(), ssl.SSLContext)
 
 
-async def test_users_roles_and_tokens_that_expire(server: SecureEtcd, tls: Tls) -> None:
+async def test_auth_enforces_roles_and_renews_expired_tokens(server: SecureEtcd, tls: Tls) -> None:
     # The client's certificate names no user, so names and passwords count.
     async with Client(server.client_url, tls=tls, user="alice", password="a", timeout=30) as early:
         await early.put("app/early", "")  # authentication is still off: the name is not needed yet

@@ -90,14 +90,14 @@ async def client_of(members: list[Member], *shifts: float) -> Client:
     return Client([await member.start() for member in members])
 
 
-async def test_a_wrong_clock_gives_way_to_the_servers(kv: Client, shift: Callable[[float], None]) -> None:
+async def test_server_time_overrides_a_skewed_local_clock(kv: Client, shift: Callable[[float], None]) -> None:
     for wrong in (HOUR, -HOUR, 365 * 24 * HOUR):
         shift(wrong)  # while the client lives: it notices
         assert await error_of(kv) < 0.3
 
 
 @pytest.mark.usefixtures("patience")
-async def test_a_clock_that_is_about_right_counts(kv: Client, shift: Callable[[float], None]) -> None:
+async def test_local_clock_is_used_when_skew_is_small(kv: Client, shift: Callable[[float], None]) -> None:
     shift(0.9)
     assert await error_of(kv, 0.9) < 0.05
 
@@ -122,12 +122,12 @@ async def test_the_median_of_the_members_decides(members: list[Member], shift: C
         assert await error_of(kv) < 0.3
 
 
-async def test_between_two_members_the_own_clock_decides(members: list[Member]) -> None:
+async def test_local_clock_breaks_a_tie_between_two_members(members: list[Member]) -> None:
     async with await client_of(members, 0, 24 * HOUR) as kv:
         assert await error_of(kv) < 0.05
 
 
-async def test_the_servers_are_asked_rarely(members: list[Member]) -> None:
+async def test_concurrent_callers_share_one_time_sample(members: list[Member]) -> None:
     async with await client_of(members, 0) as kv:
         await asyncio.gather(*(servers_now(kv.namespaced(str(number))) for number in range(100)))
         assert members[0].asked == 1

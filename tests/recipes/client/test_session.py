@@ -46,7 +46,7 @@ class Listener:
                 await self._event.wait()
 
 
-async def test_keeps_a_lease_and_ends_it(kv: Client) -> None:
+async def test_session_holds_a_lease_until_closed(kv: Client) -> None:
     async with Session(kv, ttl=10) as session:
         assert session.state is SessionState.CONNECTED
         assert 8 < session.remaining <= 10
@@ -63,7 +63,7 @@ async def test_keeps_a_lease_and_ends_it(kv: Client) -> None:
 
 
 @not_through_proxy("renews a lease only while a connection lasts for a third of its ttl")
-async def test_lives_beyond_its_ttl_while_it_is_renewed(kv: Client, connect: Connect) -> None:
+async def test_renewal_keeps_the_session_alive_past_its_ttl(kv: Client, connect: Connect) -> None:
     """On a thread, on the loop, and over a connection that breaks again and again."""
     shaky = await connect()
     async with (
@@ -84,7 +84,7 @@ async def test_lives_beyond_its_ttl_while_it_is_renewed(kv: Client, connect: Con
             assert await kv.lease_ttl(each) > 0
 
 
-async def test_a_blocked_loop_does_not_lose_it_unless_it_is_tied_to_the_loop(kv: Client) -> None:
+async def test_blocked_loop_loses_the_session_only_if_tied_to_loop(kv: Client) -> None:
     async with Session(kv, ttl=2) as session, Session(kv, ttl=2, tied_to_loop=True) as tied:
         time.sleep(2.2)  # noqa: ASYNC251 - the application's loop hangs; that is what is tested
         assert tied.lost.is_set()  # on the first step, before any message
@@ -93,7 +93,7 @@ async def test_a_blocked_loop_does_not_lose_it_unless_it_is_tied_to_the_loop(kv:
         assert await kv.lease_ttl(session) > 0
 
 
-async def test_revoked_elsewhere(kv: Client) -> None:
+async def test_external_revocation_loses_the_session(kv: Client) -> None:
     async with Session(kv, ttl=30) as session:
         listener = Listener(session)
         await expire_session(session)
@@ -104,7 +104,7 @@ async def test_revoked_elsewhere(kv: Client) -> None:
             await kv.put("k", "v", lease=session)
 
 
-async def test_an_outage_suspends_it_and_an_early_end_saves_it(endpoint: str, namespace: str) -> None:
+async def test_short_outage_suspends_then_reconnects(endpoint: str, namespace: str) -> None:
     async with (
         FaultProxy(endpoint) as proxy,
         Client(proxy.endpoint, namespace=namespace) as kv,
@@ -120,7 +120,7 @@ async def test_an_outage_suspends_it_and_an_early_end_saves_it(endpoint: str, na
         await listener.wait_for(SessionState.CONNECTED)
 
 
-async def test_it_is_lost_no_later_than_the_server_gives_it_away(endpoint: str, namespace: str) -> None:
+async def test_session_is_lost_no_later_than_the_server_expires_it(endpoint: str, namespace: str) -> None:
     """By an outage, and by a pause of the whole process, which finds it out on its first step."""
     async with (
         FaultProxy(endpoint) as proxy,
@@ -151,7 +151,7 @@ async def test_it_is_lost_no_later_than_the_server_gives_it_away(endpoint: str, 
         await session.close()
 
 
-async def test_a_failing_listener_hurts_no_other(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_failing_listener_does_not_affect_other_listeners(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
     async with Session(kv, ttl=10) as session:
 
         def fail(state: SessionState) -> None:
@@ -164,7 +164,7 @@ async def test_a_failing_listener_hurts_no_other(kv: Client, caplog: pytest.LogC
         assert "a listener failed" in caplog.text
 
 
-async def test_nobody_there(namespace: str) -> None:
+async def test_open_raises_when_the_cluster_is_unreachable(namespace: str) -> None:
     async with Client(f"127.0.0.1:{free_port()}", namespace=namespace) as kv:
         with pytest.raises(UnavailableError, match="is one running there"):
             await Session(kv).open(timeout=0.2)
@@ -204,13 +204,13 @@ async def test_closing_cancelled_at_every_await_still_closes(kv: Client, moment:
 
 
 @pytest.mark.parametrize("ttl", [0, 1, -5, 10**10])
-async def test_senseless_ttls_are_refused(ttl: int) -> None:
+async def test_invalid_ttl_is_rejected(ttl: int) -> None:
     client = Client("127.0.0.1:1")
     with pytest.raises(ValueError, match="ttl"):
         Session(client, ttl=ttl)
 
 
-async def test_misuse_is_told(kv: Client) -> None:
+async def test_use_before_open_and_reopening_raise(kv: Client) -> None:
     session = Session(kv)
     with pytest.raises(RuntimeError, match="not open"):
         _ = session.lease_id
@@ -219,7 +219,7 @@ async def test_misuse_is_told(kv: Client) -> None:
             await session.open()
 
 
-async def test_opening_pauses_after_every_lost_answer(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_open_backs_off_after_each_lost_response(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     steps: list[str] = []
     grant = kv.rpc.lease.grant
 

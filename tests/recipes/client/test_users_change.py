@@ -136,7 +136,7 @@ async def test_calls_that_are_streams_log_in_again(root: Client, app: Client, tm
         assert await root.maintenance.save_snapshot(tmp_path / "backup")
 
 
-async def test_a_password_that_is_no_longer_right_is_told(root: Client, app: Client) -> None:
+async def test_changed_password_raises_authentication_failed(root: Client, app: Client) -> None:
     await root.auth.enable()
     await app.put("k", "v")
     await root.auth.change_password("app", "another")
@@ -146,7 +146,7 @@ async def test_a_password_that_is_no_longer_right_is_told(root: Client, app: Cli
         await app.get("k")
 
 
-async def test_a_lease_that_may_not_be_renewed_costs_no_other(root: Client, app: Client) -> None:
+async def test_denied_renewal_does_not_affect_other_leases(root: Client, app: Client) -> None:
     await root.auth.enable()
     async with Session(app, ttl=600) as refused, Session(app, ttl=600) as other:
         await root.put("not-for-app", "", lease=refused)
@@ -155,7 +155,7 @@ async def test_a_lease_that_may_not_be_renewed_costs_no_other(root: Client, app:
         await root.delete("not-for-app")
 
 
-async def test_commands_that_wait_go_on(address: str, root: Client) -> None:
+async def test_waiting_commands_survive_auth_changes(address: str, root: Client) -> None:
     async with AsyncExitStack() as stack, asyncio.timeout(SECONDS):
 
         async def start(*words: str) -> asyncio.StreamReader:
@@ -179,7 +179,7 @@ async def test_commands_that_wait_go_on(address: str, root: Client) -> None:
         await listener.readuntil(key)
 
 
-async def test_old_etcd_has_other_words_for_a_stale_token(tmp_path: Path) -> None:
+async def test_stale_token_is_renewed_on_old_etcd(tmp_path: Path) -> None:
     with GenuineEtcd(release=OLD, args=["--bcrypt-cost=4"]) as server:
         async with Client(server.endpoint, user="root", password="r", timeout=SECONDS) as root:
             await root.auth.add_user("root", "r")

@@ -20,7 +20,7 @@ async def take(events: watcher.Watcher, count: int) -> list[WatchEvent]:
     return [await events.next(SECONDS) for _ in range(count)]
 
 
-async def test_events(kv: Client) -> None:
+async def test_watch_yields_create_update_and_delete_events(kv: Client) -> None:
     async with kv.watch("app/", prefix=True, previous=True) as events:
         first = await kv.put("app/a", "1")
         await kv.put("app/a", "2")
@@ -46,7 +46,7 @@ async def test_from_a_revision_in_the_past(kv: Client) -> None:
         assert [event.text for event in await take(events, 2)] == ["1", "2"]
 
 
-async def test_filters(kv: Client) -> None:
+async def test_watch_filters_puts_or_deletes(kv: Client) -> None:
     async with kv.watch("k", puts=False) as deletions, kv.watch("k", deletes=False) as writes:
         await kv.put("k", "1")
         await kv.delete("k")
@@ -55,7 +55,7 @@ async def test_filters(kv: Client) -> None:
         assert [event.text for event in await take(writes, 2)] == ["1", "2"]
 
 
-async def test_started_says_from_where(kv: Client) -> None:
+async def test_started_returns_the_start_revision(kv: Client) -> None:
     put = await kv.put("k", "1")
     events = kv.watch("k")
     assert await events.started() >= put.revision
@@ -90,7 +90,7 @@ async def test_a_dropped_watcher_ends_its_watch(kv: Client) -> None:
     assert not kv._core.watches._subscriptions
 
 
-async def test_resumes_over_dropped_connections_with_no_gap_and_nothing_twice(kv: Client, connect: Connect) -> None:
+async def test_resumes_after_reconnects_without_gaps_or_duplicates(kv: Client, connect: Connect) -> None:
     writer = await connect()
     events = kv.watch("k/", prefix=True)
     await events.started()
@@ -237,7 +237,7 @@ async def test_many_slow_readers_hold_bounded_memory_together(kv: Client, monkey
     assert kv._core.watches.unread_bytes == 0
 
 
-async def test_a_refused_watch_fails_and_leaves_the_others(kv: Client) -> None:
+async def test_rejected_watch_does_not_affect_other_watches(kv: Client) -> None:
     async with kv.watch("k") as fine:
         refused = kv.watch("b", range_end="a")
         with pytest.raises(ClientError) as caught:
@@ -256,7 +256,7 @@ async def test_closing_the_client_ends_its_watches(connect: Connect) -> None:
         await events.next(SECONDS)
 
 
-async def test_two_readers_of_one_watcher_are_told(kv: Client) -> None:
+async def test_concurrent_readers_of_one_watcher_raise(kv: Client) -> None:
     async with kv.watch("k") as events:
         reader = asyncio.ensure_future(events.next())
         await asyncio.sleep(0)

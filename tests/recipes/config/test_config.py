@@ -32,7 +32,7 @@ class Plain:
     tags: list[str] = field(default_factory=list)
 
 
-async def test_api_as_printed(kv: Client) -> None:
+async def test_update_changes_current_and_calls_on_change(kv: Client) -> None:
     await kv.put("config/app", '{"pool_size": 8}')
     async with HotConfig(kv, "config/app", model=Settings) as config:
         assert config.current.pool_size == 8
@@ -48,7 +48,7 @@ async def test_api_as_printed(kv: Client) -> None:
         assert config.version == put.revision
 
 
-async def test_an_invalid_update_is_refused_and_the_last_good_one_stays(
+async def test_invalid_update_is_rejected_and_the_last_valid_config_stays(
     kv: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     await kv.put("config/app", '{"pool_size": 8, "name": "good"}')
@@ -70,7 +70,7 @@ async def test_an_invalid_update_is_refused_and_the_last_good_one_stays(
         assert config.refused == 5
 
 
-async def test_what_was_refused_can_be_replaced_by_who_refused_it(kv: Client) -> None:
+async def test_publish_can_replace_a_rejected_version(kv: Client) -> None:
     await kv.put("config/app", '{"pool_size": 8}')
     async with HotConfig(kv, "config/app", model=Settings) as config:
         await kv.put("config/app", '{"pool_size": 0}')
@@ -93,7 +93,7 @@ class Fragile(pydantic.BaseModel):
         return size
 
 
-async def test_a_failing_validator_hurts_nothing_else(kv: Client) -> None:
+async def test_validator_exception_rejects_only_that_update(kv: Client) -> None:
     await kv.put("c", '{"size": 1}')
     async with HotConfig(kv, "c", model=Fragile) as config, kv.watch("other") as events:
         await kv.put("c", '{"size": -1}')
@@ -106,7 +106,7 @@ async def test_a_failing_validator_hurts_nothing_else(kv: Client) -> None:
         await config.wait_for(lambda settings: settings.size == 2, timeout=SECONDS)
 
 
-async def test_deletion_keeps_the_last_good_one_or_goes_back_to_the_default(kv: Client) -> None:
+async def test_deletion_keeps_the_last_valid_config_or_restores_the_default(kv: Client) -> None:
     await kv.put("config/app", '{"pool_size": 8}')
     async with (
         HotConfig(kv, "config/app", model=Settings) as strict,
@@ -119,7 +119,7 @@ async def test_deletion_keeps_the_last_good_one_or_goes_back_to_the_default(kv: 
         await lenient.wait_for(lambda settings: settings.name == "default", timeout=SECONDS)
 
 
-async def test_starting_without_a_valid_one(kv: Client) -> None:
+async def test_open_without_a_valid_config_raises_unless_there_is_a_default(kv: Client) -> None:
     with pytest.raises(ConfigInvalidError, match="no configuration at config/app: store one, or pass default="):
         await HotConfig(kv, "config/app", model=Settings).open()
     await kv.put("config/app", '{"pool_size": -1}')
@@ -141,7 +141,7 @@ async def test_starting_without_a_valid_one(kv: Client) -> None:
         ("c", '{"pool_size": 7, "db": {"host": "h"}}'),
     ],
 )
-async def test_formats(kv: Client, key: str, document: str) -> None:
+async def test_each_format_is_parsed_and_its_syntax_errors_are_rejected(kv: Client, key: str, document: str) -> None:
     await kv.put(key, document)
     async with HotConfig(kv, key, model=Settings) as config:
         assert (config.current.pool_size, config.current.db.host) == (7, "h")
@@ -150,7 +150,7 @@ async def test_formats(kv: Client, key: str, document: str) -> None:
         assert error.reason
 
 
-async def test_a_dataclass(kv: Client) -> None:
+async def test_model_may_be_a_dataclass(kv: Client) -> None:
     await kv.put("c", '{"size": 3, "tags": ["x"]}')
     async with HotConfig(kv, "c", model=Plain) as config:
         assert config.current == Plain(3, ["x"])
@@ -224,7 +224,7 @@ async def test_a_burst_is_applied_once(kv: Client) -> None:
         assert len(swaps) < 10
 
 
-async def test_publish(kv: Client, connect: Connect) -> None:
+async def test_publish_validates_and_checks_the_expected_version(kv: Client, connect: Connect) -> None:
     other = await connect()
     async with (
         HotConfig(kv, "c", model=Settings, default=Settings()) as one,
@@ -242,7 +242,7 @@ async def test_publish(kv: Client, connect: Connect) -> None:
         await one.wait_for(lambda settings: settings.pool_size == 10, timeout=SECONDS)
 
 
-async def test_outages_and_compaction(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_catches_up_after_an_outage_with_compaction(endpoint: str, namespace: str, connect: Connect) -> None:
     other = await connect()
     await other.put("c", '{"pool_size": 1}')
     async with (
@@ -261,7 +261,7 @@ async def test_outages_and_compaction(endpoint: str, namespace: str, connect: Co
         await config.wait_for(lambda settings: settings.pool_size == 4, timeout=SECONDS)
 
 
-async def test_the_full_reading_finds_what_the_watch_did_not(kv: Client) -> None:
+async def test_resync_finds_a_change_that_the_watch_missed(kv: Client) -> None:
     await kv.put("c", '{"pool_size": 1}')
     async with HotConfig(kv, "c", model=Settings, resync=0.05) as config:
         subscription = config._mirror._subscription
@@ -271,7 +271,7 @@ async def test_the_full_reading_finds_what_the_watch_did_not(kv: Client) -> None
         await config.wait_for(lambda settings: settings.pool_size == 2, timeout=SECONDS)
 
 
-async def test_misuse(kv: Client) -> None:
+async def test_invalid_arguments_and_use_before_open_raise(kv: Client) -> None:
     config = HotConfig(kv, "c", model=Settings, default=Settings())
     with pytest.raises(RuntimeError, match="not open"):
         _ = config.current

@@ -30,7 +30,7 @@ DOCUMENTS = {
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("key", DOCUMENTS)
-async def test_a_file_is_published_and_read_whatever_wrote_it(
+async def test_unicode_encodings_are_published_and_read(
     kv: Client, kvctl: Kvctl, tmp_path: Path, key: str, encoding: str
 ) -> None:
     path = tmp_path / key
@@ -49,7 +49,7 @@ async def test_a_file_is_published_and_read_whatever_wrote_it(
         assert newest.document == DOCUMENTS[key].replace("7", "8")
 
 
-async def test_a_mark_that_python_left_in_the_text_is_no_part_of_the_document(kv: Client) -> None:
+async def test_byte_order_mark_is_stripped(kv: Client) -> None:
     store = ConfigStore(kv, "c")
     assert not (await store.check('\ufeff{"pool_size": 7}')).problems
     await store.publish('\ufeff{"pool_size": 7}')
@@ -63,7 +63,7 @@ async def test_a_mark_that_python_left_in_the_text_is_no_part_of_the_document(kv
 
 @pytest.mark.parametrize("key", ["c.yaml", "c.toml"])
 @pytest.mark.parametrize("document", ["", "# nothing yet\n"])
-async def test_a_document_that_says_nothing_sets_no_fields(
+async def test_empty_document_uses_the_defaults(
     kv: Client, kvctl: Kvctl, key: str, document: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     await kvctl("config", "publish", key, stdin=document)
@@ -73,14 +73,14 @@ async def test_a_document_that_says_nothing_sets_no_fields(
     assert ("the document is empty, so every field has its default" in caplog.text) is (document == "")
 
 
-async def test_empty_json_is_refused_for_what_it_is(kv: Client, kvctl: Kvctl) -> None:
+async def test_empty_json_is_rejected_with_advice(kv: Client, kvctl: Kvctl) -> None:
     assert "the document is empty: use {} for JSON without fields" in await kvctl("config", "publish", "c", code=1)
     await kv.put("c", "")
     with pytest.raises(ConfigInvalidError, match=r"the document is empty: use {} for JSON without fields"):
         await HotConfig(kv, "c", model=Settings).open()
 
 
-async def test_another_encoding_is_refused_with_what_to_do(kv: Client, kvctl: Kvctl, tmp_path: Path) -> None:
+async def test_legacy_encoding_is_rejected_with_advice(kv: Client, kvctl: Kvctl, tmp_path: Path) -> None:
     path = tmp_path / "c.yaml"
     path.write_bytes("pool_size: 7\nname: Café\n".encode("cp1252"))
     told = await kvctl("config", "publish", "c.yaml", str(path), code=1)
@@ -91,9 +91,7 @@ async def test_another_encoding_is_refused_with_what_to_do(kv: Client, kvctl: Kv
         await HotConfig(kv, "c.yaml", model=Settings).open()
 
 
-async def test_a_file_whose_name_speaks_of_another_format_than_the_key(
-    kv: Client, kvctl: Kvctl, tmp_path: Path
-) -> None:
+async def test_file_extension_must_match_the_key_format(kv: Client, kvctl: Kvctl, tmp_path: Path) -> None:
     path = tmp_path / "app.YAML"
     path.write_text("pool_size: 7\n")
     told = await kvctl("config", "publish", "config/app", str(path), code=1)
@@ -103,7 +101,7 @@ async def test_a_file_whose_name_speaks_of_another_format_than_the_key(
     await kvctl("config", "publish", "config/app", str(path), "--format", "yaml")
 
 
-async def test_characters_of_word_processors_are_named(kvctl: Kvctl) -> None:
+async def test_curly_quotes_are_named_in_the_error(kvctl: Kvctl) -> None:
     told = await kvctl("config", "publish", "c", stdin="{\n\u201cpool_size\u201d: 7}", code=1)
     assert "line 2 has a curly quotation mark" in told
 

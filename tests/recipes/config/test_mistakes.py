@@ -26,20 +26,20 @@ class Settings(BaseModel):
 
 @pytest.mark.parametrize("format", ["json", "yaml", "toml", None])
 @pytest.mark.parametrize("option", [{"validation_alias": "SIZE"}, {"serialization_alias": "SIZE"}, {"exclude": True}])
-def test_a_field_that_would_be_reset_is_named(format: Any, option: dict[str, Any]) -> None:
+def test_write_rejects_a_field_that_would_not_be_read_back(format: Any, option: dict[str, Any]) -> None:
     pool = create_model("Pool", size=(int, Field(default=4, **option)))
     model = create_model("App", pool=(pool, pool()))
     with pytest.raises(ConfigInvalidError, match=r"pool\.size would not be read back"):
         Binding("app", model, format).write(model(pool={"size": 50, "SIZE": 50}))
 
 
-def test_none_that_toml_would_turn_into_the_default_is_refused() -> None:
+def test_write_rejects_none_in_toml() -> None:
     with pytest.raises(ConfigInvalidError, match="cannot represent None"):
         Binding("app", Settings, "toml").write(Settings(size=None))
 
 
 @pytest.mark.parametrize("value", [{"size": 8}, Settings().model_copy(update={"size": "8"})])
-def test_what_only_changes_its_type_is_published(value: Any) -> None:
+def test_write_accepts_a_value_that_is_only_coerced(value: Any) -> None:
     binding = Binding("app", Settings, "json")
     assert binding.read({b"": binding.write(value).encode()}) == Settings(size=8)
 
@@ -85,7 +85,7 @@ def test_the_model_says_what_an_unquoted_yaml_scalar_is(kind: Any, written: str,
         (int, "no", "at: no is 0 in YAML 1.1"),
     ],
 )
-def test_a_guess_about_a_number_is_refused_by_programs_and_beforehand(kind: Any, written: str, said: str) -> None:
+def test_ambiguous_yaml_number_is_rejected_by_schema_and_binding(kind: Any, written: str, said: str) -> None:
     binding = Binding("app", create_model("App", at=(kind, ...)), "yaml")
     assert said in problems(read_document(f"at: {written}", "yaml"), binding.schema(), is_yaml=True)[0]
     assert said in binding.load({b"": f"at: {written}".encode()}, 1).new_errors(None)[0]
@@ -146,7 +146,7 @@ def test_a_markdown_fence_is_named_in_every_format(format: Any, line: str) -> No
         Binding("app", Settings, format).read({b"": f"```{format}\n{line}\n```\n".encode()})
 
 
-def test_an_hour_of_one_digit_is_refused_by_programs_and_beforehand() -> None:
+def test_single_digit_hour_is_rejected_by_schema_and_binding() -> None:
     binding = Binding("app", create_model("App", at=(time, ...)), "yaml")
     assert "09:30" in problems(read_document("at: 9:30", "yaml"), binding.schema(), is_yaml=True)[0]
     with pytest.raises(ConfigInvalidError, match="at: "):
@@ -164,7 +164,7 @@ def test_an_hour_of_one_digit_is_refused_by_programs_and_beforehand() -> None:
         ('{"text": ",} // ```" "size": 1}', "line 1 column"),
     ],
 )
-def test_what_is_nearly_json_is_told_why_it_is_not(document: str, said: str) -> None:
+def test_almost_valid_json_error_names_the_cause(document: str, said: str) -> None:
     with pytest.raises(ValueError, match=said):
         read_document(document, "json")
     with pytest.raises(ConfigInvalidError, match=said):
@@ -181,7 +181,9 @@ async def in_force(config: HotConfig[Settings], size: int) -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("tree", [False, True])
-async def test_a_deletion_is_told_or_refused(kv: Client, tree: bool, caplog: pytest.LogCaptureFixture) -> None:
+async def test_deletion_is_reported_or_rejected_according_to_on_deleted(
+    kv: Client, tree: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     async with config_of(kv, tree=tree) as plain, config_of(kv, tree=tree, on_deleted="keep") as keeping:
         assert keeping.last_error is None
         await plain.publish(Settings(size=8))
@@ -218,7 +220,7 @@ async def test_an_aborted_release_is_no_deletion(kv: Client) -> None:
 
 
 @pytest.mark.asyncio
-async def test_callbacks_go_on_after_a_stray_cancellation_and_end_with_one_that_closes(kv: Client) -> None:
+async def test_callbacks_survive_a_stray_cancellation_and_stop_after_close(kv: Client) -> None:
     called: asyncio.Queue[str] = asyncio.Queue()
     async with config_of(kv) as config:
         with pytest.raises(TypeError, match=r"@config\.on_change\(\)"):

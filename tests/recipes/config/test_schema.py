@@ -82,7 +82,7 @@ SCHEMA = ADAPTER.json_schema()
     ],
     ids=json.dumps,
 )
-def test_the_schema_refuses_what_the_model_refuses(document: Json) -> None:
+def test_schema_rejects_exactly_what_the_model_rejects(document: Json) -> None:
     try:
         ADAPTER.validate_json(json.dumps(document))
     except pydantic.ValidationError:
@@ -91,7 +91,7 @@ def test_the_schema_refuses_what_the_model_refuses(document: Json) -> None:
         assert problems(document, SCHEMA) == []
 
 
-def test_a_problem_has_its_place() -> None:
+def test_problems_include_the_field_path() -> None:
     document: Json = {"others": {"a": {"size": 0}}, "db": {"size": 0}, "tags": ["a", 1]}
     assert problems(document, SCHEMA) == [
         "others.a.size: should be above 0",
@@ -100,7 +100,7 @@ def test_a_problem_has_its_place() -> None:
     ]
 
 
-def test_fields_that_no_reading_of_the_schema_has() -> None:
+def test_unknown_fields_are_found_with_suggestions() -> None:
     document: Json = {"db": {"hots": "a"}, "others": {"any name": {"sise": 1}}, "poll": 3, "something": 1, "pool": 2}
     assert unknown_fields(document, SCHEMA) == {
         ("db", "hots"): "host",
@@ -110,7 +110,7 @@ def test_fields_that_no_reading_of_the_schema_has() -> None:
     }
 
 
-def test_the_schema_of_a_model_that_contains_itself() -> None:
+def test_recursive_schema_is_checked() -> None:
     schema: dict[str, Json] = {
         "$defs": {"Node": {"type": "object", "properties": {"next": {"$ref": "#/$defs/Node"}}}},
         "$ref": "#/$defs/Node",
@@ -124,11 +124,11 @@ def test_the_schema_of_a_model_that_contains_itself() -> None:
 
 
 @pytest.mark.parametrize("path", ["pool", "db", "db.host", "db.url", "others.any.size", "price.real"])
-def test_fields_that_a_callback_may_wait_for(path: str) -> None:
+def test_check_field_accepts_valid_paths(path: str) -> None:
     check_field(Settings, path)
 
 
-def test_fields_that_never_change() -> None:
+def test_check_field_rejects_an_unknown_path_with_a_suggestion() -> None:
     with pytest.raises(ValueError, match=r"'db.hots': Database has no field 'hots': did you mean 'host'\?"):
         check_field(Settings, "db.hots")
     check_field(dict[str, int], "anything")

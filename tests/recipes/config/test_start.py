@@ -124,14 +124,14 @@ class Aliased(pydantic.BaseModel):
     host: str = pydantic.Field(validation_alias=pydantic.AliasChoices("host", "server"))
 
 
-async def test_another_name_of_a_field_is_no_mistake(kv: Client) -> None:
+async def test_field_alias_is_not_an_unknown_field(kv: Client) -> None:
     await kv.put("c.yaml", "pool_size: 3\nserver: a")
     async with HotConfig(kv, "c.yaml", model=Aliased) as config:
         assert (config.current.size, config.current.host) == (3, "a")
         assert config.unknown_fields == {}
 
 
-async def test_a_callback_for_a_field_that_does_not_exist_is_refused(kv: Client) -> None:
+async def test_callback_for_an_unknown_field_is_rejected(kv: Client) -> None:
     config = HotConfig(kv, "c", model=Settings)
     with pytest.raises(ValueError, match="Settings has no field 'pool_sise': did you mean 'pool_size'"):
         config.on_change("pool_sise")

@@ -40,7 +40,7 @@ def pool(size: int) -> Settings:
     return Settings(pool_size=size)
 
 
-async def test_every_change_has_an_entry_that_says_who_and_why(kv: Client) -> None:
+async def test_history_records_author_and_reason_of_every_change(kv: Client) -> None:
     store = ConfigStore(kv, "c")
     assert await store.current() is None
     assert await store.history() == []
@@ -85,7 +85,7 @@ async def test_two_editors_do_not_overwrite_each_other(kv: Client, connect: Conn
         await bob.publish("{}", expect_version=0)
 
 
-async def test_a_txn_whose_answer_is_lost_happens_once(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_txn_with_a_lost_response_commits_once(endpoint: str, namespace: str, connect: Connect) -> None:
     other = await connect()
     async with (
         FaultProxy(endpoint) as proxy,
@@ -123,7 +123,7 @@ async def test_secrets_are_stored_but_never_shown(kv: Client) -> None:
     assert "password" in str(config.schema())
 
 
-async def test_a_broken_document_is_refused_before_it_is_stored(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_invalid_document_is_rejected_before_it_is_stored(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     for key, document in (("c", "{"), ("c.yaml", "a: ]"), ("c.toml", "a =")):
         with pytest.raises(ConfigInvalidError, match="cannot be read"):
             await ConfigStore(kv, key).publish(document)
@@ -134,9 +134,7 @@ async def test_a_broken_document_is_refused_before_it_is_stored(kv: Client, monk
     assert not await kv.range("c", prefix=True)
 
 
-async def test_what_others_wrote_among_its_keys_is_told_and_hurts_nothing_else(
-    kv: Client, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_invalid_history_and_rollout_records_are_reported(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
     store = ConfigStore(kv, "c")
     version = await store.publish('{"size": 1}')
     for nonsense in ("{", "[]", "{}", '{"action": "dance"}'):
@@ -150,7 +148,7 @@ async def test_what_others_wrote_among_its_keys_is_told_and_hurts_nothing_else(
             await store.staged()
 
 
-async def test_the_history_has_an_end(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_history_is_bounded(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "HISTORY_VERSIONS", 3)
     store = ConfigStore(kv, "c")
     versions = [await store.publish(f'{{"size": {size}}}') for size in range(6)]
@@ -158,7 +156,7 @@ async def test_the_history_has_an_end(kv: Client, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("key", ["c", "c.yaml", "c.toml"])
-async def test_publishing_in_every_format(kv: Client, key: str) -> None:
+async def test_publish_round_trips_in_every_format(kv: Client, key: str) -> None:
     wanted = Settings(name='é "quoted"\n', pool_size=7, db=Database(host="h", password=pydantic.SecretStr("\x7f")))
     async with HotConfig(kv, key, model=Settings, default=Settings()) as config:
         version = await config.publish(wanted)
@@ -166,7 +164,7 @@ async def test_publishing_in_every_format(kv: Client, key: str) -> None:
         assert config.version == version
 
 
-async def test_publishing_a_tree_of_keys(kv: Client) -> None:
+async def test_tree_of_keys_can_be_published_and_rolled_back(kv: Client) -> None:
     await kv.put("c/db/host", "h")
     await kv.put("c/token", "old")
     async with HotConfig(kv, "c", model=Settings, tree=True) as config:
@@ -184,7 +182,7 @@ async def test_publishing_a_tree_of_keys(kv: Client) -> None:
             await config.publish(changed, expect_version=history[1].version)
 
 
-async def test_a_staged_release_reaches_some_then_all(kv: Client, connect: Connect) -> None:
+async def test_canary_rollout_reaches_matching_instances_then_all_on_promote(kv: Client, connect: Connect) -> None:
     await ConfigStore(kv, "c").publish('{"pool_size": 1}')
     async with (
         HotConfig(await connect(), "c", model=Settings, labels={"zone": "a"}) as canary,
@@ -219,7 +217,7 @@ async def test_a_staged_release_reaches_some_then_all(kv: Client, connect: Conne
         assert [entry.action for entry in await other.store.history()] == ["publish", "promote", "stage", "publish"]
 
 
-async def test_an_aborted_release_leaves_nothing_behind(kv: Client, connect: Connect) -> None:
+async def test_aborted_rollout_leaves_nothing_behind(kv: Client, connect: Connect) -> None:
     store = ConfigStore(kv, "c")
     version = await store.publish('{"pool_size": 1}')
     async with HotConfig(await connect(), "c", model=Settings, instance="host-1") as config:
@@ -237,7 +235,7 @@ async def test_an_aborted_release_leaves_nothing_behind(kv: Client, connect: Con
             await store.stage("{}")
 
 
-async def test_a_release_is_not_promoted_over_a_newer_version(kv: Client) -> None:
+async def test_rollout_is_not_promoted_over_a_newer_version(kv: Client) -> None:
     store = ConfigStore(kv, "c")
     await store.publish('{"pool_size": 1}')
     await store.stage('{"pool_size": 2}', percent=50)
@@ -249,7 +247,7 @@ async def test_a_release_is_not_promoted_over_a_newer_version(kv: Client) -> Non
     assert current.document == '{"pool_size": 3}'
 
 
-async def test_an_invalid_release_is_refused_and_the_document_still_followed(kv: Client, connect: Connect) -> None:
+async def test_invalid_canary_is_rejected_and_the_main_document_still_applies(kv: Client, connect: Connect) -> None:
     store = ConfigStore(kv, "c")
     await store.publish('{"pool_size": 1}')
     async with HotConfig(await connect(), "c", model=Settings, labels={"zone": "a"}) as config:
@@ -266,7 +264,7 @@ async def test_an_invalid_release_is_refused_and_the_document_still_followed(kv:
         assert config.last_error is None
 
 
-async def test_it_starts_from_its_file_while_no_server_can_be_reached(
+async def test_starts_from_the_cache_file_during_an_outage(
     endpoint: str, namespace: str, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "CACHED_START_SECONDS", 0.2)
@@ -297,7 +295,7 @@ async def test_it_starts_from_its_file_while_no_server_can_be_reached(
             assert config.current.pool_size == 3
 
 
-async def test_a_promotion_during_an_outage_is_caught_up_with(
+async def test_promotion_during_an_outage_is_applied_after_reconnect(
     endpoint: str, namespace: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0.1)

@@ -55,7 +55,7 @@ async def test_an_older_model_keeps_the_fields_of_a_newer_one(kv: Client, option
             assert newer.current == Newer(limit=8, rate=2, db=WeightedServer(weight=3))
 
 
-def test_list_items_keep_their_unknown_fields_or_the_publish_is_refused() -> None:
+def test_list_items_keep_unknown_fields_or_the_publish_is_rejected() -> None:
     class Pool(BaseModel):
         servers: list[Server]
 
@@ -188,7 +188,7 @@ def test_a_plain_model_writes_its_constant_defaults_but_not_what_it_reads_from_t
 
 
 @pytest.mark.asyncio
-async def test_refusals_of_instances_that_come_and_go_are_bounded(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rejection_reports_are_bounded(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reports, "REFUSALS_MAX", 3)
     await kv.put("app", "{")
     for number in range(5):

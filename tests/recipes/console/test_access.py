@@ -14,7 +14,7 @@ from tests.recipes.console.people import Form, Person
 pytestmark = pytest.mark.asyncio
 
 
-async def test_only_known_names_are_answered(console: Console, ann: Person) -> None:
+async def test_unknown_host_header_is_rejected(console: Console, ann: Person) -> None:
     await ann.get("/", Host="somebody-elses.example")
     assert ann.status == 421
     assert "--allow-host somebody-elses.example" in ann.text
@@ -23,7 +23,7 @@ async def test_only_known_names_are_answered(console: Console, ann: Person) -> N
         assert ann.status == 200
 
 
-async def test_nothing_comes_from_elsewhere_and_no_script_stands_in_a_page(ann: Person) -> None:
+async def test_csp_forbids_external_resources_and_inline_scripts(ann: Person) -> None:
     await ann.get("/")
     policy = ann.headers["Content-Security-Policy"]
     assert "default-src 'none'" in policy
@@ -33,7 +33,7 @@ async def test_nothing_comes_from_elsewhere_and_no_script_stands_in_a_page(ann: 
     assert "HttpOnly" in ann.headers["Set-Cookie"]
 
 
-async def test_a_change_needs_a_form_of_ours(kv: Client, ann: Person, namespace: str) -> None:
+async def test_write_requires_xsrf_token_and_same_origin(kv: Client, ann: Person, namespace: str) -> None:
     await kv.put("k", "one")
     await ann.get(f"/keys/edit?key={namespace}k")
     form = ann.form("/keys/edit")
@@ -60,7 +60,7 @@ async def test_a_change_needs_a_form_of_ours(kv: Client, ann: Person, namespace:
         (Options("0.0.0.0", 0, allow_writes=True), None),
     ],
 )
-async def test_who_only_looks_changes_nothing(
+async def test_read_only_console_rejects_writes(
     kv: Client, endpoint: str, namespace: str, options: Options, reason: str | None
 ) -> None:
     await kv.put("k", "one")
@@ -80,7 +80,7 @@ async def test_who_only_looks_changes_nothing(
     assert (await kv.get("k")).text == ("one" if reason else "two")  # type: ignore[union-attr]
 
 
-async def test_bad_addresses_are_answered_in_words(ann: Person) -> None:
+async def test_bad_urls_get_a_readable_error_page(ann: Person) -> None:
     for path, status, words in (
         ("/nothing", 404, "Page not found"),
         ("/keys?key=a&revision=x", 400, "expected an integer"),

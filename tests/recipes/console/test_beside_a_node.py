@@ -58,7 +58,7 @@ def test_the_console_comes_and_goes_with_the_node() -> None:
         until(lambda: not is_there(address), "it outlives its node")
 
 
-def test_beside_a_node_with_tls_people_sign_in(tmp_path: Path) -> None:
+def test_console_of_a_tls_node_requires_sign_in_once_auth_is_enabled(tmp_path: Path) -> None:
     """Also where the certificate that the console shows is that of a user, here of root."""
     ca = TestAuthority(tmp_path)
     flags = [*ca.server("root").flags(), f"--trusted-ca-file={ca.file}", "--client-cert-auth"]
@@ -79,7 +79,7 @@ def test_beside_a_node_with_tls_people_sign_in(tmp_path: Path) -> None:
         assert "Sign in" in page
 
 
-def test_a_node_that_would_not_let_the_console_in_says_what_to_do(tmp_path: Path) -> None:
+def test_missing_client_certificate_error_names_the_flag(tmp_path: Path) -> None:
     ca, clients = TestAuthority(tmp_path), TestAuthority(tmp_path, "clients")
     flags = [*ca.server().flags(), f"--trusted-ca-file={clients.file}"]
     node = NodeProcess(args=[*flags, "--console", "--console-listen=127.0.0.1:0"])
@@ -121,7 +121,7 @@ def test_browsers_may_be_served_over_tls(tmp_path: Path, node: EmbeddedNode) -> 
         (["--cert-file=missing.crt", "--key-file=missing.key"], "missing.crt: no such file or directory"),
     ],
 )
-def test_certificates_that_cannot_be_used_are_named(flags: list[str], words: str) -> None:
+def test_unusable_certificate_is_reported(flags: list[str], words: str) -> None:
     command = [sys.executable, "-m", "recipes.ctl", "console", "--listen=127.0.0.1:0", *flags]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS_MAX)
     assert ended.returncode != 0

@@ -72,7 +72,7 @@ def store(endpoint: str) -> Iterator[Client]:
         yield client
 
 
-def test_pages_stay_current_and_changes_are_made(browser: Browser, url: str, store: Client, namespace: str) -> None:
+def test_pages_update_live_and_keys_can_be_edited(browser: Browser, url: str, store: Client, namespace: str) -> None:
     store.put(f"{namespace}app", '{"size": 4}')
     browser.open(url)
     browser.see("Members", "leader")
@@ -272,7 +272,7 @@ class Settings(BaseModel):
     size: int = 1
 
 
-def test_concerns_come_and_go(browser: Browser, url: str, store: Client, namespace: str) -> None:
+def test_overview_alerts_appear_and_clear(browser: Browser, url: str, store: Client, namespace: str) -> None:
     shop = f"{namespace}shop/"
     kv = store.namespaced(shop)
     queue = Queue(kv, "mail", max_tries=1)
@@ -346,7 +346,7 @@ def test_one_stream_serves_all_tabs(browser: Browser, console: Console, node: Em
                 kv.put(f"{namespace}k", f"value {number}")
 
 
-def test_the_keyboard_goes_on_where_it_was(browser: Browser, url: str, store: Client, namespace: str) -> None:
+def test_keyboard_focus_follows_navigation(browser: Browser, url: str, store: Client, namespace: str) -> None:
     store.put(f"{namespace}folder/key", "old")
     browser.open(f"{url}/keys?below={namespace}")
     with browser.far_away():

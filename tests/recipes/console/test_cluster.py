@@ -60,7 +60,7 @@ async def test_a_member_is_added_and_removed(root: Person) -> None:
     assert "not started yet" not in root.text
 
 
-async def test_history_space_and_copies(root: Person, store: Client) -> None:
+async def test_defragment_compact_and_snapshot_download(root: Person, store: Client) -> None:
     first = (await store.put("k", "1")).revision
     newest_revision = (await store.put("k", "2")).revision
     await root.get("/members")
@@ -79,7 +79,7 @@ async def test_history_space_and_copies(root: Person, store: Client) -> None:
     assert hashlib.sha256(copy[:-DIGEST_BYTES]).digest() == copy[-DIGEST_BYTES:]
 
 
-async def test_a_search_goes_on_portion_by_portion(root: Person, store: Client) -> None:
+async def test_search_is_paginated(root: Person, store: Client) -> None:
     for start in range(0, 300, 100):
         await store.txn(
             then=[Put(f"many/{number:03d}", f"value of <b>{number}</b>") for number in range(start, start + 100)]
@@ -97,7 +97,7 @@ async def test_a_search_goes_on_portion_by_portion(root: Person, store: Client) 
     assert root.links("/keys?key=many/") == ["/keys?key=many/007"]
 
 
-async def test_users_and_roles_are_made_before_they_count(root: Person) -> None:
+async def test_users_and_roles_can_be_managed_before_auth_is_enabled(root: Person) -> None:
     await root.get("/users")
     assert "First create a user root" in root.text
     for fields in (

@@ -22,7 +22,7 @@ def _short_search(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deleted, "SEARCHED_REVISIONS_MAX", 300)
 
 
-async def test_only_what_was_shown_comes_back(ann: Person, kv: Client, namespace: str) -> None:
+async def test_undelete_restores_only_the_previewed_keys(ann: Person, kv: Client, namespace: str) -> None:
     for key in (*HOSTILE, b"theirs", b"kept"):
         await kv.put(key, key)
     await kv.delete("", prefix=True)
@@ -39,7 +39,7 @@ async def test_only_what_was_shown_comes_back(ann: Person, kv: Client, namespace
     assert found == {key: key for key in HOSTILE} | {b"theirs": b"newer"}
 
 
-async def test_older_deletions_are_a_link_away(
+async def test_older_deletions_are_paginated(
     ann: Person, kv: Client, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deleted, "DELETIONS", 1)
@@ -55,7 +55,7 @@ async def test_older_deletions_are_a_link_away(
         assert "deleted nothing here" in await ann.get(f"/keys/undelete?below={namespace}&revision={wrong}")
 
 
-async def test_a_console_that_only_shows_offers_no_form(endpoint: str, kv: Client, namespace: str) -> None:
+async def test_read_only_console_has_no_undelete_form(endpoint: str, kv: Client, namespace: str) -> None:
     await kv.put("apple", "")
     revision = (await kv.delete("apple")).revision
     async with Console(Connection((endpoint,), timeout=30), Options(port=0, read_only=True)) as console:

@@ -58,7 +58,7 @@ async def warnings(endpoint: str, *arguments: str) -> str:
         ("topics", "topics.dead/orders/billing/{:08x}-1", "keeps 20 dead letters forever"),
     ],
 )
-async def test_what_is_kept_forever_is_pointed_out(
+async def test_unbounded_retention_causes_a_warning(
     kv: Client, ann: Person, endpoint: str, namespace: str, command: str, key: str, finding: str
 ) -> None:
     await kv.put("topics.groups/orders/billing/shards/0", '{"offset": 1, "tries": {}}')

@@ -23,7 +23,7 @@ from tests.recipes.console.people import Person
 pytestmark = pytest.mark.asyncio
 
 
-async def test_a_change_while_a_page_is_read_is_shown(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_change_during_rendering_triggers_an_update(kv: Client, endpoint: str, namespace: str) -> None:
     await kv.put("k", "apricot")
     readings = 0
 
@@ -46,7 +46,7 @@ async def test_a_change_while_a_page_is_read_is_shown(kv: Client, endpoint: str,
         await visitors.close()
 
 
-async def test_pages_say_at_once_that_the_cluster_is_away(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_live_pages_report_an_outage_immediately(kv: Client, endpoint: str, namespace: str) -> None:
     visitors = SessionStore(Connection((endpoint,), timeout=30), Options(port=0))
     try:
         monitor = visitors.anonymous.monitor

@@ -17,7 +17,7 @@ from recipes.errors import DeadlineExceededError
 pytestmark = pytest.mark.asyncio
 
 
-async def test_who_leads_is_known_before_the_list_of_members(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leader_is_known_without_the_member_list(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def members(self: Cluster, *, timeout: float | None = None) -> None:
         raise DeadlineExceededError("too slow")
 

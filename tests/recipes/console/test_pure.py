@@ -23,7 +23,7 @@ documents = st.recursive(
 @pytest.mark.slow
 @settings(max_examples=40)
 @given(documents, st.sampled_from(sorted(STYLES)))
-def test_a_document_in_one_line_comes_back_as_it_was(document: object, style: str) -> None:
+def test_single_line_json_round_trips_through_pretty_print(document: object, style: str) -> None:
     text = json.dumps(document, separators=STYLES[style])
     assert json.loads(pretty_print(text)) == document
     assert to_single_line(pretty_print(text), style) == text
@@ -32,7 +32,7 @@ def test_a_document_in_one_line_comes_back_as_it_was(document: object, style: st
 
 
 @given(st.binary(), st.binary())
-def test_every_key_fits_into_an_address(key: bytes, other: bytes) -> None:
+def test_any_key_round_trips_through_a_url(key: bytes, other: bytes) -> None:
     found = Query(address("/keys", {"key": key, "other": other}).partition("?")[2])
     assert (found.raw("key"), found.raw("other")) == (key, other)
 
@@ -61,7 +61,7 @@ def luminance(colour: str) -> float:
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_all_text_stands_out_from_its_ground(scheme: str) -> None:
+def test_text_contrast_meets_wcag_aa(scheme: str) -> None:
     """Level AA of WCAG 2 asks for 4.5 to 1."""
     light, _, dark = (FOLDER / "static" / "console.css").read_text().partition("@media (prefers-color-scheme: dark)")
     colours = dict(re.findall(r"--([\w-]+): (#[0-9a-f]{6})", light))

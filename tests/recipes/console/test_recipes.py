@@ -61,7 +61,7 @@ def look(ann: Person, namespace: str) -> Open:
     return look
 
 
-async def test_every_page_says_how_to_begin(look: Open) -> None:
+async def test_every_page_has_an_empty_state(look: Open) -> None:
     for path, words in (
         ("/services", "No service is registered here"),
         ("/locks", "No locks are held"),
@@ -103,7 +103,7 @@ async def test_pages_name_the_namespaces_of_applications(endpoint: str, ann: Per
         assert ann.links("/services?in=0-shop/")
 
 
-async def test_what_is_in_work_does_not_wait_and_says_since_when(
+async def test_claimed_job_is_shown_in_progress_with_its_age(
     kv: Client, look: Open, console: Console, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     work = Work(kv, "thumbnails")
@@ -121,7 +121,7 @@ async def test_what_is_in_work_does_not_wait_and_says_since_when(
         assert re.search(f"ada {job.id} (more than )?2 h ago 50%", await look("/work", pool="thumbnails"))
 
 
-async def test_services(kv: Client, look: Open) -> None:
+async def test_services_page_shows_instances_and_their_status(kv: Client, look: Open) -> None:
     registry = Registry(kv)
     async with (
         registry.register("payments", "10.0.0.5:80", instance_id="a", metadata={"zone": "eu"}, tags=["gpu"], ttl=600),
@@ -136,7 +136,7 @@ async def test_services(kv: Client, look: Open) -> None:
         assert "of 10 min left" in page
 
 
-async def test_an_instance_does_as_it_is_asked(kv: Client, ann: Person, look: Open) -> None:
+async def test_instance_can_be_drained_and_undrained(kv: Client, ann: Person, look: Open) -> None:
     async with Registry(kv).register("web", "10.0.0.5:80", instance_id="a", ttl=600) as registration:
         await look("/services", service="web")
         await ann.send(ann.form("/services"), status="draining")
@@ -158,7 +158,7 @@ async def test_an_instance_does_as_it_is_asked(kv: Client, ann: Person, look: Op
         assert ann.status == 400
 
 
-async def test_an_instance_that_is_too_old_is_told(
+async def test_status_change_reports_an_outdated_library(
     kv: Client, endpoint: str, namespace: str, released_code: Path, ann: Person, look: Open
 ) -> None:
     program = (
@@ -185,7 +185,9 @@ async def test_an_instance_that_is_too_old_is_told(
     assert await process.wait() == 0
 
 
-async def test_locks(kv: Client, connect: Callable[[], Awaitable[Client]], ann: Person, look: Open) -> None:
+async def test_locks_page_releases_a_lock_after_confirmation(
+    kv: Client, connect: Callable[[], Awaitable[Client]], ann: Person, look: Open
+) -> None:
     other = await connect()
     async with (
         Lock(kv, "jobs/nightly", ttl=600, owner="ann", on_lost="event") as held,
@@ -230,7 +232,7 @@ async def test_locks(kv: Client, connect: Callable[[], Awaitable[Client]], ann: 
         await one.release()
 
 
-async def test_queues(kv: Client, ann: Person, look: Open) -> None:
+async def test_queues_page_shows_and_drops_dead_letters(kv: Client, ann: Person, look: Open) -> None:
     queue = Queue(kv, "mail", max_tries=1)
     await queue.put_many(["to <b>ada</b>", "to bob", "to cy", "to dan"], headers={"<u>": "<s>acme</s>"})
     async with queue.consumer(ttl=600, owner="mailer") as jobs:
@@ -317,7 +319,7 @@ async def test_a_canary_rollout_shows_no_secrets(kv: Client, look: Open) -> None
     assert ("old-pin" in page, "new-pin" in page, "<secret, changed>" in page) == (False, False, True)
 
 
-async def test_a_timetable_shows_exit_codes_and_output(kv: Client, look: Open) -> None:
+async def test_cron_page_shows_exit_codes_and_output(kv: Client, look: Open) -> None:
     first, second = "2026-01-01T03:00:00Z", "2026-01-02T03:00:00Z"
     await kv.put(f"fires/backup/{first}", f"ada:1 x failed 2 {RunReport(first, 3, 'disk full').encode()}")
     await kv.put(f"fires/backup/{second}", f"bob:1 x ended 2 {RunReport(second, 0, '12 files').encode()}")
@@ -334,7 +336,7 @@ async def test_a_missed_run_is_shown(kv: Client, look: Open, namespace: str) -> 
     assert "missed: no process was available" in await look("/timetables", job="backup")
 
 
-async def test_topics_work_timetables_and_partitions(kv: Client, look: Open) -> None:
+async def test_topic_pool_cron_and_partition_pages_show_current_state(kv: Client, look: Open) -> None:
     orders = Topic(kv, "orders")
     for number in range(3):
         await orders.publish(f"order {number}", key="<i>ada</i>", headers={"tenant": "<s>acme</s>"})
@@ -394,7 +396,7 @@ async def test_a_flag_has_a_switch_and_a_percentage(
         assert ann.status == 404
 
 
-async def test_a_configuration_is_published_staged_and_put_back(kv: Client, ann: Person, look: Open) -> None:
+async def test_config_can_be_published_staged_and_rolled_back(kv: Client, ann: Person, look: Open) -> None:
     store = ConfigStore(kv, "config/app")
     first = await store.publish('{"size": 1}', who="ann", why="begin")
     assert "config/app" in await look("/configurations")

@@ -63,7 +63,7 @@ async def sign_in(url: str, user: str) -> Person:
     return person
 
 
-async def test_nobody_sees_anything_without_a_name(url: str) -> None:
+async def test_every_page_requires_sign_in(url: str) -> None:
     stranger = Person(url)
     for path in ("/", "/keys", "/keys?key=secret", "/services", "/locks", "/members", "/users", "/search?for=a"):
         await stranger.get(path)
@@ -75,7 +75,7 @@ async def test_nobody_sees_anything_without_a_name(url: str) -> None:
     assert stranger.path == "/"
 
 
-async def test_each_sees_and_does_what_their_roles_allow(url: str) -> None:
+async def test_pages_respect_the_roles_of_the_user(url: str) -> None:
     root, ann, bob = await asyncio.gather(*(sign_in(url, user) for user in ("root", "ann", "bob")))
     assert "secret" in root.text
     for person in (ann, bob):
@@ -111,7 +111,7 @@ async def test_cancelling_a_job_takes_write_access_to_its_queue(url: str, guarde
         assert outcome in person.text
 
 
-async def test_what_was_typed_outlives_the_sign_in(url: str, guarded: ServerProcess) -> None:
+async def test_form_input_survives_signing_in_again(url: str, guarded: ServerProcess) -> None:
     ann = await sign_in(url, "ann")
     await ann.get("/keys/edit?key=app/greeting")
     form = ann.form("/keys/edit")
@@ -129,7 +129,7 @@ async def test_what_was_typed_outlives_the_sign_in(url: str, guarded: ServerProc
         assert (await kv.get("app/greeting")).text == "typed <b>before</b>"  # type: ignore[union-attr]
 
 
-async def test_a_token_that_ended_is_renewed(url: str, guarded: ServerProcess) -> None:
+async def test_expired_token_is_renewed(url: str, guarded: ServerProcess) -> None:
     ann = await sign_in(url, "ann")
     await asyncio.to_thread(guarded.stop)
     await asyncio.to_thread(guarded.start)  # it keeps its tokens in memory
@@ -137,7 +137,7 @@ async def test_a_token_that_ended_is_renewed(url: str, guarded: ServerProcess) -
     assert ann.status == 200
 
 
-async def test_recipes_of_a_namespace_that_one_may_read(url: str, guarded: ServerProcess) -> None:
+async def test_recipe_pages_are_limited_to_readable_namespaces(url: str, guarded: ServerProcess) -> None:
     ann = await sign_in(url, "ann")
     async with (
         Client(guarded.endpoint, user="ann", password="ann's", namespace="app/", timeout=30) as kv,
@@ -162,7 +162,7 @@ async def test_signing_in_below_a_path_stays_there(url: str) -> None:
     assert {"Path=/console/", "Secure"} <= set(answer.headers["Set-Cookie"].split("; "))
 
 
-async def test_a_survey_has_what_its_user_may_read_now(guarded: ServerProcess, namespace: str) -> None:
+async def test_catalog_respects_current_permissions(guarded: ServerProcess, namespace: str) -> None:
     name = namespace.rstrip("/")  # of the user and the role; a second try has another
     async with Client(guarded.endpoint, user="root", password="root's", timeout=30) as root:
         await root.auth.add_role(name)

@@ -27,6 +27,8 @@ def reading(number: int, leader: int | None, *, is_spare: bool = False) -> Membe
         (None, 0, {}, ["The cluster has no leader", "m1 is not responding"]),
     ],
 )
-def test_a_spare_in_trouble(voter: int | None, spare: int | None, silent: dict[int, float], said: list[str]) -> None:
+def test_unhealthy_spare_raises_an_alert(
+    voter: int | None, spare: int | None, silent: dict[int, float], said: list[str]
+) -> None:
     readings = [reading(1, voter), reading(2, spare, is_spare=True)]
     assert [one.what for one in alerts(readings, [], ReportResponse(size=1, silent_seconds=silent))] == said

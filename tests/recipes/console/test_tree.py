@@ -22,7 +22,7 @@ def expected(keys: list[bytes], below: bytes) -> list[Entry]:
     return [Entry(below + name, name, count) for name, count in found.items()]
 
 
-async def test_levels_are_those_of_a_plain_listing(kv: Client) -> None:
+async def test_levels_match_a_plain_listing(kv: Client) -> None:
     rng = random.Random(7)
     keys = [
         b"/".join(rng.choice((b"", b"a", b"ab", b"b\xff", b"c0", b"c", b"d-%d" % rng.randrange(40))) for _ in range(n))

@@ -33,7 +33,7 @@ DAYS_2 = 2 * 86_400
         ([BackupState(True, DAYS_2), BackupState(True, 60)], ""),
     ],
 )
-def test_backups(states: list[BackupState | None], said: str) -> None:
+def test_backup_state_raises_the_matching_alert(states: list[BackupState | None], said: str) -> None:
     readings = [
         MemberState(Member(1, "a", (), (), False), None, 0, "", "", metrics=MemberMetrics({}, one)) for one in states
     ]
@@ -42,7 +42,9 @@ def test_backups(states: list[BackupState | None], said: str) -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.processes
-async def test_a_member_tells_of_both_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_member_metrics_report_backups_and_certificate_expiry(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("recipes.console.monitor.METRICS_SECONDS", 0)
     authority = TestAuthority(tmp_path)
     node = NodeProcess(args=[*authority.server(days=3).flags(), f"--backup-dir={tmp_path / 'backups'}"])

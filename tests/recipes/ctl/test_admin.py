@@ -56,7 +56,7 @@ def kvctl(endpoint: str, namespace: str) -> Kvctl:
     return run
 
 
-async def test_services(kv: Client, kvctl: Kvctl) -> None:
+async def test_services_lists_instances(kv: Client, kvctl: Kvctl) -> None:
     registry = Registry(kv)
     async with (
         registry.register("payments", "10.0.0.5:80", instance_id="a", metadata={"zone": "a"}, tags=["gpu"], ttl=600),
@@ -97,7 +97,7 @@ def shop(kv: Client, endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPa
     return svc
 
 
-async def test_workers(shop: Service, kvctl: Kvctl) -> None:
+async def test_workers_lists_running_processes(shop: Service, kvctl: Kvctl) -> None:
     async with shop:
         await eventually(shop.workers)
         header, row = (await kvctl("workers")).splitlines()
@@ -148,7 +148,9 @@ async def test_drain_says_that_it_ends_with_a_plain_registration(kv: Client, sho
         assert "10.0.0.6:80" in await kvctl("services", "drain"), "without arguments, it is a service's name"
 
 
-async def test_locks_and_elections(kv: Client, connect: Callable[[], Awaitable[Client]], kvctl: Kvctl) -> None:
+async def test_locks_and_elections_list_their_holders(
+    kv: Client, connect: Callable[[], Awaitable[Client]], kvctl: Kvctl
+) -> None:
     async with Lock(kv, "jobs/nightly", ttl=600, owner="ann") as held:
         waiting = asyncio.ensure_future(Lock(await connect(), "jobs/nightly", ttl=600, owner="bob").acquire())
         async with asyncio.timeout(SECONDS), kv.watch("jobs/", prefix=True, start_revision=held.fencing_token) as keys:
@@ -169,7 +171,7 @@ async def test_locks_and_elections(kv: Client, connect: Callable[[], Awaitable[C
         assert (leader["election"], leader["state"], leader["value"]) == ("reports", "leads", "10.0.0.5:80")
 
 
-async def test_topics(kv: Client, kvctl: Kvctl) -> None:
+async def test_topics_shows_offsets_and_group_lag(kv: Client, kvctl: Kvctl) -> None:
     orders = Topic(kv, "orders")
     offsets = [await orders.publish(str(number), key="same") for number in range(5)]
     await orders.trim(through=offsets[0])
@@ -189,7 +191,7 @@ async def test_topics(kv: Client, kvctl: Kvctl) -> None:
     assert sorted((one["waiting"], one["dead"]) for one in shards) == [(0, 0), (2, 1)]
 
 
-async def test_topics_tells_what_waits_also_when_later_messages_are_handled(kv: Client, kvctl: Kvctl) -> None:
+async def test_topics_counts_pending_messages_behind_handled_ones(kv: Client, kvctl: Kvctl) -> None:
     orders = Topic(kv, "orders")
     for number in range(4):
         await orders.publish(str(number), key=str(number))
@@ -217,7 +219,7 @@ async def test_topics_shows_lost_messages_and_deletes(kv: Client, kvctl: Kvctl) 
     assert not await kv.range("", prefix=True)
 
 
-async def test_queue(kv: Client, kvctl: Kvctl) -> None:
+async def test_queue_shows_counts_and_dead_letters(kv: Client, kvctl: Kvctl) -> None:
     await Queue(kv, "mail").put("later", delay=3600)
     jobs = Queue(kv, "mail-out", max_tries=1)
     await kvctl("queue", "push", "mail-out", "broken", "--header", "tenant=\x1b[2Jacme")
@@ -235,7 +237,7 @@ async def test_queue(kv: Client, kvctl: Kvctl) -> None:
     assert "tenant=\\x1b[2Jacme" in await kvctl("queue", "dead", "mail-out")
 
 
-async def test_config(kv: Client, kvctl: Kvctl, tmp_path: Path) -> None:
+async def test_config_publishes_stages_and_rolls_back(kv: Client, kvctl: Kvctl, tmp_path: Path) -> None:
     document = tmp_path / "settings.json"
     document.write_text('{"size": 1}\n')
     assert (await kvctl("config", "publish", "c", str(document), "--why", "begin")).startswith("c: published, version ")
@@ -270,7 +272,7 @@ async def test_config(kv: Client, kvctl: Kvctl, tmp_path: Path) -> None:
     assert "needs percent below 100" in await kvctl("config", "stage", "c", stdin="{}", code=128)
 
 
-async def test_no_server(endpoint: str) -> None:
+async def test_unreachable_server_is_named_in_the_error(endpoint: str) -> None:
     err = io.BytesIO()
     nowhere = f"127.0.0.1:{refusing_port()}"
     arguments = ["services", "--endpoints", nowhere, "--command-timeout", "100ms"]
@@ -278,7 +280,7 @@ async def test_no_server(endpoint: str) -> None:
     assert nowhere in err.getvalue().decode()
 
 
-async def test_queue_retry(kv: Client, kvctl: Kvctl) -> None:
+async def test_queue_retry_requeues_dead_letters(kv: Client, kvctl: Kvctl) -> None:
     queue = Queue(kv, "mail", max_tries=1)
     names = await queue.put_many(["a", "b", "c"])
     async with queue.consumer(ttl=600) as jobs:
@@ -293,7 +295,7 @@ async def test_queue_retry(kv: Client, kvctl: Kvctl) -> None:
     assert "requires a queue name" in await kvctl("queue", "retry", code=128)
 
 
-async def test_work(kv: Client, kvctl: Kvctl) -> None:
+async def test_work_shows_workers_progress_and_inboxes(kv: Client, kvctl: Kvctl) -> None:
     work = Work(kv, "thumbnails")
     job_id = await work.submit("cat.png")
     async with work.worker("ada", data="4 cores") as ada, work.worker("bob"):
@@ -314,7 +316,7 @@ async def test_work(kv: Client, kvctl: Kvctl) -> None:
     assert "@" not in await kvctl("queue")
 
 
-async def test_once(kv: Client, kvctl: Kvctl) -> None:
+async def test_once_lists_state_and_result(kv: Client, kvctl: Kvctl) -> None:
     async with Once(kv, "migration-42") as once:
         once.set_result("3 tables")
     with pytest.raises(ZeroDivisionError):
@@ -328,7 +330,7 @@ async def test_once(kv: Client, kvctl: Kvctl) -> None:
     assert len((await kvctl("once", "migration-42")).splitlines()) == 2
 
 
-async def test_cron(kv: Client, kvctl: Kvctl) -> None:
+async def test_cron_lists_jobs_and_runs(kv: Client, kvctl: Kvctl) -> None:
     for job, retry in (("plain", False), ("report", True)):
         async with Cron(kv, job, 3600, late=3600, retry=retry) as cron:
             await cron.next(timeout=SECONDS)
@@ -350,7 +352,7 @@ async def test_cron(kv: Client, kvctl: Kvctl) -> None:
     assert [line.split()[0] for line in (await kvctl("cron")).splitlines()] == ["JOB", "cut", "plain", "report"]
 
 
-async def test_topics_retry(kv: Client, kvctl: Kvctl) -> None:
+async def test_topics_retry_redelivers_dead_letters(kv: Client, kvctl: Kvctl) -> None:
     topic = Topic(kv, "orders")
     for text in ("a", "b"):
         await topic.publish(text)

@@ -50,9 +50,7 @@ async def both_outputs(*arguments: str, stdin: str = "") -> tuple[str, str]:
 
 
 @pytest.mark.parametrize("key", ["c", "c.yaml", "c.toml"])
-async def test_a_document_that_does_not_fit_the_programs_schema_is_not_stored(
-    kv: Client, kvctl: Kvctl, key: str
-) -> None:
+async def test_document_that_violates_the_schema_is_not_stored(kv: Client, kvctl: Kvctl, key: str) -> None:
     documents = {"c": '{"pool_size": %s}', "c.yaml": "pool_size: %s", "c.toml": "pool_size = %s"}
     async with HotConfig(kv, key, model=Settings, default=Settings()) as config:
         await schema_of(kv, key)
@@ -67,7 +65,7 @@ async def test_a_document_that_does_not_fit_the_programs_schema_is_not_stored(
         assert config.refused == 1
 
 
-async def test_a_version_that_instances_refuse_is_told_to_who_published_it(kv: Client, kvctl: Kvctl) -> None:
+async def test_publish_reports_instances_that_reject_the_version(kv: Client, kvctl: Kvctl) -> None:
     store = ConfigStore(kv, "c")
     async with (
         HotConfig(kv, "c", model=Settings, default=Settings(), instance="web-1") as one,
@@ -87,7 +85,7 @@ async def test_a_version_that_instances_refuse_is_told_to_who_published_it(kv: C
         assert not await kv.range("c@refused/", prefix=True)
 
 
-async def test_whatever_brings_a_refused_version_tells(kv: Client, kvctl: Kvctl) -> None:
+async def test_stage_promote_and_rollback_report_rejections(kv: Client, kvctl: Kvctl) -> None:
     store = ConfigStore(kv, "c")
     refused = await store.publish('{"pool_size": 7}')
     await store.publish('{"pool_size": 1}')
@@ -100,7 +98,7 @@ async def test_whatever_brings_a_refused_version_tells(kv: Client, kvctl: Kvctl)
         assert config.current.pool_size == 1
 
 
-async def test_a_late_refusal_of_an_old_version_is_not_told(kv: Client, connect: Connect) -> None:
+async def test_rejection_of_an_old_version_is_not_reported(kv: Client, connect: Connect) -> None:
     store = ConfigStore(kv, "c")
     async with HotConfig(await connect(), "c", model=Settings, default=Settings()) as config:
         bad = await store.publish('{"pool_size": 0}')
@@ -110,7 +108,7 @@ async def test_a_late_refusal_of_an_old_version_is_not_told(kv: Client, connect:
         assert await store.refusals() == []
 
 
-async def test_a_mistyped_field_is_told_and_stored(kv: Client, endpoint: str, namespace: str, kvctl: Kvctl) -> None:
+async def test_unknown_field_is_stored_with_a_warning(kv: Client, endpoint: str, namespace: str, kvctl: Kvctl) -> None:
     async with HotConfig(kv, "c", model=Settings, default=Settings()):
         await schema_of(kv, "c")
     options = ["--endpoints", endpoint, "--namespace", namespace, "--wait=1ms"]
@@ -140,7 +138,7 @@ async def test_the_stored_schema_has_no_secret(kv: Client) -> None:
         ("c.yaml", "a: &a\n- size: 1\n  size: 2\nb: *a\n"),
     ],
 )
-async def test_a_field_that_stands_twice_is_told(
+async def test_duplicate_field_causes_a_warning(
     kv: Client, endpoint: str, namespace: str, key: str, document: str
 ) -> None:
     options = ["--endpoints", endpoint, "--namespace", namespace]

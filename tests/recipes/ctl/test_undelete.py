@@ -86,7 +86,9 @@ def folder(server: EmbeddedNode | GenuineEtcd, namespace: str) -> Iterator[Folde
         yield Folder(server.endpoint, namespace, kv)
 
 
-def test_the_last_deletion_is_shown_and_undone_after_a_yes(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_last_deletion_is_previewed_and_undone_after_confirmation(
+    folder: Folder, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(lost_keys, "FIRST_WINDOW_REVISIONS", 1)
     folder.put(a="1", b="2", meant="3")
     folder.kv.delete("meant")
@@ -129,7 +131,7 @@ def test_the_last_deletion_is_undone_with_the_rest_of_its_txn(folder: Folder) ->
     assert folder.state() == {"a": "1", "b": "2"}
 
 
-def test_what_recipes_have_done_since_is_not_taken_for_the_mistake(folder: Folder) -> None:
+def test_routine_deletions_by_recipes_are_not_undone(folder: Folder) -> None:
     queue, topic = Queue(folder.kv, "mail", retry_delay=0), Topic(folder.kv, "orders")
     queue.put("lost")
     mistake = folder.wipe()
@@ -162,7 +164,7 @@ def test_messages_and_versions_come_back_in_their_order(folder: Folder) -> None:
     assert store.current().why == "5"
 
 
-def test_a_key_that_fits_no_txn_is_named_and_holds_up_no_other(folder: Folder) -> None:
+def test_oversized_key_is_reported_and_the_rest_are_restored(folder: Folder) -> None:
     large = "a" * 1000
     folder.put(**{large: "x" * (3 * 2**19 - 1500)}, b="2")
     folder.wipe()
@@ -191,7 +193,7 @@ def test_leases_and_newer_values_are_respected(folder: Folder, source: str, tmp_
     assert folder.state() == {"a": "1", "b": "2", "c": "new"}
 
 
-def test_what_happens_while_the_question_stands_is_not_overwritten(folder: Folder) -> None:
+def test_keys_changed_during_the_prompt_are_not_overwritten(folder: Folder) -> None:
     folder.kv.put("leased", "", lease=(lease := folder.kv.grant_lease(600)))
     revision = folder.put(a="1", b="2", c="3", d="4")
     folder.wipe()
@@ -201,7 +203,7 @@ def test_what_happens_while_the_question_stands_is_not_overwritten(folder: Folde
     assert folder.state() == {"a": "theirs", "b": "2", "c": "theirs", "d": "4"}
 
 
-def test_an_undo_shows_progress_and_goes_on_after_ctrl_c(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undelete_shows_progress_and_can_resume_after_ctrl_c(folder: Folder, monkeypatch: pytest.MonkeyPatch) -> None:
     class Screen(io.BytesIO):
         def write(self, text: bytes) -> int:
             if text == b"brought back 128 of 402 keys\n":
@@ -262,7 +264,7 @@ def test_a_backup_is_read_and_compared_unless_it_is_damaged(folder: Folder, tmp_
     assert "b" not in folder.state()
 
 
-def test_a_time_names_a_revision_on_kvserver_and_is_refused_on_etcd(folder: Folder, server: object) -> None:
+def test_before_flag_works_on_kvserver_and_is_rejected_on_etcd(folder: Folder, server: object) -> None:
     revision = folder.put(a="1")
     if isinstance(server, GenuineEtcd):
         assert "does not record revision times" in folder.kvctl("undelete @ --before 1s -y", 1)
@@ -301,7 +303,7 @@ def test_a_user_needs_only_the_prefix_and_types_the_password_once() -> None:
 
 
 @pytest.mark.parametrize("line", ["", "a b", "a --rev 0", "a --from ''", "a --before ''", "a --rev 3 --last-change"])
-def test_unclear_orders_are_refused(line: str) -> None:
+def test_invalid_arguments_are_usage_errors(line: str) -> None:
     assert (
         main(
             ["undelete", *shlex.split(line), f"--endpoints=127.0.0.1:{refusing_port()}"],
@@ -315,7 +317,7 @@ def test_unclear_orders_are_refused(line: str) -> None:
 
 
 @not_on_windows("cannot change the time zone of a process")
-def test_a_time_that_could_mean_two_is_refused(request: pytest.FixtureRequest) -> None:
+def test_ambiguous_time_is_rejected(request: pytest.FixtureRequest) -> None:
     request.addfinalizer(time.tzset)
     evening = datetime(2026, 7, 1, 20, tzinfo=UTC).timestamp()
     with pytest.MonkeyPatch.context() as patch:

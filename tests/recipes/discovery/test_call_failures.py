@@ -77,7 +77,7 @@ def _urllib_answer(status: int) -> Exception:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_the_instance_is_to_blame(error: Exception) -> None:
+def test_instance_errors_count_toward_ejection(error: Exception) -> None:
     assert instance_failed(error)
     assert Ejection().counts(error)
 
@@ -101,11 +101,11 @@ def test_the_instance_is_to_blame(error: Exception) -> None:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_the_request_is_to_blame(error: Exception) -> None:
+def test_request_errors_do_not_count_toward_ejection(error: Exception) -> None:
     assert not Ejection().counts(error)
 
 
-def test_who_says_what_counts_is_asked_alone() -> None:
+def test_custom_failure_filter_replaces_the_default() -> None:
     assert not Ejection(errors=(KeyError,)).counts(ConnectionResetError())
     assert Ejection(errors=(KeyError,)).counts(KeyError())
     strict = Ejection(is_failure=lambda error: "quota" in str(error))

@@ -26,7 +26,7 @@ class Clock:
         return self.seconds
 
 
-def test_weights() -> None:
+def test_weighted_random_picks_in_proportion_to_weight() -> None:
     strategy = WeightedRandom(random.Random(7))
     picks = Counter(strategy.pick([SMALL, LARGE], {}).id for _ in range(1000))
     assert 850 < picks["2"] < 950
@@ -41,7 +41,7 @@ def test_two_choices_takes_the_less_busy_one_and_never_the_busiest_of_all() -> N
     assert strategy.pick([SMALL], {}) is SMALL
 
 
-def test_rendezvous_shares_keys_by_weight_and_moves_only_those_of_who_is_gone() -> None:
+def test_rendezvous_is_weighted_and_remaps_only_keys_of_a_removed_instance() -> None:
     keys = [f"user-{number}" for number in range(2000)]
     everybody = [SMALL, LARGE, THIRD]
     before = {key: Rendezvous().pick(everybody, {}, key).id for key in keys}
@@ -54,7 +54,7 @@ def test_rendezvous_shares_keys_by_weight_and_moves_only_those_of_who_is_gone() 
         Rendezvous().pick(everybody, {})
 
 
-def test_zone_first() -> None:
+def test_zone_first_prefers_the_local_zone_and_falls_back() -> None:
     everybody = [SMALL, LARGE, THIRD]
     near = ZoneFirst("b")
     assert [near.pick(everybody, {}).id for _ in range(4)] == ["2", "3", "2", "3"]
@@ -92,7 +92,7 @@ def test_ejection_lasts_longer_each_time_and_ends_with_a_success() -> None:
     assert outliers.keep(both) == both
 
 
-def test_when_too_many_fail_the_longest_out_stay_out() -> None:
+def test_ejection_cap_keeps_the_earliest_ejections() -> None:
     clock = Clock()
     outliers = Outliers(Ejection(failures=1, seconds=10), clock)
     for name in "123":
@@ -107,14 +107,14 @@ def test_when_too_many_fail_the_longest_out_stay_out() -> None:
 @pytest.mark.parametrize(
     "wrong", [{"failures": 0}, {"seconds": 0}, {"seconds_max": -1}, {"share_max": 1.5}, {"seconds": float("nan")}]
 )
-def test_numbers_that_make_no_sense(wrong: dict[str, float]) -> None:
+def test_invalid_ejection_options_are_rejected(wrong: dict[str, float]) -> None:
     with pytest.raises(ValueError, match=next(iter(wrong))):
         Ejection(**wrong)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("count", [100, 1000])
 @pytest.mark.parametrize("make", [RoundRobin, WeightedRandom, TwoChoices, lambda: ZoneFirst("a", WeightedRandom())])
-def test_a_pick_looks_at_few_of_the_instances(make: Callable[[], Strategy], count: int) -> None:
+def test_pick_does_not_scan_all_instances(make: Callable[[], Strategy], count: int) -> None:
     looks = 0
 
     class Noted(Instance):
@@ -132,7 +132,7 @@ def test_a_pick_looks_at_few_of_the_instances(make: Callable[[], Strategy], coun
     assert looks <= 12 * 100
 
 
-def test_who_is_left_out_changes_while_the_instances_stay_the_same() -> None:
+def test_ejections_start_and_expire_for_an_unchanged_instance_list() -> None:
     clock, instances = Clock(), (SMALL, LARGE, THIRD)
     outliers = Outliers(Ejection(failures=1, seconds=10, share_max=1), clock)
     outliers.report(SMALL.id, failed=True)
@@ -144,6 +144,6 @@ def test_who_is_left_out_changes_while_the_instances_stay_the_same() -> None:
     assert outliers.keep(instances) == (SMALL, THIRD)
 
 
-def test_an_async_judge_of_failures_is_refused() -> None:
+def test_async_is_failure_is_rejected() -> None:
     with pytest.raises(TypeError, match="is_failure=sleep is an async function"):
         Ejection(is_failure=asyncio.sleep)

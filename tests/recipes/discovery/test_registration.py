@@ -47,7 +47,7 @@ async def test_a_program_starts_while_no_server_can_be_reached_and_registers_whe
             await addresses(view, "a:1")
 
 
-async def test_a_view_begins_empty_while_no_server_can_be_reached_and_fills_when_one_can(
+async def test_view_opens_empty_during_an_outage_and_fills_afterwards(
     kv: Client, endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "CACHED_START_SECONDS", 0.1)
@@ -64,7 +64,7 @@ async def test_a_view_begins_empty_while_no_server_can_be_reached_and_fills_when
             assert view.stale_seconds == 0
 
 
-async def test_a_health_check_of_the_programs_own_address_does_not_keep_its_start_waiting(kv: Client) -> None:
+async def test_pending_health_check_does_not_block_open(kv: Client) -> None:
     serving = asyncio.Event()
 
     async def answers() -> bool:
@@ -82,7 +82,7 @@ async def test_a_health_check_of_the_programs_own_address_does_not_keep_its_star
         assert registration.state is RegistrationState.CLOSED
 
 
-async def test_a_passing_check_is_registered_when_the_start_is_done(kv: Client) -> None:
+async def test_passing_check_registers_before_open_returns(kv: Client) -> None:
     async def passes() -> bool:
         return True
 
@@ -90,7 +90,7 @@ async def test_a_passing_check_is_registered_when_the_start_is_done(kv: Client) 
         assert await kv.get("services/web/1") is not None
 
 
-async def test_leaving_is_told_before_it_happens(kv: Client, connect: Connect) -> None:
+async def test_close_marks_the_instance_draining_before_removing_it(kv: Client, connect: Connect) -> None:
     registry = Registry(await connect())
     seen: list[tuple[str, Status]] = []
     async with Registry(kv).discover("web") as view:
@@ -101,7 +101,7 @@ async def test_leaving_is_told_before_it_happens(kv: Client, connect: Connect) -
     assert seen == [("changed", Status.DRAINING), ("removed", Status.DRAINING)]
 
 
-async def test_a_cancellation_cuts_the_draining_short_and_leaves_nothing(kv: Client) -> None:
+async def test_cancellation_ends_the_drain_and_deregisters(kv: Client) -> None:
     registration = await Registry(kv).register("web", "a:1", instance_id="1", drain=3600).open()
     async with Registry(kv).discover("web") as view:
         leaving = asyncio.ensure_future(registration.close())
@@ -112,7 +112,7 @@ async def test_a_cancellation_cuts_the_draining_short_and_leaves_nothing(kv: Cli
         assert await kv.get("services/web/1") is None
 
 
-async def test_one_that_is_never_opened_says_so(kv: Client) -> None:
+async def test_unopened_registration_warns_when_dropped(kv: Client) -> None:
     registration = Registry(kv).register("web", "a:1")
     assert registration.state is RegistrationState.NOT_OPEN
     assert repr(registration).endswith(", not open)")
@@ -122,7 +122,7 @@ async def test_one_that_is_never_opened_says_so(kv: Client) -> None:
         Registry(kv).register("web", "a:1", drain=-1)
 
 
-async def test_awaiting_one_opens_it(kv: Client) -> None:
+async def test_awaiting_a_registration_opens_it(kv: Client) -> None:
     registration = await Registry(kv).register("web", "a:1", instance_id="1")
     assert repr(registration) == "Registration(web/1, up)"
     assert await kv.get("services/web/1") is not None
@@ -176,7 +176,7 @@ FORK = textwrap.dedent(
 
 
 @needs_fork
-async def test_a_forked_child_has_no_part_in_its_parents_record(endpoint: str, namespace: str) -> None:
+async def test_forked_child_cannot_change_the_parent_registration(endpoint: str, namespace: str) -> None:
     arguments = [sys.executable, "-W", "ignore", "-c", FORK, endpoint, namespace]
     process = await asyncio.create_subprocess_exec(*arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     assert process.stdin is not None
@@ -193,7 +193,7 @@ async def test_a_forked_child_has_no_part_in_its_parents_record(endpoint: str, n
     assert last == ["registered", ["parent:1"]]
 
 
-async def test_limits_of_time_are_kept_while_the_servers_are_away(endpoint: str, namespace: str, kv: Client) -> None:
+async def test_timeouts_are_honoured_during_an_outage(endpoint: str, namespace: str, kv: Client) -> None:
     loop = asyncio.get_running_loop()
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace) as client:
         registration = await Registry(client).register("web", "a:1", ttl=3, drain=3600).open()

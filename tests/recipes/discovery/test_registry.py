@@ -42,7 +42,7 @@ async def addresses(view: Discovery, *expected: str) -> None:
     await view.wait_for(holds, timeout=SECONDS)
 
 
-async def test_api_as_printed(kv: Client) -> None:
+async def test_registered_instance_is_stored_and_discovered(kv: Client) -> None:
     registry = Registry(kv)
     async with (
         registry.register("payments", "10.0.0.5:8443", metadata={"zone": "a"}, weight=2, ttl=10) as registration,
@@ -66,7 +66,7 @@ async def test_api_as_printed(kv: Client) -> None:
     assert not await kv.range("services/", prefix=True)
 
 
-async def test_instances_come_change_and_go(kv: Client, connect: Connect) -> None:
+async def test_view_reports_added_changed_and_removed_instances(kv: Client, connect: Connect) -> None:
     changes: list[InstanceChange] = []
     async with Registry(kv).discover("payments") as view:
         view.on_change(changes.append)
@@ -117,7 +117,7 @@ async def test_registers_again_after_its_lease_was_lost(kv: Client, connect: Con
         assert item.lease_id == registration.session.lease_id
 
 
-async def test_registers_again_after_somebody_deleted_its_key(kv: Client, connect: Connect) -> None:
+async def test_registers_again_after_its_key_is_deleted(kv: Client, connect: Connect) -> None:
     async with (
         Registry(await connect()).register("s", "a:1", instance_id="1") as registration,
         kv.watch("services/s/1") as events,
@@ -132,7 +132,7 @@ async def test_registers_again_after_somebody_deleted_its_key(kv: Client, connec
             assert again.item.lease_id == session.lease_id
 
 
-async def test_puts_its_record_again_after_somebody_changed_it(kv: Client, connect: Connect) -> None:
+async def test_restores_its_record_after_it_is_overwritten(kv: Client, connect: Connect) -> None:
     async with (
         Registry(await connect()).register("s", "a:1", instance_id="1"),
         kv.watch("services/s/1") as events,
@@ -255,7 +255,7 @@ async def test_a_record_that_cannot_be_read_is_left_out(kv: Client, caplog: pyte
         assert "the record has no address" in caplog.text
 
 
-async def test_tags(kv: Client) -> None:
+async def test_discover_filters_by_tags(kv: Client) -> None:
     registry = Registry(kv)
     async with (
         registry.register("s", "a:1", tags=["gpu", "eu"]),
@@ -308,7 +308,7 @@ async def test_dropped_connections_change_nothing(kv: Client, connect: Connect) 
         assert set(changes) == {"changed"}  # a live instance is never away
 
 
-async def test_cancelled_while_opening(kv: Client) -> None:
+async def test_cancelled_open_leaves_no_record(kv: Client) -> None:
     for steps in range(12):
         registration = Registry(kv).register("s", "a:1")
         task: asyncio.Task[Registration] = asyncio.ensure_future(registration.open())
@@ -328,7 +328,7 @@ async def test_cancelled_while_opening(kv: Client) -> None:
         (("s", ""), "address is empty"),
     ],
 )
-async def test_bad_arguments(kv: Client, arguments: tuple[str, str], message: str) -> None:
+async def test_invalid_arguments_are_rejected(kv: Client, arguments: tuple[str, str], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Registry(kv).register(*arguments)
     with pytest.raises(ValueError, match="weight=0"):
@@ -455,14 +455,14 @@ async def test_records_for_coredns(kv: Client) -> None:
         ("consul", "s", "a:1", "1", 'must be "native", "grpc-naming" or "skydns"'),
     ],
 )
-async def test_what_a_format_cannot_say_is_refused(
+async def test_value_that_the_format_cannot_represent_is_rejected(
     kv: Client, format: FormatName, service: str, address: str, instance_id: str, message: str
 ) -> None:
     with pytest.raises(ValueError, match=message):
         Registry(kv, format=format).register(service, address, instance_id=instance_id)
 
 
-async def test_instances_that_fail_are_left_out_for_a_while(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_failing_instances_are_ejected(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
     registry = Registry(kv)
     async with (
         registry.register("s", "good:1", instance_id="1"),
@@ -487,7 +487,7 @@ async def test_instances_that_fail_are_left_out_for_a_while(kv: Client, caplog: 
         assert view.pick().address == "good:1"
 
 
-async def test_picking_by_tags(kv: Client) -> None:
+async def test_pick_filters_by_tags(kv: Client) -> None:
     registry = Registry(kv)
     async with (
         registry.register("s", "a:1", tags=["gpu", "eu"]),

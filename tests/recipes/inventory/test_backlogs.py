@@ -55,7 +55,7 @@ BACKLOGS = (
 
 
 @pytest.mark.asyncio
-async def test_the_survey_keeps_no_key_of_a_backlog(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_catalog_keeps_no_backlog_keys(kv: Client, endpoint: str, namespace: str) -> None:
     await fill(kv, (shape.format(number) for shape in BACKLOGS for number in range(MANY)))
     await kv.put("topics.groups/orders/billing/shards/0", ShardProgress(1).encode())
     async with Lock(kv, "plain/0150", ttl=600), exporting(endpoint, namespace) as exported:

@@ -69,7 +69,7 @@ async def exported(endpoint: str, namespace: str) -> AsyncIterator[Exported]:
 
 
 @pytest.mark.parametrize("inner", ["eu/shop/", "shop:", "services/web/"])
-async def test_queues(kv: Client, exported: Exported, namespace: str, inner: str) -> None:
+async def test_queue_metrics_count_items_by_state(kv: Client, exported: Exported, namespace: str, inner: str) -> None:
     queue = Queue(kv.namespaced(inner), "mail", max_tries=1)
     await queue.put("tomorrow", delay=24 * HOUR)
     await queue.put("now")
@@ -105,7 +105,9 @@ async def test_inboxes_count_toward_the_queue_of_their_pool(kv: Client, exported
     assert b"thumbnails@" not in generate_latest(exported.registry)
 
 
-async def test_consumer_groups(kv: Client, exported: Exported, namespace: str) -> None:
+async def test_consumer_group_metrics_report_lag_and_dead_letters(
+    kv: Client, exported: Exported, namespace: str
+) -> None:
     topic = Topic(kv, "orders")
     for number in range(9):
         await topic.publish(f"order {number}")
@@ -153,7 +155,7 @@ async def test_a_service_is_remembered_for_a_day_after_its_last_instance(kv: Cli
         assert exported.values("service_instances", state="up") == values
 
 
-async def test_a_lock_is_held_from_the_hand_over_on(kv: Client, exported: Exported, namespace: str) -> None:
+async def test_lock_held_seconds_count_from_the_handover(kv: Client, exported: Exported, namespace: str) -> None:
     second = Lock(kv, "jobs/nightly", ttl=600)
     async with AsyncExitStack() as stack:
         async with Lock(kv, "jobs/nightly", ttl=600):
@@ -167,7 +169,7 @@ async def test_a_lock_is_held_from_the_hand_over_on(kv: Client, exported: Export
     await exported.reach("locks", 0)
 
 
-async def test_what_was_there_before_is_listed(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_existing_keys_are_included_at_startup(kv: Client, endpoint: str, namespace: str) -> None:
     await kv.put("orders/694d77aa9e38260f", "has no lease")
     await Queue(kv.namespaced(b"\xff/"), "mail").put("to ada")
     async with (
@@ -182,7 +184,7 @@ async def test_what_was_there_before_is_listed(kv: Client, endpoint: str, namesp
         assert exported.values("queue_items", prefix=f"{namespace}\\xff/", state="waiting") == [1]
 
 
-async def test_on_kvserver_items_are_older_than_the_survey(node: EmbeddedNode, namespace: str) -> None:
+async def test_item_age_predates_the_exporter_on_kvserver(node: EmbeddedNode, namespace: str) -> None:
     async def is_older() -> bool:
         began = time.time()
         async with exporting(node.endpoint, namespace) as exported:
@@ -193,7 +195,7 @@ async def test_on_kvserver_items_are_older_than_the_survey(node: EmbeddedNode, n
     await eventually(is_older)
 
 
-async def test_timetables(kv: Client, exported: Exported, namespace: str) -> None:
+async def test_cron_metrics_report_the_last_run(kv: Client, exported: Exported, namespace: str) -> None:
     is_broken = True
 
     async def report(fire: object) -> None:
@@ -218,7 +220,7 @@ class Settings(BaseModel):
     size: int = 1
 
 
-async def test_refusals_count_while_their_version_is_there(kv: Client, exported: Exported) -> None:
+async def test_config_rejections_count_until_the_version_is_removed(kv: Client, exported: Exported) -> None:
     store = ConfigStore(kv, "app")
     await store.publish('{"size": 2}')
     async with (
@@ -235,7 +237,7 @@ async def test_refusals_count_while_their_version_is_there(kv: Client, exported:
 
 
 @pytest.mark.processes
-async def test_an_outage_is_told_and_another_store_is_listed() -> None:
+async def test_outage_is_reported_and_a_replaced_store_is_relisted() -> None:
     with NodeProcess() as node:
         async with Client(node.endpoint, timeout=SECONDS) as kv, exporting(node.endpoint, "") as exported:
             for _ in range(3):

@@ -282,7 +282,7 @@ async def use_ratelimiter(kv: Client, root: Client) -> None:
         ("limit", "login", "", use_limit),
     ],
 )
-async def test_it_runs_with_these_permissions_alone(
+async def test_recipe_runs_with_only_its_granted_permissions(
     guarded: NodeProcess,
     recipe: str,
     name: str,
@@ -308,7 +308,7 @@ async def test_it_runs_with_these_permissions_alone(
         ("config", "config/app", use_config),
     ],
 )
-async def test_it_runs_with_a_prefix_grant(
+async def test_recipe_runs_with_a_prefix_grant(
     guarded: NodeProcess, recipe: str, name: str, use: Callable[[Client, Client], Coroutine[None, None, None]]
 ) -> None:
     namespace = f"prefix-{recipe}/"
@@ -422,13 +422,13 @@ async def test_expiring_keys_of_other_ranges_do_not_deny_a_put(guarded: NodeProc
             await kv.put("foreign", "2", ttl=3600)
 
 
-def test_every_recipe_is_tried() -> None:
+def test_every_recipe_has_a_permission_test() -> None:
     tried = {recipe for recipe, _, _ in EXAMPLES} | {"celery-beat"}
     rest = {"topic", "cron", "work", "service", "discovery", "cache", "config", "config-editor", "ratelimiter", "limit"}
     assert tried | rest == permissions.RECIPES.keys()
 
 
-def test_a_name_that_ends_in_a_slash_stands_for_all_below_it() -> None:
+def test_trailing_slash_grants_the_whole_prefix() -> None:
     below = permissions.permissions("lock", "jobs/")
     assert below == (Permission("readwrite", b"jobs/", b"jobs0"),)
     assert permissions.permissions("counter", "counts/") == (Permission("readwrite", b"counts/", b"counts0"),)
@@ -437,7 +437,7 @@ def test_a_name_that_ends_in_a_slash_stands_for_all_below_it() -> None:
         permissions.permissions("locks", "x")
 
 
-def test_the_reference_names_them() -> None:
+def test_reference_matches_the_granted_permissions() -> None:
     documented = {
         recipe: [(access, pattern.removesuffix("..").replace("<name>", "{}")) for access, pattern in rows]
         for recipe, rows in REFERENCE.items()

@@ -89,7 +89,9 @@ async def test_the_buffer_is_bounded_in_bytes(kv: Client, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("reason", ["slow handlers", "short backlog", "one attempt"])
-async def test_nothing_is_prefetched(kv: Client, monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
+async def test_no_prefetch_for_slow_handlers_short_backlog_or_single_attempt(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, reason: str
+) -> None:
     queue = Queue(kv, "mail", max_tries=1 if reason == "one attempt" else 5)
     await fill(queue, SHORT_BACKLOG if reason == "short backlog" else ITEMS)
     if reason == "slow handlers":

@@ -57,7 +57,7 @@ async def look_once(cron: Cron) -> None:
 # missed runs
 
 
-async def test_a_missed_run_is_reported_once_and_can_still_be_made_up_for(
+async def test_missed_run_is_reported_once_and_can_still_be_caught_up(
     kv: Client, clock: Clock, kvctl: Kvctl, caplog: pytest.LogCaptureFixture
 ) -> None:
     clock.now = day(1)
@@ -79,7 +79,7 @@ async def test_a_missed_run_is_reported_once_and_can_still_be_made_up_for(
     assert await states(kv) == [(1, ""), (2, "")]
 
 
-async def test_the_times_before_the_one_that_is_made_up_for_were_missed(
+async def test_times_before_a_caught_up_run_are_recorded_as_missed(
     kv: Client, clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     cron = Cron(kv, "report", NIGHTLY)
@@ -122,7 +122,7 @@ async def test_neither_a_new_job_nor_the_runs_of_other_processes_were_missed(
 
 
 @pytest.mark.parametrize("newcomer_looks", ["during the wait", "just before the skip"])
-async def test_a_time_that_waited_in_vain_is_skipped_although_a_newcomer_found_it_missed(
+async def test_expired_wait_is_recorded_as_skipped_even_if_marked_missed(
     kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch, newcomer_looks: str
 ) -> None:
     skip = Cron._skip
@@ -205,7 +205,7 @@ async def test_a_run_whose_report_cannot_be_stored_has_ended(kv: Client, clock: 
     assert await states(kv) == [(1, "ended")]
 
 
-async def test_on_a_full_store_a_finished_run_is_not_repeated_and_the_next_waits_for_room(
+async def test_full_store_does_not_repeat_a_finished_run_and_delays_the_next(
     kv: Client, machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     txn, refused = Client.txn, []
@@ -257,7 +257,7 @@ async def test_delete_removes_everything_of_a_job_and_nothing_of_its_neighbours(
     assert "job name 'a/'" in await kvctl("cron", "delete", "a/", code=128)
 
 
-async def test_delete_is_refused_while_a_worker_waits(kv: Client, machines: Machines, kvctl: Kvctl) -> None:
+async def test_delete_is_rejected_while_a_worker_waits(kv: Client, machines: Machines, kvctl: Kvctl) -> None:
     machines.start()
     (await machines.begins(1)).set_result(None)
     await machines.show("ended")

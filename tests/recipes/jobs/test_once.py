@@ -18,7 +18,7 @@ SECONDS = 30
 NAME = "migration-42"
 
 
-async def test_one_does_it_and_the_others_get_its_result(kv: Client, connect: Connect) -> None:
+async def test_one_caller_runs_and_the_others_get_its_result(kv: Client, connect: Connect) -> None:
     done: list[int] = []
 
     async def take_part(client: Client, number: int) -> str:
@@ -42,7 +42,7 @@ async def test_one_does_it_and_the_others_get_its_result(kv: Client, connect: Co
     assert [item.key for item in await kv.range("once/", prefix=True)] == [f"once/{NAME}/record"]
 
 
-async def test_what_failed_is_not_begun_again_unless_allowed(kv: Client) -> None:
+async def test_failed_operation_reruns_only_with_retry(kv: Client) -> None:
     with pytest.raises(ZeroDivisionError):
         async with Once(kv, NAME):
             raise ZeroDivisionError("no tables")
@@ -59,7 +59,7 @@ async def test_what_failed_is_not_begun_again_unless_allowed(kv: Client) -> None
         assert once.mine
 
 
-async def test_a_lost_session_leaves_it_unfinished(kv: Client) -> None:
+async def test_lost_session_leaves_the_operation_unfinished(kv: Client) -> None:
     with pytest.raises(SessionLostError):
         async with Once(kv, NAME) as once:
             assert once.held is not None
@@ -69,7 +69,7 @@ async def test_a_lost_session_leaves_it_unfinished(kv: Client) -> None:
         await Once(kv, NAME).__aenter__()
 
 
-async def test_one_that_waits_may_give_up(kv: Client) -> None:
+async def test_waiter_times_out(kv: Client) -> None:
     async with Once(kv, NAME):
         with pytest.raises(AcquireTimeoutError):
             await Once(kv, NAME, timeout=0.1).__aenter__()
@@ -77,7 +77,7 @@ async def test_one_that_waits_may_give_up(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("moment", ["early", "late"])
-async def test_cancelled_at_every_await_before_the_body(kv: Client, moment: Moment) -> None:
+async def test_cancellation_before_the_body_leaves_nothing_behind(kv: Client, moment: Moment) -> None:
     base = in_use(await kv.leases())
 
     def make() -> Coroutine[Any, Any, Once]:
@@ -94,7 +94,9 @@ async def test_cancelled_at_every_await_before_the_body(kv: Client, moment: Mome
     assert await at_every_await(make, check, moment=moment, unless_done=leave) >= 4
 
 
-async def test_a_lost_answer_is_recognised(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_completion_is_recorded_once_despite_a_lost_response(
+    endpoint: str, namespace: str, connect: Connect
+) -> None:
     observer = await connect()
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace) as kv:
         async with observer.watch(f"once/{NAME}/record") as records, Once(kv, NAME, ttl=60) as once:
@@ -115,7 +117,7 @@ async def test_a_lost_answer_is_recognised(endpoint: str, namespace: str, connec
         assert await once.is_done()
 
 
-async def test_a_record_that_ends_lets_it_happen_again(kv: Client) -> None:
+async def test_operation_runs_again_after_its_record_expires(kv: Client) -> None:
     async with Once(kv, NAME, keep=1) as once:
         assert once.mine
     async with Once(kv, NAME, keep=1) as once:
@@ -128,7 +130,7 @@ async def test_a_record_that_ends_lets_it_happen_again(kv: Client) -> None:
     await once.reset()
 
 
-async def test_the_end_is_recorded_though_the_lease_for_its_record_is_gone(kv: Client) -> None:
+async def test_completion_is_recorded_after_the_retention_lease_is_revoked(kv: Client) -> None:
     once = Once(kv, NAME, keep=600)
     for _ in range(2):
         async with once:
@@ -139,7 +141,7 @@ async def test_the_end_is_recorded_though_the_lease_for_its_record_is_gone(kv: C
         assert not await once.is_done()
 
 
-async def test_bad_arguments_and_records(kv: Client) -> None:
+async def test_invalid_name_and_corrupt_record_are_rejected(kv: Client) -> None:
     with pytest.raises(ValueError, match="work name 'a/b'"):
         Once(kv, "a/b")
     await kv.put(f"once/{NAME}/record", "nonsense")

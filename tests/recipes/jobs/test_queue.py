@@ -69,7 +69,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return clock
 
 
-async def test_api_as_printed(kv: Client) -> None:
+async def test_consumer_claims_guards_and_acks_a_job(kv: Client) -> None:
     queue = Queue(kv, "mail")
     await queue.put("to ada", priority=10)
     await queue.put("a reminder", delay=3600)
@@ -90,7 +90,7 @@ async def test_api_as_printed(kv: Client) -> None:
     assert [key.split("/")[2] for key in await keys(kv)] == ["delayed"]
 
 
-async def test_order(kv: Client, clock: Clock) -> None:
+async def test_items_are_ordered_by_priority_then_due_time(kv: Client, clock: Clock) -> None:
     queue = Queue(kv, "mail")
     await queue.put("late", priority=200)
     await queue.put_many(["first", "second"])
@@ -106,7 +106,7 @@ async def test_order(kv: Client, clock: Clock) -> None:
     assert found == ["urgent", "due", "due later", "first", "second", "third", "late"]
 
 
-async def test_waits_until_something_is_due(kv: Client) -> None:
+async def test_claim_waits_until_an_item_is_due(kv: Client) -> None:
     queue = Queue(kv, "mail")
     async with queue.consumer() as jobs:
         waiting = asyncio.ensure_future(jobs.claim())
@@ -123,7 +123,7 @@ async def test_waits_until_something_is_due(kv: Client) -> None:
         await again.ack()
 
 
-async def test_delays_go_by_the_servers_clock(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_delays_use_the_server_clock(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     an_hour_ago = SimpleNamespace(time=lambda: time.time() - 3600)
     monkeypatch.setattr(server_clock, "time", an_hour_ago)  # this machine's clock
     monkeypatch.setattr(server_clock, "SAMPLE_TIMEOUT_SECONDS", SECONDS)
@@ -135,7 +135,7 @@ async def test_delays_go_by_the_servers_clock(kv: Client, monkeypatch: pytest.Mo
         await (await jobs.claim(timeout=SECONDS)).ack()
 
 
-async def test_after_each_exception_the_next_try_waits_longer(kv: Client, clock: Clock) -> None:
+async def test_retry_backoff_grows_exponentially(kv: Client, clock: Clock) -> None:
     queue = Queue(kv, "mail")
     await queue.put("to ada")
     async with queue.consumer() as jobs:
@@ -153,7 +153,7 @@ async def test_after_each_exception_the_next_try_waits_longer(kv: Client, clock:
     assert dead.tries == 5
 
 
-async def test_failures_end_in_a_dead_letter(kv: Client) -> None:
+async def test_item_is_dead_lettered_after_max_tries(kv: Client) -> None:
     queue = Queue(kv, "mail", max_tries=3, retry_delay=0)
     item_id = await queue.put("poison", priority=7)
     async with queue.consumer() as jobs:
@@ -185,7 +185,7 @@ async def test_failures_end_in_a_dead_letter(kv: Client) -> None:
     assert await queue.dead_letters() == []
 
 
-async def test_a_cancelled_body_gives_the_job_back_uncounted(kv: Client) -> None:
+async def test_cancelled_body_releases_the_job_without_using_an_attempt(kv: Client) -> None:
     queue = Queue(kv, "mail", max_tries=1)
     await queue.put("x")
     async with queue.consumer() as jobs:
@@ -209,7 +209,7 @@ async def test_a_cancelled_body_gives_the_job_back_uncounted(kv: Client) -> None
             await job.nack()
 
 
-async def test_a_lost_job_is_handed_out_again_and_its_late_ack_refused(kv: Client, connect: Connect) -> None:
+async def test_lost_job_is_redelivered_and_its_late_ack_is_rejected(kv: Client, connect: Connect) -> None:
     queue = Queue(kv, "mail", max_tries=2)
     await queue.put("x")
     async with queue.consumer() as first, Queue(await connect(), "mail", max_tries=2).consumer() as second:
@@ -264,9 +264,7 @@ async def test_a_killed_consumer_loses_its_job_to_another(kv: Client, endpoint: 
         await job.ack()
 
 
-async def test_ack_writes_the_result_once_though_its_answer_is_lost(
-    endpoint: str, namespace: str, connect: Connect
-) -> None:
+async def test_ack_writes_once_despite_a_lost_response(endpoint: str, namespace: str, connect: Connect) -> None:
     observer = await connect()
     await Queue(observer, "mail").put("x")
     async with (
@@ -288,7 +286,7 @@ async def test_ack_writes_the_result_once_though_its_answer_is_lost(
     assert await keys(observer) == []
 
 
-async def test_a_claim_whose_answer_is_lost_recognises_itself(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_claim_succeeds_despite_a_lost_response(endpoint: str, namespace: str, connect: Connect) -> None:
     observer = await connect()
     async with (
         FaultProxy(endpoint) as proxy,
@@ -321,7 +319,7 @@ async def test_a_claim_whose_answer_is_lost_recognises_itself(endpoint: str, nam
 
 @pytest.mark.parametrize("moment", ["early", "late"])
 @pytest.mark.parametrize("waits", [False, True])
-async def test_cancelled_at_every_await_of_claim(kv: Client, connect: Connect, moment: Moment, waits: bool) -> None:
+async def test_cancelled_claim_leaves_nothing_behind(kv: Client, connect: Connect, moment: Moment, waits: bool) -> None:
     observer = await connect()
     queue = Queue(kv, "mail", max_tries=1)
     base = set(await kv.leases())
@@ -372,7 +370,7 @@ async def test_cancelled_at_every_await_of_claim(kv: Client, connect: Connect, m
 
 
 @pytest.mark.parametrize("waits", [False, True])
-async def test_the_session_expires_at_every_await_of_claim(kv: Client, connect: Connect, waits: bool) -> None:
+async def test_session_expiry_during_claim_loses_no_item(kv: Client, connect: Connect, waits: bool) -> None:
     observer = await connect()
     queue = Queue(observer, "mail", max_tries=100)
     async with Queue(kv, "mail", max_tries=100).consumer(ttl=60) as jobs:
@@ -442,7 +440,9 @@ async def test_fifty_waiting_consumers_cost_few_calls_an_item(
         await asyncio.wait(waiting)
 
 
-async def test_compaction_while_disconnected(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_waiting_claim_survives_compaction_during_an_outage(
+    endpoint: str, namespace: str, connect: Connect
+) -> None:
     other = await connect()
     async with (
         FaultProxy(endpoint) as proxy,
@@ -463,7 +463,7 @@ async def test_compaction_while_disconnected(endpoint: str, namespace: str, conn
 
 @pytest.mark.parametrize("delay", [0, 1])
 @pytest.mark.parametrize("meanwhile", ["nothing", "popped", "finished", "failed for good", "never stored"])
-async def test_a_put_in_doubt_can_be_repeated(
+async def test_put_with_unknown_outcome_is_idempotent_by_id(
     kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch, meanwhile: str, delay: float
 ) -> None:
     queue = Queue(kv, "mail", max_tries=1)
@@ -502,7 +502,7 @@ async def test_a_put_in_doubt_can_be_repeated(
     assert await queue.pop() is None
 
 
-async def test_a_put_in_doubt_whose_history_was_compacted_is_put_again(
+async def test_repeated_put_after_compaction_warns_and_enqueues_again(
     kv: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     queue = Queue(kv, "mail")
@@ -514,7 +514,7 @@ async def test_a_put_in_doubt_whose_history_was_compacted_is_put_again(
     assert await queue.pop() is not None
 
 
-async def test_an_item_with_a_name_is_there_once(kv: Client) -> None:
+async def test_put_deduplicates_by_id(kv: Client) -> None:
     queue = Queue(kv, "mail", max_tries=1)
     for _ in range(2):
         assert await queue.put("to ada", id="letter 7") == "letter 7"
@@ -546,7 +546,7 @@ class Parcel(pydantic.BaseModel):
     grams: int
 
 
-async def test_json_as_instances_of_a_model(kv: Client) -> None:
+async def test_job_json_parses_into_a_model(kv: Client) -> None:
     queue = Queue(kv, "mail")
     await queue.put_many(['{"to": "ada"}', '{"to": "bob", "grams": 7}'])
     async with queue.consumer() as jobs:
@@ -605,13 +605,13 @@ async def test_closing_ends_the_readers(kv: Client) -> None:
     assert await keys(kv) == []
 
 
-async def test_names_do_not_touch_those_they_begin_with(kv: Client) -> None:
+async def test_queue_is_isolated_from_names_that_it_prefixes(kv: Client) -> None:
     await Queue(kv, "q2").put("x")
     assert await Queue(kv, "q").pop() is None
     assert await Queue(kv, "q").stats() == QueueStats(0, 0, 0, 0, 0)
 
 
-async def test_keys_of_others_hurt_nobody(kv: Client) -> None:
+async def test_malformed_keys_are_ignored(kv: Client) -> None:
     await kv.put("queues/mail/ready/nonsense", "")
     queue = Queue(kv, "mail")
     await queue.put("x")
@@ -620,7 +620,7 @@ async def test_keys_of_others_hurt_nobody(kv: Client) -> None:
     assert item.text == "x"
 
 
-async def test_bad_arguments(kv: Client) -> None:
+async def test_invalid_arguments_are_rejected(kv: Client) -> None:
     with pytest.raises(ValueError, match="without slashes"):
         Queue(kv, "a/b")
     with pytest.raises(ValueError, match="max_tries=0"):
@@ -684,7 +684,7 @@ class Model:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_does_what_the_model_does(kv: Client, clock: Clock, seed: int) -> None:
+async def test_random_operations_match_the_reference_model(kv: Client, clock: Clock, seed: int) -> None:
     rng = random.Random(seed)
     queue = Queue(kv, "mail", max_tries=3)
     model = Model(clock, 3)
@@ -724,7 +724,7 @@ async def test_does_what_the_model_does(kv: Client, clock: Clock, seed: int) -> 
         assert {item.id for item in await queue.dead_letters()} == model.dead
 
 
-async def test_each_item_is_finished_once_and_never_claimed_twice_at_a_time(kv: Client, connect: Connect) -> None:
+async def test_each_item_is_finished_once_and_never_claimed_concurrently(kv: Client, connect: Connect) -> None:
     rng = random.Random(11)
     working: dict[str, Job] = {}
     finished: dict[str, int] = {}

@@ -72,14 +72,14 @@ async def test_a_pool_and_each_inbox_are_bounded(kv: Client) -> None:
             await work.submit("y", worker=worker)
 
 
-async def test_bad_bounds(kv: Client) -> None:
+async def test_invalid_max_items_is_rejected(kv: Client) -> None:
     with pytest.raises(ValueError, match="max_items=0"):
         Work(kv, "mail", max_items=0)
     with pytest.raises(ValueError, match="3 items exceeds max_items"):
         await Queue(kv, "mail", max_items=2).put_many(["x"] * 3)
 
 
-async def test_kvctl_push(endpoint: str, namespace: str) -> None:
+async def test_kvctl_push_respects_max_items(endpoint: str, namespace: str) -> None:
     push = ("queue", "push", "mail", "x", "--namespace", namespace, "--max-items")
     await asyncio.to_thread(kvctl, endpoint, *push, "1")
     assert "is full" in (await asyncio.to_thread(kvctl, endpoint, *push, "1", code=75))[1]

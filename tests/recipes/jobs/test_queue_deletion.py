@@ -95,7 +95,9 @@ async def test_idle_workers_need_force_and_keep_running(kv: Client, kind: type[Q
 
 
 @pytest.mark.parametrize(("group", "kind"), [("queue", "queue"), ("work", "pool")])
-async def test_kvctl_delete(kv: Client, endpoint: str, namespace: str, group: str, kind: str) -> None:
+async def test_kvctl_delete_reports_removed_keys(
+    kv: Client, endpoint: str, namespace: str, group: str, kind: str
+) -> None:
     async def delete(*arguments: str, code: int = 0) -> str:
         command = (group, "delete", "--namespace", namespace, *arguments)
         return "".join(await asyncio.to_thread(kvctl, endpoint, *command, code=code))

@@ -110,7 +110,7 @@ async def working(
 
 @pytest.mark.parametrize("backlog", [400, 4000])
 @pytest.mark.parametrize(("slots", "requests_max"), [(1, 1.1), (200, 0.15)])
-async def test_cost_and_memory_of_one_worker_whatever_the_backlog(
+async def test_worker_cost_and_memory_are_independent_of_the_backlog(
     kv: Client, meter: Meter, backlog: int, slots: int, requests_max: float
 ) -> None:
     queue = Queue(kv, f"mail{backlog}x{slots}")
@@ -129,7 +129,9 @@ async def test_cost_and_memory_of_one_worker_whatever_the_backlog(
 
 
 @pytest.mark.parametrize(("workers", "requests_max"), [(8, 2), (80, 4)])
-async def test_cost_whatever_the_number_of_workers(kv: Client, meter: Meter, workers: int, requests_max: int) -> None:
+async def test_cost_per_item_is_bounded_with_many_workers(
+    kv: Client, meter: Meter, workers: int, requests_max: int
+) -> None:
     await fill(Queue(kv, "mail"), 1000)
     async with working([Queue(kv, "mail") for _ in range(workers)], prefetch=0) as following:
         jobs = await following(300)
@@ -144,7 +146,7 @@ async def test_cost_whatever_the_number_of_workers(kv: Client, meter: Meter, wor
 
 
 @pytest.mark.parametrize(("claims", "consumers"), [(100, 5), (1000, 40)])
-async def test_cost_whatever_the_number_of_claims(kv: Client, meter: Meter, claims: int, consumers: int) -> None:
+async def test_cost_per_item_is_bounded_with_many_claims(kv: Client, meter: Meter, claims: int, consumers: int) -> None:
     ids = await fill(Queue(kv, "mail"), claims + 200)
     for first in range(0, claims, 100):
         await kv.txn(then=[Put(f"queues/mail/claims/{one}", "busy") for one in ids[first : first + 100]])
@@ -199,7 +201,7 @@ async def test_a_scan_with_a_bookmark_finds_what_a_full_listing_does(
     assert marked, "bookmarks were used"
 
 
-async def test_what_is_urgent_or_given_back_goes_before_what_a_worker_remembers(kv: Client, connect: Connect) -> None:
+async def test_urgent_and_nacked_items_precede_cached_candidates(kv: Client, connect: Connect) -> None:
     queue, producer = Queue(kv, "mail", retry_delay=0), Queue(await connect(), "mail")
     await fill(queue, 5)
 
@@ -227,7 +229,9 @@ async def test_a_worker_claims_no_more_than_it_has_slots_for(kv: Client) -> None
 
 
 @pytest.mark.parametrize("arrives", ["at once", "late"])
-async def test_a_round_whose_answer_is_lost(kv: Client, monkeypatch: pytest.MonkeyPatch, arrives: str) -> None:
+async def test_lost_claim_response_loses_no_item_or_attempt(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, arrives: str
+) -> None:
     queue = Queue(kv, "mail", max_tries=1)
     ids = await fill(queue, 9)
     original = Channel.unary
@@ -280,7 +284,7 @@ async def test_a_handler_that_hangs_has_failed_and_frees_its_slot(kv: Client) ->
 
 @pytest.mark.processes
 @pytest.mark.parametrize("operations", [128, 16])
-async def test_rivals_with_many_slots_keep_to_the_operations_that_etcd_allows(
+async def test_competing_consumers_stay_within_etcd_max_txn_ops(
     operations: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "recipes")

@@ -93,9 +93,7 @@ async def test_due_items_of_one_priority_are_scanned_once(kv: Client, clock: Clo
 
 
 @pytest.mark.parametrize("api", ["run", "claim"])
-async def test_idle_workers_pass_those_that_do_not_respond(
-    kv: Client, monkeypatch: pytest.MonkeyPatch, api: str
-) -> None:
+async def test_idle_worker_bypasses_stalled_waiters(kv: Client, monkeypatch: pytest.MonkeyPatch, api: str) -> None:
     monkeypatch.setattr(idle_consumers, "STALL_SECONDS", 0.02)
     queue = Queue(kv, "mail")
     async with Session(kv, ttl=600) as blocked, Session(kv, ttl=600) as killed:

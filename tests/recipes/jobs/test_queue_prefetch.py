@@ -46,7 +46,7 @@ async def attempts(queue: Queue, count: int) -> list[tuple[str, int]]:
 
 
 @pytest.mark.parametrize("kind", [Queue, Work])
-async def test_order_concurrency_and_the_number_of_claims(kv: Client, kind: type[Queue | Work]) -> None:
+async def test_prefetch_keeps_order_and_bounds_concurrency_and_claims(kv: Client, kind: type[Queue | Work]) -> None:
     ids, recipe = await fill(Queue(kv, "mail"), 100), kind(kv, "mail")
     started, running, most_running, most_claimed = [], set[str](), 0, 0
 
@@ -302,7 +302,9 @@ async def test_a_prefetched_item_that_kills_its_worker_is_dead_lettered(
 
 @pytest.mark.parametrize("prefetch", [-1, 1001, 0.5])
 @pytest.mark.parametrize("kind", [Queue, Work])
-async def test_invalid_prefetch(kv: Client, kind: Callable[[Client, str], Queue | Work], prefetch: int) -> None:
+async def test_invalid_prefetch_is_rejected(
+    kv: Client, kind: Callable[[Client, str], Queue | Work], prefetch: int
+) -> None:
     with pytest.raises((TypeError, ValueError), match="prefetch"):
         await kind(kv, "mail").run(print, prefetch=prefetch)
 

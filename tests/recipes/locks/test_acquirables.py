@@ -144,7 +144,7 @@ class Competitor:
         await self._letting_go
 
 
-async def test_one_that_was_lost_and_never_released_keeps_no_watch(kv: Client, kind: Kind) -> None:
+async def test_lost_hold_closes_its_watch_without_a_release(kv: Client, kind: Kind) -> None:
     held = await kind.make(kv, ttl=60).acquire()
     for key in await keys(kv):
         await kv.delete(key)
@@ -154,7 +154,7 @@ async def test_one_that_was_lost_and_never_released_keeps_no_watch(kv: Client, k
     await held.session.close()
 
 
-async def test_who_acquires_within_wait_for_is_told_that_it_would_wait_for_itself(kv: Client, kind: Kind) -> None:
+async def test_reacquire_inside_wait_for_detects_the_deadlock(kv: Client, kind: Kind) -> None:
     lock = kind.make(kv)
     held = await asyncio.wait_for(lock.acquire(), SECONDS)
     assert lock.is_held_by(asyncio.current_task())
@@ -170,7 +170,7 @@ async def test_who_acquires_within_wait_for_is_told_that_it_would_wait_for_itsel
 @pytest.mark.parametrize("moment", ["early", "late"])
 @pytest.mark.parametrize("contended", [False, True], ids=["free", "contended"])
 @pytest.mark.parametrize("shared", [False, True], ids=["own-session", "shared-session"])
-async def test_cancelled_at_every_await_of_acquire(
+async def test_cancelled_acquire_leaves_nothing_behind(
     kv: Client, kind: Kind, moment: Moment, contended: bool, shared: bool, waits: asyncio.Event
 ) -> None:
     base = in_use(await kv.leases())
@@ -209,7 +209,7 @@ async def test_cancelled_at_every_await_of_acquire(
 
 @pytest.mark.parametrize("moment", ["early", "late"])
 @pytest.mark.parametrize("shared", [False, True], ids=["own-session", "shared-session"])
-async def test_cancelled_at_every_await_of_release(kv: Client, kind: Kind, moment: Moment, shared: bool) -> None:
+async def test_cancelled_release_leaves_nothing_behind(kv: Client, kind: Kind, moment: Moment, shared: bool) -> None:
     session = await Session(kv, ttl=60).open() if shared else None
     base = in_use(await kv.leases())
     number = 0
@@ -268,7 +268,7 @@ class Interloper:
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("contended", [False, True], ids=["free", "contended"])
-async def test_the_session_expires_at_every_request(
+async def test_session_expiry_at_any_request_invalidates_the_guard(
     kv: Client,
     connect: Connect,
     kind: Kind,
@@ -336,7 +336,7 @@ async def test_a_timeout_leaves_nothing_behind(kv: Client, kind: Kind) -> None:
         assert await keys(kv) == before
 
 
-async def test_free_again_after_release(kv: Client, kind: Kind) -> None:
+async def test_can_be_acquired_again_after_release(kv: Client, kind: Kind) -> None:
     mine = kind.make(kv)
     for _ in range(2):
         held = await mine.try_acquire()
@@ -366,7 +366,9 @@ async def test_free_again_after_release(kv: Client, kind: Kind) -> None:
         ({"on_lost": "explode"}, ValueError, "on_lost='explode'"),
     ],
 )
-async def test_wrong_arguments(kind: Kind, options: dict[str, Any], error: type[Exception], message: str) -> None:
+async def test_invalid_arguments_are_rejected(
+    kind: Kind, options: dict[str, Any], error: type[Exception], message: str
+) -> None:
     client = Client("127.0.0.1:1")
     with pytest.raises(error, match=message):
         kind.make(client, **options)

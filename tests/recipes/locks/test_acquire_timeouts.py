@@ -44,7 +44,7 @@ def time_up(monkeypatch: pytest.MonkeyPatch):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_an_outage_from_the_start(endpoint: str, kind: str) -> None:
+async def test_initial_outage_raises_acquire_unavailable(endpoint: str, kind: str) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint) as kv:
         proxy.cut()
         with pytest.raises(AcquireUnavailableError) as raised:
@@ -57,7 +57,9 @@ async def test_an_outage_from_the_start(endpoint: str, kind: str) -> None:
 
 @pytest.mark.parametrize("outage", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
-async def test_while_waiting(kv: Client, endpoint: str, namespace: str, monkeypatch, time_up, kind, outage) -> None:
+async def test_timeout_while_waiting_distinguishes_outage_from_contention(
+    kv: Client, endpoint: str, namespace: str, monkeypatch, time_up, kind, outage
+) -> None:
     async with (
         FaultProxy(endpoint) as proxy,
         Client(proxy.endpoint, namespace=namespace, timeout=30) as other,

@@ -43,7 +43,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("contest", ["lock", "semaphore2"])
-async def test_each_wakes_the_other_and_only_holders_write(
+async def test_mutual_exclusion_holds_across_releases(
     kv: Client, endpoint: str, namespace: str, etcdctl: str, contest: str
 ) -> None:
     queue = "held/lock/" if contest == "lock" else "held/semaphore2/permits/"

@@ -74,7 +74,7 @@ class SlowQueue:
 
 
 @pytest.mark.parametrize("remembered", [3, 1000])
-async def test_exactly_those_are_woken_who_wait_no_more(remembered: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wakes_exactly_the_unblocked_waiters(remembered: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(countdown, "RECENT_MAX", remembered)
     for seed in range(300):
         queue = SlowQueue(seed)
@@ -119,7 +119,7 @@ async def test_a_permit_takes_three_requests_and_reads_no_key(
 
 @counts_requests
 @pytest.mark.parametrize("waiters", [2 * CROWD, 10 * CROWD])
-async def test_a_crowd_at_a_lock_reads_one_key_each(
+async def test_each_lock_waiter_reads_one_key(
     kv: Client, connect: Connect, waiters: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     costs = Costs(monkeypatch, kv)
@@ -134,7 +134,7 @@ async def test_a_crowd_at_a_lock_reads_one_key_each(
 
 @counts_requests
 @pytest.mark.parametrize("waiters", [6, 3 * STRIDE_MAX])
-async def test_a_release_is_told_to_few_of_many_clients(
+async def test_release_notifies_a_bounded_number_of_clients(
     kv: Client, connect: Connect, waiters: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clients = [await connect() for _ in range(waiters)]
@@ -149,7 +149,7 @@ async def test_a_release_is_told_to_few_of_many_clients(
 
 @pytest.mark.parametrize("kind", ["lock", "semaphore1"])
 @pytest.mark.parametrize("fault", ["silent", "without the deleted record"])
-async def test_a_deletion_that_cannot_be_counted_keeps_nobody_waiting(
+async def test_missed_deletion_event_blocks_no_waiter(
     kv: Client, kind: str, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     costs, on_events = Costs(monkeypatch, kv), Countdown.on_events
@@ -168,7 +168,7 @@ async def test_a_deletion_that_cannot_be_counted_keeps_nobody_waiting(
 
 
 @pytest.mark.parametrize("kind", ["lock", "semaphore1"])
-async def test_who_is_deleted_together_with_those_before_does_not_hold(
+async def test_waiter_deleted_with_its_predecessors_does_not_acquire(
     kv: Client, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     costs = Costs(monkeypatch, kv)
@@ -182,7 +182,7 @@ async def test_who_is_deleted_together_with_those_before_does_not_hold(
 
 
 @pytest.mark.parametrize("contest", ["lock", "semaphore2"])
-async def test_only_holders_write_while_many_count(
+async def test_mutual_exclusion_holds_with_countdown_waiters(
     node: EmbeddedNode, namespace: str, contest: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(countdown, "CROWD", 1)
@@ -192,9 +192,7 @@ async def test_only_holders_write_while_many_count(
 
 
 @counts_requests
-async def test_nobody_reads_the_members_of_a_group_that_is_not_complete(
-    kv: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_incomplete_double_barrier_reads_no_members(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     costs = Costs(monkeypatch, kv)
     tasks = await line_up(costs, [DoubleBarrier(kv, "b", 10) for _ in range(9)])
     assert costs.keys == 0

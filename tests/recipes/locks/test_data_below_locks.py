@@ -45,7 +45,7 @@ async def store(kv: Client, *names: str, folders: tuple[str, ...] = FOLDERS) -> 
 
 
 @pytest.mark.parametrize("kind", [kind for kind in MAKERS if kind != "read"])
-async def test_waiters_take_turns_among_data(kv: Client, costs: Costs, kind: str) -> None:
+async def test_waiters_acquire_in_order_despite_data_keys(kv: Client, costs: Costs, kind: str) -> None:
     places = 2 if kind == "semaphore2" else 1
     entered: list[int] = []
 
@@ -77,7 +77,7 @@ async def test_waiters_take_turns_among_data(kv: Client, costs: Costs, kind: str
     ],
     ids=["lock", "multilock", "write", "semaphore"],
 )
-async def test_trying_succeeds_exactly_when_it_is_free(kv: Client, make) -> None:
+async def test_try_acquire_ignores_data_keys(kv: Client, make) -> None:
     await store(kv, "status")
     first = make(kv)
     assert await first.try_acquire()
@@ -86,7 +86,7 @@ async def test_trying_succeeds_exactly_when_it_is_free(kv: Client, make) -> None
     await first.release()
 
 
-async def test_trying_gets_the_last_permit(kv: Client) -> None:
+async def test_try_acquire_gets_the_last_permit(kv: Client) -> None:
     await store(kv, "a", "b")
     async with Semaphore(kv, "order", 2):
         second = Semaphore(kv, "order", 2)
@@ -116,7 +116,7 @@ async def test_a_waiter_reads_a_fraction_of_the_data(kv: Client, costs: Costs) -
     assert 0 < costs.keys < 100
 
 
-async def test_a_crowd_that_counted_data_gets_its_turns(kv: Client, costs: Costs, monkeypatch) -> None:
+async def test_countdown_waiters_acquire_despite_data_keys(kv: Client, costs: Costs, monkeypatch) -> None:
     monkeypatch.setattr("recipes.locks.contender.POLL_SECONDS", 2 * SECONDS + 1)  # only the prompt check is in time
     lock = Lock(kv, "order", ttl=TTL)
 

@@ -48,7 +48,7 @@ class Observer:
         return None if leader is None else leader.text
 
 
-async def test_lead(kv: Client) -> None:
+async def test_lead_holds_leadership_for_the_block(kv: Client) -> None:
     election = Election(kv, NAME)
     assert await election.leader() is None
     async with election.lead("me") as leadership:
@@ -80,7 +80,7 @@ async def test_campaigns_are_won_in_order(kv: Client, connect: Connect) -> None:
     assert tokens == sorted(set(tokens))
 
 
-async def test_proclaim(kv: Client) -> None:
+async def test_proclaim_changes_the_value_and_keeps_the_token(kv: Client) -> None:
     election = Election(kv, NAME)
     async with election.lead("one") as leadership:
         token = leadership.fencing_token
@@ -93,7 +93,7 @@ async def test_proclaim(kv: Client) -> None:
     assert await election.leader() is None
 
 
-async def test_proclaiming_after_losing_the_key(kv: Client) -> None:
+async def test_proclaim_raises_after_the_key_is_deleted(kv: Client) -> None:
     async with Session(kv) as session:
         leadership = await Election(kv, NAME, session=session).campaign("one")
         await kv.delete(leadership.key)
@@ -130,7 +130,7 @@ async def test_a_leader_that_loses_its_session_is_cancelled(kv: Client) -> None:
             await asyncio.Event().wait()
 
 
-async def test_observe(kv: Client, connect: Connect) -> None:
+async def test_observe_yields_each_leader_change(kv: Client, connect: Connect) -> None:
     observer = Observer(Election(kv, NAME).observe())
     assert await observer.next() is None
     other = await connect()
@@ -214,7 +214,7 @@ async def test_cancelled_at_every_await_of_campaign(kv: Client, moment: Moment) 
 
 
 @needs_signals
-async def test_together_with_etcdctl_elect(kv: Client, endpoint: str, namespace: str, etcdctl: str) -> None:
+async def test_interoperates_with_etcdctl_elect(kv: Client, endpoint: str, namespace: str, etcdctl: str) -> None:
     before = in_use(await kv.leases())
     ours = await Election(kv, NAME).campaign("ours")
     command = (etcdctl, "--endpoints", endpoint, "elect")
@@ -247,7 +247,7 @@ async def test_together_with_etcdctl_elect(kv: Client, endpoint: str, namespace:
         await kv.revoke_lease(lease)
 
 
-async def test_together_with_the_election_service(kv: Client, namespace: str) -> None:
+async def test_interoperates_with_the_election_service(kv: Client, namespace: str) -> None:
     from kvserver.proto import election_pb2
 
     name = (namespace + NAME).encode()

@@ -51,7 +51,7 @@ async def test_a_handler_that_returns_stays_leader(kv: Client):
     assert await election.leader() is None
 
 
-async def test_it_ends_with_the_session_that_it_was_given(kv: Client):
+async def test_run_raises_when_its_explicit_session_is_lost(kv: Client):
     terms = asyncio.Queue()
     async with Session(kv) as session:
         running = asyncio.create_task(Election(kv, "reports", session=session).run(terms.put))

@@ -20,12 +20,12 @@ pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.parametrize("contest", interleavings.CONTESTS)
-async def test_whatever_happens_only_holders_write(endpoint: str, namespace: str, contest: str, seed: int) -> None:
+async def test_only_holders_write_under_random_faults(endpoint: str, namespace: str, contest: str, seed: int) -> None:
     referee = await interleavings.contest(endpoint, namespace, contest, seed)
     assert referee.accepted > 0
 
 
-async def test_only_holders_write_while_the_leader_of_the_cluster_is_lost(kv_cluster: EmbeddedCluster) -> None:  # noqa: F811
+async def test_only_holders_write_during_cluster_leader_loss(kv_cluster: EmbeddedCluster) -> None:  # noqa: F811
     referee = await interleavings.contest(
         kv_cluster.endpoints,
         "exclusion/",
@@ -36,9 +36,7 @@ async def test_only_holders_write_while_the_leader_of_the_cluster_is_lost(kv_clu
     assert referee.accepted > 0
 
 
-async def test_the_referee_sees_a_lock_that_does_not_wait(
-    endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_checker_detects_a_broken_lock(endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def hurry(self: Exclusive, *_: object) -> Blocker | None:
         return None
 
@@ -48,14 +46,14 @@ async def test_the_referee_sees_a_lock_that_does_not_wait(
             await interleavings.contest(endpoint, f"{namespace}{seed}/", "lock", seed)
 
 
-async def test_stopped_holders_are_told_and_their_guarded_writes_refused(endpoint: str, namespace: str) -> None:
+async def test_paused_holders_see_the_loss_and_their_guarded_writes_fail(endpoint: str, namespace: str) -> None:
     summary = await paused.campaign(endpoint, namespace, rounds=24, seed=1)
     summary.check()
     assert summary.rounds >= 24
     assert summary.unguarded_stale >= summary.unguarded > 0  # the danger was real
 
 
-async def test_the_referee_knows_whose_turn_it_is() -> None:
+async def test_checker_identifies_the_holders_of_each_lock_kind() -> None:
     queue = {"held/x/read/1": 5, "held/x/read/2": 6, "held/x/write/3": 7, "held/x/read/4": 8}
     assert [in_turn("rwlock", key, queue) for key in queue] == [True, True, False, False]
     queue = {"held/x/1": 5, "held/x/2": 6, "held/x/3": 7, "held/x/4": 8}

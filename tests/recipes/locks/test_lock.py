@@ -39,7 +39,7 @@ async def queue_length(kv: Client, length: int) -> None:
             await events.next()
 
 
-async def test_api_as_printed(kv: Client) -> None:
+async def test_guard_is_valid_only_while_the_lock_is_held(kv: Client) -> None:
     async with Lock(kv, NAME, ttl=10) as held:
         assert await kv.txn(when=[held.guard()], then=[Put("result", "...")])
         assert not held.lost.is_set()
@@ -94,7 +94,7 @@ async def test_two_tasks_of_one_session_exclude_each_other(kv: Client) -> None:
         assert session.remaining > 0
 
 
-async def test_try_acquire(kv: Client) -> None:
+async def test_try_acquire_returns_none_when_held(kv: Client) -> None:
     lock, other = Lock(kv, NAME), Lock(kv, NAME)
     held = await lock.try_acquire()
     assert held is not None
@@ -116,7 +116,7 @@ async def test_timeout_leaves_nothing_behind(kv: Client) -> None:
         assert await queue(kv) == [held.key]
 
 
-async def test_holder_and_waiters(kv: Client) -> None:
+async def test_holder_and_waiters_report_their_owners(kv: Client) -> None:
     lock = Lock(kv, NAME, owner="me")
     assert await lock.holder() is None
     async with lock as held:
@@ -149,7 +149,7 @@ async def test_reentrant_only_when_asked(kv: Client) -> None:
         await plain.release()
 
 
-async def test_names_do_not_touch_those_they_begin_with(kv: Client) -> None:
+async def test_lock_is_independent_of_names_that_it_prefixes(kv: Client) -> None:
     async with Lock(kv, "q"), Lock(kv, "q2"), Lock(kv, "q/x"):
         pass
 
@@ -178,9 +178,7 @@ async def test_a_waiter_cancelled_during_an_outage_leaves_nothing(
         assert await queue(observer) == [held.key]
 
 
-async def test_an_acquire_whose_answer_is_lost_recognises_itself(
-    endpoint: str, namespace: str, connect: Connect
-) -> None:
+async def test_acquire_succeeds_despite_a_lost_response(endpoint: str, namespace: str, connect: Connect) -> None:
     observer = await connect()
     async with (
         FaultProxy(endpoint) as proxy,
@@ -201,7 +199,7 @@ async def test_an_acquire_whose_answer_is_lost_recognises_itself(
         assert await queue(observer) == []
 
 
-async def test_cancelled_while_the_outcome_is_unknown(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_cancellation_with_unknown_outcome_leaves_no_key(endpoint: str, namespace: str, connect: Connect) -> None:
     observer = await connect()
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace) as kv:
         async with observer.watch(NAME, prefix=True) as events:
@@ -239,7 +237,7 @@ async def test_loss_raises_also_when_the_body_ends_before_it_is_cancelled(kv: Cl
     await kv.get("and the task goes on")
 
 
-async def test_an_exception_of_the_body_goes_first(kv: Client) -> None:
+async def test_body_exception_takes_precedence_over_loss(kv: Client) -> None:
     with pytest.raises(ZeroDivisionError):
         async with Lock(kv, NAME) as held:
             held.session._clock.lose("a test")  # type: ignore[union-attr]
@@ -248,7 +246,7 @@ async def test_an_exception_of_the_body_goes_first(kv: Client) -> None:
     await kv.get("and the task goes on")
 
 
-async def test_a_cancellation_from_outside_stays_one(kv: Client) -> None:
+async def test_external_cancellation_propagates_and_releases(kv: Client) -> None:
     entered = asyncio.Event()
 
     async def work() -> None:
@@ -264,7 +262,7 @@ async def test_a_cancellation_from_outside_stays_one(kv: Client) -> None:
     assert await queue(kv) == []
 
 
-async def test_giving_up_inside_the_body_is_no_loss(kv: Client) -> None:
+async def test_release_inside_the_body_is_not_a_loss(kv: Client) -> None:
     lock = Lock(kv, NAME)
     async with lock:
         assert await lock.release()
@@ -272,14 +270,14 @@ async def test_giving_up_inside_the_body_is_no_loss(kv: Client) -> None:
         await kv.get("the body goes on")
 
 
-async def test_somebody_deletes_the_key(kv: Client) -> None:
+async def test_deleted_key_raises_session_lost(kv: Client) -> None:
     with pytest.raises(SessionLostError, match="another client deleted its key"):
         async with Lock(kv, NAME) as held:
             await kv.delete(held.key)
             await asyncio.Event().wait()
 
 
-async def test_a_waiter_whose_session_is_expired_in_the_queue(kv: Client) -> None:
+async def test_waiter_raises_when_its_session_expires(kv: Client) -> None:
     async with Lock(kv, NAME) as held, Session(kv, ttl=30) as session:
         waiter = asyncio.ensure_future(Lock(kv, NAME, session=session).acquire())
         await queue_length(kv, 2)
@@ -289,7 +287,7 @@ async def test_a_waiter_whose_session_is_expired_in_the_queue(kv: Client) -> Non
         assert await queue(kv) == [held.key]
 
 
-async def test_a_waiter_whose_key_is_deleted(kv: Client) -> None:
+async def test_waiter_raises_when_its_key_is_deleted(kv: Client) -> None:
     async with Lock(kv, NAME):
         waiter = asyncio.ensure_future(Lock(kv, NAME).acquire())
         await queue_length(kv, 2)
@@ -298,7 +296,7 @@ async def test_a_waiter_whose_key_is_deleted(kv: Client) -> None:
             await asyncio.wait_for(waiter, SECONDS)
 
 
-async def test_a_shared_session_that_is_closed(kv: Client) -> None:
+async def test_acquire_on_a_closed_session_raises(kv: Client) -> None:
     session = await Session(kv).open()
     await session.close()
     with pytest.raises(SessionLostError, match="closed"):
@@ -389,7 +387,7 @@ async def test_waits_for_etcdctl_and_etcdctl_waits_for_it(
     await queue_length(kv, 0)
 
 
-async def test_together_with_the_lock_service(kv: Client, namespace: str) -> None:
+async def test_interoperates_with_the_lock_service(kv: Client, namespace: str) -> None:
     from kvserver.proto import lock_pb2
 
     lock = Lock(kv, NAME)
@@ -409,7 +407,7 @@ async def test_together_with_the_lock_service(kv: Client, namespace: str) -> Non
     await kv.revoke_lease(lease)
 
 
-async def test_a_loop_may_acquire_it_again_after_a_loss(kv: Client) -> None:
+async def test_can_be_acquired_again_after_a_loss(kv: Client) -> None:
     lock = Lock(kv, NAME)
     tokens = []
     for _ in range(3):
@@ -425,7 +423,7 @@ async def test_a_loop_may_acquire_it_again_after_a_loss(kv: Client) -> None:
 # one object, several users
 
 
-async def test_tasks_may_share_an_object(kv: Client) -> None:
+async def test_tasks_can_share_a_lock_object(kv: Client) -> None:
     lock = Lock(kv, NAME)
     inside: list[int] = []
 
@@ -443,7 +441,7 @@ async def test_tasks_may_share_an_object(kv: Client) -> None:
     assert lock.held is None
 
 
-async def test_who_got_nothing_cannot_release_what_another_holds(kv: Client) -> None:
+async def test_non_holder_cannot_release(kv: Client) -> None:
     lock = Lock(kv, NAME)
 
     async def try_it() -> None:
@@ -457,7 +455,7 @@ async def test_who_got_nothing_cannot_release_what_another_holds(kv: Client) -> 
         assert await queue(kv) == [held.key]
 
 
-async def test_acquire_as_with_the_locks_of_threading(kv: Client) -> None:
+async def test_acquire_accepts_threading_lock_arguments(kv: Client) -> None:
     lock, other = Lock(kv, NAME, owner="ada"), Lock(kv, NAME)
     assert await lock.acquire(blocking=False) is not None
     assert await other.acquire(blocking=False) is None
@@ -473,12 +471,12 @@ async def test_acquire_as_with_the_locks_of_threading(kv: Client) -> None:
     await lock.release()
 
 
-async def test_swapped_arguments_are_told(kv: Client) -> None:
+async def test_swapped_arguments_raise_type_error(kv: Client) -> None:
     with pytest.raises(TypeError, match="pass the client first, then the name: Lock"):
         Lock(NAME, kv)  # type: ignore[arg-type]
 
 
-async def test_a_cancelled_attempt_that_then_fails_leaves_no_error_unread(kv: Client) -> None:
+async def test_cancelled_acquire_leaves_no_unretrieved_exception(kv: Client) -> None:
     unread: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unread.append(context))
     async with Session(kv, ttl=60) as session:

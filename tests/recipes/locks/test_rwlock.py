@@ -21,7 +21,7 @@ async def contenders(kv: Client, count: int) -> None:
             await events.next()
 
 
-async def test_readers_together_writers_alone_in_order(kv: Client, connect: Connect) -> None:
+async def test_readers_share_and_writers_exclude_in_fifo_order(kv: Client, connect: Connect) -> None:
     log: list[str] = []
     go: dict[str, asyncio.Event] = {}
 
@@ -67,7 +67,7 @@ async def test_readers_together_writers_alone_in_order(kv: Client, connect: Conn
     assert log[5:] == ["w2"]
 
 
-async def test_try_acquire(kv: Client) -> None:
+async def test_try_acquire_succeeds_only_for_compatible_modes(kv: Client) -> None:
     first, second = RWLock(kv, NAME), RWLock(kv, NAME)
     async with first.read_lock():
         assert await second.write_lock().try_acquire() is None
@@ -79,7 +79,7 @@ async def test_try_acquire(kv: Client) -> None:
         assert await second.read_lock().try_acquire() is None
 
 
-async def test_a_task_that_holds_one_side_may_try_the_other(kv: Client) -> None:
+async def test_holder_can_try_acquire_the_other_mode(kv: Client) -> None:
     table = RWLock(kv, NAME)
     async with table.read_lock():
         assert await table.write_lock().try_acquire() is None
@@ -91,7 +91,7 @@ async def test_a_task_that_holds_one_side_may_try_the_other(kv: Client) -> None:
         assert await table.read_lock().try_acquire() is None
 
 
-async def test_a_task_that_would_wait_for_itself_is_told(kv: Client) -> None:
+async def test_nested_acquire_detects_the_deadlock(kv: Client) -> None:
     table = RWLock(kv, NAME)
     for inner in (table.read_lock(), table.write_lock()):
         async with table.read_lock():

@@ -21,7 +21,7 @@ async def waiting(kv: Client, count: int) -> None:
             await events.next()
 
 
-async def test_as_many_as_there_are_permits_and_then_in_order(kv: Client, connect: Connect) -> None:
+async def test_permits_bound_the_holders_and_waiters_are_fifo(kv: Client, connect: Connect) -> None:
     first, second = Semaphore(kv, NAME, 2), Semaphore(kv, NAME, 2, owner="second")
     held = await first.acquire()
     assert await kv.txn(when=[held.guard()], then=[Put("result", "")])
@@ -50,7 +50,7 @@ async def test_as_many_as_there_are_permits_and_then_in_order(kv: Client, connec
     assert await first.holders() == []
 
 
-async def test_two_released_at_once_let_two_in(kv: Client) -> None:
+async def test_concurrent_releases_admit_two_waiters(kv: Client) -> None:
     holders = [Semaphore(kv, NAME, 2) for _ in range(2)]
     await asyncio.gather(*(holder.acquire() for holder in holders))
     others = [Semaphore(kv, NAME, 2) for _ in range(4)]
@@ -66,7 +66,7 @@ async def test_two_released_at_once_let_two_in(kv: Client) -> None:
         await asyncio.gather(others[2].release(), others[3].release())
 
 
-async def test_a_waiter_that_gives_up_lets_those_behind_it_pass(kv: Client) -> None:
+async def test_cancelled_waiter_does_not_block_later_waiters(kv: Client) -> None:
     holder, last = Semaphore(kv, NAME, 1), Semaphore(kv, NAME, 1)
     await holder.acquire()
     tasks: list[asyncio.Task[HeldPermit]] = []
@@ -83,7 +83,7 @@ async def test_a_waiter_that_gives_up_lets_those_behind_it_pass(kv: Client) -> N
     await last.release()
 
 
-async def test_all_have_to_agree_on_the_number(kv: Client) -> None:
+async def test_conflicting_permit_count_is_rejected(kv: Client) -> None:
     async with Semaphore(kv, NAME, 2):
         for attempt in (Semaphore(kv, NAME, 3).acquire(), Semaphore(kv, NAME, 3).try_acquire()):
             with pytest.raises(SizeConflictError, match="semaphore 'downloads' is in use with size 2, not 3"):
@@ -94,14 +94,14 @@ async def test_all_have_to_agree_on_the_number(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("permits", [0, -1, 10_001])
-async def test_numbers_of_permits_that_make_no_sense(permits: int) -> None:
+async def test_invalid_permit_count_is_rejected(permits: int) -> None:
     with pytest.raises(ValueError, match=f"permits={permits}: expected an integer from 1 to 10000"):
         Semaphore(Client("127.0.0.1:1"), NAME, permits)
     with pytest.raises(TypeError, match=r"permits=1\.5"):
         Semaphore(Client("127.0.0.1:1"), NAME, 1.5)  # type: ignore[arg-type]
 
 
-async def test_a_timeout_says_who_has_the_permits(kv: Client) -> None:
+async def test_timeout_error_names_the_holders(kv: Client) -> None:
     for count, owners in ((1, "a"), (5, "a, b, c and others")):
         held = [Semaphore(kv, f"{count} permits", count, owner=owner) for owner in "abcde"[:count]]
         for semaphore in held:

@@ -46,7 +46,7 @@ async def members(kv: Client, name: str, count: int) -> None:
 # Barrier
 
 
-async def test_a_barrier_holds_everybody_until_it_is_released(kv: Client, connect: Connect) -> None:
+async def test_barrier_blocks_waiters_until_released(kv: Client, connect: Connect) -> None:
     barrier = Barrier(kv, "maintenance")
     await barrier.wait(timeout=SECONDS)
     assert await barrier.hold()
@@ -62,7 +62,7 @@ async def test_a_barrier_holds_everybody_until_it_is_released(kv: Client, connec
     assert not await barrier.is_held()
 
 
-async def test_a_barrier_falls_with_its_session(kv: Client) -> None:
+async def test_barrier_is_released_when_its_session_ends(kv: Client) -> None:
     barrier = Barrier(kv, "maintenance")
     async with Session(kv, ttl=60) as session:
         await barrier.hold(lease=session)
@@ -112,14 +112,14 @@ async def test_a_latch_opens_when_all_have_counted_down(kv: Client, connect: Con
         await latches[0].wait(timeout=0.05)
 
 
-async def test_all_counting_at_once_count_once_each(kv: Client, connect: Connect) -> None:
+async def test_concurrent_count_downs_each_count_once(kv: Client, connect: Connect) -> None:
     latches = [CountDownLatch(await connect(), "loaded", 20) for _ in range(20)]
     left = await asyncio.gather(*(latch.count_down() for latch in latches))
     assert sorted(left) == list(range(20))
     await latches[0].wait(timeout=SECONDS)
 
 
-async def test_all_have_to_agree_on_the_count(kv: Client) -> None:
+async def test_latch_rejects_a_conflicting_count(kv: Client) -> None:
     await CountDownLatch(kv, "loaded", 2).count_down()
     with pytest.raises(SizeConflictError, match=r"is in use with size 2, not 3"):
         await CountDownLatch(kv, "loaded", 3).count_down()
@@ -130,7 +130,7 @@ async def test_all_have_to_agree_on_the_count(kv: Client) -> None:
 # DoubleBarrier
 
 
-async def test_a_group_begins_and_ends_together(kv: Client, connect: Connect) -> None:
+async def test_double_barrier_members_enter_and_leave_together(kv: Client, connect: Connect) -> None:
     log: list[str] = []
     finish = [asyncio.Event() for _ in range(3)]
 
@@ -160,7 +160,7 @@ async def test_a_group_begins_and_ends_together(kv: Client, connect: Connect) ->
     assert [item.key for item in await kv.range("run/members/", prefix=True)] == []
 
 
-async def test_groups_follow_each_other(kv: Client, connect: Connect) -> None:
+async def test_double_barrier_is_reusable_across_rounds(kv: Client, connect: Connect) -> None:
     inside = 0
     rounds: list[list[int]] = [[], []]
 
@@ -191,7 +191,7 @@ async def test_overlapping_groups_do_not_wait_for_each_other(kv: Client, connect
             assert await asyncio.gather(*(member.leave() for member in group)) == [True, True]
 
 
-async def test_nobody_waits_for_a_member_that_died(kv: Client, connect: Connect) -> None:
+async def test_leave_does_not_wait_for_a_dead_member(kv: Client, connect: Connect) -> None:
     for victim in range(3):
         async with Session(kv, ttl=60) as session, asyncio.timeout(SECONDS):
             group = [
@@ -210,7 +210,7 @@ async def test_nobody_waits_for_a_member_that_died(kv: Client, connect: Connect)
             assert await group[victim].leave() is False
 
 
-async def test_a_failing_member_leaves_at_once(kv: Client) -> None:
+async def test_failing_member_leaves_without_waiting(kv: Client) -> None:
     other = DoubleBarrier(kv, "run", 2)
     entering = asyncio.ensure_future(other.enter())
     async with asyncio.timeout(SECONDS):
@@ -221,7 +221,7 @@ async def test_a_failing_member_leaves_at_once(kv: Client) -> None:
         await other.leave()
 
 
-async def test_a_member_that_gives_up_makes_room(kv: Client) -> None:
+async def test_timed_out_member_frees_its_place(kv: Client) -> None:
     with pytest.raises(AcquireTimeoutError, match=r"at double barrier 'run' was not acquired in 0\.05 s"):
         await DoubleBarrier(kv, "run", 2).enter(timeout=0.05)
     first, second = DoubleBarrier(kv, "run", 2), DoubleBarrier(kv, "run", 2)
@@ -238,7 +238,7 @@ async def test_a_member_that_gives_up_makes_room(kv: Client) -> None:
             await second.leave()
 
 
-async def test_a_session_that_ends_while_waiting(kv: Client) -> None:
+async def test_enter_raises_when_the_session_expires(kv: Client) -> None:
     async with Session(kv, ttl=60) as session:
         entering = asyncio.ensure_future(DoubleBarrier(kv, "run", 2, session=session).enter())
         await members(kv, "run", 1)
@@ -248,7 +248,7 @@ async def test_a_session_that_ends_while_waiting(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("moment", ["early", "late"])
-async def test_cancelled_at_every_await_of_enter_and_leave(kv: Client, moment: Moment) -> None:
+async def test_cancelled_enter_or_leave_leaves_nothing_behind(kv: Client, moment: Moment) -> None:
     base = in_use(await kv.leases())
     others: list[asyncio.Task[None]] = []
 
@@ -274,7 +274,7 @@ async def test_cancelled_at_every_await_of_enter_and_leave(kv: Client, moment: M
     assert await at_every_await(make, check, moment=moment, unless_done=done) >= 4
 
 
-async def test_all_have_to_agree_on_the_number_of_members(kv: Client) -> None:
+async def test_double_barrier_rejects_a_conflicting_size(kv: Client) -> None:
     entering: asyncio.Task[Participation] = asyncio.ensure_future(DoubleBarrier(kv, "run", 2).enter())
     await members(kv, "run", 1)
     with pytest.raises(SizeConflictError, match="double barrier 'run' is in use with size 2, not 3"):

@@ -50,7 +50,7 @@ async def test_is_a_mapping_that_stays_current(kv: Client) -> None:
         await changes.next()
 
 
-async def test_a_reader_that_lags_is_told_differences(kv: Client) -> None:
+async def test_lagging_reader_gets_coalesced_changes(kv: Client) -> None:
     await kv.put("app/a", "1")
     await kv.put("app/gone", "1")
     async with Cache(kv, "app") as cache:
@@ -108,7 +108,7 @@ async def test_closing_wakes_the_readers(kv: Client) -> None:
     assert not kv._core.watches._subscriptions
 
 
-async def test_a_reader_that_is_dropped_is_served_no_more(kv: Client) -> None:
+async def test_dropped_reader_is_unsubscribed(kv: Client) -> None:
     async with Cache(kv, "app") as cache, Group(kv, "workers").view() as view:
         kept = cache.changes()
         for number in range(3):

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.asyncio
 SECONDS = 30
 
 
-async def test_counts(kv: Client) -> None:
+async def test_add_set_and_get(kv: Client) -> None:
     visits = Counter(kv, "visits")
     assert await visits.get() == 0
     assert await visits.add() == 1
@@ -35,14 +35,14 @@ async def test_counts(kv: Client) -> None:
     assert await visits.add(2) == 42
 
 
-async def test_many_at_once_lose_nothing(kv: Client, connect: Connect) -> None:
+async def test_concurrent_adds_lose_no_update(kv: Client, connect: Connect) -> None:
     counters = [Counter(await connect(), "visits") for _ in range(5)]
     answers = await asyncio.gather(*(counter.add() for counter in counters for _ in range(10)))
     assert sorted(answers) == list(range(1, 51))
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "others count", "others set", "compacted"])
-async def test_an_addition_whose_answer_is_lost_counts_once(
+async def test_add_with_a_lost_response_counts_once(
     endpoint: str, namespace: str, connect: Connect, meanwhile: str
 ) -> None:
     observer = await connect()
@@ -73,7 +73,7 @@ async def test_an_addition_whose_answer_is_lost_counts_once(
         assert await other.get() == expected[meanwhile]
 
 
-async def test_an_addition_that_never_arrived_is_made_again(
+async def test_add_with_a_lost_request_is_retried(
     endpoint: str, namespace: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = Counter(await connect(), "visits")
@@ -97,7 +97,7 @@ async def test_an_addition_that_never_arrived_is_made_again(
 
 
 @pytest.mark.parametrize("stored", [True, False])
-async def test_an_addition_refused_for_lack_of_space_may_have_counted(
+async def test_add_detects_whether_a_no_space_error_committed(
     kv: Client, monkeypatch: pytest.MonkeyPatch, stored: bool
 ) -> None:
     visits = Counter(kv, "visits")
@@ -119,7 +119,7 @@ async def test_an_addition_refused_for_lack_of_space_may_have_counted(
 
 
 @pytest.mark.parametrize("moment", ["early", "late"])
-async def test_cancelled_at_every_await_it_counts_once_or_not_at_all(kv: Client, moment: Moment) -> None:
+async def test_cancelled_add_counts_at_most_once(kv: Client, moment: Moment) -> None:
     async def check(number: int, outcome: str) -> None:
         assert outcome in ("cancelled", "done"), f"await {number}"
 
@@ -133,7 +133,7 @@ async def test_cancelled_at_every_await_it_counts_once_or_not_at_all(kv: Client,
         assert len({(await operations.next(SECONDS)).text for _ in range(total)}) == total
 
 
-async def test_what_is_no_number(kv: Client) -> None:
+async def test_non_integer_values_are_rejected(kv: Client) -> None:
     await kv.put("visits", "many")
     with pytest.raises(ValueError, match="'visits' holds b'many', which is not an integer"):
         await Counter(kv, "visits").add()
@@ -182,7 +182,7 @@ async def test_forked_children_do_not_hand_out_their_parents_numbers(kv: Client,
     assert output.decode().split() == ["1", "11", "21", "2"]
 
 
-async def test_blocks_that_make_no_sense() -> None:
+async def test_invalid_block_size_is_rejected() -> None:
     for block in (0, -1):
         with pytest.raises(ValueError, match=f"block={block}: expected an integer "):
             IdSequence(Client("127.0.0.1:1"), "ids", block=block)
@@ -196,7 +196,7 @@ async def test_tasks_of_one_client_do_not_race(kv: Client, tasks: int, monkeypat
     assert costs.requests == {"Range": 1, "Txn": tasks}
 
 
-async def test_one_that_is_always_quicker_does_not_starve_another(
+async def test_fast_client_does_not_starve_a_slow_one(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.primitives.counter.STARVATION_FRACTION", 0)
@@ -229,7 +229,7 @@ async def test_one_that_is_always_quicker_does_not_starve_another(
         await asyncio.wait({adding})
 
 
-async def test_async_functions_are_refused_before_anything_is_written(kv: Client) -> None:
+async def test_async_functions_are_rejected_before_any_write(kv: Client) -> None:
     async def wrong(_: object) -> int:
         return 1
 

@@ -41,7 +41,7 @@ async def take(partitioner: Partitioner, count: int) -> list[Partition]:
     st.integers(1, 40),
     st.integers(1, 40),
 )
-def test_dealing_is_even_whole_and_moves_the_least(steps: list[set[str]], partitions: int, last: int) -> None:
+def test_rebalance_is_even_complete_and_minimal(steps: list[set[str]], partitions: int, last: int) -> None:
     before = Assignment()
     for number, members in enumerate(steps):
         count = last if number == len(steps) - 1 else partitions
@@ -64,7 +64,7 @@ def test_dealing_is_even_whole_and_moves_the_least(steps: list[set[str]], partit
 
 
 @pytest.mark.parametrize("record", [b"", b"[]", b"{}", b'{"generation": 1, "members": {"a": 3}}'])
-def test_a_record_that_is_none_is_refused(record: bytes) -> None:
+def test_invalid_assignment_record_is_rejected(record: bytes) -> None:
     with pytest.raises(ValueError):
         Assignment.decode(record)
 
@@ -115,7 +115,7 @@ async def test_hand_over_waits_for_the_release(kv: Client, connect: Connect) -> 
 
 
 @pytest.mark.asyncio
-async def test_a_lost_session_is_replaced_and_what_was_lost_is_claimed_when_let_go(kv: Client) -> None:
+async def test_lost_partition_is_reclaimed_only_after_its_release(kv: Client) -> None:
     async with member(kv, 2) as partitioner:
         old = await take(partitioner, 2)
         with pytest.raises(SessionLostError, match="partition 0 of 'billing'"):
@@ -228,7 +228,7 @@ async def test_deleted_assignment_is_written_again(kv: Client) -> None:
 
 
 @pytest.mark.asyncio
-async def test_all_members_have_to_agree_on_the_number(kv: Client) -> None:
+async def test_conflicting_partition_count_is_rejected(kv: Client) -> None:
     async with member(kv, 6):
         with pytest.raises(SizeConflictError, match="group 'billing' of partitions is in use with size 6, not 7"):
             await member(kv, 7).open()
@@ -240,7 +240,7 @@ async def test_all_members_have_to_agree_on_the_number(kv: Client) -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("moment", ["early", "late"])
-async def test_cancelled_at_every_await_of_open(kv: Client, moment: Moment) -> None:
+async def test_cancelled_open_leaves_nothing_behind(kv: Client, moment: Moment) -> None:
     base = set(await kv.leases())
 
     def make() -> Coroutine[Any, Any, Partitioner]:
@@ -261,7 +261,7 @@ async def test_cancelled_at_every_await_of_open(kv: Client, moment: Moment) -> N
 
 
 @pytest.mark.asyncio
-async def test_compaction_while_disconnected(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_rebalances_after_compaction_during_an_outage(endpoint: str, namespace: str, connect: Connect) -> None:
     async with (
         FaultProxy(endpoint) as proxy,
         Client(proxy.endpoint, namespace=namespace) as kv,
@@ -327,7 +327,7 @@ async def test_run_raises_what_the_work_raises(kv: Client) -> None:
 
 
 @pytest.mark.asyncio
-async def test_never_two_owners(kv: Client, connect: Connect) -> None:
+async def test_partition_never_has_two_owners(kv: Client, connect: Connect) -> None:
     """Members come, go, crash and lose their sessions; every accepted write of a partition is by its newest owner."""
     rng = random.Random(7)
     partitions = 5
@@ -384,7 +384,7 @@ async def test_never_two_owners(kv: Client, connect: Connect) -> None:
 
 
 @pytest.mark.asyncio
-async def test_stopping_lets_the_work_under_way_finish(kv: Client) -> None:
+async def test_stop_lets_running_work_finish(kv: Client) -> None:
     working = asyncio.Semaphore(0)
     finished = []
 
@@ -405,7 +405,7 @@ async def test_stopping_lets_the_work_under_way_finish(kv: Client) -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_timeout_is_the_limit_also_while_servers_are_away(endpoint: str, namespace: str) -> None:
+async def test_open_honours_its_timeout_during_an_outage(endpoint: str, namespace: str) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=0.2) as kv:
         proxy.cut()
         with pytest.raises(TimeoutError, match=r"group 'billing' was not joined in 0\.5 s"):

@@ -32,7 +32,7 @@ LIMIT = 100.0
 
 
 @given(st.lists(st.floats(0, LIMIT), min_size=1, max_size=20))
-def test_shares_sum_up_to_the_limit_and_leave_nobody_without(demands: list[float]) -> None:
+def test_fair_shares_sum_to_the_limit_and_each_has_a_minimum(demands: list[float]) -> None:
     named = {str(number): demand for number, demand in enumerate(demands)}
     shares = {name: fair_share(LIMIT, named, name) for name in named}
     assert sum(shares.values()) == pytest.approx(LIMIT)
@@ -71,7 +71,7 @@ def test_the_limit_holds_while_shares_change(
 
 
 @given(st.floats(1, 100), st.lists(st.floats(0, 0.5), min_size=1, max_size=50))
-def test_no_span_has_more_calls_than_rate_and_burst_allow(rate: float, pauses: list[float]) -> None:
+def test_token_bucket_never_exceeds_rate_plus_burst(rate: float, pauses: list[float]) -> None:
     bucket = TokenBucket(0.0)
     bucket.refill(0.0, rate, 3)
     time, taken = 0.0, 0
@@ -84,7 +84,7 @@ def test_no_span_has_more_calls_than_rate_and_burst_allow(rate: float, pauses: l
         assert bucket.missing_seconds(1, 3) > 0
 
 
-def test_calls_that_count_for_more_than_a_burst_are_owed() -> None:
+def test_cost_above_the_burst_becomes_token_debt() -> None:
     bucket = TokenBucket(0.0)
     bucket.refill(0.0, 10, 2)
     bucket.refill(1.0, 10, 2)
@@ -92,7 +92,7 @@ def test_calls_that_count_for_more_than_a_burst_are_owed() -> None:
     assert bucket.missing_seconds(1, 2) == pytest.approx(1.1)
 
 
-def test_wishes_change_rarely() -> None:
+def test_demand_is_stable_under_fluctuating_load() -> None:
     demand = Demand(LIMIT)
     assert demand.is_idle
     told = []
@@ -128,7 +128,7 @@ async def test_several_processes_keep_one_limit(connect: Connect) -> None:
 
 
 @pytest.mark.asyncio
-async def test_busy_processes_get_what_idle_ones_leave_and_give_it_back(kv: Client, connect: Connect) -> None:
+async def test_idle_share_moves_to_busy_processes_and_back(kv: Client, connect: Connect) -> None:
     async def work(limiter: RateLimiter) -> None:
         while True:
             await limiter.acquire()
@@ -151,7 +151,7 @@ async def test_busy_processes_get_what_idle_ones_leave_and_give_it_back(kv: Clie
 
 
 @pytest.mark.asyncio
-async def test_a_limit_that_is_reached_says_so(kv: Client) -> None:
+async def test_exhausted_limit_times_out_and_closed_limiter_raises(kv: Client) -> None:
     async with RateLimiter(kv, "api", 0.001) as limiter:
         await limiter.acquire()
         assert not await limiter.try_acquire()
@@ -167,7 +167,7 @@ async def test_a_limit_that_is_reached_says_so(kv: Client) -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_during_an_outage_processes_go_on_with_their_shares() -> None:
+async def test_limiter_keeps_its_share_during_an_outage() -> None:
     with EmbeddedNode() as node:
         async with Client(node.endpoint, timeout=SECONDS) as kv:
             limiter = await RateLimiter(kv, "api", 100, ttl=2).open()
@@ -182,7 +182,9 @@ async def test_during_an_outage_processes_go_on_with_their_shares() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_limit_outlives_its_client(endpoint: str, namespace: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_limiter_keeps_working_after_its_client_closes(
+    endpoint: str, namespace: str, caplog: pytest.LogCaptureFixture
+) -> None:
     kv = Client(endpoint, namespace=namespace, timeout=SECONDS)
     limiter = RateLimiter(kv, "api", 100, ttl=2)
     await limiter.acquire()
@@ -232,7 +234,7 @@ async def test_forked_children_count_as_processes(endpoint: str, namespace: str)
 
 
 @pytest.mark.asyncio
-async def test_bad_arguments(kv: Client) -> None:
+async def test_invalid_arguments_are_rejected(kv: Client) -> None:
     with pytest.raises(ValueError, match="rate=0"):
         RateLimiter(kv, "api", 0)
     with pytest.raises(ValueError, match="limit name 'a/b'"):
@@ -241,7 +243,7 @@ async def test_bad_arguments(kv: Client) -> None:
         await RateLimiter(kv, "api", 1).acquire(0)
 
 
-def test_time_without_calls_counts_at_the_share_of_that_time() -> None:
+def test_idle_time_refills_at_the_share_then_active() -> None:
     settled, bucket = SettledShare(0.0), TokenBucket(0.0)
     settled.update(1.0, 2.0)
     for moment, share in settled.steps(1.0 + SETTLE_SECONDS + 3):
@@ -249,7 +251,7 @@ def test_time_without_calls_counts_at_the_share_of_that_time() -> None:
     assert sum(bucket.take(1, 100) for _ in range(100)) == 1 + 6
 
 
-def test_calls_that_were_saved_shrink_with_the_share() -> None:
+def test_saved_tokens_shrink_with_the_share() -> None:
     bucket = TokenBucket(0.0)
     bucket.refill(0.0, 100, 20)
     bucket.refill(1.0, 100, 20)

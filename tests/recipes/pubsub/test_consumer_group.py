@@ -51,7 +51,7 @@ async def take(consumer: GroupSubscriber, count: int) -> list[str]:
     return texts
 
 
-async def test_api_as_printed(kv: Client) -> None:
+async def test_group_delivers_every_message_once(kv: Client) -> None:
     topic = Topic(kv, "orders")
     for number in range(20):
         await topic.publish(f'{{"id": {number}}}')
@@ -98,7 +98,7 @@ async def test_members_share_the_messages_and_each_key_keeps_its_order(kv: Clien
         assert mine == [f"{customer}{number}" for number in range(30)]
 
 
-async def test_messages_of_a_dead_member_come_again_elsewhere(endpoint: str, namespace: str, kv: Client) -> None:
+async def test_messages_of_a_dead_member_are_redelivered(endpoint: str, namespace: str, kv: Client) -> None:
     topic = Topic(kv, "orders")
     for number in range(4):
         await topic.publish(str(number), key="same")
@@ -122,7 +122,7 @@ async def test_messages_of_a_dead_member_come_again_elsewhere(endpoint: str, nam
         await first.close()
 
 
-async def test_what_fails_comes_again_and_is_put_aside_in_the_end(kv: Client) -> None:
+async def test_failing_message_is_retried_then_dead_lettered(kv: Client) -> None:
     topic = Topic(kv, "orders")
     await topic.publish("poison \udcff".encode("utf-8", "surrogateescape"), key="same")
     await topic.publish("good", key="same")
@@ -139,7 +139,7 @@ async def test_what_fails_comes_again_and_is_put_aside_in_the_end(kv: Client) ->
         assert letter.message == (await topic.messages())[0]
 
 
-async def test_large_binary_messages_can_be_put_aside(kv: Client) -> None:
+async def test_large_binary_messages_can_be_dead_lettered(kv: Client) -> None:
     topic = Topic(kv, "orders")
     values = [bytes([number]) * 900_000 for number in (200, 65, 201)]
     for value in values:
@@ -150,7 +150,7 @@ async def test_large_binary_messages_can_be_put_aside(kv: Client) -> None:
         assert {letter.message.value for letter in await consumer.dead_letters()} == set(values)
 
 
-async def test_dead_letters_are_handled_once_more_by_their_group_alone(kv: Client, connect: Connect) -> None:
+async def test_retried_dead_letters_go_only_to_their_group(kv: Client, connect: Connect) -> None:
     topic = Topic(kv, "orders")
     values = [b"a", b"b", bytes([200]) * 900_000]
     for value in values:
@@ -176,7 +176,7 @@ async def test_dead_letters_are_handled_once_more_by_their_group_alone(kv: Clien
     assert not await kv.range("topics.revived/", prefix=True)
 
 
-async def test_what_is_to_be_handled_once_more_waits_for_a_member(kv: Client) -> None:
+async def test_retried_dead_letters_wait_for_a_member(kv: Client) -> None:
     topic = Topic(kv, "orders")
     for number in range(REVIVED_MAX + 50):
         await topic.publish(str(number))
@@ -189,7 +189,7 @@ async def test_what_is_to_be_handled_once_more_waits_for_a_member(kv: Client) ->
     assert not await kv.range("topics.revived/", prefix=True)
 
 
-async def test_dead_letters_end_when_wanted(kv: Client) -> None:
+async def test_dead_letters_expire_after_keep(kv: Client) -> None:
     topic = Topic(kv, "orders")
     await topic.publish("a")
     async with topic.consume("billing", tries=1, keep=1) as consumer, kv.watch("topics.dead/", prefix=True) as events:
@@ -197,7 +197,7 @@ async def test_dead_letters_end_when_wanted(kv: Client) -> None:
         assert [(await events.next(timeout=SECONDS)).is_delete for _ in range(2)] == [False, True]
 
 
-async def test_a_message_that_kills_its_handlers_is_put_aside(kv: Client, connect: Connect) -> None:
+async def test_message_that_crashes_its_members_is_dead_lettered(kv: Client, connect: Connect) -> None:
     topic = Topic(kv, "orders")
     await topic.publish("poison", key="same")
     await topic.publish("good", key="same")
@@ -218,7 +218,7 @@ async def test_a_message_that_kills_its_handlers_is_put_aside(kv: Client, connec
         assert (letter.message.text, letter.error) == ("poison", "the members that handled it died")
 
 
-async def test_a_slow_message_holds_up_nobody_and_what_was_handled_meanwhile_does_not_come_again(kv: Client) -> None:
+async def test_slow_message_neither_blocks_others_nor_causes_their_redelivery(kv: Client) -> None:
     topic = Topic(kv, "orders")
     for number in range(200):
         await topic.publish(str(number))
@@ -236,7 +236,7 @@ async def test_a_slow_message_holds_up_nobody_and_what_was_handled_meanwhile_doe
             await consumer.next(timeout=0.1)
 
 
-async def test_messages_with_one_key_wait_for_each_other_while_others_go_on(kv: Client) -> None:
+async def test_message_blocks_only_later_messages_with_its_key(kv: Client) -> None:
     topic = Topic(kv, "orders")
     for text in ("a0", "a1", "b0"):
         await topic.publish(text, key=text[0])
@@ -248,7 +248,7 @@ async def test_messages_with_one_key_wait_for_each_other_while_others_go_on(kv: 
 
 
 @not_through_proxy("numbers watches itself, which the last release did not know")
-async def test_members_of_the_last_release_share_a_group(
+async def test_shares_a_group_with_members_of_the_previous_release(
     kv: Client, endpoint: str, namespace: str, released_code: Path
 ) -> None:
     """What a new member handled out of order comes again from an old one; nothing is lost, in either direction."""
@@ -307,7 +307,7 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
-async def test_a_new_member_goes_on_where_the_last_one_left(kv: Client) -> None:
+async def test_new_member_resumes_at_the_committed_offset(kv: Client) -> None:
     topic = Topic(kv, "orders")
     await topic.publish_many(["0", "1"], key="same")
     await topic.publish("2", key="same")
@@ -325,7 +325,7 @@ async def test_a_new_member_goes_on_where_the_last_one_left(kv: Client) -> None:
         await topic.consume("billing", shards=3).open()
 
 
-async def test_a_group_may_begin_with_what_comes_next(kv: Client) -> None:
+async def test_group_without_replay_skips_earlier_messages(kv: Client) -> None:
     topic = Topic(kv, "orders")
     await topic.publish("before")
     async with topic.consume("audit", replay=False) as consumer:
@@ -333,7 +333,7 @@ async def test_a_group_may_begin_with_what_comes_next(kv: Client) -> None:
         assert await take(consumer, 1) == ["after"]
 
 
-async def test_what_was_trimmed_before_it_was_handled_is_told(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_trimmed_unhandled_messages_are_reported_as_gap(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
     topic = Topic(kv, "orders")
     async with topic.consume("billing", shards=1) as consumer:
         await topic.publish("0")
@@ -365,7 +365,7 @@ async def test_outages_lose_nothing(endpoint: str, namespace: str, connect: Conn
     assert seen == [str(number) for number in range(20)]
 
 
-async def test_run_survives_failures_and_outages_and_ends_what_is_under_way(
+async def test_run_survives_failures_and_outages_and_drains_on_cancel(
     endpoint: str, namespace: str, kv: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     topic = Topic(kv, "orders")
@@ -418,7 +418,7 @@ async def test_run_survives_failures_and_outages_and_ends_what_is_under_way(
             await consumer.next(timeout=0.5)
 
 
-async def test_leaving_does_not_wait_for_servers_that_are_away(endpoint: str, namespace: str, kv: Client) -> None:
+async def test_close_does_not_block_during_an_outage(endpoint: str, namespace: str, kv: Client) -> None:
     await Topic(kv, "orders").publish("0")
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as cut_off:
         group = await Topic(cut_off, "orders").consume("billing", shards=1, ttl=600).open()
@@ -437,9 +437,7 @@ async def test_leaving_does_not_wait_for_servers_that_are_away(endpoint: str, na
                 await asyncio.sleep(0.05)
 
 
-async def test_members_that_come_go_and_fail_at_random_lose_nothing_and_keep_the_order(
-    endpoint: str, namespace: str, kv: Client
-) -> None:
+async def test_random_member_churn_loses_nothing_and_keeps_key_order(endpoint: str, namespace: str, kv: Client) -> None:
     wanted = [f"{customer}{number}" for number in range(15) for customer in "abcd"]
     handled: list[str] = []
     settled: list[str] = []
@@ -489,9 +487,7 @@ async def test_members_that_come_go_and_fail_at_random_lose_nothing_and_keep_the
     assert len(settled) == len(set(settled))  # what was told to be done never comes again
 
 
-async def test_messages_vanish_when_their_time_has_passed_and_that_is_told(
-    kv: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_expired_messages_are_reported_as_gap(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     topic = Topic(kv, "orders", keep_seconds=1)
     forever = Topic(kv, "orders")
     first = await forever.publish("stays")
@@ -524,7 +520,7 @@ async def test_messages_vanish_when_their_time_has_passed_and_that_is_told(
             await kv.revoke_lease(lease)
 
 
-async def test_a_topic_keeps_the_newest(kv: Client) -> None:
+async def test_keep_messages_retains_the_newest(kv: Client) -> None:
     topic = Topic(kv, "orders", keep_messages=20)
     for number in range(50):
         await topic.publish(str(number))
@@ -536,7 +532,7 @@ async def test_a_topic_keeps_the_newest(kv: Client) -> None:
     assert len(await topic.messages()) < 100
 
 
-async def test_bad_arguments(kv: Client) -> None:
+async def test_invalid_arguments_are_rejected(kv: Client) -> None:
     topic = Topic(kv, "orders")
     with pytest.raises(ValueError, match="1048577 bytes to topic 'orders': the limit is 1048576"):
         await topic.publish("x" * (1024 * 1024 + 1))

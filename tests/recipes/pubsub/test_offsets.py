@@ -76,7 +76,7 @@ class Group:
         self.record = json.dumps({"offset": offset, "tries": tries}).encode()
 
 
-def test_a_slow_message_holds_up_only_those_with_its_key() -> None:
+def test_slow_message_blocks_only_its_key() -> None:
     group = Group([[message(offset, key=offset % 3)] for offset in range(1, 10)])
     slow = group.take()
     assert slow is not None
@@ -92,7 +92,7 @@ def test_a_slow_message_holds_up_only_those_with_its_key() -> None:
     assert ShardProgress.decode(group.record).left == [1, 4, 7]
 
 
-def test_messages_published_together_are_remembered_together() -> None:
+def test_partly_handled_batch_is_redelivered_whole() -> None:
     group = Group([[message(5, place=0), message(5, place=1)], [message(9)]])
     first = group.take()
     assert first is not None
@@ -102,7 +102,7 @@ def test_messages_published_together_are_remembered_together() -> None:
     assert group.take() == first
 
 
-def test_a_record_of_the_first_release_says_what_it_said() -> None:
+def test_progress_record_is_compatible_with_the_first_release() -> None:
     assert ShardProgress.decode(b'{"offset": 7, "tries": {"x": 2}, "owner": 3}') == ShardProgress(
         7, [], 7, {"x": 2}, 3, ahead=1
     )
@@ -120,7 +120,7 @@ def test_an_invalid_far_field_is_rejected(far: object) -> None:
 
 
 @pytest.mark.parametrize("spread", [1, 2, 30, 1000, SPAN_MAX // LEFT_MAX - 1])
-def test_what_is_left_fits_into_four_kibibytes(spread: int) -> None:
+def test_pending_offsets_fit_in_four_kibibytes(spread: int) -> None:
     rng = random.Random(spread)
     for _ in range(5):
         left = sorted(rng.sample(range(8, 8 + spread * LEFT_MAX + 1), LEFT_MAX))
@@ -206,7 +206,7 @@ def test_a_shard_waits_when_everything_fails() -> None:
 
 @pytest.mark.parametrize("poisonous", [1, 5, 84])
 @pytest.mark.parametrize("shape", ["one key", "many keys"])
-def test_a_message_that_kills_is_found_among_those_in_flight(poisonous: int, shape: str) -> None:
+def test_poison_message_is_isolated_among_those_in_flight(poisonous: int, shape: str) -> None:
     """Handlers take eight at a time, settle them in any order, and die of one message."""
     rng = random.Random(poisonous)
     group = Group([[message(offset, key=offset if shape == "many keys" else 0)] for offset in range(1, 200)])
@@ -229,7 +229,7 @@ def test_a_message_that_kills_is_found_among_those_in_flight(poisonous: int, sha
     assert deaths <= TRIES_MAX + 1
 
 
-def test_a_revived_message_comes_once_more_also_to_the_next_member() -> None:
+def test_revived_message_is_redelivered_after_a_rebalance() -> None:
     group = Group([[message(offset, key=offset)] for offset in range(5, 9)])
     group.revived.append(message(2, key=2))
     group.backlog.revive(group.revived, are_all=True)
@@ -245,7 +245,7 @@ def test_a_revived_message_comes_once_more_also_to_the_next_member() -> None:
     assert group.take() is None
 
 
-def test_a_revived_message_that_kills_is_put_aside_again_and_nothing_else_is_suspected() -> None:
+def test_revived_poison_message_alone_is_dead_lettered_again() -> None:
     poison = message(2, key=2)
     group = Group([[message(offset, key=offset)] for offset in range(5, 50)])
     group.revived.append(poison)
@@ -272,7 +272,7 @@ def test_a_revived_message_that_kills_is_put_aside_again_and_nothing_else_is_sus
 
 @pytest.mark.parametrize("seed", range(60))
 @pytest.mark.slow
-def test_whoever_comes_dies_or_leaves_nothing_is_lost_and_keys_keep_their_order(seed: int) -> None:
+def test_member_churn_loses_nothing_and_keeps_key_order(seed: int) -> None:
     rng = random.Random(seed)
     offset = 0
     revisions = []

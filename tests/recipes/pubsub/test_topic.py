@@ -24,7 +24,7 @@ async def texts(subscriber: Subscriber, count: int) -> list[str]:
     return found
 
 
-async def test_from_now_on(kv: Client) -> None:
+async def test_subscribe_delivers_only_new_messages_by_default(kv: Client) -> None:
     topic = Topic(kv, "orders")
     await topic.publish("before")
     async with topic.subscribe() as messages:
@@ -42,7 +42,7 @@ async def test_from_now_on(kv: Client) -> None:
         assert third.json() == {"id": 7}
 
 
-async def test_replay_then_follow(kv: Client) -> None:
+async def test_replay_delivers_history_then_new_messages(kv: Client) -> None:
     topic = Topic(kv, "orders")
     for number in range(5):
         await topic.publish(str(number))
@@ -53,7 +53,7 @@ async def test_replay_then_follow(kv: Client) -> None:
         assert await texts(everything, 1) == ["6"]
 
 
-async def test_last(kv: Client) -> None:
+async def test_last_starts_with_the_newest_messages(kv: Client) -> None:
     topic = Topic(kv, "orders")
     for number in range(5):
         await topic.publish(str(number))
@@ -71,7 +71,7 @@ async def test_last(kv: Client) -> None:
     empty.close()
 
 
-async def test_after_an_offset(kv: Client) -> None:
+async def test_after_resumes_from_an_offset(kv: Client) -> None:
     topic = Topic(kv, "orders")
     offsets = [await topic.publish(str(number)) for number in range(5)]
     subscriber = topic.subscribe(after=offsets[1])
@@ -99,7 +99,7 @@ async def test_replay_reads_pages(kv: Client, monkeypatch: pytest.MonkeyPatch) -
     subscriber.close()
 
 
-async def test_together_published_messages_share_an_offset_and_keep_their_order(kv: Client) -> None:
+async def test_batch_shares_an_offset_and_keeps_its_order(kv: Client) -> None:
     topic = Topic(kv, "orders")
     async with topic.subscribe() as live:
         before = live.offset
@@ -135,7 +135,7 @@ async def test_all_subscribers_see_one_order(kv: Client, connect: Connect) -> No
         subscriber.close()
 
 
-async def test_dropped_connections_lose_and_double_nothing(kv: Client, connect: Connect) -> None:
+async def test_reconnects_cause_no_loss_or_duplicates(kv: Client, connect: Connect) -> None:
     topic = Topic(await connect(), "orders")
     subscriber = Topic(kv, "orders").subscribe(replay=True)
     seen: list[str] = []
@@ -154,7 +154,9 @@ async def test_dropped_connections_lose_and_double_nothing(kv: Client, connect: 
     subscriber.close()
 
 
-async def test_compaction_while_disconnected(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_subscriber_catches_up_after_compaction_during_an_outage(
+    endpoint: str, namespace: str, connect: Connect
+) -> None:
     other = await connect()
     topic = Topic(other, "orders")
     async with (
@@ -174,7 +176,7 @@ async def test_compaction_while_disconnected(endpoint: str, namespace: str, conn
         assert await texts(subscriber, 1) == ["4"]
 
 
-async def test_trimmed_messages_are_told_never_silent(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_trimmed_messages_yield_a_resync(endpoint: str, namespace: str, connect: Connect) -> None:
     other = await connect()
     topic = Topic(other, "orders")
     first = await topic.publish("0")
@@ -221,7 +223,7 @@ async def test_a_loop_over_messages_survives_a_gap(kv: Client, caplog: pytest.Lo
         gaps[0].text  # type: ignore[attr-defined]  # noqa: B018
 
 
-async def test_an_offset_that_the_store_has_not_reached_is_of_another_store(kv: Client) -> None:
+async def test_future_offset_yields_a_resync(kv: Client) -> None:
     topic = Topic(kv, "orders")
     first = await topic.publish("0")
     async with topic.subscribe(after=first + 10**9) as subscriber:
@@ -232,7 +234,7 @@ async def test_an_offset_that_the_store_has_not_reached_is_of_another_store(kv: 
         assert await texts(subscriber, 1) == ["1"]
 
 
-async def test_trim(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_trim_deletes_by_offset_or_count(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "TRIM_KEYS", 3)
     topic = Topic(kv, "orders")
     offsets = [await topic.publish(str(number)) for number in range(10)]
@@ -244,7 +246,7 @@ async def test_trim(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     assert await topic.trim(keep=0) == 3
 
 
-async def test_a_publication_whose_answer_is_lost_happens_once(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_publish_with_a_lost_response_stores_once(endpoint: str, namespace: str, connect: Connect) -> None:
     other = Topic(await connect(), "orders")
     async with (
         other.subscribe() as subscriber,
@@ -266,7 +268,7 @@ async def test_a_publication_whose_answer_is_lost_happens_once(endpoint: str, na
 
 
 @pytest.mark.parametrize("key", [None, "7"])
-async def test_a_publication_in_doubt_can_be_repeated(
+async def test_publish_with_unknown_outcome_is_idempotent_by_id(
     endpoint: str, namespace: str, connect: Connect, key: str | None
 ) -> None:
     other = Topic(await connect(), "orders")
@@ -317,7 +319,7 @@ async def test_closing_wakes_the_reader(kv: Client, round_trips: int, replay: bo
     assert not kv._core.watches._subscriptions
 
 
-async def test_bad_arguments(kv: Client) -> None:
+async def test_invalid_arguments_are_rejected(kv: Client) -> None:
     with pytest.raises(ValueError, match="without slashes"):
         Topic(kv, "a/b")
     topic = Topic(kv, "orders")
@@ -329,7 +331,7 @@ async def test_bad_arguments(kv: Client) -> None:
         await topic.trim()
 
 
-async def test_a_replay_waits_for_servers_that_are_away(endpoint: str, namespace: str, kv: Client) -> None:
+async def test_replay_waits_out_an_outage(endpoint: str, namespace: str, kv: Client) -> None:
     topic = Topic(kv, "orders")
     await topic.publish("0")
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=0.2) as cut_off:

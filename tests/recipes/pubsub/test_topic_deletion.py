@@ -100,7 +100,7 @@ async def test_running_members_block_the_deletion_and_survive_a_forced_one(
     await running
 
 
-async def test_a_publisher_goes_on_after_the_deletion_without_a_false_gap(kv: Client, connect: Connect) -> None:
+async def test_publisher_continues_after_deletion_without_a_false_gap(kv: Client, connect: Connect) -> None:
     topic = Topic(await connect(), "orders", keep_seconds=3600)
     before = await topic.publish("before")
     await Topic(kv, "orders").delete()

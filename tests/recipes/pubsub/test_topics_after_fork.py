@@ -71,7 +71,9 @@ with asyncio.Runner() as runner:
 
 
 @needs_fork
-async def test_the_child_is_told_and_the_parent_goes_on(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_inherited_subscriptions_raise_in_the_child_and_work_in_the_parent(
+    kv: Client, endpoint: str, namespace: str
+) -> None:
     done = await asyncio.create_subprocess_exec(sys.executable, "-c", PROGRAM, endpoint, namespace)
     assert await asyncio.wait_for(done.wait(), 100) == 0
     record = await kv.get("topics.groups/orders/billing/shards/0000")

@@ -24,7 +24,7 @@ def small(request: pytest.FixtureRequest) -> Iterator[str]:
         yield process.endpoint
 
 
-async def test_trimming_makes_room_and_a_waiting_group_goes_on(small: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_trimming_frees_space_and_a_waiting_group_resumes(small: str, caplog: pytest.LogCaptureFixture) -> None:
     handled: asyncio.Queue[Message] = asyncio.Queue()
     async with Client(small, timeout=SECONDS) as kv:
         topic = Topic(kv, "orders", keep_messages=None)

@@ -134,7 +134,7 @@ async def test_handlers_stack_in_any_order(kinds, is_async):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_unbound_method_is_refused(svc, kind):
+def test_unbound_method_is_rejected(svc, kind):
     class Mailer:
         def announce(self, group: str = "everyone"): ...
         def create(cls, group: str = "everyone"): ...  # noqa: N805 - as @classmethod above would see it

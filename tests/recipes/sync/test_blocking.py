@@ -44,7 +44,7 @@ from recipes.sync.bridge import call, run
 SECONDS = 60
 
 
-def test_keys(client: Client) -> None:
+def test_client_supports_put_get_txn_and_scan(client: Client) -> None:
     client.put("k", "v")
     item = client.get("k")
     assert item is not None
@@ -75,7 +75,7 @@ def test_a_watch_is_an_iterator(client: Client) -> None:
         assert list(events) == []
 
 
-def test_threads_that_share_an_iterator_take_turns(client: Client) -> None:
+def test_threads_sharing_an_iterator_get_each_item_once(client: Client) -> None:
     for number in range(40):
         client.put(f"jobs/{number:02}", "")
     found = client.scan("jobs/", page_keys=5)
@@ -84,7 +84,7 @@ def test_threads_that_share_an_iterator_take_turns(client: Client) -> None:
     assert sorted(key for part in parts for key in part) == [f"jobs/{number:02}" for number in range(40)]
 
 
-def test_threads_that_share_a_watch_are_told(client: Client) -> None:
+def test_concurrent_readers_of_one_watcher_raise(client: Client) -> None:
     with client.watch("w/", prefix=True) as events, ThreadPoolExecutor(2) as pool:
         first, second = (pool.submit(events.next) for _ in range(2))
         refused = next(as_completed([first, second], timeout=SECONDS))
@@ -110,7 +110,7 @@ def test_threads_exclude_each_other(client: Client) -> None:
     assert len(set(tokens)) == 16
 
 
-def test_the_holder_is_a_thread(client: Client) -> None:
+def test_reentrant_lock_is_owned_by_a_thread(client: Client) -> None:
     lock = Lock(client, "jobs", ttl=60, reentrant=True)
     with lock as first, lock as second:
         assert first == second
@@ -122,7 +122,7 @@ def test_the_holder_is_a_thread(client: Client) -> None:
     assert lock.held is None
 
 
-def test_what_is_held_can_be_asked_while_the_loop_is_stuck(client: Client) -> None:
+def test_held_state_is_readable_while_the_loop_is_blocked(client: Client) -> None:
     """A signal's handler may interrupt the holder of a lock, of ``logging`` say, for which the loop waits."""
     stuck, go_on = threading.Event(), threading.Event()
 
@@ -150,12 +150,12 @@ def test_what_is_held_can_be_asked_while_the_loop_is_stuck(client: Client) -> No
                 go_on.set()
 
 
-def test_swapped_arguments_are_told(client: Client) -> None:
+def test_swapped_arguments_raise_type_error(client: Client) -> None:
     with pytest.raises(TypeError, match="pass the client first, then the name"):
         Lock("jobs", client)  # type: ignore[arg-type]
 
 
-def test_threads_may_share_an_object(client: Client) -> None:
+def test_threads_can_share_a_lock_object(client: Client) -> None:
     lock = Lock(client, "jobs", ttl=60)
     inside = []
 
@@ -173,7 +173,7 @@ def test_threads_may_share_an_object(client: Client) -> None:
         lock.acquire()
 
 
-def test_a_loss_is_told_and_raised_at_the_end_of_the_body(client: Client) -> None:
+def test_loss_notifies_listeners_and_raises_when_the_body_ends(client: Client) -> None:
     told: list[SessionState] = []
     done = threading.Event()
 
@@ -195,7 +195,7 @@ def test_a_loss_is_told_and_raised_at_the_end_of_the_body(client: Client) -> Non
     assert told == [SessionState.LOST]
 
 
-def test_discovery_elections_and_topics(client: Client) -> None:
+def test_discovery_elections_and_topics_work_from_blocking_code(client: Client) -> None:
     registry = Registry(client)
     with registry.register("web", "a:1", ttl=60) as registration, registry.discover("web") as view:
         found = view.wait_for(lambda seen: len(seen.instances) == 1, timeout=SECONDS)
@@ -230,7 +230,7 @@ class Settings(BaseModel):
     size: int = 1
 
 
-def test_configuration_with_callbacks_that_call_the_recipes(client: Client) -> None:
+def test_config_callbacks_can_call_recipes(client: Client) -> None:
     changed = threading.Event()
     with HotConfig(client, "config", model=Settings, default=Settings()) as config:
 
@@ -247,7 +247,7 @@ def test_configuration_with_callbacks_that_call_the_recipes(client: Client) -> N
         assert item.text == "1 2"
 
 
-def test_a_condition_that_calls_the_recipes_is_told_that_it_cannot(client: Client) -> None:
+def test_predicate_that_calls_a_recipe_raises_instead_of_deadlocking(client: Client) -> None:
     with (
         Registry(client).discover("web") as view,
         pytest.raises(RuntimeError, match="would deadlock"),
@@ -256,7 +256,7 @@ def test_a_condition_that_calls_the_recipes_is_told_that_it_cannot(client: Clien
     assert call(lambda: call(lambda: 7)) == 7
 
 
-def test_a_client_of_the_other_kind_is_recognised(client: Client, endpoint: str) -> None:
+def test_mixing_async_and_blocking_clients_raises_type_error(client: Client, endpoint: str) -> None:
     async def mixed() -> None:
         with pytest.raises(TypeError, match="blocking client: import the recipe from"):
             recipes.Lock(client, "jobs/nightly")  # type: ignore[arg-type]
@@ -267,14 +267,14 @@ def test_a_client_of_the_other_kind_is_recognised(client: Client, endpoint: str)
     asyncio.run(mixed())
 
 
-def test_what_the_recipes_make_is_not_made_by_hand() -> None:
+def test_result_types_cannot_be_constructed_directly() -> None:
     from recipes.sync import HeldLock
 
     with pytest.raises(TypeError, match="returned by the recipes"):
         HeldLock()
 
 
-def test_work_on_threads(client: Client) -> None:
+def test_stm_and_partitioner_run_functions_on_threads(client: Client) -> None:
     client.put("ada", "5")
 
     def move(tx: Transaction) -> int:
@@ -301,7 +301,7 @@ def test_work_on_threads(client: Client) -> None:
         assert not running.is_alive()
 
 
-def test_what_the_work_on_a_partition_raises_is_raised_and_ends_the_others(client: Client) -> None:
+def test_partition_handler_error_propagates_and_revokes_the_others(client: Client) -> None:
     others_work = threading.Barrier(3)
 
     def work(partition: Partition) -> None:
@@ -317,7 +317,7 @@ def test_what_the_work_on_a_partition_raises_is_raised_and_ends_the_others(clien
         partitioner.run(work)
 
 
-def test_queues_and_caches(client: Client) -> None:
+def test_queue_and_cache_work_from_blocking_code(client: Client) -> None:
     work = Queue(client, "mails")
     work.put_many(["1", "2"])
     with work.consumer(ttl=60) as jobs:

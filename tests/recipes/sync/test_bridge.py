@@ -25,7 +25,7 @@ from tests.support.processes import NodeProcess
 SECONDS = 60
 
 
-def test_a_function_that_hangs_delays_no_other() -> None:
+def test_hung_listener_delays_no_other() -> None:
     hang, told = threading.Event(), threading.Event()
     slow = as_listener(lambda: hang.wait(SECONDS))
     for _ in range(3):
@@ -35,7 +35,7 @@ def test_a_function_that_hangs_delays_no_other() -> None:
     hang.set()
 
 
-def test_a_function_is_told_in_order_and_never_twice_at_a_time() -> None:
+def test_listener_calls_are_ordered_and_never_concurrent() -> None:
     functions = 3 * THREADS_MAX
     told: list[list[int]] = [[] for _ in range(functions)]
     busy = [threading.Lock() for _ in range(functions)]
@@ -124,7 +124,7 @@ def test_work_never_waits_for_a_thread_while_idle_ones_end(monkeypatch: pytest.M
         assert sorted(run(together())) == list(range(20))
 
 
-def test_a_slow_listener_does_not_delay_the_news_of_a_loss(client: Client) -> None:
+def test_slow_listener_does_not_delay_loss_notification(client: Client) -> None:
     hang, lost = threading.Event(), threading.Event()
     with Registry(client).discover("web") as view, Session(client, ttl=60) as session:
         seen = threading.Event()
@@ -161,7 +161,7 @@ with Client(sys.argv[1], namespace=sys.argv[2]) as kv, Lock(kv, "jobs", ttl=60) 
 """
 
 
-def test_a_signals_handler_may_look_at_what_is_held_wherever_it_interrupts(endpoint: str, namespace: str) -> None:
+def test_signal_handler_can_read_held_state_at_any_point(endpoint: str, namespace: str) -> None:
     command = [sys.executable, "-c", INTERRUPTED_EVERYWHERE, endpoint, namespace]
     done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS, check=False)
     assert done.returncode == 0, done.stderr

@@ -173,7 +173,7 @@ def test_a_read_is_retried_until_its_deadline(
     bridge.call(proxy.restore)
 
 
-def test_a_silent_server_is_left(node: EmbeddedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fails_over_from_a_silent_server(node: EmbeddedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("recipes.client.health_check.CHECK_SECONDS", 0.1)
     with (
         bridge.Within(FaultProxy(node.endpoint)) as one,

@@ -35,7 +35,7 @@ def test_a_dropped_connection_is_replaced(client: Client) -> None:
     assert connection.closed
 
 
-def test_compaction(client: Client) -> None:
+def test_compact_discards_earlier_revisions(client: Client) -> None:
     first = client.put("k", "1")
     assert client.put("k", "2").revision == compact(client)
     with pytest.raises(CompactedError):

@@ -93,9 +93,7 @@ queue.run(send, concurrency=2)
 
 @pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM])
 @needs_signals
-def test_a_worker_that_is_stopped_finishes_what_is_under_way(
-    client: Client, endpoint: str, stop: signal.Signals
-) -> None:
+def test_stopped_worker_finishes_running_jobs(client: Client, endpoint: str, stop: signal.Signals) -> None:
     queue = Queue(client, "mail")
     queue.put_many(["a", "b", "c"])
     arguments = [WORKER, endpoint, client.namespace.decode()]
@@ -137,9 +135,7 @@ billing.run(charge)
 
 @pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM])
 @needs_signals
-def test_a_member_of_a_group_that_is_stopped_finishes_what_is_under_way(
-    client: Client, endpoint: str, stop: signal.Signals
-) -> None:
+def test_stopped_group_member_finishes_running_handlers(client: Client, endpoint: str, stop: signal.Signals) -> None:
     topic = Topic(client, "orders")
     for text in "ab":
         topic.publish(text, key="same")
@@ -238,7 +234,7 @@ print("parent")
 
 
 @needs_fork
-def test_what_a_consumer_holds_belongs_to_the_process_that_claimed_it(client: Client, endpoint: str) -> None:
+def test_claimed_job_belongs_to_the_claiming_process(client: Client, endpoint: str) -> None:
     arguments = [INHERITED, endpoint, client.namespace.decode()]
     done = subprocess.run([sys.executable, "-c", *arguments], capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout) == (0, "child\nparent\n"), done.stderr
@@ -309,7 +305,7 @@ session.close()
 
 
 @needs_fork
-def test_prefork_servers(client: Client, endpoint: str) -> None:
+def test_client_works_in_preforked_workers(client: Client, endpoint: str) -> None:
     """From 3.12 on Python itself warns of every fork of a process that has threads."""
     quiet = "ignore:This process:DeprecationWarning"
     done = subprocess.run(
@@ -342,7 +338,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("method", [pytest.param("fork", marks=needs_fork), "spawn"])
-def test_a_child_of_multiprocessing_that_ends_gives_up_its_lock(
+def test_multiprocessing_child_releases_its_lock_on_exit(
     client: Client, endpoint: str, method: str, tmp_path: Path
 ) -> None:
     program = tmp_path / "program.py"

@@ -10,7 +10,7 @@ from recipes.sync import Client, RegistrationState, Registry
 SECONDS = 60
 
 
-def test_a_check_that_blocks_its_thread_holds_up_neither_the_start_nor_the_end(endpoint: str, namespace: str) -> None:
+def test_blocking_health_check_delays_neither_open_nor_close(endpoint: str, namespace: str) -> None:
     serving = threading.Event()
 
     def answers() -> bool:

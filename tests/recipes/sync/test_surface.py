@@ -30,7 +30,7 @@ ASYNC_ONLY = {"from_thread", "lifespan"}
 PROXIES = [name for name in recipes.__all__ if getattr(recipes.sync, name) is not getattr(recipes, name)]
 
 
-def test_the_same_names() -> None:
+def test_sync_exports_the_same_names() -> None:
     assert set(recipes.sync.__all__) == {*recipes.__all__, "Event"}
     with pytest.raises(AttributeError, match="nonsense"):
         _ = recipes.sync.nonsense
@@ -42,7 +42,7 @@ def members(kind: type) -> Iterator[tuple[str, object]]:
             yield name, value
 
 
-def test_what_stays_has_nothing_asynchronous() -> None:
+def test_unproxied_exports_have_no_async_members() -> None:
     assert len(PROXIES) > 10
     for name in set(recipes.__all__) - set(PROXIES):
         for key, value in members(getattr(recipes, name)):
@@ -62,7 +62,7 @@ def parameters(function: object) -> list[tuple[str, object, object]]:
 
 
 @pytest.mark.parametrize("name", PROXIES)
-def test_the_same_members_with_the_same_parameters(name: str) -> None:
+def test_proxies_have_the_same_members_and_parameters(name: str) -> None:
     original, proxy = getattr(recipes, name), getattr(recipes.sync, name)
     assert issubclass(proxy, BlockingProxy) or name == "Service"
     assert inspect.getdoc(proxy)
@@ -76,7 +76,7 @@ def test_the_same_members_with_the_same_parameters(name: str) -> None:
             assert parameters(twin) == parameters(value), f"{name}.{key}"
 
 
-def test_no_any_on_the_surface() -> None:
+def test_public_signatures_contain_no_any() -> None:
     for name in PROXIES:
         source = Path(inspect.getfile(getattr(recipes.sync, name))).read_text()
         public = [line for line in source.splitlines() if not line.lstrip().startswith(("from typing ", "_inner: "))]
@@ -84,14 +84,14 @@ def test_no_any_on_the_surface() -> None:
 
 
 @pytest.mark.slow
-def test_the_faces_are_up_to_date(tmp_path: Path) -> None:
+def test_generated_proxies_are_up_to_date(tmp_path: Path) -> None:
     fresh = formatted(write_all(), tmp_path)
     stale = [name for name, text in fresh.items() if TARGET.joinpath(name).read_text() != text]
     assert written() == fresh.keys() - {"__init__.py"}
     assert not stale, f"signatures changed: run {Path(sys.executable).name} -m tests.codegen"
 
 
-def test_events_are_of_the_bridge() -> None:
+def test_event_wraps_an_asyncio_event() -> None:
     assert not Event(asyncio.Event()).is_set()
 
 
