@@ -28,7 +28,7 @@ demo: $(VENV)/.package ## a tour of the recipes on an embedded node, with real p
 	$(BIN)/python -m examples.demo
 
 PYTEST := $(BIN)/python -m pytest -q -n 5 --dist loadfile --no-loadscope-reorder
-OLD_ETCD_TESTS := tests/recipes/client/test_listing.py \
+OLD_ETCD_TESTS := tests/recipes/client/test_pagination.py \
 	$(patsubst %,tests/recipes/%.py,config/test_config locks/test_election locks/test_lock discovery/test_registry \
 	locks/test_semaphore client/test_session pubsub/test_topic jobs/test_work)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.ctl.genuine import Target, Twin
-from tests.ctl.test_as_etcdctl import SCRIPTS
+from tests.ctl.test_etcdctl_compatibility import SCRIPTS
 from tests.differential.clusters import ClusterSide
 from tests.differential.harness import comparable_table
 from tests.support.clusters import OURS, ClusterProcesses
