@@ -14,7 +14,7 @@ from recipes.console.server import Console
 from recipes.sync import Lock
 from tests.cluster.machines import JoiningProcess, Machines, context_of
 from tests.cluster.trials import kvctl, voters, wait_replaced
-from tests.recipes.console.people import Person
+from tests.recipes.console.form_client import FormClient
 from tests.support.waiting import SECONDS_MAX, until
 
 pytestmark = [pytest.mark.processes]
@@ -26,7 +26,7 @@ async def members_page(machine: JoiningProcess) -> str:
     env = machine.admin_env()
     connection = Connection((machine.client_url,), tls=context_of(env), http_tls=context_of(env), timeout=SECONDS_MAX)
     async with Console(connection, Options(port=0)) as console:
-        person = Person(console.url)
+        person = FormClient(console.url)
         await person.get("/members")
         return person.text
 

@@ -1,9 +1,9 @@
-"""Contenders that do everything at random, and a referee: ``python -m tests.recipes.interleavings --seeds 100``.
+"""Contenders that do everything at random, and a checker: ``python -m tests.recipes.interleavings --seeds 100``.
 
 Several clients acquire, try, wait with a deadline, give up, are cancelled, lose their leases, their keys and their
 connections, and write under the protection of what they hold, also after they have lost it. No write may be accepted
-from anybody whose turn it was not (:mod:`tests.recipes.referee`), and everybody has to come to an end. With ``--server
-cluster`` three members serve them, of which the leader is killed, paused or cut off all the time.
+from anybody whose turn it was not (:mod:`tests.recipes.exclusion_checker`), and everybody has to come to an end. With
+``--server cluster`` three members serve them, of which the leader is killed, paused or cut off all the time.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from recipes import (
 from recipes.client import background_cleanup
 from recipes.locks.fencing import Held
 from recipes.testing import EmbeddedCluster, EmbeddedNode, drop_connection
-from tests.recipes.referee import MAKERS, Referee, judged
+from tests.recipes.exclusion_checker import MAKERS, ExclusionChecker, checking
 from tests.support.etcd import GenuineEtcd, newest
 
 CONTESTS = {"lock": ["lock"], "semaphore2": ["semaphore2"], "rwlock": ["read", "write"], "election": ["election"]}
@@ -46,8 +46,8 @@ SECONDS = 120
 class Contestant:
     """One client, and what it does by chance."""
 
-    def __init__(self, kv: Client, other: Client, referee: Referee, contest: str, seed: str) -> None:
-        self._referee = referee
+    def __init__(self, kv: Client, other: Client, checker: ExclusionChecker, contest: str, seed: str) -> None:
+        self._checker = checker
         self._kv = kv
         self._other = other
         self._contest = contest
@@ -114,9 +114,9 @@ class Contestant:
         await self._kv.txn(when=[held.guard()], then=[Put(f"results/{self._contest}", held.key)])
 
     async def _compact(self) -> None:
-        """Forget history, but none that the referee has not seen."""
+        """Forget history, but none that the checker has not seen."""
         try:
-            await self._other.compact(self._referee.revision)
+            await self._other.compact(self._checker.revision)
         except (CompactedError, OutcomeUnknownError):
             pass  # somebody else did, or it did not get through
 
@@ -133,7 +133,7 @@ async def contest(
     *,
     disturb: Callable[[], Awaitable[None]] | None = None,
     tasks: int = 1,
-) -> Referee:
+) -> ExclusionChecker:
     """Play one contest.
 
     Args:
@@ -151,9 +151,9 @@ async def contest(
     async with Client(endpoints, namespace=namespace, timeout=60) as observer:
         clients = [Client(endpoints, namespace=namespace, timeout=30) for _ in range(CLIENTS)]
         try:
-            async with judged(observer) as referee, asyncio.timeout(SECONDS):
+            async with checking(observer) as checker, asyncio.timeout(SECONDS):
                 runs = [
-                    Contestant(kv, observer, referee, name, f"{seed} {n}").run() for n, kv in enumerate(clients * tasks)
+                    Contestant(kv, observer, checker, name, f"{seed} {n}").run() for n, kv in enumerate(clients * tasks)
                 ]
                 await asyncio.gather(*runs, *([] if disturb is None else [disturb()]))
         finally:
@@ -164,8 +164,8 @@ async def contest(
                     await kv.close()
         left = [item.key for item in await observer.range("held/", prefix=True) if not item.key.endswith("/size")]
         assert left == [], f"{name}, seed {seed}: keys are left: {left}"
-    referee.check()
-    return referee
+    checker.check()
+    return checker
 
 
 async def lose_the_leader(cluster: EmbeddedCluster, rng: random.Random) -> None:

@@ -2,8 +2,8 @@
 
 A process takes many locks (of all kinds) and keeps writing under their guards. It is stopped at any moment (SIGSTOP),
 its leases run out, others take over, and it is continued. It must be told that it lost each of them, and no write of
-its may be accepted after the loss, not even those that it tries against better knowledge. A referee judges by the
-store's history (:mod:`tests.recipes.referee`).
+its may be accepted after the loss, not even those that it tries against better knowledge. A checker judges by the
+store's history (:mod:`tests.recipes.exclusion_checker`).
 
 Some holders write without a guard, to show that the danger is real: their late writes are accepted.
 """
@@ -24,7 +24,7 @@ from recipes import Client, Put, Session, SessionLostError
 from recipes.locks.fencing import Held
 from recipes.testing import EmbeddedNode
 from tests.campaigns.faults.checker import HistoryError
-from tests.recipes.referee import MAKERS, judged
+from tests.recipes.exclusion_checker import MAKERS, checking
 from tests.support.etcd import GenuineEtcd, newest
 
 KINDS = ["lock", "election", "write", "semaphore1"]
@@ -136,7 +136,7 @@ async def batch(endpoint: str, namespace: str, seed: int, count: int, summary: S
     async with (
         Client(endpoint, namespace=namespace, timeout=30) as kv,
         asyncio.timeout(SECONDS),
-        judged(kv) as referee,
+        checking(kv) as checker,
         Session(kv, ttl=60) as session,
     ):
         process = await asyncio.create_subprocess_exec(
@@ -173,10 +173,10 @@ async def batch(endpoint: str, namespace: str, seed: int, count: int, summary: S
             summary.rounds += 1
         if not report["told"]:
             summary.untold.append(name)
-    summary.written += referee.accepted
+    summary.written += checker.accepted
     summary.unguarded += sum("-bare-" in name for name in names)
-    summary.unguarded_stale += sum("-bare-" in line for line in referee.stale)
-    summary.stale += [line for line in referee.stale if "-bare-" not in line]
+    summary.unguarded_stale += sum("-bare-" in line for line in checker.stale)
+    summary.stale += [line for line in checker.stale if "-bare-" not in line]
 
 
 async def campaign(endpoint: str, namespace: str, rounds: int, seed: int) -> Summary:

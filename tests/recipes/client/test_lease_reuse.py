@@ -16,8 +16,8 @@ from recipes.client.background import lease_loop
 from recipes.testing import FaultProxy, expire_session, pause_session
 from tests.recipes.cancellation import CancelAt, Moment
 from tests.recipes.conftest import Connect
+from tests.recipes.exclusion_checker import MAKERS
 from tests.recipes.lock_costs import Costs
-from tests.recipes.referee import MAKERS
 
 pytestmark = pytest.mark.asyncio
 

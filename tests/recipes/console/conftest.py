@@ -12,7 +12,7 @@ from recipes.console.connection import Connection
 from recipes.console.options import Options
 from recipes.console.server import Console
 from recipes.inventory import services
-from tests.recipes.console.people import Person
+from tests.recipes.console.form_client import FormClient
 
 
 @pytest.fixture(autouse=True)
@@ -31,6 +31,6 @@ async def console(endpoint: str) -> AsyncIterator[Console]:
 
 
 @pytest_asyncio.fixture
-async def ann(console: Console) -> Person:
+async def ann(console: Console) -> FormClient:
     """Somebody who looks at the console."""
-    return Person(console.url)
+    return FormClient(console.url)

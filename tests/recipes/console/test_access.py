@@ -9,12 +9,12 @@ from recipes.console.connection import Connection
 from recipes.console.options import Options
 from recipes.console.pages import ROUTES
 from recipes.console.server import Console
-from tests.recipes.console.people import Form, Person
+from tests.recipes.console.form_client import Form, FormClient
 
 pytestmark = pytest.mark.asyncio
 
 
-async def test_unknown_host_header_is_rejected(console: Console, ann: Person) -> None:
+async def test_unknown_host_header_is_rejected(console: Console, ann: FormClient) -> None:
     await ann.get("/", Host="somebody-elses.example")
     assert ann.status == 421
     assert "--allow-host somebody-elses.example" in ann.text
@@ -23,7 +23,7 @@ async def test_unknown_host_header_is_rejected(console: Console, ann: Person) ->
         assert ann.status == 200
 
 
-async def test_csp_forbids_external_resources_and_inline_scripts(ann: Person) -> None:
+async def test_csp_forbids_external_resources_and_inline_scripts(ann: FormClient) -> None:
     await ann.get("/")
     policy = ann.headers["Content-Security-Policy"]
     assert "default-src 'none'" in policy
@@ -33,7 +33,7 @@ async def test_csp_forbids_external_resources_and_inline_scripts(ann: Person) ->
     assert "HttpOnly" in ann.headers["Set-Cookie"]
 
 
-async def test_write_requires_xsrf_token_and_same_origin(kv: Client, ann: Person, namespace: str) -> None:
+async def test_write_requires_xsrf_token_and_same_origin(kv: Client, ann: FormClient, namespace: str) -> None:
     await kv.put("k", "one")
     await ann.get(f"/keys/edit?key={namespace}k")
     form = ann.form("/keys/edit")
@@ -43,7 +43,7 @@ async def test_write_requires_xsrf_token_and_same_origin(kv: Client, ann: Person
     await ann.send(form, headers={"Origin": "https://somebody-elses.example"}, value="two", step="write")
     assert ann.status == 403
     assert "Nothing was changed" in ann.text
-    stranger = Person(ann.url)
+    stranger = FormClient(ann.url)
     await stranger.send(form, value="two", step="write")
     assert stranger.status == 403
     assert (await kv.get("k")).text == "one"  # type: ignore[union-attr]
@@ -65,7 +65,7 @@ async def test_read_only_console_rejects_writes(
 ) -> None:
     await kv.put("k", "one")
     async with Console(Connection((endpoint,), timeout=30), options) as console:
-        ann = Person(console.url)
+        ann = FormClient(console.url)
         await ann.get(f"/keys?key={namespace}k")
         assert ("Edit" in ann.text) == (reason is None)
         await ann.get(f"/keys/edit?key={namespace}k")
@@ -80,7 +80,7 @@ async def test_read_only_console_rejects_writes(
     assert (await kv.get("k")).text == ("one" if reason else "two")  # type: ignore[union-attr]
 
 
-async def test_bad_urls_get_a_readable_error_page(ann: Person) -> None:
+async def test_bad_urls_get_a_readable_error_page(ann: FormClient) -> None:
     for path, status, words in (
         ("/nothing", 404, "Page not found"),
         ("/keys?key=a&revision=x", 400, "expected an integer"),

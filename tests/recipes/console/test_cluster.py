@@ -14,7 +14,7 @@ from recipes.console.connection import Connection
 from recipes.console.options import Options
 from recipes.console.server import Console
 from recipes.errors import CompactedError
-from tests.recipes.console.people import Person
+from tests.recipes.console.form_client import FormClient
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess, free_port
 
@@ -30,9 +30,9 @@ def server(request: pytest.FixtureRequest) -> Iterator[ServerProcess]:
 
 
 @pytest_asyncio.fixture
-async def root(server: ServerProcess) -> AsyncIterator[Person]:
+async def root(server: ServerProcess) -> AsyncIterator[FormClient]:
     async with Console(Connection((server.endpoint,), timeout=30), Options(port=0)) as console:
-        yield Person(console.url)
+        yield FormClient(console.url)
 
 
 @pytest_asyncio.fixture
@@ -41,7 +41,7 @@ async def store(server: ServerProcess) -> AsyncIterator[Client]:
         yield client
 
 
-async def test_a_member_is_added_and_removed(root: Person) -> None:
+async def test_a_member_is_added_and_removed(root: FormClient) -> None:
     await root.get("/members")
     peer = f"http://127.0.0.1:{free_port()}"
     form = next(form for form in root.forms("/members") if "member" not in form.fields)
@@ -60,7 +60,7 @@ async def test_a_member_is_added_and_removed(root: Person) -> None:
     assert "not started yet" not in root.text
 
 
-async def test_defragment_compact_and_snapshot_download(root: Person, store: Client) -> None:
+async def test_defragment_compact_and_snapshot_download(root: FormClient, store: Client) -> None:
     first = (await store.put("k", "1")).revision
     newest_revision = (await store.put("k", "2")).revision
     await root.get("/members")
@@ -79,7 +79,7 @@ async def test_defragment_compact_and_snapshot_download(root: Person, store: Cli
     assert hashlib.sha256(copy[:-DIGEST_BYTES]).digest() == copy[-DIGEST_BYTES:]
 
 
-async def test_search_is_paginated(root: Person, store: Client) -> None:
+async def test_search_is_paginated(root: FormClient, store: Client) -> None:
     for start in range(0, 300, 100):
         await store.txn(
             then=[Put(f"many/{number:03d}", f"value of <b>{number}</b>") for number in range(start, start + 100)]
@@ -97,7 +97,7 @@ async def test_search_is_paginated(root: Person, store: Client) -> None:
     assert root.links("/keys?key=many/") == ["/keys?key=many/007"]
 
 
-async def test_users_and_roles_can_be_managed_before_auth_is_enabled(root: Person) -> None:
+async def test_users_and_roles_can_be_managed_before_auth_is_enabled(root: FormClient) -> None:
     await root.get("/users")
     assert "First create a user root" in root.text
     for fields in (

@@ -10,7 +10,7 @@ from recipes.console.options import Options
 from recipes.console.pages import deleted
 from recipes.console.server import Console
 from tests.recipes.conftest import not_through_proxy
-from tests.recipes.console.people import Person
+from tests.recipes.console.form_client import FormClient
 from tests.recipes.console.test_keys import HOSTILE
 
 pytestmark = [pytest.mark.asyncio, not_through_proxy("does not answer progress requests")]
@@ -22,7 +22,7 @@ def _short_search(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deleted, "SEARCHED_REVISIONS_MAX", 300)
 
 
-async def test_undelete_restores_only_the_previewed_keys(ann: Person, kv: Client, namespace: str) -> None:
+async def test_undelete_restores_only_the_previewed_keys(ann: FormClient, kv: Client, namespace: str) -> None:
     for key in (*HOSTILE, b"theirs", b"kept"):
         await kv.put(key, key)
     await kv.delete("", prefix=True)
@@ -40,7 +40,7 @@ async def test_undelete_restores_only_the_previewed_keys(ann: Person, kv: Client
 
 
 async def test_older_deletions_are_paginated(
-    ann: Person, kv: Client, namespace: str, monkeypatch: pytest.MonkeyPatch
+    ann: FormClient, kv: Client, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deleted, "DELETIONS", 1)
     for key in ("apple", "pear", "plum"):
@@ -59,6 +59,6 @@ async def test_read_only_console_has_no_undelete_form(endpoint: str, kv: Client,
     await kv.put("apple", "")
     revision = (await kv.delete("apple")).revision
     async with Console(Connection((endpoint,), timeout=30), Options(port=0, read_only=True)) as console:
-        bob = Person(console.url)
+        bob = FormClient(console.url)
         assert "apple" in await bob.get(f"/keys/undelete?below={namespace}&revision={revision}")
         assert not bob.forms("/keys/undelete")

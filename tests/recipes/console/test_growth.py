@@ -16,7 +16,7 @@ from recipes.console.server import Console
 from recipes.inventory import backlog, growth, space
 from recipes.inventory.consumer_lag import Lag
 from recipes.inventory.space import NEVER_COMPACTED, SpaceReport, overdue_revision
-from tests.recipes.console.people import Person
+from tests.recipes.console.form_client import FormClient
 from tests.recipes.inventory.test_backlogs import fill
 from tests.recipes.inventory.test_commands import kvctl
 from tests.support.etcd import GenuineEtcd, newest
@@ -36,7 +36,7 @@ def _low_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("recipes.console.monitor.INTERVAL_SECONDS", 0.2)
 
 
-async def overview(ann: Person, text: str, *, has: bool = True, path: str = "/") -> str:
+async def overview(ann: FormClient, text: str, *, has: bool = True, path: str = "/") -> str:
     async def is_so() -> bool:
         await ann.get(path)
         return (text in ann.text) == has
@@ -59,7 +59,7 @@ async def warnings(endpoint: str, *arguments: str) -> str:
     ],
 )
 async def test_unbounded_retention_causes_a_warning(
-    kv: Client, ann: Person, endpoint: str, namespace: str, command: str, key: str, finding: str
+    kv: Client, ann: FormClient, endpoint: str, namespace: str, command: str, key: str, finding: str
 ) -> None:
     await kv.put("topics.groups/orders/billing/shards/0", '{"offset": 1, "tries": {}}')
     await fill(kv, map(key.format, range(MANY - 1)))
@@ -73,7 +73,7 @@ async def test_unbounded_retention_causes_a_warning(
 
 @pytest.mark.asyncio
 async def test_an_abandoned_group_is_pointed_out_with_a_command_that_works(
-    kv: Client, ann: Person, endpoint: str, namespace: str
+    kv: Client, ann: FormClient, endpoint: str, namespace: str
 ) -> None:
     topic, path = Topic(kv, "orders"), f"/?in={namespace}"
     async with topic.consume("billing", shards=1, ttl=600) as member:
@@ -130,13 +130,13 @@ def test_revisions_skipped_by_a_restore_are_not_history(
 
 
 @asynccontextmanager
-async def looking_at(server: ServerProcess) -> AsyncIterator[tuple[Client, Person]]:
+async def looking_at(server: ServerProcess) -> AsyncIterator[tuple[Client, FormClient]]:
     with server:
         async with (
             Client(server.endpoint, timeout=60) as kv,
             Console(Connection((server.endpoint,), timeout=60), Options(port=0)) as console,
         ):
-            yield kv, Person(console.url)
+            yield kv, FormClient(console.url)
 
 
 def server_of(kind: str) -> ServerProcess:

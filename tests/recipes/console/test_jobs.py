@@ -8,7 +8,7 @@ from recipes import Client, Queue, Topic
 from recipes.console.connection import Connection
 from recipes.console.options import Options
 from recipes.console.server import Console
-from tests.recipes.console.people import Form, Person
+from tests.recipes.console.form_client import Form, FormClient
 from tests.recipes.leases import revoke_all
 
 pytestmark = pytest.mark.asyncio
@@ -22,7 +22,7 @@ async def fail(job) -> None:
             raise OSError(MARKUP)
 
 
-async def test_jobs_are_paged_and_filtered(kv: Client, ann: Person, namespace: str) -> None:
+async def test_jobs_are_paged_and_filtered(kv: Client, ann: FormClient, namespace: str) -> None:
     queue = Queue(kv, "mail")
     await queue.put_many([f"letter-{number}." for number in range(100)])
     await queue.put("the last letter")
@@ -44,7 +44,7 @@ async def test_jobs_are_paged_and_filtered(kv: Client, ann: Person, namespace: s
 
 
 async def test_job_shows_its_traceback_as_text_and_is_cancelled_after_a_confirmation(
-    kv: Client, ann: Person, endpoint: str, namespace: str
+    kv: Client, ann: FormClient, endpoint: str, namespace: str
 ) -> None:
     queue = Queue(kv, "mail", retry_delay=3600)
     await queue.put(MARKUP, id="7", headers={MARKUP: MARKUP})
@@ -53,7 +53,7 @@ async def test_job_shows_its_traceback_as_text_and_is_cancelled_after_a_confirma
     path = f"/queues/jobs?in={namespace}&queue=mail&id=7"
 
     async with Console(Connection((endpoint,), timeout=30), Options(port=0, read_only=True)) as console:
-        reader = Person(console.url)
+        reader = FormClient(console.url)
         await reader.get(path)
         assert "Next retry" in reader.text
         assert not reader.forms("/queues")
@@ -75,7 +75,7 @@ async def test_job_shows_its_traceback_as_text_and_is_cancelled_after_a_confirma
     revoke_all(endpoint)  # the receipt would outlast the test
 
 
-async def test_topic_shows_tracebacks_as_text(kv: Client, ann: Person, namespace: str) -> None:
+async def test_topic_shows_tracebacks_as_text(kv: Client, ann: FormClient, namespace: str) -> None:
     topic = Topic(kv, "orders")
     await topic.publish("bad")
     async with topic.consume("billing", shards=1, replay=True, max_tries=2, retry_delay=0) as group:

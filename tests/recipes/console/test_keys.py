@@ -8,7 +8,7 @@ import pytest
 
 from recipes import Client, Put
 from recipes.console.versions import read_versions
-from tests.recipes.console.people import Person
+from tests.recipes.console.form_client import FormClient
 
 pytestmark = pytest.mark.asyncio
 
@@ -31,14 +31,14 @@ def top(namespace: str) -> str:
     return namespace
 
 
-async def test_overview_shows_cluster_health(ann: Person, top: str) -> None:
+async def test_overview_shows_cluster_health(ann: FormClient, top: str) -> None:
     assert "All is well" in await ann.get(f"/?in={top}")
     assert "1 member," in ann.text
     assert "leader" in ann.text
     assert "Everything" not in ann.body
 
 
-async def test_tree_opens_at_the_page_of_the_selected_key(kv: Client, ann: Person, top: str) -> None:
+async def test_tree_opens_at_the_page_of_the_selected_key(kv: Client, ann: FormClient, top: str) -> None:
     names = [f"{number:03}/x" for number in range(250)]
     for start in range(0, len(names), 100):
         await kv.txn(then=[Put(name, "") for name in names[start : start + 100]])
@@ -49,7 +49,7 @@ async def test_tree_opens_at_the_page_of_the_selected_key(kv: Client, ann: Perso
     assert "000/ 1 001/ 1" in ann.text
 
 
-async def test_keys_and_values_are_html_escaped(kv: Client, ann: Person, top: str) -> None:
+async def test_keys_and_values_are_html_escaped(kv: Client, ann: FormClient, top: str) -> None:
     for name in HOSTILE:
         await kv.put(name, name)
     page = await ann.get(f"/keys?below={quote(top)}")
@@ -67,7 +67,7 @@ async def test_keys_and_values_are_html_escaped(kv: Client, ann: Person, top: st
         assert "The value is unchanged" in ann.text
 
 
-async def test_edit_is_previewed_before_it_is_written(kv: Client, ann: Person, top: str) -> None:
+async def test_edit_is_previewed_before_it_is_written(kv: Client, ann: FormClient, top: str) -> None:
     lease = await kv.grant_lease(600)
     before = await kv.put("app", '{"size": 4, "name": "x"}', lease=lease)
     await ann.get(f"/keys?key={top}app")
@@ -85,7 +85,7 @@ async def test_edit_is_previewed_before_it_is_written(kv: Client, ann: Person, t
     await kv.revoke_lease(lease)
 
 
-async def test_concurrent_edit_shows_a_conflict(kv: Client, ann: Person, top: str) -> None:
+async def test_concurrent_edit_shows_a_conflict(kv: Client, ann: FormClient, top: str) -> None:
     await kv.put("app", "one")
     await ann.get(f"/keys/edit?key={top}app")
     await ann.send(ann.form("/keys/edit"), value="mine", step="review")
@@ -99,7 +99,7 @@ async def test_concurrent_edit_shows_a_conflict(kv: Client, ann: Person, top: st
     assert (await kv.get("app")).text == "mine"  # type: ignore[union-attr]
 
 
-async def test_review_warns_about_invalid_syntax(kv: Client, ann: Person, top: str) -> None:
+async def test_review_warns_about_invalid_syntax(kv: Client, ann: FormClient, top: str) -> None:
     await kv.put("a", '{"size": 4}')
     await kv.put("b.yaml", "size: 4")
     for name, text in (("a", '{"size": '), ("b.yaml", "size: [")):
@@ -109,7 +109,7 @@ async def test_review_warns_about_invalid_syntax(kv: Client, ann: Person, top: s
         assert "Write anyway" in ann.text
 
 
-async def test_old_version_of_a_deleted_key_can_be_restored(kv: Client, ann: Person, top: str) -> None:
+async def test_old_version_of_a_deleted_key_can_be_restored(kv: Client, ann: FormClient, top: str) -> None:
     first = await kv.put("app", "one")
     await kv.put("app", "two")
     await kv.delete("app")
@@ -124,7 +124,7 @@ async def test_old_version_of_a_deleted_key_can_be_restored(kv: Client, ann: Per
 
 
 async def test_binary_values_are_edited_as_hex_and_line_endings_are_preserved(
-    kv: Client, ann: Person, top: str
+    kv: Client, ann: FormClient, top: str
 ) -> None:
     await kv.put("bytes", b"\x00\xff")
     await ann.get(f"/keys/edit?key={top}bytes")
@@ -140,7 +140,7 @@ async def test_binary_values_are_edited_as_hex_and_line_endings_are_preserved(
     assert (await kv.get("lines")).value == b"a\r\nc\r\n"  # type: ignore[union-attr]
 
 
-async def test_key_can_be_created_and_deleted(kv: Client, ann: Person, top: str) -> None:
+async def test_key_can_be_created_and_deleted(kv: Client, ann: FormClient, top: str) -> None:
     await ann.get(f"/keys/edit?below={top}")
     await ann.send(ann.form("/keys/edit"), name="", value="x", step="review")
     assert "Enter a name for the key" in ann.text

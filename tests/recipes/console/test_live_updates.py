@@ -18,7 +18,7 @@ from recipes.console.server import Console
 from recipes.console.sessions import SessionStore
 from recipes.console.urls import Query
 from recipes.testing import EmbeddedNode
-from tests.recipes.console.people import Person
+from tests.recipes.console.form_client import FormClient
 
 pytestmark = pytest.mark.asyncio
 
@@ -64,7 +64,7 @@ async def test_the_overview_says_in_its_headline_that_the_cluster_is_unreachable
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with EmbeddedNode() as node, Console(Connection((node.endpoint,), timeout=600), Options(port=0)) as console:
-        assert "unreachable" not in await Person(console.url).get("/")
+        assert "unreachable" not in await FormClient(console.url).get("/")
         host, port = urlsplit(console.url).netloc.split(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         with closing(writer):

@@ -8,17 +8,17 @@ from urllib.parse import quote
 import pytest
 
 from recipes import Client
-from tests.recipes.console.people import Person
+from tests.recipes.console.form_client import FormClient
 from tests.recipes.inventory.test_backlogs import fill
 
 pytestmark = pytest.mark.asyncio
 
 
-def rows(ann: Person) -> list[int]:
+def rows(ann: FormClient) -> list[int]:
     return sorted({int(number) for number in re.findall(r"row(\d{3})", ann.text)})
 
 
-async def follow(ann: Person, page: str, label: str) -> str:
+async def follow(ann: FormClient, page: str, label: str) -> str:
     (address,) = re.findall(rf'<a href="([^"]*)">{label}</a>', page)
     return await ann.get(address.replace("&amp;", "&"))
 
@@ -37,7 +37,7 @@ async def follow(ann: Person, page: str, label: str) -> str:
         ("/work?pool=p&", "work/p/workers/row{:03}"),
     ],
 )
-async def test_every_row_is_on_one_page(kv: Client, ann: Person, namespace: str, path: str, key: str) -> None:
+async def test_every_row_is_on_one_page(kv: Client, ann: FormClient, namespace: str, path: str, key: str) -> None:
     await fill(kv, map(key.format, range(103)))
     first = await ann.get(f"{path}in={quote(namespace)}")
     assert rows(ann) == list(range(100))
@@ -48,7 +48,7 @@ async def test_every_row_is_on_one_page(kv: Client, ann: Person, namespace: str,
     assert rows(ann) == [100, 101, 102]
 
 
-async def test_dead_letters_of_a_later_page_can_be_dropped(kv: Client, ann: Person, namespace: str) -> None:
+async def test_dead_letters_of_a_later_page_can_be_dropped(kv: Client, ann: FormClient, namespace: str) -> None:
     for number in range(102):
         await kv.put(f"queues/mail/dead/100/{number:03}", f"row{number:03}")
     await follow(ann, await ann.get(f"/queues?queue=mail&in={quote(namespace)}"), "Next")

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from recipes.console.rendering import FOLDER
-from tests.recipes.console.people import Person
+from tests.recipes.console.form_client import FormClient
 
 
 def test_no_template_has_an_address_that_leaves_the_path_out() -> None:
@@ -16,7 +16,7 @@ def test_no_template_has_an_address_that_leaves_the_path_out() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_proxy_that_is_set_up_wrongly_is_named(ann: Person) -> None:
+async def test_a_proxy_that_is_set_up_wrongly_is_named(ann: FormClient) -> None:
     assert "must strip /console" in await ann.get("/console/keys", **{"X-Forwarded-Prefix": "/console"})
     assert "send a path such as /console" in await ann.get("/", **{"X-Forwarded-Prefix": "//example.org"})
     assert not ann.links("//")

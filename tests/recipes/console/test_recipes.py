@@ -37,7 +37,7 @@ from recipes.config import reports
 from recipes.console.server import Console
 from recipes.inventory.services import instances
 from recipes.jobs.cron.run_report import RunReport
-from tests.recipes.console.people import Person
+from tests.recipes.console.form_client import FormClient
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -49,7 +49,7 @@ Open = Callable[..., Awaitable[str]]
 
 
 @pytest.fixture
-def look(ann: Person, namespace: str) -> Open:
+def look(ann: FormClient, namespace: str) -> Open:
     """Opens a page for the test's namespace, and answers what a person reads there."""
 
     async def look(path: str, **arguments: str) -> str:
@@ -75,7 +75,7 @@ async def test_every_page_has_an_empty_state(look: Open) -> None:
         assert words in await look(path)
 
 
-async def test_the_overview_says_what_needs_attention(kv: Client, ann: Person, look: Open, namespace: str) -> None:
+async def test_the_overview_says_what_needs_attention(kv: Client, ann: FormClient, look: Open, namespace: str) -> None:
     queue = Queue(kv, "mail", max_tries=1)
     await queue.put("to ada")
     async with (
@@ -90,7 +90,7 @@ async def test_the_overview_says_what_needs_attention(kv: Client, ann: Person, l
         assert "1 service, 1 instance 1 queue" in page
 
 
-async def test_pages_name_the_namespaces_of_applications(endpoint: str, ann: Person, look: Open) -> None:
+async def test_pages_name_the_namespaces_of_applications(endpoint: str, ann: FormClient, look: Open) -> None:
     async with (
         Client(endpoint, namespace="0-shop/", timeout=SECONDS) as shop,  # pages name the first ones of all tests'
         Registry(shop).register("web", "10.0.0.5:80", ttl=600),
@@ -136,7 +136,7 @@ async def test_services_page_shows_instances_and_their_status(kv: Client, look: 
         assert "of 10 min left" in page
 
 
-async def test_instance_can_be_drained_and_undrained(kv: Client, ann: Person, look: Open) -> None:
+async def test_instance_can_be_drained_and_undrained(kv: Client, ann: FormClient, look: Open) -> None:
     async with Registry(kv).register("web", "10.0.0.5:80", instance_id="a", ttl=600) as registration:
         await look("/services", service="web")
         await ann.send(ann.form("/services"), status="draining")
@@ -159,7 +159,7 @@ async def test_instance_can_be_drained_and_undrained(kv: Client, ann: Person, lo
 
 
 async def test_status_change_reports_an_outdated_library(
-    kv: Client, endpoint: str, namespace: str, released_code: Path, ann: Person, look: Open
+    kv: Client, endpoint: str, namespace: str, released_code: Path, ann: FormClient, look: Open
 ) -> None:
     program = (
         "import asyncio, sys; from recipes import Client, Registry\n"
@@ -186,7 +186,7 @@ async def test_status_change_reports_an_outdated_library(
 
 
 async def test_locks_page_releases_a_lock_after_confirmation(
-    kv: Client, connect: Callable[[], Awaitable[Client]], ann: Person, look: Open
+    kv: Client, connect: Callable[[], Awaitable[Client]], ann: FormClient, look: Open
 ) -> None:
     other = await connect()
     async with (
@@ -232,7 +232,7 @@ async def test_locks_page_releases_a_lock_after_confirmation(
         await one.release()
 
 
-async def test_queues_page_shows_and_drops_dead_letters(kv: Client, ann: Person, look: Open) -> None:
+async def test_queues_page_shows_and_drops_dead_letters(kv: Client, ann: FormClient, look: Open) -> None:
     queue = Queue(kv, "mail", max_tries=1)
     await queue.put_many(["to <b>ada</b>", "to bob", "to cy", "to dan"], headers={"<u>": "<s>acme</s>"})
     async with queue.consumer(ttl=600, owner="mailer") as jobs:
@@ -376,7 +376,7 @@ class Flags:
 
 
 async def test_a_flag_has_a_switch_and_a_percentage(
-    kv: Client, ann: Person, look: Open, monkeypatch: pytest.MonkeyPatch
+    kv: Client, ann: FormClient, look: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.console.pages.configurations.REFUSAL_SECONDS", 0.001)
     await kv.put("app", '{"more": {"<b>": {}}}')
@@ -396,7 +396,7 @@ async def test_a_flag_has_a_switch_and_a_percentage(
         assert ann.status == 404
 
 
-async def test_config_can_be_published_staged_and_rolled_back(kv: Client, ann: Person, look: Open) -> None:
+async def test_config_can_be_published_staged_and_rolled_back(kv: Client, ann: FormClient, look: Open) -> None:
     store = ConfigStore(kv, "config/app")
     first = await store.publish('{"size": 1}', who="ann", why="begin")
     assert "config/app" in await look("/configurations")

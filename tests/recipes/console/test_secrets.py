@@ -15,7 +15,7 @@ import pytest
 from recipes import Client, ConfigStore, Flag, HotConfig
 from recipes.ctl.cli import main
 from tests.recipes.conftest import not_through_proxy
-from tests.recipes.console.people import Person
+from tests.recipes.console.form_client import FormClient
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = [pytest.mark.asyncio, not_through_proxy("does not answer progress requests")]
@@ -58,7 +58,7 @@ class PlainSettings(pydantic.BaseModel):
 class Operator:
     """Runs commands and opens pages, and fails if any of them shows the password."""
 
-    def __init__(self, endpoint: str, namespace: str, person: Person) -> None:
+    def __init__(self, endpoint: str, namespace: str, person: FormClient) -> None:
         self.endpoint = endpoint
         self.namespace = namespace
         self.person = person
@@ -82,7 +82,7 @@ class Operator:
 
 
 @pytest.fixture
-def operator(endpoint: str, namespace: str, ann: Person) -> Operator:
+def operator(endpoint: str, namespace: str, ann: FormClient) -> Operator:
     return Operator(endpoint, namespace, ann)
 
 

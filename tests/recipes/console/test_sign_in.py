@@ -15,7 +15,7 @@ from recipes.console.on_demand_catalog import OnDemandCatalog
 from recipes.console.options import Options
 from recipes.console.server import Console
 from recipes.inventory.key_classifier import RecipeKind
-from tests.recipes.console.people import Person
+from tests.recipes.console.form_client import FormClient
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess
 
@@ -54,8 +54,8 @@ async def url(guarded: ServerProcess) -> AsyncIterator[str]:
         yield console.url
 
 
-async def sign_in(url: str, user: str) -> Person:
-    person = Person(url)
+async def sign_in(url: str, user: str) -> FormClient:
+    person = FormClient(url)
     await person.get("/keys")
     assert (person.status, "Sign in" in person.text) == (401, True)
     await person.send(person.form("/sign-in"), user=user, password=f"{user}'s")
@@ -64,7 +64,7 @@ async def sign_in(url: str, user: str) -> Person:
 
 
 async def test_every_page_requires_sign_in(url: str) -> None:
-    stranger = Person(url)
+    stranger = FormClient(url)
     for path in ("/", "/keys", "/keys?key=secret", "/services", "/locks", "/members", "/users", "/search?for=a"):
         await stranger.get(path)
         assert stranger.status == 401, path
@@ -153,7 +153,7 @@ async def test_recipe_pages_are_limited_to_readable_namespaces(url: str, guarded
 
 
 async def test_signing_in_below_a_path_stays_there(url: str) -> None:
-    ann = Person(url)
+    ann = FormClient(url)
     proxy = {"X-Forwarded-Prefix": "/console", "X-Forwarded-Proto": "https"}
     await ann.get("/keys?key=app/greeting", **proxy)
     body = urlencode({**ann.form("/console/sign-in").fields, "user": "ann", "password": "ann's"})

@@ -12,7 +12,7 @@ from recipes.console.connection import Connection
 from recipes.console.options import Options
 from recipes.console.server import Console
 from recipes.sync import Client, ConfigStore, Cron, Lock, Once, Queue, Registry, Topic, Work
-from tests.recipes.console.people import Form, Person
+from tests.recipes.console.form_client import Form, FormClient
 from tests.recipes.inventory.guarded_cluster import GuardedCluster, cluster  # noqa: F401
 
 pytestmark = pytest.mark.processes
@@ -75,7 +75,7 @@ def test_commands_list_what_the_role_may_read(team: GuardedCluster) -> None:
 @pytest.mark.asyncio
 async def test_pages_list_what_the_role_may_read(team: GuardedCluster) -> None:
     async with Console(Connection((team.endpoint,), timeout=60), Options(port=0)) as console:
-        ann = Person(console.url)
+        ann = FormClient(console.url)
         await ann.get("/")
         await ann.send(ann.form("/sign-in"), user="team", password="pw")
         for recipe, _, page in LISTS:

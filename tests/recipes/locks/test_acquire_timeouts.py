@@ -20,8 +20,8 @@ from recipes import (
 from recipes._base.arguments import TimeLimit
 from recipes.locks import acquirable, contender
 from recipes.testing import FaultProxy
+from tests.recipes.exclusion_checker import MAKERS
 from tests.recipes.lock_costs import Costs
-from tests.recipes.referee import MAKERS
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio

@@ -18,8 +18,8 @@ from recipes.locks.wait_rules import STRIDE_MAX
 from recipes.testing import EmbeddedNode
 from tests.recipes import interleavings
 from tests.recipes.conftest import Connect, not_through_proxy
+from tests.recipes.exclusion_checker import MAKERS
 from tests.recipes.lock_costs import Costs
-from tests.recipes.referee import MAKERS
 
 pytestmark = pytest.mark.asyncio
 

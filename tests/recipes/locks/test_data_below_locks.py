@@ -22,8 +22,8 @@ from recipes import (
 )
 from recipes.locks.countdown import CROWD
 from recipes.locks.leased_range import leased_keys
+from tests.recipes.exclusion_checker import MAKERS
 from tests.recipes.lock_costs import Costs
-from tests.recipes.referee import MAKERS
 
 pytestmark = pytest.mark.asyncio
 

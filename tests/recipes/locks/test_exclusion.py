@@ -13,7 +13,7 @@ from recipes.testing import EmbeddedCluster
 from recipes.testing.plugin import kv_cluster, kv_cluster_of_the_run  # noqa: F401
 from tests.campaigns.faults.checker import HistoryError
 from tests.recipes import interleavings, paused
-from tests.recipes.referee import in_turn
+from tests.recipes.exclusion_checker import in_turn
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
@@ -21,19 +21,19 @@ pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.parametrize("contest", interleavings.CONTESTS)
 async def test_only_holders_write_under_random_faults(endpoint: str, namespace: str, contest: str, seed: int) -> None:
-    referee = await interleavings.contest(endpoint, namespace, contest, seed)
-    assert referee.accepted > 0
+    checker = await interleavings.contest(endpoint, namespace, contest, seed)
+    assert checker.accepted > 0
 
 
 async def test_only_holders_write_during_cluster_leader_loss(kv_cluster: EmbeddedCluster) -> None:  # noqa: F811
-    referee = await interleavings.contest(
+    checker = await interleavings.contest(
         kv_cluster.endpoints,
         "exclusion/",
         "lock",
         seed=1,
         disturb=lambda: interleavings.lose_the_leader(kv_cluster, random.Random(1)),
     )
-    assert referee.accepted > 0
+    assert checker.accepted > 0
 
 
 async def test_checker_detects_a_broken_lock(endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:

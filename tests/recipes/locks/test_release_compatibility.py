@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from recipes import Client, Session
-from tests.recipes.referee import judged
+from tests.recipes.exclusion_checker import checking
 from tests.released.checkout import FOURTH, ROOT, SECOND, THIRD, checkout
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
@@ -57,7 +57,7 @@ async def test_mutual_exclusion_holds_across_releases(
     processes = list(programs)
     leases: set[int] = set()
     try:
-        async with asyncio.timeout(60), judged(kv) as referee, Session(kv, ttl=120) as gate:
+        async with asyncio.timeout(60), checking(kv) as checker, Session(kv, ttl=120) as gate:
             await kv.put(f"{queue}gate1", "", lease=gate)
             closed = await kv.put(f"{queue}gate2", "", lease=gate)
             async with kv.watch(queue, prefix=True, start_revision=closed.revision + 1) as arrivals:
@@ -80,5 +80,5 @@ async def test_mutual_exclusion_holds_across_releases(
                 await process.wait()
     for lease in leases.intersection(await kv.leases()):  # etcdctl leaves them to expire
         await kv.revoke_lease(lease)
-    referee.check()
-    assert referee.accepted == 2 * TASKS * len(programs)
+    checker.check()
+    assert checker.accepted == 2 * TASKS * len(programs)

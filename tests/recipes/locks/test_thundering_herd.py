@@ -11,7 +11,7 @@ from recipes import Client, Session
 from recipes.client.channel import Channel
 from recipes.client.watch import WatchHub
 from tests.recipes.conftest import THROUGH_PROXY
-from tests.recipes.referee import MAKERS
+from tests.recipes.exclusion_checker import MAKERS
 
 pytestmark = pytest.mark.asyncio
 

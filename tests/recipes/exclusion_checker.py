@@ -1,7 +1,7 @@
 """Judges, from the store's own history, whether everybody who wrote held what protects the write.
 
 Contenders take their places below ``held/<contest>/``, and write ``results/<contest>`` with the name of their key as
-the value. The referee replays all events and works out by itself whose turn it was at each revision, from the rule that
+the value. The checker replays all events and works out by itself whose turn it was at each revision, from the rule that
 the contest's name begins with: ``lock``, ``election``, ``rwlock`` or ``semaphore2`` (with two permits). A write by
 anybody else is stale.
 """
@@ -41,7 +41,7 @@ def in_turn(contest: str, key: str, queue: dict[str, int]) -> bool:
     return len(before) < permits
 
 
-class Referee:
+class ExclusionChecker:
     """Sees every event once, in order.
 
     Attributes:
@@ -84,21 +84,21 @@ class Referee:
 
 
 @asynccontextmanager
-async def judged(kv: Client) -> AsyncIterator[Referee]:
-    """Have a referee see everything that happens in a client's namespace meanwhile; it is complete at the end."""
-    referee = Referee()
+async def checking(kv: Client) -> AsyncIterator[ExclusionChecker]:
+    """Have a checker see everything that happens in a client's namespace meanwhile; it is complete at the end."""
+    checker = ExclusionChecker()
 
     async def follow() -> None:
         async with kv.watch("", prefix=True, start_revision=start) as events:
             async for event in events:
                 if event.key == "end":
                     return
-                referee.see(event)
+                checker.see(event)
 
     start = (await kv.range("end")).revision + 1
     following = asyncio.ensure_future(follow())
     try:
-        yield referee
+        yield checker
         await kv.put("end", "")
         await asyncio.wait_for(following, SECONDS)
     finally:

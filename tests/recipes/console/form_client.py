@@ -1,4 +1,4 @@
-"""Somebody who uses the console without scripts: follows links and sends the forms that pages have."""
+"""An HTTP client for the console that runs no scripts: it follows links and submits forms."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Form:
     fields: dict[str, str]
 
 
-class Person:
+class FormClient:
     """Keeps cookies as a browser does.
 
     Args:
