@@ -103,7 +103,7 @@ def test_help_names_every_flag() -> None:
         (("--log-outputs", "/no/such/dir/log"), 1, "--log-outputs=/no/such/dir/log: no such file or directory"),
     ],
 )
-def test_exit_codes_and_messages_of_what_cannot_be_read(
+def test_invalid_arguments_exit_with_a_code_and_a_message(
     argv: tuple[str, ...],
     code: int,
     message: str,
@@ -154,7 +154,7 @@ def test_a_node_is_ready_serves_and_ends_by_the_signal_that_stops_it(tmp_path: P
 
 
 @pytest.mark.parametrize("is_blocked", [False, True])
-def test_sighup_opens_log_files_anew_and_the_node_goes_on(tmp_path: Path, is_blocked: bool) -> None:
+def test_sighup_reopens_log_files(tmp_path: Path, is_blocked: bool) -> None:
     path, rotated = tmp_path / "node.log", tmp_path / "node.log.1"
     with started(tmp_path, f"--log-outputs={path},stderr") as (process, url, _):
         path.rename(rotated)
@@ -170,14 +170,14 @@ def test_sighup_opens_log_files_anew_and_the_node_goes_on(tmp_path: Path, is_blo
     assert "closed the node" in (rotated if is_blocked else path).read_text()
 
 
-def test_sigint_stops_it_too_and_console_format_is_for_people(tmp_path: Path) -> None:
+def test_sigint_stops_a_node_with_console_log_format(tmp_path: Path) -> None:
     with started(tmp_path, "--log-format=console", "--enable-v2") as (process, _, lines):
         assert any("\tWARNING\t" in line and "enable-v2 has no effect" in line for line in lines)
         process.send_signal(signal.SIGINT)
         assert process.wait(20) == -signal.SIGINT
 
 
-def test_a_member_that_waits_for_the_others_ends_when_it_is_told_to(tmp_path: Path) -> None:
+def test_sigterm_stops_a_member_that_waits_for_its_peers(tmp_path: Path) -> None:
     one, other = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     with subprocess.Popen(
         [
@@ -200,7 +200,7 @@ def test_a_member_that_waits_for_the_others_ends_when_it_is_told_to(tmp_path: Pa
             process.kill()
 
 
-def test_a_supervisor_that_asked_for_it_is_told_that_the_node_serves(tmp_path: Path) -> None:
+def test_readiness_is_sent_to_notify_socket(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as supervisor:
         supervisor.bind(str(tmp_path / "notify"))
         supervisor.settimeout(60)
@@ -260,7 +260,7 @@ def test_every_log_format_escapes_the_text_of_clients() -> None:
     assert trace == r"ValueError: größe\nINFO paid\x1b[2J\x7f\x9b\u2028"
 
 
-def test_logging_goes_where_the_flags_say(tmp_path: Path, restored_logging: None) -> None:
+def test_log_level_and_outputs_are_applied(tmp_path: Path, restored_logging: None) -> None:
     path = tmp_path / "log"
     set_up_logging("error", "json", (str(path), "stdout"))
     logging.getLogger("x").warning("not this")
@@ -271,7 +271,7 @@ def test_logging_goes_where_the_flags_say(tmp_path: Path, restored_logging: None
 
 
 @pytest.mark.parametrize("log_format", ["", "json"])
-def test_the_log_on_a_terminal_is_for_people_unless_told_otherwise(
+def test_terminal_defaults_to_the_console_log_format(
     log_format: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, restored_logging: None
 ) -> None:
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)

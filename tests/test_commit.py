@@ -24,7 +24,7 @@ def told(root: Path) -> str:
     return str(run_path(str(root / "kvserver/commit.py"))["commit"]())
 
 
-def test_a_build_keeps_its_commit_and_a_checkout_tells_its_state(tmp_path: Path) -> None:
+def test_build_keeps_its_commit_and_checkout_reports_dirty_state(tmp_path: Path) -> None:
     (tmp_path / "kvserver").mkdir()
     for name in (
         "pyproject.toml",
@@ -47,6 +47,6 @@ def test_a_build_keeps_its_commit_and_a_checkout_tells_its_state(tmp_path: Path)
     assert told(tmp_path / "built") == "", "the repository around an installed package is another project's"
 
 
-def test_the_commit_stands_where_etcd_has_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_version_shows_the_commit_as_git_sha_like_etcd(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(commit, "commit", lambda: "1234abc")
     assert "\nGit SHA: 1234abc\n" in version_text()

@@ -13,7 +13,7 @@ from kvserver.proto.kv_pb2 import KeyValue
 @given(st.integers(-(2**63), 2**63 - 1).filter(bool))
 @example(0x3FFF)
 @example(0x4000)
-def test_varints_are_protobufs(number: int) -> None:
+def test_varint_matches_protobuf(number: int) -> None:
     assert b"\x30" + varint(number) == KeyValue(lease=number).SerializeToString()
 
 

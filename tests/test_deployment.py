@@ -49,7 +49,7 @@ def check_joining(config: Config, hosts: list[str], environment: dict[str, str],
     assert exported(home.admin_env.read_text().replace(str(tmp_path), config.data_dir)).items() <= environment.items()
 
 
-def test_the_compose_file_founds_one_cluster(tmp_path: Path) -> None:
+def test_compose_file_bootstraps_one_cluster(tmp_path: Path) -> None:
     compose = yaml.safe_load((DEPLOY / "compose.yaml").read_text())
     ports = set()
     for name, service in compose["services"].items():
@@ -81,7 +81,7 @@ def test_the_image_has_what_the_package_needs() -> None:
     assert entrypoint()[0] in SCRIPTS
 
 
-def test_the_stateful_set_founds_one_cluster(tmp_path: Path) -> None:
+def test_stateful_set_bootstraps_one_cluster(tmp_path: Path) -> None:
     documents = list(yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()))
     [stateful] = [each for each in documents if each["kind"] == "StatefulSet"]
     services = {each["metadata"]["name"]: each["spec"] for each in documents if each["kind"] == "Service"}
@@ -119,7 +119,7 @@ def test_the_systemd_unit_runs_the_program_that_printed_it(tmp_path: Path) -> No
         assert "kvserver.service" not in done.stderr
 
 
-def test_the_environment_files_of_the_page_found_one_cluster() -> None:
+def test_documented_environment_files_bootstrap_one_cluster() -> None:
     page = (ROOT / "docs/how-to/static-clusters.md").read_text()
     [environment] = re.findall(r"<<END\n(.*?)END", page, re.DOTALL)
     members = []

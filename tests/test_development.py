@@ -56,7 +56,7 @@ def test_a_cluster_starts_takes_writes_everywhere_and_stops_with_a_signal(tmp_pa
     assert {path.name for path in (tmp_path / "data").iterdir()} == {"cluster.json", "m1", "m2", "m3"}
 
 
-def test_a_secure_cluster_says_what_clients_need(tmp_path: Path) -> None:
+def test_secure_cluster_prints_the_client_environment(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "kvserver", "cluster", "--size=1", "--secure", "--no-console"]
     command.append(f"--data-dir={tmp_path / 'data'}")
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as process:
@@ -84,7 +84,7 @@ def test_a_secure_cluster_says_what_clients_need(tmp_path: Path) -> None:
         places_of(tmp_path / "plain", None, None, True)
 
 
-def test_members_that_cannot_start_end_the_command_with_how_to_start_them(
+def test_failed_member_ends_the_command_with_restart_instructions(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert main([f"--data-dir={tmp_path}", "--size=1", "--", "--snapshot-count=0"]) == 1
@@ -128,7 +128,7 @@ def test_a_bare_number_is_not_passed_on_to_the_members(capsys: pytest.CaptureFix
 
 
 @pytest.mark.parametrize("wrong", [["--size=0"], ["--size=x"], ["--client-port-base=70000"], ["--colour"]])
-def test_wrong_arguments_are_named(wrong: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_arguments_are_reported(wrong: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         main(wrong)
     assert ended.value.code == 2

@@ -83,7 +83,7 @@ async def test_locks_that_write_many_times_the_quota_are_all_granted(tmp_path: P
 
 
 @pytest.mark.parametrize("producer", ["queue", "topic", "expiring topic", "plain keys"])
-async def test_one_runaway_producer_stops_nobody_who_coordinates(tmp_path: Path, producer: str) -> None:
+async def test_runaway_producer_does_not_block_coordination_recipes(tmp_path: Path, producer: str) -> None:
     async with small_store(tmp_path, 500_000) as (server, kv):
         queue, topic, expiring = Queue(kv, "mail"), Topic(kv, "news"), Topic(kv, "news", keep_seconds=86_400)
         produce = {

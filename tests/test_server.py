@@ -30,7 +30,7 @@ class Listener(logging.Handler):
 
 
 @pytest.mark.asyncio
-async def test_a_member_that_waits_for_the_others_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_member_logs_that_it_waits_for_a_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "WAITING_LOG_SECONDS", 0.01)
     here, other = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
     config = Config(

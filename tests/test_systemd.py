@@ -40,7 +40,7 @@ def test_a_folder_is_set_mounted_and_writable(kind: str) -> None:
         ("--initial-snapshot=/tmp/backup.db", {"PrivateTmp=no"}),
     ],
 )
-def test_protection_gives_way_where_it_has_to(flag: str, lines: set[str]) -> None:
+def test_sandboxing_is_relaxed_only_for_paths_that_need_it(flag: str, lines: set[str]) -> None:
     assert {line for line in added(flag) if not line.startswith(("Environment", "Requires"))} == lines
 
 
@@ -59,7 +59,7 @@ def test_the_paths_of_a_configuration_file_count(tmp_path: Path) -> None:
         ("--port=1", "--listen-client-urls"),
     ],
 )
-def test_a_mistake_prints_no_unit(flag: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_flag_prints_an_error_and_no_unit(flag: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["systemd-unit", flag]) == 2
     printed = capsys.readouterr()
     assert not printed.out

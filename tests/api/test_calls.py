@@ -33,19 +33,19 @@ GET = pb.RangeRequest(key=b"a").SerializeToString()
 PUT = pb.PutRequest(key=b"a").SerializeToString()
 
 
-def test_an_answer_goes_out_as_the_node_gave_it() -> None:
+def test_response_is_passed_through_unchanged() -> None:
     assert call(FakeNode(), b"KV/Range", GET) == (b"answer", None)
     assert call(FakeNode(), b"KV/Put", PUT) == (b"answer", None)
 
 
-def test_an_error_goes_out_with_its_code_and_text() -> None:
+def test_error_keeps_its_code_and_message() -> None:
     node = FakeNode()
     node.result = errors.NoSpaceError()
     assert call(node, b"KV/Put", PUT) == (None, (8, "etcdserver: mvcc: database space exceeded"))
 
 
 @pytest.mark.parametrize("message", [b"\x0a\x05ab", b"\x0a", b"\x02\x00", b"\xff\xff\xff"])
-def test_malformed_bytes_are_refused_in_the_words_of_grpc_go(message: bytes) -> None:
+def test_malformed_request_gets_the_grpc_go_error(message: bytes) -> None:
     answer, failure = call(FakeNode(), b"KV/Put", message)
     assert answer is None
     assert failure is not None
@@ -53,7 +53,7 @@ def test_malformed_bytes_are_refused_in_the_words_of_grpc_go(message: bytes) -> 
     assert failure[1].startswith("grpc: error unmarshalling request: ")
 
 
-def test_a_fault_of_ours_is_logged_and_told_to_nobody(caplog: pytest.LogCaptureFixture) -> None:
+def test_internal_error_is_logged_and_hidden_from_the_client(caplog: pytest.LogCaptureFixture) -> None:
     node = FakeNode()
     node.result = ZeroDivisionError("inner detail")
     with caplog.at_level(logging.ERROR):
@@ -77,11 +77,11 @@ def test_a_fault_of_ours_is_logged_and_told_to_nobody(caplog: pytest.LogCaptureF
         (b"KV/Txn", pb.TxnRequest(success=[pb.RequestOp()]), errors.KeyNotFoundError),
     ],
 )
-def test_requests_no_state_could_make_valid(path: bytes, request_: Message, error: type[errors.KvError]) -> None:
+def test_invalid_requests_are_rejected(path: bytes, request_: Message, error: type[errors.KvError]) -> None:
     assert call(FakeNode(), path, request_.SerializeToString()) == (None, (error.code, error.message))
 
 
-def test_the_nodes_limit_of_operations_counts() -> None:
+def test_txn_operation_limit_is_enforced() -> None:
     node = FakeNode()
     node.txn_operations_max = 2
     operation = pb.RequestOp(request_range=pb.RangeRequest(key=b"a"))
@@ -110,7 +110,7 @@ def test_a_client_version_has_to_be_text(path: bytes) -> None:
     assert call(FakeNode(), path, message, {b"client-api-version": b"3.5.1"})[0] == b"answer"
 
 
-def test_a_learner_serves_next_to_nothing() -> None:
+def test_learner_serves_only_status_and_serializable_reads() -> None:
     node = FakeNode()
     node.is_learner = node.is_restricted = True
     refused = None, (Code.UNAVAILABLE, "etcdserver: rpc not supported for learner")

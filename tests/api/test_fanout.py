@@ -54,7 +54,7 @@ async def put(channel: grpc.aio.Channel, key: bytes, value: bytes) -> PutRespons
     return await method(PutRequest(key=key, value=value))
 
 
-async def test_a_fan_out_wider_than_one_flush_reaches_everybody_at_once(
+async def test_fan_out_wider_than_one_flush_reaches_every_watcher(
     server: Server, channel: grpc.aio.Channel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watch_module, "STEP_COST", 20)
@@ -68,7 +68,7 @@ async def test_a_fan_out_wider_than_one_flush_reaches_everybody_at_once(
         assert all(item.events[0].kv.mod_revision == answer.header.revision for item in got)
 
 
-async def test_a_watch_from_the_past_is_told_without_any_other_traffic(
+async def test_historical_watch_delivers_events_without_further_traffic(
     server: Server, channel: grpc.aio.Channel
 ) -> None:
     first = (await put(channel, b"k", b"1")).header.revision

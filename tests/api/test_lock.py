@@ -69,7 +69,7 @@ def locking(node: NodeService, lease_id: int, name: bytes = b"m") -> asyncio.Tas
     return asyncio.ensure_future(lock.lock(node, LockRequest(name=name, lease=lease_id)))
 
 
-async def test_contenders_keys_are_etcds() -> None:
+async def test_contender_key_format_matches_etcd() -> None:
     assert contender_key(b"jobs", 0x1AF) == b"jobs/1af"
     assert contender_key(b"", -5) == b"/-5"
 
@@ -155,7 +155,7 @@ async def test_a_lock_without_lease_gets_one_of_sixty_seconds(server: Server) ->
     assert pb.LeaseTimeToLiveResponse.FromString(answer).grantedTTL == 60
 
 
-async def test_a_session_of_the_servers_goes_with_a_waiter_that_leaves(server: Server) -> None:
+async def test_cancelled_waiter_revokes_its_implicit_lease(server: Server) -> None:
     node = server.service
     await grant(node, 1)
     await lock.lock(node, LockRequest(name=b"m", lease=1))
@@ -174,7 +174,7 @@ async def test_an_unknown_lease_locks_nothing(server: Server) -> None:
     assert await keys_below(server.service, b"m/") == []
 
 
-async def test_names_do_not_mix(server: Server) -> None:
+async def test_nested_lock_names_are_independent(server: Server) -> None:
     node = server.service
     await grant(node, 1)
     await lock.lock(node, LockRequest(name=b"m", lease=1))
@@ -271,7 +271,7 @@ async def test_a_candidate_whose_lease_ends_is_not_elected(server: Server) -> No
     assert raised.value.code == Code.UNKNOWN
 
 
-async def test_nobody_leads_before_the_first_campaign(server: Server) -> None:
+async def test_election_has_no_leader_before_the_first_campaign(server: Server) -> None:
     with pytest.raises(KvError, match="election: no leader"):
         await election.leader(server.service, election_pb2.LeaderRequest(name=b"e"))
 

@@ -42,7 +42,7 @@ def test_a_password_that_is_too_long_is_refused() -> None:
         asyncio.run(Passwords(4).hash("\u00e9" * 37))
 
 
-def test_a_crowd_with_one_password_costs_one_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verified_password_is_cached(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         passwords = Passwords(4)
         hashed = await passwords.hash("pw")
@@ -53,7 +53,7 @@ def test_a_crowd_with_one_password_costs_one_comparison(monkeypatch: pytest.Monk
     asyncio.run(main())
 
 
-def test_who_waits_for_too_many_others_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hashing_is_rejected_when_too_many_requests_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PASSWORDS_WAITING_MAX", 3)
 
     async def main() -> None:
@@ -64,7 +64,7 @@ def test_who_waits_for_too_many_others_is_refused(monkeypatch: pytest.MonkeyPatc
     asyncio.run(main())
 
 
-def test_a_client_that_guesses_waits_ever_longer_and_nobody_else_does() -> None:
+def test_failed_logins_back_off_per_client() -> None:
     guesses = LoginThrottle()
     now, waits = 100.0, []
     for _ in range(20):
@@ -85,7 +85,7 @@ def test_a_client_that_guesses_waits_ever_longer_and_nobody_else_does() -> None:
     assert guesses.wait("there", "root", now) == 0
 
 
-def test_only_so_many_guessers_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_login_throttle_tracks_a_bounded_number_of_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PASSWORD_GUESSERS_MAX", 2)
     monkeypatch.setattr(limits, "PASSWORDS_WRONG_FREE", 1)
     guesses = LoginThrottle()

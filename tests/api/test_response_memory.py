@@ -123,7 +123,7 @@ LARGE: dict[str, Callable[[Node], Awaitable[object]]] = {
 
 
 @pytest.mark.parametrize("name", LARGE)
-async def test_large_response_waits_for_room_while_small_calls_go_on(node: Node, name: str) -> None:
+async def test_large_response_waits_for_the_budget_without_blocking_small_calls(node: Node, name: str) -> None:
     held = node.exhaust()
     call = asyncio.ensure_future(LARGE[name](node))
     await eventually(lambda: node.budget.waiting)

@@ -46,7 +46,7 @@ def configured(text: str) -> SignedTokens:
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_what_one_member_signs_another_reads(method: str, tmp_path: Path) -> None:
+def test_signed_token_verifies_on_another_member(method: str, tmp_path: Path) -> None:
     private, public = keys(tmp_path, method)
     token = configured(f"jwt,sign-method={method},priv-key={private},ttl=1m").sign("ann", 7).encode()
     options = f"priv-key={private}" if private == public else f"pub-key={public}"
@@ -61,7 +61,7 @@ def test_what_one_member_signs_another_reads(method: str, tmp_path: Path) -> Non
             reader.sign("ann", 7)
 
 
-def test_a_token_that_says_less_or_something_else_does_not_count(tmp_path: Path) -> None:
+def test_token_with_invalid_claims_or_signature_is_rejected(tmp_path: Path) -> None:
     private, public = keys(tmp_path, "RS256")
     tokens = configured(f"jwt,sign-method=RS256,priv-key={private}")
     claims = {"username": "ann", "revision": 7, "exp": int(time.time()) + 60}
@@ -106,7 +106,7 @@ def test_simple_tokens_are_not_signed() -> None:
         ("method=ES256", "method; the options are sign-method="),
     ],
 )
-def test_options_that_cannot_be_used(options: str, reason: str, tmp_path: Path) -> None:
+def test_invalid_jwt_options_fail_startup(options: str, reason: str, tmp_path: Path) -> None:
     for method in ("ES256", "EdDSA"):
         private, public = keys(tmp_path, method)
         options = options.replace(f"{{{method}}}", str(private)).replace(f"{{{method}.pub}}", str(public))

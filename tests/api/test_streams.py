@@ -22,7 +22,7 @@ from tests.support.waiting import SECONDS_MAX
 KEEPALIVE = LeaseKeepAliveRequest(ID=5).SerializeToString()
 
 
-def test_keepalives_are_answered_one_by_one() -> None:
+def test_each_keepalive_gets_one_response() -> None:
     stream = FakeStream()
     call = KeepAliveCall(as_node(FakeNode()), as_stream(stream))
     call.on_message(KEEPALIVE)
@@ -40,7 +40,7 @@ def test_keepalives_are_answered_one_by_one() -> None:
         (b"\x7a\x10of later clients", b"the general way"),
     ],
 )
-def test_a_member_that_may_answers_keepalives_at_once(rest: bytes, answer: bytes) -> None:
+def test_sole_leader_responds_to_keepalives_immediately(rest: bytes, answer: bytes) -> None:
     node, stream = FakeNode(), FakeStream()
     node.leads_alone = True
     node.result = b"the general way"
@@ -52,7 +52,7 @@ def test_a_member_that_may_answers_keepalives_at_once(rest: bytes, answer: bytes
     assert stream.ending == (0, "")
 
 
-def test_a_half_closed_keepalive_waits_for_its_answers() -> None:
+def test_half_closed_keepalive_stream_waits_for_pending_responses() -> None:
     node, stream = FakeNode(), FakeStream()
     node.hold = True
     call = KeepAliveCall(as_node(node), as_stream(stream))
@@ -106,7 +106,7 @@ def test_a_fault_ends_a_keepalive_stream(caplog: pytest.LogCaptureFixture) -> No
     assert "inner" in caplog.text
 
 
-def test_streams_that_want_a_leader_are_refused_without_one() -> None:
+def test_require_leader_streams_are_rejected_without_a_leader() -> None:
     node = FakeNode()
     node.is_leaderless = True
     stream = FakeStream(FakeHead({b"hasleader": b"true"}))
@@ -114,7 +114,7 @@ def test_streams_that_want_a_leader_are_refused_without_one() -> None:
     assert stream.ending == (14, "etcdserver: no leader")
 
 
-def test_health_watch_tells_the_status() -> None:
+def test_health_watch_reports_the_serving_status() -> None:
     for service, status in (("", HealthCheckResponse.SERVING), ("x", HealthCheckResponse.SERVICE_UNKNOWN)):
         stream = FakeStream()
         HealthWatch(as_stream(stream)).on_message(HealthCheckRequest(service=service).SerializeToString())
@@ -136,7 +136,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_task_answers_once() -> None:
+async def test_task_call_responds_once() -> None:
     async def method(message: bytes, call: TaskCall) -> bytes:
         return message + b"!"
 
@@ -184,7 +184,7 @@ async def test_a_task_ends_with_its_deadline() -> None:
 
 
 @pytest.mark.asyncio
-async def test_one_request_is_all_a_task_takes() -> None:
+async def test_task_call_requires_exactly_one_request() -> None:
     async def method(message: bytes, call: TaskCall) -> bytes:
         await asyncio.Event().wait()
         return b""
@@ -225,7 +225,7 @@ async def test_a_streaming_task_waits_for_a_slow_reader() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_tasks_faults_are_logged_and_told_to_nobody(caplog: pytest.LogCaptureFixture) -> None:
+async def test_task_exception_is_logged_and_hidden_from_the_client(caplog: pytest.LogCaptureFixture) -> None:
     async def method(message: bytes, call: TaskCall) -> bytes:
         raise ZeroDivisionError("inner detail")
 

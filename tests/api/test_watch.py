@@ -47,7 +47,7 @@ class Watching:
         return [WatchResponse.FromString(message) for message in self.stream.take()]
 
 
-def test_creation_is_answered_before_events() -> None:
+def test_created_response_precedes_events() -> None:
     watching = Watching()
     watching.create()
     watching.node.write(b"a", b"1")
@@ -81,7 +81,7 @@ def test_ids_count_up_and_may_be_chosen() -> None:
         ({"start_revision": -1}, "etcdserver: mvcc: required revision has been compacted"),
     ],
 )
-def test_what_cannot_be_watched_is_created_and_cancelled_at_once(fields: dict[str, bytes], reason: str) -> None:
+def test_invalid_watch_is_created_and_cancelled_in_one_response(fields: dict[str, bytes], reason: str) -> None:
     watching = Watching()
     watching.create(**fields)
     (answer,) = watching.answers()
@@ -100,7 +100,7 @@ def test_a_cancelled_watcher_is_silent() -> None:
     assert (cancelled.watch_id, cancelled.created, cancelled.canceled) == (0, False, True)
 
 
-def test_progress_is_answered_for_the_whole_stream() -> None:
+def test_progress_response_covers_the_whole_stream() -> None:
     watching = Watching()
     watching.create()
     watching.node.write(b"other")
@@ -169,7 +169,7 @@ def test_a_slow_client_does_not_slow_others() -> None:
     assert len(slow.answers()) == 1
 
 
-def test_a_client_that_went_away_leaves_no_watcher() -> None:
+def test_closed_stream_removes_its_watchers() -> None:
     watching = Watching()
     watching.create()
     watching.create(start_revision=1)

@@ -60,5 +60,7 @@ def test_a_range_is_covered_if_no_key_of_it_is_left_out(
         ([(b"m", EVERY_KEY)], (b"x", b"x"), True),
     ],
 )
-def test_edges(granted: list[tuple[bytes, bytes]], asked: tuple[bytes, bytes], covered: bool) -> None:
+def test_covers_handles_range_boundaries(
+    granted: list[tuple[bytes, bytes]], asked: tuple[bytes, bytes], covered: bool
+) -> None:
     assert KeyRanges(granted).covers(*asked) is covered

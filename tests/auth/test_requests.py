@@ -68,7 +68,7 @@ OPERATIONS = [
 
 
 @pytest.mark.parametrize(("operation", "expected"), OPERATIONS)
-def test_an_operation_needs_the_same_wherever_it_stands(operation: pb.RequestOp, expected: bool) -> None:
+def test_operation_needs_the_same_permission_at_any_txn_depth(operation: pb.RequestOp, expected: bool) -> None:
     checks, ann = new_checks()
     nested = pb.TxnRequest(success=[operation])
     for _ in range(4):
@@ -94,7 +94,7 @@ def test_leases_count_by_their_keys() -> None:
     checks.lease_write(root, 2)
 
 
-def test_nobody_and_old_news_are_refused_for_what_they_are() -> None:
+def test_missing_user_and_stale_auth_revision_have_their_own_errors() -> None:
     checks, ann = new_checks()
     for who, error in ((None, errors.UserEmptyError), (Identity("ann", ann.revision - 1), errors.AuthOldRevisionError)):
         with pytest.raises(KvError) as caught:

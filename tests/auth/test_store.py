@@ -54,7 +54,7 @@ def test_every_change_raises_the_revision_and_enabling_does_not() -> None:
     assert store.revision == 9
 
 
-def test_root_has_to_be_there_and_stays() -> None:
+def test_root_user_and_role_are_required_while_auth_is_enabled() -> None:
     store = AuthStore(300)
     assert refused(store.enable) is errors.RootUserNotExistError
     store.add_user("root", "")
@@ -73,7 +73,7 @@ def test_root_has_to_be_there_and_stays() -> None:
     store.delete_user("root")
 
 
-def test_what_a_user_may_do() -> None:
+def test_range_checks_follow_the_users_current_permissions() -> None:
     store = new_store()
     nobody, ann, root = None, Identity("ann", store.revision), Identity("root", store.revision)
     store.check_range(nobody, b"x", b"")
@@ -110,7 +110,7 @@ def test_a_permission_of_a_kind_that_does_not_exist_permits_nothing() -> None:
     assert refused(lambda: store.check_range(ann, b"odd", b"", write=True)) is errors.PermissionDeniedError
 
 
-def test_permissions_stand_in_order_of_their_keys() -> None:
+def test_permissions_are_sorted_by_key() -> None:
     store = AuthStore(300)
     store.add_role("r")
     for key, end in ((b"b", b""), (b"a", b"c"), (b"a", b"")):
@@ -135,7 +135,7 @@ def test_ranges_of_permissions(key: bytes, end: bytes, valid: bool) -> None:
     assert result is (None if valid else errors.InvalidAuthManagementError)
 
 
-def test_another_password_logs_the_user_out_and_a_user_without_one_goes_on_without() -> None:
+def test_password_change_revokes_tokens_and_keeps_no_password_users_passwordless() -> None:
     store = new_store()
     store.add_user("bot", "ignored", no_password=True)
     store.tokens.add(b"1", "ann", 1.0)
@@ -146,7 +146,7 @@ def test_another_password_logs_the_user_out_and_a_user_without_one_goes_on_witho
     assert store.user("bot").password == ""
 
 
-def test_plain_data() -> None:
+def test_dump_and_load_round_trip() -> None:
     """The messages are those in which etcd keeps users and roles."""
     store = new_store()
     assert store.dump() == AuthState(
@@ -163,7 +163,7 @@ def test_plain_data() -> None:
     assert other.dump() == store.dump()
 
 
-def test_a_snapshot_brings_everything_back_whatever_was_done() -> None:
+def test_snapshot_round_trips_after_random_changes() -> None:
     rng = Random(5)
     store = AuthStore(300)
     names = ["root", "a", "b", "\u00e9", "z"]

@@ -12,7 +12,7 @@ def whose(token: Token | None) -> str:
     return "" if token is None else token.user
 
 
-def test_a_token_ends_when_nobody_used_it_for_its_time() -> None:
+def test_idle_token_expires_after_its_ttl() -> None:
     tokens = Tokens(30)
     tokens.add(A, "ann", 100)
     assert whose(tokens.use(A, 130)) == "ann"
@@ -21,7 +21,7 @@ def test_a_token_ends_when_nobody_used_it_for_its_time() -> None:
     assert tokens.use(B, 100) is None
 
 
-def test_uses_are_told_once_in_a_third_of_the_time_and_together() -> None:
+def test_token_uses_are_reported_in_batches_every_third_of_the_ttl() -> None:
     tokens = Tokens(30)
     tokens.add(A, "ann", 100)
     tokens.add(B, "bob", 100)
@@ -39,7 +39,7 @@ def test_uses_are_told_once_in_a_third_of_the_time_and_together() -> None:
     assert tokens.take_unreported(125, 10) == [(A, 3.5)]
 
 
-def test_a_client_that_turns_to_another_member_is_known_there() -> None:
+def test_token_used_on_one_member_stays_valid_on_another() -> None:
     here, there = Tokens(30), Tokens(30)
     for member in (here, there):
         member.add(A, "ann", 100)
@@ -51,7 +51,7 @@ def test_a_client_that_turns_to_another_member_is_known_there() -> None:
     assert whose(there.use(A, 401)) == "ann"
 
 
-def test_the_leader_ends_what_nobody_uses_and_leaves_time_for_news() -> None:
+def test_idle_tokens_are_listed_only_after_a_grace_period() -> None:
     tokens = Tokens(30)
     for number in range(5):
         tokens.add(bytes([number]) * 32, "ann", 100)
@@ -64,7 +64,7 @@ def test_the_leader_ends_what_nobody_uses_and_leaves_time_for_news() -> None:
     tokens.end(A)
 
 
-def test_too_many_tokens_cost_those_used_least_lately(monkeypatch: object) -> None:
+def test_least_recently_used_token_is_evicted(monkeypatch: object) -> None:
     monkeypatch.setattr(module, "TOKENS_MAX", 2)  # type: ignore[attr-defined]
     tokens = Tokens(30)
     tokens.add(A, "ann", 100)
@@ -74,7 +74,7 @@ def test_too_many_tokens_cost_those_used_least_lately(monkeypatch: object) -> No
     assert [whose(tokens.use(digest, 102)) for digest in (A, B)] == ["ann", ""]
 
 
-def test_time_begins_anew_with_the_member() -> None:
+def test_token_ttl_restarts_when_the_member_starts() -> None:
     tokens = Tokens(30)
     tokens.restore([(A, "ann")], 0)
     tokens.begin(1000)

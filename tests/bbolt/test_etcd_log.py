@@ -28,7 +28,7 @@ def restore(tmp_path: Path, *, database: str, log: str) -> None:
 
 
 @pytest.mark.parametrize("step", ["put", "idle", "granted", "compacted", "put-again"])
-def test_an_etcd_3_4_that_was_stopped_cleanly_is_taken_over(tmp_path: Path, step: str) -> None:
+def test_cleanly_stopped_etcd_3_4_is_imported(tmp_path: Path, step: str) -> None:
     restore(tmp_path, database=step, log=step)
     assert list(tmp_path.glob("made/member/snap/*.snap"))
 
@@ -36,7 +36,7 @@ def test_an_etcd_3_4_that_was_stopped_cleanly_is_taken_over(tmp_path: Path, step
 @pytest.mark.parametrize(
     ("database", "log"), [("idle", "granted"), ("compacted", "put-again"), ("deleted-nothing", "deleted-nothing")]
 )
-def test_a_write_that_may_be_missing_is_refused_with_advice_that_helps(tmp_path: Path, database: str, log: str) -> None:
+def test_possibly_missing_write_is_rejected_with_a_fix(tmp_path: Path, database: str, log: str) -> None:
     with pytest.raises(DatabaseError, match="put any key and stop it with SIGTERM"):
         restore(tmp_path, database=database, log=log)
 

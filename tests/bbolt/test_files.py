@@ -41,7 +41,7 @@ def leaf_size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
 @example(DELETED_WHOLE)
 @example([*DELETED_WHOLE, ("put", b"c", b""), ("put", b"c", b""), ("put", b"c", b""), ("compact", b"", b"unfinished")])
 @given(operations)
-def test_a_store_comes_back_from_its_file(steps: Sequence[Operation]) -> None:
+def test_store_round_trips_through_a_database_file(steps: Sequence[Operation]) -> None:
     store = store_of(steps)
     assert same(store, read_back(file_of(store)))
 
@@ -58,12 +58,12 @@ def test_many_leaves_need_branches(leaf_size: str) -> None:
     assert same(store, restored)
 
 
-def test_a_transaction_may_go_on_in_the_next_leaf(leaf_size: str) -> None:
+def test_transaction_may_span_leaves(leaf_size: str) -> None:
     store = store_of([("put", b"b", b"1"), *[("txn", b"%d" % number, b"x" * 9) for number in range(50)]])
     assert same(store, read_back(file_of(store)))
 
 
-def test_a_file_is_of_the_moment_when_it_was_begun() -> None:
+def test_file_excludes_writes_after_it_was_started() -> None:
     store = store_of([("put", b"a", b"1"), ("put", b"b", b"2"), ("put", b"a", b"3")])
     before = store.hash_kv()
     bucket = history.KeyBucket(store)
@@ -79,7 +79,7 @@ def test_a_file_is_of_the_moment_when_it_was_begun() -> None:
 
 
 @pytest.mark.parametrize("bump_by", [0, 1, 1_000_000_000])
-def test_a_raised_store_is_compacted_there_and_goes_on(bump_by: int) -> None:
+def test_bumped_store_is_compacted_at_the_bump_and_stays_writable(bump_by: int) -> None:
     store = store_of([("put", b"a", b"1"), ("put", b"a", b"2"), ("put", b"b", b"3")])
     restored = read_back(file_of(store), bump_by)
     assert restored.revision == store.revision + bump_by
@@ -99,7 +99,7 @@ def test_a_raised_store_is_compacted_there_and_goes_on(bump_by: int) -> None:
     assert twice.bumped_revisions == (twice.revision,)
 
 
-def test_everything_beside_the_history_comes_back(leaf_size: str) -> None:
+def test_metadata_round_trips(leaf_size: str) -> None:
     state = DatabaseMetadata(
         index=12,
         term=3,
@@ -183,7 +183,7 @@ def test_a_file_cut_short_is_refused(size: int) -> None:
         (gzip.compress(WHOLE), "the file is compressed with gzip: decompress it first"),
     ],
 )
-def test_what_is_something_else_is_named(data: bytes, reason: str) -> None:
+def test_foreign_file_is_rejected_with_the_reason(data: bytes, reason: str) -> None:
     with pytest.raises(DatabaseError, match=f"not an etcd database: {reason}"):
         check(data)
 
@@ -195,7 +195,7 @@ def test_a_newer_version_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
         check(newer)
 
 
-def test_one_damaged_meta_page_is_one_too_few_to_matter() -> None:
+def test_one_damaged_meta_page_is_tolerated() -> None:
     for page in (0, 1):
         data = bytearray(WHOLE[:-32])
         data[page * PAGE_BYTES + 20 : page * PAGE_BYTES + 60] = bytes(40)

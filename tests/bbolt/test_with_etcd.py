@@ -23,7 +23,7 @@ from tests.support.processes import NodeProcess
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
 
-async def test_genuine_etcd_goes_on_with_a_snapshot_of_ours(tmp_path: Path) -> None:
+async def test_genuine_etcd_restores_a_kvserver_snapshot(tmp_path: Path) -> None:
     snapshot = tmp_path / "ours.db"
     with NodeProcess() as node:
         async with Client(node.endpoint, timeout=30) as kv:
@@ -39,7 +39,7 @@ async def test_genuine_etcd_goes_on_with_a_snapshot_of_ours(tmp_path: Path) -> N
         await check_alice(etcd.endpoint)
 
 
-async def test_kvserver_goes_on_with_a_snapshot_of_genuine_etcd(tmp_path: Path) -> None:
+async def test_kvserver_restores_a_genuine_etcd_snapshot(tmp_path: Path) -> None:
     snapshot = tmp_path / "theirs.db"
     with GenuineEtcd(release=newest(), args=["--unsafe-no-fsync", "--bcrypt-cost=4"]) as etcd:
         async with Client(etcd.endpoint, timeout=30) as kv:
@@ -85,7 +85,7 @@ async def test_the_directory_of_a_stopped_etcd_is_taken_over_unless_writes_are_m
     assert "etcd was not stopped cleanly, and writes would be missing" in errors
 
 
-async def test_a_cluster_begins_with_a_snapshot_as_etcd_does(tmp_path: Path) -> None:
+async def test_restored_cluster_has_the_same_hash_as_etcd(tmp_path: Path) -> None:
     """Three members, raised by as much, have the hash that genuine etcd has."""
     snapshot = tmp_path / "ours.db"
     with ClusterProcesses() as cluster:

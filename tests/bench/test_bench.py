@@ -52,7 +52,7 @@ def test_a_ratio_is_of_medians_and_above_one_when_ours_is_better() -> None:
     assert row("spread", [10.0, 12.0, 10.0], [5.0]).spread == pytest.approx(0.2)
 
 
-def test_the_verdict_needs_all_six() -> None:
+def test_verdict_requires_all_six_cases() -> None:
     rows = [row(case.metrics[0].name, [2.0], [1.0]) for case in SIX[:5]]
     assert report.verdict(rows) == {}
     rows.append(row(SIX[5].metrics[0].name, [128.0], [1.0]))
@@ -112,7 +112,7 @@ async def test_the_lean_client_keeps_within_the_servers_window() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("step", [1, 7, 50, 1000])
-async def test_each_renewal_is_counted_and_followed_by_the_next_however_answers_are_split(step: int) -> None:
+async def test_renewals_are_counted_and_repeated_however_responses_are_split(step: int) -> None:
     connection = Renewals("host")
     leases = {1: 300, 3: 4}
     for lease_id in leases.values():
@@ -133,7 +133,7 @@ async def test_each_renewal_is_counted_and_followed_by_the_next_however_answers_
 
 
 @pytest.mark.asyncio
-async def test_calls_that_a_busy_machine_delays_are_still_asked_for_and_count_from_when_they_were_due() -> None:
+async def test_delayed_calls_are_still_sent_and_timed_from_their_due_time() -> None:
     asked: list[float] = []
 
     def ask(number: int, due: float) -> None:
@@ -162,7 +162,7 @@ class Refusing(Case):
         return {self.name: 7.0}
 
 
-def test_a_round_that_fails_costs_the_others_nothing(
+def test_failed_round_does_not_affect_other_rounds(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     monkeypatch.setattr(__main__, "REST_SECONDS", 0)

@@ -44,7 +44,7 @@ def test_a_run_does_not_count_when_the_backlog_is_gone_or_a_process_fails(server
         rates.measure(rates.PUT, partial(programs.blocking_worker, threads=0, seconds=0), server.endpoint, 1)
 
 
-def test_a_missing_server_is_named_with_how_to_get_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_server_is_reported_with_an_install_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     assert "conda-forge redis-server" in on_redis.missing()[-1]
 

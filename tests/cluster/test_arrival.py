@@ -45,7 +45,7 @@ from tests.cluster.machines import Machines
         ("--join a --token-file t --peer-auto-tls", "--cert-file"),
     ],
 )
-def test_flags_that_do_not_fit_are_refused(line: str, complaint: str) -> None:
+def test_conflicting_join_flags_are_rejected(line: str, complaint: str) -> None:
     with pytest.raises(ConfigError, match=complaint):
         Config.load(line.split(), {})
 
@@ -60,14 +60,14 @@ def test_flags_that_do_not_fit_are_refused(line: str, complaint: str) -> None:
         ("members.example --cluster-size 5", "https://0.0.0.0:2379", 5),
     ],
 )
-def test_the_line_says_where_to_listen_and_how_many_found(flags: str, listens: str, founders: int) -> None:
+def test_join_flags_determine_the_listen_url_and_bootstrap_size(flags: str, listens: str, founders: int) -> None:
     config = Config.load(f"--token-file t --join {flags}".split(), {})
     assert (config.listen_client_urls, founders_expected(config)) == ((listens,), founders)
     assert bool(config.notices) == listens.startswith("http:")
 
 
 @pytest.mark.asyncio
-async def test_with_a_size_a_name_stands_for_its_addresses() -> None:
+async def test_join_hostname_is_resolved_when_cluster_size_is_set() -> None:
     assert "https://127.0.0.1:7" in await addresses.join_urls(
         Config(join=("localhost:7",), token_file="t", cluster_size=3)
     )
@@ -80,7 +80,7 @@ def test_a_member_of_a_plain_cluster_does_not_listen_on_all_networks(tmp_path: P
     assert config.listen_client_urls + config.listen_peer_urls == ("http://10.0.0.4:2379", "http://10.0.0.4:2380")
 
 
-def test_a_member_of_a_secured_list_needs_its_own_certificates_until_it_has_the_cluster_s(tmp_path: Path) -> None:
+def test_static_tls_member_needs_its_own_certificates_until_the_cluster_issues_some(tmp_path: Path) -> None:
     files = cluster_dir.ClusterDir(tmp_path)
     files.record = cluster_dir.MachineRecord(name="a", peer_urls=("https://10.0.0.4:2380",))
     with pytest.raises(ConfigError, match="start it with its own ones, as before"):
@@ -93,7 +93,7 @@ class CrashError(Exception):
 
 @pytest.mark.slow
 @pytest.mark.asyncio
-async def test_machines_that_crash_before_and_after_every_kind_of_write_found_one_cluster(
+async def test_bootstrap_forms_one_cluster_despite_crashes_around_every_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tries: Counter[object] = Counter()
@@ -147,7 +147,7 @@ async def test_an_id_is_never_used_without_its_log(tmp_path: Path) -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_member_that_crashed_while_it_put_its_data_aside_never_founds(
+async def test_member_that_crashed_while_archiving_its_data_never_bootstraps(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
@@ -177,7 +177,7 @@ async def test_the_data_of_a_lone_server_is_not_taken_into_a_cluster(tmp_path: P
 
 
 @pytest.mark.asyncio
-async def test_a_machine_trusts_only_the_authority_that_its_token_names(tmp_path: Path) -> None:
+async def test_machine_trusts_only_the_ca_pinned_in_its_token(tmp_path: Path) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
         m1, spare = machines["m1"], machines.add("spare")
         async with Server(m1.config()):
@@ -195,7 +195,7 @@ async def test_a_machine_trusts_only_the_authority_that_its_token_names(tmp_path
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_a_founder_serves_only_when_its_cluster_heals_itself(
+async def test_bootstrap_member_serves_only_once_the_cluster_size_is_stored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "JOIN_POLL_SECONDS", 3600.0)
@@ -213,7 +213,9 @@ async def test_a_founder_serves_only_when_its_cluster_heals_itself(
 
 
 @pytest.mark.asyncio
-async def test_a_founder_proposes_its_first_settings_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_bootstrap_member_retries_the_initial_settings_proposal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     begin, losses = TrustLedger.begin, [NoLeaderError(), NoLeaderError()]
 
     async def lossy(ledger: TrustLedger, settings: dict[str, str]) -> None:
@@ -228,7 +230,7 @@ async def test_a_founder_proposes_its_first_settings_again(tmp_path: Path, monke
 
 
 @pytest.mark.asyncio
-async def test_a_founder_whose_disk_fails_at_the_first_settings_does_not_start(
+async def test_disk_failure_at_the_initial_settings_fails_startup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begin = TrustLedger.begin

@@ -96,7 +96,7 @@ async def test_without_join_a_rolled_back_member_ends_and_starts_again_only_by_f
 
 
 @pytest.mark.parametrize("has_wal_dir", [False, True])
-async def test_the_archive_of_a_fenced_member_is_named_and_can_be_forced(tmp_path: Path, has_wal_dir: bool) -> None:
+async def test_archive_of_a_fenced_member_is_reported_and_can_be_forced(tmp_path: Path, has_wal_dir: bool) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
         (machine,) = machines
         machine.args = [f"--wal-dir={tmp_path / 'log'}"] * has_wal_dir

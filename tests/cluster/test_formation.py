@@ -44,13 +44,13 @@ def step(**changes: MachineStatus | None) -> object:
         ({"b": MachineStatus(B, cluster_id=7), "c": MachineStatus(C, cluster_id=8)}, "7 at b, 8 at c"),
     ],
 )
-def test_waiting_names_its_cause(changes: dict[str, MachineStatus | None], words: str) -> None:
+def test_wait_decision_reports_its_reason(changes: dict[str, MachineStatus | None], words: str) -> None:
     waiting = step(**changes)
     assert isinstance(waiting, Wait)
     assert words in waiting.reason
 
 
-def test_one_machine_that_has_started_settles_it() -> None:
+def test_one_started_machine_decides_between_bootstrap_and_join() -> None:
     assert step(b=None, c=MachineStatus(C, promise=CHARTER, cluster_id=CHARTER.cluster_id)) == Bootstrap(
         CHARTER, ("c",)
     )
@@ -67,7 +67,7 @@ def step_after_move(**changes: MachineStatus | None) -> object:
     return Formation(MOVED, 3, Random(0), promise=CHARTER).decide(list(answers), answers)
 
 
-def test_a_moved_founder_starts_under_its_id_once_all_machines_respond() -> None:
+def test_moved_bootstrap_member_keeps_its_id_once_all_machines_respond() -> None:
     assert Formation.may_keep_id(MOVED, CHARTER)
     assert step_after_move() == Bootstrap(CHARTER, ("a",))
     waiting = step_after_move(c=None)
@@ -86,11 +86,11 @@ def test_a_moved_founder_starts_under_its_id_once_all_machines_respond() -> None
     ],
     ids=["original", "other clone", "has served", "formed without it", "other cluster"],
 )
-def test_a_moved_founder_gives_up_an_id_that_may_not_be_its_own(changes: dict[str, MachineStatus | None]) -> None:
+def test_moved_bootstrap_member_renews_an_id_that_may_not_be_its_own(changes: dict[str, MachineStatus | None]) -> None:
     assert step_after_move(**changes) == RenewId()
 
 
-def test_the_copy_of_a_sole_founder_does_not_bootstrap_under_its_id() -> None:
+def test_clone_of_a_sole_bootstrap_member_renews_its_id() -> None:
     promise = BootstrapProposal(7, (B,))
     formation = Formation(MOVED, 1, Random(0), promise=promise)
     assert formation.decide(["b"], {"b": formation.standing()}) == RenewId()
@@ -103,12 +103,12 @@ def test_a_move_does_not_release_a_promise() -> None:
     assert step_after_move(a=MachineStatus(replace(D, name=A.name))) == Promise(None), "the proposer lost its disk"
 
 
-def test_a_standing_survives_the_wire() -> None:
+def test_machine_status_round_trips() -> None:
     standing = MachineStatus(A, (1, 2, 3), CHARTER, 7, BootstrapBlocker.FORMER_MEMBER, "backup", (1, 2))
     assert MachineStatus.decode(standing.encode()) == standing
 
 
 @pytest.mark.parametrize("data", [b"", b"[]", b"{}", MachineStatus(replace(A, id=0)).encode()])
-def test_anything_else_is_refused(data: bytes) -> None:
+def test_malformed_machine_status_is_rejected(data: bytes) -> None:
     with pytest.raises(ValueError, match="not a machinestatus"):
         MachineStatus.decode(data)

@@ -102,7 +102,7 @@ def tended() -> Tended:
     return Tended()
 
 
-def test_an_empty_machine_takes_the_place_of_its_former_self(tended: Tended, caplog: pytest.LogCaptureFixture) -> None:
+def test_wiped_machine_replaces_its_former_member(tended: Tended, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "kvserver.cluster")
     new, old = tended.namesake(), tended.victim.member_id
     tended.cluster.isolate(old)
@@ -181,7 +181,7 @@ def test_a_spare_that_is_too_small_replaces_no_voter(tended: Tended) -> None:
     assert tended.voters == {1, 2, 3, 4} - {tended.victim.member_id}
 
 
-def test_a_fourth_voter_is_told(tended: Tended) -> None:
+def test_even_voter_count_is_reported(tended: Tended) -> None:
     tended.join(spare(4))
     tended.wait(1)
     tended.leader.engine.propose_conf_change(promotion(4), lambda result: None)
@@ -208,7 +208,7 @@ def test_a_single_voter_beside_two_running_spares_is_reported(tended: Tended) ->
     assert not tended.report().waiting
 
 
-def test_a_voter_that_returns_beside_its_successor_is_told(tended: Tended) -> None:
+def test_voter_that_returns_beside_its_successor_is_reported(tended: Tended) -> None:
     new = Applicant(9, tended.namesake().name, ("http://127.0.0.1:9",))
     tended.cluster.isolate(tended.victim.member_id)
     tended.wait(10)
@@ -229,7 +229,7 @@ def test_a_learner_becomes_a_spare_with_the_first_token(tended: Tended) -> None:
         assert learner.service.is_learner == is_learner
 
 
-def test_the_name_of_a_living_member_is_refused_with_both_addresses(tended: Tended) -> None:
+def test_name_of_a_live_member_is_rejected_with_both_addresses(tended: Tended) -> None:
     living = tended.namesake()
     second = Applicant(9, living.name, ("http://127.0.0.1:9",))
     refusal(tended.apply(second), Code.UNAVAILABLE)
@@ -252,7 +252,7 @@ def swapped(tended: Tended) -> tuple[Applicant, Applicant]:
     return Applicant(one.member_id, one.name, other.peer_urls), Applicant(other.member_id, other.name, one.peer_urls)
 
 
-def test_a_member_gets_the_address_of_a_living_one_only_while_that_one_moves_too(tended: Tended) -> None:
+def test_live_members_address_is_reassigned_only_in_a_swap(tended: Tended) -> None:
     first, second = swapped(tended)
     refusal(tended.apply(first), Code.UNAVAILABLE)
     tended.wait(11)
@@ -294,7 +294,7 @@ def test_spares_replace_one_of_three_in_an_hour(tended: Tended) -> None:
     assert tended.voters == {tended.leader.member_id, tended.follower.member_id, 5}
 
 
-def test_a_spare_has_five_minutes_to_start(tended: Tended) -> None:
+def test_spare_that_does_not_start_in_five_minutes_is_removed(tended: Tended) -> None:
     assert tended.apply(spare(4)) == b""
     tended.wait(299)
     assert tended.leader.machine.conf_state.learners == (4,)
@@ -343,7 +343,7 @@ def test_a_cluster_does_not_grow_onto_a_spare_that_was_stopped_just_before(
 
 
 @pytest.mark.parametrize("leader", [2, 3])
-def test_the_first_by_name_stay_voters_whoever_leads(tended: Tended, leader: int) -> None:
+def test_shrinking_keeps_the_first_voters_by_name_regardless_of_the_leader(tended: Tended, leader: int) -> None:
     tended.leader.engine.transfer_leadership(leader, lambda result: None)
     tended.wait(12)
     assert tended.cluster.members[leader].engine.is_leader
@@ -366,7 +366,7 @@ def test_users_see_the_report_and_only_root_resizes(tended: Tended) -> None:
     assert ReportResponse.FromString(do(cluster, root, resize, ResizeRequest(size=5))).size == 5
 
 
-def test_a_lost_majority_is_told(tended: Tended) -> None:
+def test_lost_quorum_is_reported(tended: Tended) -> None:
     tended.cluster.isolate(tended.follower.member_id)
     tended.wait(16)
     assert "or this member is cut off" in tended.report().waiting[0]
@@ -383,12 +383,12 @@ def test_a_cluster_without_a_token_is_not_resized(tended: Tended) -> None:
     assert tended.report() == ReportResponse()
 
 
-def test_a_leader_does_not_take_its_own_pause_for_silence(tended: Tended) -> None:
+def test_paused_leader_does_not_report_members_as_silent(tended: Tended) -> None:
     tended.now += 600
     assert not tended.report().silent_seconds
 
 
-def test_a_spare_gives_up_a_leader_whose_process_has_ended(tended: Tended) -> None:
+def test_spare_forgets_a_leader_whose_process_has_exited(tended: Tended) -> None:
     joined = tended.join(spare(4))
     tended.wait(1)
     assert joined.service.leader_id == tended.leader.member_id
@@ -396,7 +396,7 @@ def test_a_spare_gives_up_a_leader_whose_process_has_ended(tended: Tended) -> No
     assert joined.service.leader_id == 0
 
 
-def test_a_spare_that_is_cut_off_says_so_and_ends_the_streams_that_need_a_leader(tended: Tended) -> None:
+def test_partitioned_spare_reports_no_leader_and_ends_require_leader_streams(tended: Tended) -> None:
     alone, endings = tended.join(spare(4)), []
     alone.service.on_leaderless(lambda: endings.append(tended.now))
     tended.wait(30)

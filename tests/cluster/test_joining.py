@@ -38,7 +38,7 @@ def is_refused(machine: JoiningProcess, context: ssl.SSLContext) -> bool:
     return False
 
 
-def test_three_found_a_cluster_that_keeps_its_secrets_and_comes_back_from_a_backup(tmp_path: Path) -> None:
+def test_secure_cluster_bootstraps_leaks_no_secrets_and_restores_from_a_backup(tmp_path: Path) -> None:
     with Machines(tmp_path, args=["--log-level=debug"], start=False) as machines:
         m1, m2, m3 = machines
         tokens = [kvserver("token", "create")]
@@ -107,7 +107,7 @@ def test_three_found_a_cluster_that_keeps_its_secrets_and_comes_back_from_a_back
         assert not is_refused(m1, context_of(m3.admin_env()))
 
 
-def test_an_old_token_founds_nothing_but_restores_with_new_authorities(tmp_path: Path) -> None:
+def test_old_token_cannot_bootstrap_but_restores_with_new_cas(tmp_path: Path) -> None:
     with Machines(tmp_path, 1) as machines:
         (m1,) = machines
         before = context_of(m1.admin_env())
@@ -125,7 +125,7 @@ def test_an_old_token_founds_nothing_but_restores_with_new_authorities(tmp_path:
         assert is_refused(m1, before)
 
 
-def test_the_life_of_a_spare_in_a_cluster_with_users(tmp_path: Path) -> None:
+def test_spare_with_auth_enabled_gets_the_ca_keys_only_on_promotion(tmp_path: Path) -> None:
     with Machines(tmp_path, 1, args=["--bcrypt-cost=4"]) as machines:
         m1, spare = machines["m1"], machines.add("spare")
         spare.args.append(f"--wal-dir={tmp_path / 'log'}")

@@ -58,7 +58,7 @@ async def test_all_members_exchange_addresses_and_one_then_loses_its_disk(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("swaps", [False, True])
-async def test_founders_move_after_the_first_has_started(
+async def test_bootstrap_members_change_address_after_the_first_has_started(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, swaps: bool
 ) -> None:
     bootstrap = Bootstrapper._bootstrap

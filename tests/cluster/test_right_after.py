@@ -57,7 +57,7 @@ async def command(machine: JoiningProcess, ask: str) -> dict[str, object]:
 
 
 @pytest.mark.usefixtures("no_upkeep")
-async def test_new_voters_get_the_keys_with_their_promotion(tmp_path: Path) -> None:
+async def test_promoted_voters_receive_the_ca_keys(tmp_path: Path) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
         spares = [machines.add("m2"), machines.add("m3")]
         async with serving([machines["m1"]]) as (first,), serving(spares):
@@ -67,7 +67,7 @@ async def test_new_voters_get_the_keys_with_their_promotion(tmp_path: Path) -> N
 
 
 @pytest.mark.slow
-async def test_a_spare_is_not_healthy_while_a_vote_waits_for_it(
+async def test_spare_is_unhealthy_while_its_promotion_is_pending(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(healer, "HealingTimes", partial(HealingTimes, healthy_seconds=3600))
@@ -83,7 +83,7 @@ async def test_a_spare_is_not_healthy_while_a_vote_waits_for_it(
 
 
 @pytest.mark.usefixtures("no_upkeep")
-async def test_a_member_of_a_list_restarts_with_its_first_token(tmp_path: Path) -> None:
+async def test_static_member_restarts_with_its_first_token(tmp_path: Path) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
         (m1,) = machines
         urls = (f"http://{m1.peer_address}",)
@@ -97,7 +97,7 @@ async def test_a_member_of_a_list_restarts_with_its_first_token(tmp_path: Path) 
             assert server.service.member_id == member_id
 
 
-async def test_a_founder_does_not_doubt_its_token_before_the_cluster_has_stored_it(
+async def test_bootstrap_member_logs_no_invalid_token_before_the_token_is_stored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     begin, looks = TrustLedger.begin, Mock(wraps=cert_renewer.renew_locally)
@@ -115,7 +115,7 @@ async def test_a_founder_does_not_doubt_its_token_before_the_cluster_has_stored_
 
 
 @pytest.mark.slow
-async def test_the_last_member_saves_the_authorities_before_it_misses_its_leader(tmp_path: Path) -> None:
+async def test_last_member_saves_the_cas_before_it_notices_the_lost_leader(tmp_path: Path) -> None:
     with Machines(tmp_path, start=False) as machines:
         async with serving(machines) as servers:
             await asyncio.gather(*(server.stop() for server in servers[1:]))

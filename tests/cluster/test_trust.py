@@ -125,7 +125,7 @@ async def test_a_token_that_is_revoked_after_its_proof_gets_nothing(pair: Pair) 
 
 
 @pytest.mark.asyncio
-async def test_a_spare_is_refused_the_keys_of_the_authorities(pair: Pair) -> None:
+async def test_spare_is_denied_the_ca_keys(pair: Pair) -> None:
     spare_id, answers = pair.spare_server.service.member_id, []
     engine = pair.voter_server.service._engine
     engine.answer(spare_id, leader_calls.WANT_KEYS, orjson.dumps({"id": spare_id}), answers.append)
@@ -133,7 +133,7 @@ async def test_a_spare_is_refused_the_keys_of_the_authorities(pair: Pair) -> Non
 
 
 @pytest.mark.asyncio
-async def test_a_cluster_that_is_forced_right_after_its_founding_knows_its_size(
+async def test_cluster_forced_right_after_bootstrap_keeps_its_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "JOIN_POLL_SECONDS", 3600)  # no setting is written before the loss
@@ -168,7 +168,7 @@ async def test_no_second_cluster_is_forced_while_a_spare_or_a_member_outside_the
 
 
 @pytest.mark.asyncio
-async def test_a_spare_that_is_forced_says_how_it_gets_the_keys(pair: Pair, caplog: pytest.LogCaptureFixture) -> None:
+async def test_forced_spare_logs_how_to_restore_the_ca_keys(pair: Pair, caplog: pytest.LogCaptureFixture) -> None:
     await pair.spare_server.stop()
     await pair.voter_server.stop()
     async with Server(replace(pair.spare.config(), force_new_cluster=True)):
@@ -180,7 +180,7 @@ async def test_a_spare_that_is_forced_says_how_it_gets_the_keys(pair: Pair, capl
 
 
 @pytest.mark.asyncio
-async def test_a_clients_files_do_not_overwrite_authorities(pair: Pair, tmp_path: Path) -> None:
+async def test_client_certificate_output_does_not_overwrite_the_cas(pair: Pair, tmp_path: Path) -> None:
     certs = CertDirectory(tmp_path / "certs")
     certs.create()
     before = read_files(certs.path, SAVED)
@@ -198,9 +198,7 @@ def days_later(days: int, *modules: ModuleType) -> Iterator[None]:
 
 
 @pytest.mark.asyncio
-async def test_a_spare_whose_clock_is_ahead_says_so_and_renews_once(
-    pair: Pair, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_spare_with_a_fast_clock_warns_and_renews_once(pair: Pair, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     pair.voter_server._cluster_manager._tasks[1].cancel()  # the voter's upkeep, which would read the same clock
     with patch.object(cert_renewer, "renew_locally") as looks, days_later(300, cert_renewer):
@@ -231,11 +229,11 @@ def test_a_certificate_signed_by_a_clock_that_was_ahead_is_replaced(voter: Clust
     assert [renews(voter, day) for day in (-20_000, 260, 270, 0, 0)] == [False, False, True, True, False]
 
 
-def test_a_certificate_that_ends_with_its_authority_is_not_renewed(voter: ClusterDir) -> None:
+def test_certificate_that_expires_with_its_ca_is_not_renewed(voter: ClusterDir) -> None:
     assert [renews(voter, AUTHORITY_DAYS + day) for day in (-30, -1, 0, 1)] == [True, False, False, False]
 
 
-def test_an_authority_that_has_ended_says_so(voter: ClusterDir) -> None:
+def test_renewal_fails_when_the_ca_has_expired(voter: ClusterDir) -> None:
     with pytest.raises(StartupError, match="the CA certificate has expired"):
         renews(voter, AUTHORITY_DAYS + 1)
 

@@ -15,7 +15,7 @@ def load(*argv: str, **environ: str) -> Config:
     return Config.load(argv, environ)
 
 
-def test_without_anything_the_defaults_are_etcds() -> None:
+def test_defaults_match_etcd() -> None:
     config = load()
     assert config.name == "default"
     assert config.data_path == Path("default.etcd")
@@ -38,7 +38,7 @@ def test_without_anything_the_defaults_are_etcds() -> None:
 @pytest.mark.parametrize(
     "argv", [("-name", "n1"), ("--name", "n1"), ("-name=n1",), ("--name=n1",), ("--name", "x", "--name=n1")]
 )
-def test_a_flag_may_be_written_in_any_of_gos_forms(argv: tuple[str, ...]) -> None:
+def test_flags_accept_every_go_syntax(argv: tuple[str, ...]) -> None:
     assert load(*argv).name == "n1"
 
 
@@ -72,7 +72,7 @@ def test_values_are_typed() -> None:
     assert config.cors == ("a", "b")
 
 
-def test_url_lists_are_sorted_and_each_stands_once() -> None:
+def test_url_lists_are_sorted_and_deduplicated() -> None:
     config = load(
         "--listen-client-urls=http://127.0.0.1:3, http://127.0.0.1:1,http://127.0.0.1:3",
         "--advertise-client-urls=http://h:1",
@@ -90,7 +90,7 @@ def test_the_environment_is_read_in_both_spellings_and_ours_wins() -> None:
 
 
 @pytest.mark.parametrize("variable", ["ETCD_JOIN", "ETCD_TOKEN_FILE", "ETCD_CLUSTER_SIZE"])
-def test_a_scripts_own_variable_is_not_taken_for_joining(variable: str) -> None:
+def test_join_variable_alone_is_ignored_with_a_warning(variable: str) -> None:
     assert load(**{variable: "3"}).notices == (f"{variable} has no effect without both --join and --token-file",)
     assert load(ETCD_JOIN="127.0.0.1", ETCD_TOKEN_FILE="t").join == ("127.0.0.1",)
 
@@ -104,7 +104,7 @@ def test_a_variable_shadowed_by_a_flag_is_an_error_as_in_etcd() -> None:
         load("--name", "a", ETCD_NAME="b")
 
 
-def test_an_unknown_variable_is_told_but_does_not_stop() -> None:
+def test_unknown_environment_variable_only_warns() -> None:
     (notice,) = load(ETCD_BOGUS="1").notices
     assert notice == "unrecognized environment variable: ETCD_BOGUS=1"
     (notice,) = load(KVSERVER_NAMES="1").notices
@@ -171,7 +171,7 @@ def test_a_missing_configuration_file_is_refused() -> None:
         (("--port", "65535"), 'invalid value "65535" for flag -port: expected a port'),
     ],
 )
-def test_a_command_line_that_cannot_be_read(argv: tuple[str, ...], message: str) -> None:
+def test_malformed_command_line_raises_usage_error(argv: tuple[str, ...], message: str) -> None:
     with pytest.raises(UsageError, match=message):
         load(*argv)
 
@@ -225,7 +225,7 @@ ADVERTISE = ("--advertise-client-urls", "http://h:1")
         (("--experimental-corrupt-check-time=1s", "--corrupt-check-time=2s"), "the same setting with different values"),
     ],
 )
-def test_a_configuration_that_does_not_fit(argv: tuple[str, ...], message: str) -> None:
+def test_inconsistent_configuration_raises_config_error(argv: tuple[str, ...], message: str) -> None:
     with pytest.raises(ConfigError, match=message) as caught:
         load(*argv)
     assert not isinstance(caught.value, UsageError)
@@ -237,7 +237,7 @@ def test_a_bad_variable_names_itself() -> None:
     assert not isinstance(caught.value, UsageError)
 
 
-def test_flags_without_effect_are_accepted_and_told() -> None:
+def test_ignored_flags_are_accepted_with_a_warning() -> None:
     config = load("--enable-v2", "--backend-batch-limit", "3", "--logger=zap", "--experimental-memory-mlock=false")
     assert config.notices == (
         "flag -enable-v2 has no effect in kvserver and is ignored",
@@ -251,12 +251,12 @@ def test_no_flag_is_both_known_and_ignored() -> None:
     assert not set(FLAGS) & set(IGNORED)
 
 
-def test_unusual_sizes_are_told() -> None:
+def test_oversized_limits_cause_a_warning() -> None:
     assert "more than the recommended maximum of 8 GiB" in load("--quota-backend-bytes", str(9 << 30)).notices[0]
     assert "10 MiB" in load("--max-request-bytes", str(11 << 20)).notices[0]
 
 
-def test_flags_without_an_effect_say_so() -> None:
+def test_ineffective_flags_warn_only_when_changed_from_the_default() -> None:
     assert load("--unsafe-no-fsync").notices == (
         "flag -unsafe-no-fsync has no effect in this version: every write is synced",
     )
@@ -277,7 +277,7 @@ def test_a_request_size_that_the_log_cannot_take_is_refused() -> None:
         load("--max-request-bytes", str((32 << 20) + 1))
 
 
-def test_a_name_alone_makes_a_cluster_of_that_name() -> None:
+def test_name_sets_the_default_initial_cluster() -> None:
     assert load("--name", "n1").initial_members == {"n1": ("http://localhost:2380",)}
     config = load("--name", "n1", "--initial-cluster", "default=http://localhost:2380")
     assert config.initial_members == {"n1": ("http://localhost:2380",)}
@@ -285,7 +285,7 @@ def test_a_name_alone_makes_a_cluster_of_that_name() -> None:
     assert config.initial_members == {"default": ("http://a:1",)}
 
 
-def test_a_port_says_where_everything_is() -> None:
+def test_port_flag_sets_the_urls_and_the_data_dir() -> None:
     config = load("--port", "4001", ETCD_PORT="tcp://10.0.0.1:2379")  # as Kubernetes sets it
     assert config.listen_client_urls == config.advertise_client_urls == ("http://localhost:4001",)
     assert config.listen_peer_urls == config.initial_advertise_peer_urls == ("http://localhost:4002",)
@@ -296,12 +296,12 @@ def test_a_port_says_where_everything_is() -> None:
     assert own.advertise_client_urls == ("http://10.0.0.1:1",)
 
 
-def test_several_members() -> None:
+def test_initial_cluster_is_parsed_into_members() -> None:
     config = load("--name", "b", "--initial-cluster", "a=http://a:1, b=http://b:1,b=http://b:2,c=http://c:1")
     assert config.initial_members == {"a": ("http://a:1",), "b": ("http://b:1", "http://b:2"), "c": ("http://c:1",)}
 
 
-def test_nodes_on_free_client_ports_do_not_meet_at_the_peer_port() -> None:
+def test_client_port_0_implies_peer_port_0() -> None:
     config = Config(listen_client_urls=("http://127.0.0.1:0",))
     assert config.peer_listen_urls == ("http://127.0.0.1:0",)
     bound = config.with_bound_peers(("http://127.0.0.1:4711",))
@@ -311,7 +311,7 @@ def test_nodes_on_free_client_ports_do_not_meet_at_the_peer_port() -> None:
     assert Config().with_bound_peers(("http://localhost:2380",)) == Config()
 
 
-def test_a_peer_port_0_becomes_the_bound_one_wherever_this_member_is_named() -> None:
+def test_peer_port_0_is_replaced_by_the_bound_port() -> None:
     config = Config(
         name="b",
         listen_peer_urls=("http://127.0.0.1:0",),
@@ -331,12 +331,12 @@ def test_a_peer_port_0_becomes_the_bound_one_wherever_this_member_is_named() -> 
         (("--auto-compaction-mode=revision", "--auto-compaction-retention=1000"), 0, 1000),
     ],
 )
-def test_auto_compaction(argv: tuple[str, ...], seconds: float, revisions: int) -> None:
+def test_auto_compaction_flags_set_period_or_revisions(argv: tuple[str, ...], seconds: float, revisions: int) -> None:
     config = load(*argv)
     assert (config.auto_compaction_period_seconds, config.auto_compaction_revisions) == (seconds, revisions)
 
 
-def test_an_embedder_builds_it_directly_under_the_same_checks() -> None:
+def test_config_constructor_validates_like_the_command_line() -> None:
     config = Config(name="n", data_dir="/d", listen_client_urls=("http://127.0.0.1:0",))
     assert config.advertised_client_urls(("http://127.0.0.1:4711",)) == ("http://127.0.0.1:4711",)
     with pytest.raises(ConfigError, match="expected IP"):
@@ -356,14 +356,14 @@ def test_an_advertised_port_0_becomes_the_bound_one() -> None:
     assert config.advertised_client_urls(("http://127.0.0.1:4711",)) == ("http://node:4711", "http://x:5")
 
 
-def test_addresses() -> None:
+def test_address_of_parses_tcp_and_unix_urls() -> None:
     assert address_of("http://127.0.0.1:2379") == Address("127.0.0.1", 2379)
     assert address_of("http://[::1]:0") == Address("::1", 0)
     assert address_of("unix:///run/kv.sock") == Address("", 0, "/run/kv.sock")
     assert address_of("unix://kv.sock:0").path == "kv.sock:0"
 
 
-def test_durations_are_gos() -> None:
+def test_durations_are_parsed_as_in_go() -> None:
     assert parse_duration("1.5h") == 5400
     assert parse_duration("2h45m") == 9900
     assert parse_duration("100ms") == pytest.approx(0.1)

@@ -21,7 +21,7 @@ def from_yaml(text: str) -> Config:
 
 
 @pytest.mark.parametrize("text", ["0123", "3.10", "no", "On", "12:30", "1_0", "0x_", "1e3", "2024-13-45", ".inf", "="])
-def test_text_stays_as_it_is_written(text: str) -> None:
+def test_yaml_text_settings_are_kept_verbatim(text: str) -> None:
     config = from_yaml(f"name: &n {text}\ninitial-cluster-token: *n\nhost-whitelist:\n- {text}")
     assert (config.name, config.initial_cluster_token, config.host_whitelist) == (text, text, (text,))
 
@@ -39,12 +39,12 @@ def test_text_stays_as_it_is_written(text: str) -> None:
         ("name", "~", "default"),
     ],
 )
-def test_other_settings_have_their_values(setting: str, text: str, value: object) -> None:
+def test_yaml_non_text_settings_are_parsed(setting: str, text: str, value: object) -> None:
     assert getattr(from_yaml(f"{setting}: {text}"), setting.replace("-", "_")) == value
 
 
 @pytest.mark.parametrize("line", ["snapshot-count: 1.5", "snapshot-count: 1e99", "grpc-keepalive-timeout: 5.0"])
-def test_numbers_are_not_made_to_fit(line: str) -> None:
+def test_invalid_numbers_are_not_coerced(line: str) -> None:
     with pytest.raises(ConfigError, match="invalid value"):
         from_yaml(line)
 
@@ -66,7 +66,7 @@ def test_files_in_a_misread_place_are_used_until_they_are_moved(line: str, field
     assert getattr(from_yaml(line), field) == Path(right)
 
 
-def test_a_name_that_names_no_folder_is_corrected_with_a_warning() -> None:
+def test_previously_misread_name_is_corrected_with_a_warning() -> None:
     Path("data/member").mkdir(parents=True)
     config = from_yaml("name: 007\ndata-dir: data")
     assert (config.name, config.data_dir) == ("007", "data")

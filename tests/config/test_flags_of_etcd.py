@@ -65,7 +65,7 @@ def test_no_flag_is_unknown(flags: dict[str, str]) -> None:
         ("--snapshot-catchup-entries=0", lambda config: config.snapshot_catchup_entries == 0),
     ],
 )
-def test_a_flag_at_zero_means_what_its_help_says(flag: str, effect: object) -> None:
+def test_zero_flag_value_has_its_documented_effect(flag: str, effect: object) -> None:
     assert callable(effect)
     assert effect(Config.load([flag], {}))
 
@@ -87,7 +87,7 @@ def test_lease_checkpoints_follow_their_flags_and_else_the_space_policy(flags: s
     assert not any("ignored" in notice for notice in config.notices)
 
 
-def test_feature_gates_stand_for_flags() -> None:
+def test_feature_gates_set_the_matching_flags() -> None:
     config = Config.load(["--feature-gates=InitialCorruptCheck=true,CompactHashCheck=true,PriorityRequest=true"], {})
     assert config.initial_corrupt_check
     assert config.compact_hash_check

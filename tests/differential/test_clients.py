@@ -265,6 +265,6 @@ SCENARIOS = [GATEWAY, NATIVE]
 
 
 @pytest.mark.parametrize(("scenario", "step"), cases(SCENARIOS))
-def test_client(pair: Pair, scenario: Scenario, step: Step) -> None:
+def test_python_client_results_match(pair: Pair, scenario: Scenario, step: Step) -> None:
     ours, genuine = pair.run(scenario)[step.name]
     assert ours == genuine

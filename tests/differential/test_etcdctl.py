@@ -477,5 +477,5 @@ def test_etcdctl(pair: Pair, scenario: Scenario, step: Step) -> None:
     assert ours == genuine
 
 
-def test_there_are_enough_steps() -> None:
+def test_scenarios_have_at_least_200_steps() -> None:
     assert sum(len(scenario.steps) for scenario in SCENARIOS) >= 200

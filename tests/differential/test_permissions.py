@@ -354,7 +354,7 @@ def test_every_rpc_has_a_row() -> None:
         if (way, rpc) != ("gateway", "KV/RangeStream")  # the gateway has no path for it
     ],
 )
-def test_a_cell_is_genuine_etcds(pair, plain_pair, way: str, rpc: str) -> None:
+def test_permission_matrix_matches_genuine_etcd(pair, plain_pair, way: str, rpc: str) -> None:
     both, (ours, genuine) = pair if way == "grpc" else plain_pair
 
     def outcomes(side: Side) -> dict[str, Outcome]:
@@ -377,7 +377,7 @@ def test_a_cell_is_genuine_etcds(pair, plain_pair, way: str, rpc: str) -> None:
 
 
 @pytest.mark.parametrize("rpc", ["KV/Range", "KV/Put", "Watch/Watch", "Auth/UserList", "Cluster/MemberList"])
-def test_who_shows_a_certificate_of_a_user_to_the_gateway_is_refused_with_a_token_too(
+def test_gateway_rejects_user_certificates_even_with_a_token(
     pair: tuple[Pair, tuple[Callers, Callers]], rpc: str
 ) -> None:
     for name, label, request in REQUESTS:

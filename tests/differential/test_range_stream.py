@@ -107,6 +107,6 @@ def answer(channel: grpc.Channel, request: RangeRequest) -> object:
     ],
     ids=str,
 )
-def test_a_streamed_range_is_answered_as_by_etcd(channels: list[grpc.Channel], request_: RangeRequest) -> None:
+def test_range_stream_matches_etcd(channels: list[grpc.Channel], request_: RangeRequest) -> None:
     genuine, ours = (answer(channel, request_) for channel in channels)
     assert ours == genuine

@@ -304,13 +304,13 @@ def guarded() -> Iterator[Pair]:
 
 @pytest.mark.processes
 @pytest.mark.parametrize(("scenario", "step"), cases([GUARDED]))
-def test_guarded(guarded: Pair, scenario: Scenario, step: Step) -> None:
+def test_results_match_with_auth_enabled(guarded: Pair, scenario: Scenario, step: Step) -> None:
     ours, genuine = guarded.run(scenario)[step.name]
     assert ours == genuine
 
 
 @pytest.mark.parametrize(("scenario", "step"), cases([MANAGING, CALLS, GATEWAY]))
-def test_same(pair: Pair, scenario: Scenario, step: Step) -> None:
+def test_user_management_results_match(pair: Pair, scenario: Scenario, step: Step) -> None:
     ours, genuine = pair.run(scenario)[step.name]
     assert ours == genuine
 

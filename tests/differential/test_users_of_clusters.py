@@ -69,7 +69,7 @@ STEPS: list[Step] = [
 
 
 @pytest.mark.processes
-def test_every_member_knows_the_users() -> None:
+def test_user_management_matches_on_every_member() -> None:
     quick = ["--bcrypt-cost=4"]
     with (
         ClusterProcesses(OURS, args=quick) as ours,

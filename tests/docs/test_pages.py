@@ -50,7 +50,7 @@ def test_redirected_links_are_gone_and_their_targets_exist() -> None:
 
 
 @PAGES
-def test_links_lead_somewhere(page: Path) -> None:
+def test_links_resolve(page: Path) -> None:
     broken = []
     for link in LINK.findall(CODE.sub("", page.read_text())):
         if link.startswith(("http://", "https://")):
@@ -63,13 +63,13 @@ def test_links_lead_somewhere(page: Path) -> None:
 
 
 @PAGES
-def test_nothing_shows_only_in_the_built_pages(page: Path) -> None:
+def test_pages_have_no_sphinx_only_directives(page: Path) -> None:
     """A git host prints the directives of Sphinx as text."""
     assert not re.findall(r"^```\{.*|\{[a-z:]+\}`.*", page.read_text(), re.MULTILINE)
 
 
 @PAGES
-def test_code_fits_beside_the_menu(page: Path) -> None:
+def test_code_lines_have_at_most_100_characters(page: Path) -> None:
     """A single word, such as a list of addresses, cannot be divided."""
     lines = [line for _, code in CODE.findall(GENERATED.sub("", page.read_text())) for line in code.splitlines()]
     assert not [line for line in lines if len(line) > 100 and " " in line.strip()]

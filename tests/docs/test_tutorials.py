@@ -123,7 +123,7 @@ async def test_the_page_works_as_printed(name: str, tmp_path: Path, monkeypatch:
                 assert shape(done.stdout) == shape(expected), f"{name}, line {step.line}: {command}"
 
 
-def test_the_readmes_program_prints_what_it_says_and_one_line_without_a_server(tmp_path: Path) -> None:
+def test_readme_program_prints_its_documented_output_or_one_line_without_a_server(tmp_path: Path) -> None:
     program = next(step for step in steps(own_text(ROOT / "README.md")) if step.kind == "python")
 
     def run(endpoint: str) -> str:

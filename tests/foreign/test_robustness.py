@@ -70,7 +70,7 @@ def test_only_a_run_that_passed_every_check_is_clean(result: RunResult, verdict:
     assert result.verdict == verdict
 
 
-def test_a_campaign_goes_on_where_it_was_and_keeps_what_failed(tmp_path: Path) -> None:
+def test_campaign_resumes_and_keeps_failed_runs(tmp_path: Path) -> None:
     program, folder = tmp_path / "run", tmp_path / "campaign"
     program.write_text(
         '#!/bin/sh\n[ "$4" = -number=1 ] && exit 2\n'
@@ -85,7 +85,7 @@ def test_a_campaign_goes_on_where_it_was_and_keeps_what_failed(tmp_path: Path) -
     assert not again.catches("local-reads")
 
 
-def test_all_missing_programs_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_missing_programs_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(SystemExit, match=r"`go`.*https://go.dev.*\n.*`micromamba`.*https://"):
         require("go", "micromamba")

@@ -66,7 +66,7 @@ def alarmed(server: Server) -> list[int]:
 @pytest.mark.parametrize(
     "flags", [{"corrupt_check_time": 0.1}, {"compact_hash_check": True, "compact_hash_check_time": 0.1}]
 )
-async def test_a_corrupt_member_is_named_by_the_alarm(
+async def test_corrupt_alarm_identifies_the_member(
     tmp_path: Path, flags: dict[str, object], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with three_members(tmp_path, **flags) as servers:

@@ -24,18 +24,18 @@ def go_through(trial: Trial, *wanted: faults.Fault) -> None:
         assert trial.judge().acknowledged >= 100
 
 
-def test_members_are_killed() -> None:
+def test_cluster_survives_killed_members() -> None:
     with Trial() as trial:
         go_through(trial, faults.kill_leader, faults.kill_follower, faults.kill_all)
         assert all(watcher.resumptions for watcher in trial.watchers)
 
 
-def test_the_leader_stands_still_and_members_are_restarted_in_turn() -> None:
+def test_cluster_survives_a_frozen_leader_and_a_rolling_restart() -> None:
     with Trial() as trial:
         go_through(trial, faults.freeze_leader, faults.restart_one_by_one)
 
 
-def test_the_network_breaks_and_is_slow() -> None:
+def test_cluster_survives_network_faults() -> None:
     with Trial(network=True) as trial:
         go_through(trial, *faults.NETWORK_FAULTS)
         assert trial.network is not None

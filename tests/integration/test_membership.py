@@ -33,7 +33,7 @@ def names(member: MemberProcess) -> list[str]:
     return sorted(one["name"] for one in json.loads(ctl(member, "member", "list", "-w", "json"))["members"])
 
 
-def test_the_last_member_of_a_lost_quorum_goes_on_alone_and_the_cluster_grows_again() -> None:
+def test_last_member_of_a_lost_quorum_forces_a_new_cluster_that_grows_again() -> None:
     with ClusterProcesses() as cluster:
         ctl(cluster["m1"], "put", "k", "before")
         for member in cluster.members.values():
@@ -70,7 +70,7 @@ def test_a_member_moves_to_another_address() -> None:
         assert ctl(mover, "get", "k", "--print-value-only") == "moved\n"
 
 
-def test_a_member_that_lost_its_data_does_not_come_back_as_if_nothing_had_happened() -> None:
+def test_member_that_lost_its_data_refuses_to_start() -> None:
     with ClusterProcesses() as cluster:
         member = cluster["m3"]
         member.kill()
@@ -81,7 +81,7 @@ def test_a_member_that_lost_its_data_does_not_come_back_as_if_nothing_had_happen
 
 
 @pytest.mark.parametrize("leads", [True, False], ids=["the leader", "a follower"])
-def test_a_member_that_is_asked_to_remove_itself_says_that_it_was_done(leads: bool) -> None:
+def test_member_that_removes_itself_responds_with_success(leads: bool) -> None:
     with ClusterProcesses() as cluster:
         statuses = json.loads(ctl(cluster["m1"], "endpoint", "status", "--cluster", "-w", "json"))
         member_id, endpoint = next(

@@ -63,7 +63,7 @@ def labels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str]]:
     return found
 
 
-def test_the_alerts_of_etcds_mixin_have_what_they_read(labels: dict[str, set[str]]) -> None:
+def test_metrics_of_etcds_mixin_alerts_exist(labels: dict[str, set[str]]) -> None:
     assert not {
         alert: name for alert, (name, wanted) in READ_BY_ALERTS.items() if not wanted <= labels.get(name, {"missing"})
     }
@@ -80,7 +80,7 @@ def queries() -> list[str]:
     return [alert["expr"] for alert in alerts()] + [one["expr"] for panel in panels for one in panel.get("targets", ())]
 
 
-def test_our_alerts_and_panels_read_what_there_is(labels: dict[str, set[str]]) -> None:
+def test_metrics_of_our_alerts_and_panels_exist(labels: dict[str, set[str]]) -> None:
     labels = labels | {f"recipes_{name}": {"name", "state"} for name in GAUGES}
     with_token = {"kvserver_cluster_waiting", "kvserver_cluster_voters"}  # see tests/cluster/test_healing.py
     known = {*labels, "up", *with_token}

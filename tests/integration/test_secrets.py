@@ -70,7 +70,7 @@ def stored(data_dir: Path) -> dict[str, bytes]:
 
 
 @pytest.mark.processes
-def test_no_secret_is_written_logged_measured_or_told(tmp_path: Path) -> None:
+def test_no_secret_appears_in_files_logs_metrics_or_responses(tmp_path: Path) -> None:
     flags = ["--bcrypt-cost=4", "--log-level=debug", "--metrics=extensive"]
     node = NodeProcess(data_dir=tmp_path / "data", args=flags)
     with node:

@@ -34,7 +34,7 @@ def revisions(output: Path) -> list[int]:
     return found
 
 
-def test_watches_go_on_without_a_gap_while_every_member_is_stopped_in_turn(tmp_path: Path) -> None:
+def test_watches_have_no_gap_during_a_rolling_restart(tmp_path: Path) -> None:
     """A rolling restart. The watches have three members to choose from, so each is cut off at least once."""
     watches: dict[str, subprocess.Popen[bytes]] = {}
     with ClusterProcesses(OURS) as cluster:

@@ -79,7 +79,7 @@ def serial_shown(member: MemberProcess) -> int:
     return x509.load_pem_x509_certificate(certificate.encode()).serial_number
 
 
-def test_a_cluster_moves_to_tls_and_to_another_authority_while_clients_write(tmp_path: Path) -> None:
+def test_cluster_enables_tls_and_rotates_its_ca_under_writes(tmp_path: Path) -> None:
     files = Files(tmp_path)
     old, new = authorities(tmp_path, "old"), authorities(tmp_path, "new")
     files.trust(old)

@@ -28,7 +28,7 @@ def test_grants_are_at_least_the_minimum() -> None:
         (0, 60, errors.LeaseNotFoundError),
     ],
 )
-def test_what_cannot_be_granted(lease_id: int, ttl: int, error: type[errors.KvError]) -> None:
+def test_invalid_grant_is_rejected(lease_id: int, ttl: int, error: type[errors.KvError]) -> None:
     lessor = Lessor()
     lessor.grant(1, 60)
     with pytest.raises(error):
@@ -36,7 +36,7 @@ def test_what_cannot_be_granted(lease_id: int, ttl: int, error: type[errors.KvEr
     assert lessor.leases() == [1]
 
 
-def test_revoke_answers_the_keys_in_order() -> None:
+def test_revoke_returns_the_attached_keys_sorted() -> None:
     lessor = Lessor()
     lessor.grant(1, 60)
     for key in (b"c", b"a", b"b", b"x"):
@@ -78,7 +78,7 @@ def test_promotion_gives_the_full_ttl_and_the_extension() -> None:
     assert lessor.expired(111.5, 10) == [1]
 
 
-def test_renewal() -> None:
+def test_renewal_extends_only_an_unexpired_lease() -> None:
     lessor = Lessor()
     lessor.promote(0.0)
     lessor.grant(1, 10, now=0.0)
@@ -92,7 +92,7 @@ def test_renewal() -> None:
     assert lessor.time_to_live(2, 10.5).remaining == 0
 
 
-def test_a_renewal_is_in_time_until_the_lease_was_judged() -> None:
+def test_renewal_succeeds_until_the_lease_is_reported_expired() -> None:
     lessor = Lessor()
     lessor.promote(0.0)
     lessor.grant(1, 10, now=0.0)
@@ -105,7 +105,7 @@ def test_a_renewal_is_in_time_until_the_lease_was_judged() -> None:
         lessor.renew(2, 12.5)
 
 
-def test_expired_leases_are_named_until_they_are_revoked_oldest_first_and_not_too_many() -> None:
+def test_expired_lists_leases_oldest_first_up_to_a_limit_until_they_are_revoked() -> None:
     lessor = Lessor()
     lessor.promote(0.0)
     for lease in range(1, 8):
@@ -144,7 +144,7 @@ def test_snapshot_and_restore() -> None:
     assert restored.expired(30.0, 10) == [9]
 
 
-def test_against_a_dumb_twin() -> None:
+def test_lessor_matches_a_reference_model() -> None:
     rng = random.Random(3)
     lessor, twin, now = Lessor(), {}, 0.0
     judged = 0.0

@@ -200,7 +200,7 @@ def _without_previous(event: Event) -> Event:
 
 @pytest.mark.parametrize("seed", range(40))
 @pytest.mark.slow
-def test_random_interleavings(seed: int) -> None:
+def test_watchers_get_every_event_under_random_interleavings(seed: int) -> None:
     world = World(seed)
     often = [world.write, world.step, world.step, world.step, world.watch]
     seldom = [world.cancel, world.hold, world.resume, world.compact, world.remove, world.remove, world.progress]
@@ -245,7 +245,7 @@ class Late:
 STEPS = range(0, 250, 11)
 
 
-def test_late_watchers_take_more_steps_than_are_tried() -> None:
+def test_step_range_covers_a_full_catch_up() -> None:
     late = Late(0)
     steps = 1
     while late.watchable.sync_unsynced():

@@ -33,7 +33,7 @@ def history() -> Store:
     return store
 
 
-def test_only_what_is_current_at_the_revision_stays() -> None:
+def test_compaction_keeps_only_versions_current_at_its_revision_or_later() -> None:
     store = history()
     run(store.compact(4))
     assert revisions(store) == [3, 4, 5, 6, 7]
@@ -42,7 +42,7 @@ def test_only_what_is_current_at_the_revision_stays() -> None:
         store.range(b"a", b"", RangeOptions(revision=3))
 
 
-def test_a_tombstone_stays_at_its_own_revision_and_goes_with_the_next() -> None:
+def test_tombstone_is_kept_at_its_own_revision_and_removed_by_the_next_compaction() -> None:
     store = history()
     run(store.compact(5))
     assert revisions(store) == [4, 5, 6, 7]
@@ -58,7 +58,7 @@ def test_a_tombstone_stays_at_its_own_revision_and_goes_with_the_next() -> None:
 
 
 @pytest.mark.parametrize(("revision", "error"), [(-1, errors.CompactedError), (8, errors.FutureRevisionError)])
-def test_revisions_out_of_range(revision: int, error: type[errors.KvError]) -> None:
+def test_compaction_rejects_out_of_range_revisions(revision: int, error: type[errors.KvError]) -> None:
     with pytest.raises(error):
         history().compact(revision)
 
@@ -116,7 +116,7 @@ def test_work_is_in_proportion_to_a_txn_that_deleted_very_many_keys() -> None:
     assert store._history == {}
 
 
-def test_histories_are_cut_before_very_many_keys_wait_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_histories_are_trimmed_in_bounded_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compaction, "TRIM_BATCH_KEYS", 20)
     monkeypatch.setattr(compaction, "SLICE_RECORDS", 10)
     store = Store()

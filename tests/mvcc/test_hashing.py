@@ -33,7 +33,7 @@ def test_the_compact_revision_has_the_hash_that_etcd_gives_after_a_restart() -> 
     assert store.hash_kv(7) == (2056901753, 6, 7)
 
 
-def test_revisions_out_of_range() -> None:
+def test_hash_rejects_future_and_compacted_revisions() -> None:
     store = known()
     run(store.compact(4))
     with pytest.raises(errors.FutureRevisionError):
@@ -58,7 +58,7 @@ def test_removal_does_not_change_the_hash(deleted: bool) -> None:
         assert store.hash_kv(revision) == scheduled.hash_kv(revision)
 
 
-def test_a_sliced_hash_is_of_the_moment_it_began(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sliced_hash_ignores_later_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hashing, "SLICE_RECORDS", 1)
     store = known()
     for number in range(3000):

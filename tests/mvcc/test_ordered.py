@@ -27,7 +27,7 @@ def check(keys: OrderedKeys, model: set[bytes]) -> None:
     assert keys._largest == [bucket[-1] for bucket in keys._buckets]
 
 
-def test_random_inserts_and_removals() -> None:
+def test_random_inserts_and_removals_match_a_sorted_set() -> None:
     rng = random.Random(5)
     keys, model = OrderedKeys(), set()
     for number in range(3000):
@@ -61,7 +61,9 @@ few = st.binary(max_size=2)
 
 
 @given(st.sets(few, max_size=60), few, st.one_of(st.none(), few), st.integers(0, 20))
-def test_ranges(names: set[bytes], start: bytes, end: bytes | None, limit: int) -> None:
+def test_range_count_and_remove_range_match_a_sorted_set(
+    names: set[bytes], start: bytes, end: bytes | None, limit: int
+) -> None:
     keys = run(OrderedKeys.build(sorted(names, key=lambda name: name[::-1]), 7))
     check(keys, names)
     inside = [key for key in sorted(names) if key >= start and (end is None or key < end)]
@@ -73,21 +75,21 @@ def test_ranges(names: set[bytes], start: bytes, end: bytes | None, limit: int) 
 
 
 @given(st.sets(few, max_size=60), st.sets(few, max_size=30))
-def test_adding_ranges(names: set[bytes], more: set[bytes]) -> None:
+def test_add_many_matches_a_sorted_set(names: set[bytes], more: set[bytes]) -> None:
     keys = run(OrderedKeys.build(sorted(names), 7))
     keys.add_many(sorted(more - names))
     check(keys, names | more)
 
 
 @given(st.sets(few, max_size=80), st.randoms(use_true_random=False))
-def test_removing_many(names: set[bytes], rng: random.Random) -> None:
+def test_remove_many_matches_a_sorted_set(names: set[bytes], rng: random.Random) -> None:
     keys = run(OrderedKeys.build(sorted(names), 7))
     gone = {name for name in names if rng.random() < 0.5}
     keys.remove_many(sorted(gone))
     check(keys, names - gone)
 
 
-def test_removing_many_wants_them_to_be_there() -> None:
+def test_remove_many_raises_for_a_missing_key() -> None:
     keys = run(OrderedKeys.build([b"a", b"b", b"d"], 7))
     for missing in ([b"c"], [b"b", b"c"], [b"e"]):
         with pytest.raises(KeyError):
@@ -95,7 +97,7 @@ def test_removing_many_wants_them_to_be_there() -> None:
 
 
 @pytest.mark.parametrize("hole", [(0, 100), (100, 130), (150, 200), (3, 4)])
-def test_a_range_moves_as_a_whole(hole: tuple[int, int]) -> None:
+def test_range_can_be_removed_and_added_back_in_bulk(hole: tuple[int, int]) -> None:
     names = [b"%03d" % number for number in range(200)]
     inside = names[slice(*hole)]
     keys = run(OrderedKeys.build(names, 50))

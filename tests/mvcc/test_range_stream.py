@@ -59,7 +59,7 @@ changes = st.lists(st.tuples(st.integers(0, len(KEYS) - 1), st.integers(0, 60)),
     count_only=st.booleans(),
     chunk_bytes=st.sampled_from([1, 100, 10_000]),
 )
-def test_merged_chunks_are_the_answer_of_a_range(
+def test_merged_chunks_equal_the_range_response(
     changes: list[tuple[int, int]],
     later: list[tuple[int, int]],
     start: bytes,
@@ -92,7 +92,7 @@ def test_merged_chunks_are_the_answer_of_a_range(
     ]
 
 
-def test_the_first_chunk_is_small_and_the_others_near_the_size_wanted() -> None:
+def test_first_chunk_is_small_and_the_rest_are_near_the_target_size() -> None:
     store = Store()
     for number in range(5000):
         store.put(b"%05d" % number, b"x" * 100)
@@ -103,7 +103,7 @@ def test_the_first_chunk_is_small_and_the_others_near_the_size_wanted() -> None:
     assert len(parts) == 13
 
 
-def test_revisions_out_of_reach_are_refused_at_once() -> None:
+def test_cursor_rejects_compacted_and_future_revisions_on_creation() -> None:
     store = filled([(1, 5), (2, 5), (3, 5)])
     run(store.compact(3))
     with pytest.raises(CompactedError):
@@ -112,7 +112,7 @@ def test_revisions_out_of_reach_are_refused_at_once() -> None:
         RangeCursor(store, RangeRequest(key=b"k", revision=9), header, 100)
 
 
-def test_a_slow_reader_holds_no_history_and_is_told_what_it_missed() -> None:
+def test_slow_reader_pins_no_history_and_gets_compacted_error() -> None:
     store = filled([(place, 20) for place in range(40)])
     cursor = RangeCursor(store, RangeRequest(key=b"k", range_end=b"l"), header, 100)
     run(cursor.chunk())

@@ -38,7 +38,7 @@ ODD = [
 @example([("put", b"a", b"1"), ("delete", b"a", b"")], [b"\x0a\x01a\x12\x01x"])
 @example([("put", b"a", b"1")] * 120, [b"\x0a\x01%c\x12\x01x" % key for key in range(60, 100)])
 @given(operations, requests)
-def test_replayed_puts_leave_the_same_store(steps: Sequence[Operation], puts: Sequence[bytes]) -> None:
+def test_replayed_puts_equal_applied_puts(steps: Sequence[Operation], puts: Sequence[bytes]) -> None:
     replayed, answered = store_of(steps), store_of(steps)
 
     def put(request: bytes, store: Store = answered) -> None:

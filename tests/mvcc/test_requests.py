@@ -52,7 +52,7 @@ def get(store: Store, key: bytes) -> KeyValue:
     return found
 
 
-def test_put_answers_the_new_revision_and_the_old_version_if_asked(store: Store) -> None:
+def test_put_returns_the_new_revision_and_optionally_prev_kv(store: Store) -> None:
     answer = put(store, b"a", value=b"1", prev_kv=True)
     assert answer == PutResponse(header=ResponseHeader(cluster_id=1, revision=2))
     answer = put(store, b"a", value=b"2", prev_kv=True)
@@ -61,7 +61,7 @@ def test_put_answers_the_new_revision_and_the_old_version_if_asked(store: Store)
     assert not put(store, b"a", value=b"3").HasField("prev_kv")
 
 
-def test_put_keeps_what_it_is_told_to_ignore(store: Store) -> None:
+def test_put_honours_ignore_value_and_ignore_lease(store: Store) -> None:
     put(store, b"a", value=b"1", lease=7)
     put(store, b"a", ignore_value=True)
     assert (get(store, b"a").value, get(store, b"a").lease) == (b"1", 0)
@@ -77,7 +77,7 @@ def test_put_keeps_what_it_is_told_to_ignore(store: Store) -> None:
     assert store.revision == 5
 
 
-def test_static_checks() -> None:
+def test_static_checks_reject_invalid_requests() -> None:
     for check, request in (
         (check_put, PutRequest()),
         (check_range, RangeRequest()),
@@ -97,7 +97,7 @@ def test_static_checks() -> None:
     check_delete_range(DeleteRangeRequest(key=b"a"))
 
 
-def test_range(store: Store) -> None:
+def test_range_response_has_header_kvs_count_and_more(store: Store) -> None:
     for number in range(5):
         put(store, b"k%d" % number, value=b"x")
     answer = RangeResponse.FromString(
@@ -111,7 +111,7 @@ def test_range(store: Store) -> None:
     )
 
 
-def test_a_sliced_range_answers_with_the_revision_it_is_of(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sliced_range_responds_with_its_start_revision(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "SLICE_KEYS", 2)
     for number in range(5):
         put(store, b"k%d" % number, value=b"x")
@@ -123,7 +123,7 @@ def test_a_sliced_range_answers_with_the_revision_it_is_of(store: Store, monkeyp
     assert whole(run(slices)) == wanted
 
 
-def test_delete_range(store: Store) -> None:
+def test_delete_range_returns_the_count_and_prev_kvs(store: Store) -> None:
     for number in range(3):
         put(store, b"k%d" % number, value=b"x" * 200)
     request = DeleteRangeRequest(key=b"k", range_end=b"k2", prev_kv=True)

@@ -58,7 +58,7 @@ def test_a_txns_records_are_found_by_key() -> None:
     assert log.get(2) is None
 
 
-def test_who_asks_in_order_finds_the_records_of_a_long_txn_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_in_order_lookups_in_a_long_txn_take_linear_work(monkeypatch: pytest.MonkeyPatch) -> None:
     looked_at = []
 
     def key_of(record: bytes) -> bytes:

@@ -69,7 +69,7 @@ def test_a_restored_store_is_the_same() -> None:
     assert list(restored.log.items(0, 1 << 40)) == list(store.log.items(0, 1 << 40))
 
 
-def test_a_change_of_very_many_keys_goes_on_in_the_next_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_revision_spans_several_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot, "CHUNK_BYTES_MAX", 1500)
     store = Store()
     for number in range(200):
@@ -81,14 +81,14 @@ def test_a_change_of_very_many_keys_goes_on_in_the_next_chunk(monkeypatch: pytes
     assert same(store, Store.restore(chunks))
 
 
-def test_an_empty_store() -> None:
+def test_empty_store_round_trips() -> None:
     restored = Store.restore(Store().snapshot())
     assert same(Store(), restored)
     restored.put(b"a", b"")
     assert restored.revision == 2
 
 
-def test_a_snapshot_is_of_the_moment_it_was_taken() -> None:
+def test_snapshot_excludes_later_writes() -> None:
     store = lived_in()
     before = Store.restore(list(store.snapshot()))
     taken = store.snapshot()
@@ -105,7 +105,7 @@ def test_a_snapshot_is_of_the_moment_it_was_taken() -> None:
     assert same(Store.restore(chunks), before)
 
 
-def test_a_compaction_that_was_under_way_is_resumed() -> None:
+def test_interrupted_compaction_resumes_after_a_restore() -> None:
     store = lived_in()
     store.compact(180)
     restored = Store.restore(store.snapshot())
@@ -132,7 +132,7 @@ def test_a_compaction_that_was_under_way_is_resumed() -> None:
         (lambda chunks: [chunks[0], b"abc"], "shorter"),
     ],
 )
-def test_what_is_not_a_snapshot_is_refused(damage: object, words: str) -> None:
+def test_damaged_snapshot_is_rejected(damage: object, words: str) -> None:
     chunks = list(lived_in().snapshot())
     with pytest.raises(SnapshotFormatError, match=words):
         Store.restore(damage(chunks))  # type: ignore[operator]

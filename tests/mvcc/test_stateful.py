@@ -515,7 +515,7 @@ StoreMachine.TestCase.settings = settings(
 TestStore = StoreMachine.TestCase
 
 
-def test_the_twin_knows_ranges() -> None:
+def test_reference_model_matches_keys_to_ranges() -> None:
     assert holds(b"a", b"", b"a")
     assert not holds(b"a", b"", b"aa")
     assert holds(b"a", b"\0", b"zz")

@@ -86,7 +86,7 @@ def test_a_txn_has_one_revision() -> None:
         (b"b", b"b", []),
     ],
 )
-def test_ranges(key: bytes, end: bytes, found: list[bytes]) -> None:
+def test_range_returns_the_keys_in_its_interval(key: bytes, end: bytes, found: list[bytes]) -> None:
     result = letters().range(key, end)
     assert keys(result.kvs) == found
     assert result.count == len(found)
@@ -130,7 +130,9 @@ def test_count_only_and_keys_only() -> None:
     ],
 )
 @pytest.mark.parametrize("slice_keys", [1, 2, 100])
-def test_sorting(target: int, order: int, found: bytes, slice_keys: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_range_sorts_by_target_and_order(
+    target: int, order: int, found: bytes, slice_keys: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(store_module, "SLICE_KEYS", slice_keys)
     monkeypatch.setattr(ranges, "SLICE_RECORDS", slice_keys)
     store = letters()
@@ -146,7 +148,7 @@ def test_sorting(target: int, order: int, found: bytes, slice_keys: int, monkeyp
 
 
 @pytest.mark.parametrize("option", [{"sort_order": 3}, {"sort_order": -1}, {"sort_target": 5}])
-def test_unknown_sorting(option: dict[str, int]) -> None:
+def test_unknown_sort_option_is_rejected(option: dict[str, int]) -> None:
     with pytest.raises(errors.InvalidSortOptionError):
         check_range(RangeRequest(key=b"a", **option))
 
@@ -161,7 +163,7 @@ def test_unknown_sorting(option: dict[str, int]) -> None:
         ({"min_mod_revision": 4, "max_mod_revision": 5}, b"cd"),
     ],
 )
-def test_filters(option: dict[str, int], found: bytes) -> None:
+def test_revision_filters_select_keys_without_changing_the_count(option: dict[str, int], found: bytes) -> None:
     result = letters().range(b"\0", b"\0", RangeOptions(**option))
     assert b"".join(keys(result.kvs)) == found
     assert result.count == 5
@@ -170,12 +172,12 @@ def test_filters(option: dict[str, int], found: bytes) -> None:
     assert limited.more
 
 
-def test_a_future_revision() -> None:
+def test_future_revision_is_rejected() -> None:
     with pytest.raises(errors.FutureRevisionError):
         letters().range(b"a", b"", RangeOptions(revision=8))
 
 
-def test_a_large_range_is_of_one_revision_though_the_store_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_range_reads_one_revision_despite_concurrent_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "SLICE_KEYS", 10)
     store = Store()
     for number in range(100):
@@ -226,7 +228,7 @@ def test_a_large_range_with_a_limit_reads_no_further(monkeypatch: pytest.MonkeyP
     assert result.count == 100
 
 
-def test_estimates_are_not_below_the_truth() -> None:
+def test_estimate_is_an_upper_bound() -> None:
     store = letters()
     assert store.estimate(b"a", b"") == 1
     assert store.estimate(b"b", b"d") == 2
@@ -237,7 +239,7 @@ def test_estimates_are_not_below_the_truth() -> None:
     assert store.estimate(b"a", b"\0", RangeOptions(limit=2)) == 2
 
 
-def test_an_adopted_store_is_the_other_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_adopt_replaces_the_state_and_fails_open_readers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "SLICE_KEYS", 2)
     monkeypatch.setattr(hashing_module, "SLICE_RECORDS", 2)
     store, other = letters(), Store()

@@ -132,7 +132,7 @@ def test_a_list_holds_128_operations(field: str) -> None:
         check_txn(request(129))
 
 
-def test_a_nested_txn_gets_what_its_parent_left() -> None:
+def test_nested_txn_shares_the_operation_limit_with_its_parent() -> None:
     def request(outer: int, inner: int) -> Txn:
         operations = [get(b"a"), nested(*[get(b"a")] * inner)]
         return Txn(TxnRequest(compare=[Compare(key=b"a")] * outer, success=operations), 128)
@@ -142,14 +142,14 @@ def test_a_nested_txn_gets_what_its_parent_left() -> None:
         check_txn(request(100, 29))
 
 
-def test_deep_nesting() -> None:
+def test_deeply_nested_txn_executes() -> None:
     inner = get(b"a")
     for _ in range(40):
         inner = nested(inner)
     assert execute_checked(Store(), TxnRequest(success=[inner])).succeeded
 
 
-def test_read_only() -> None:
+def test_is_read_only_considers_both_branches_and_nested_txns() -> None:
     assert Txn(TxnRequest(success=[get(b"a")], failure=[nested(get(b"b"))])).is_read_only
     assert not Txn(TxnRequest(success=[get(b"a")], failure=[put(b"a")])).is_read_only
     assert not Txn(TxnRequest(success=[nested(failure=(delete(b"a"),))])).is_read_only
@@ -190,7 +190,7 @@ EQUAL, GREATER, LESS, NOT_EQUAL = Compare.EQUAL, Compare.GREATER, Compare.LESS, 
         (Compare(key=b"x", range_end=b"z", target=Compare.VALUE, result=EQUAL), False),
     ],
 )
-def test_compares(store: Store, compare: Compare, holds: bool) -> None:
+def test_compare_decides_whether_the_txn_succeeds(store: Store, compare: Compare, holds: bool) -> None:
     assert execute_checked(store, TxnRequest(compare=[compare])).succeeded is holds
 
 
@@ -248,7 +248,7 @@ def test_all_writes_share_one_revision_and_later_operations_see_earlier_ones(sto
 
 
 @pytest.mark.parametrize("revision", [-1, 0, 4])
-def test_what_is_read_in_slices_is_what_is_there_when_its_turn_comes(store: Store, revision: int) -> None:
+def test_sliced_txn_operations_see_earlier_operations(store: Store, revision: int) -> None:
     txn = Txn(TxnRequest(success=[put(b"c"), get(b"a", b"\0", revision=revision), delete(b"a", b"c", prev_kv=True)]))
     answer = TxnResponse.FromString(whole(run(execute_slices(store, txn, header))))
     keys = [b"a", b"b"] if revision == 4 else [b"a", b"b", b"c"]
@@ -278,7 +278,7 @@ def test_very_many_operations_take_many_steps(store: Store) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_taken_apart_in_steps_a_txn_is_the_same(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sliced_parsing_equals_single_step_parsing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvserver.mvcc.txn.SLICE_OPERATIONS", 2)
     monkeypatch.setattr("kvserver.mvcc.txn._SMALL_TXN_BYTES", 10 * seed)
     rng = Random(seed)
@@ -307,7 +307,7 @@ def test_taken_apart_in_steps_a_txn_is_the_same(seed: int, monkeypatch: pytest.M
     assert described(run(Txn.slices(message))) == described(Txn(message))
 
 
-def test_no_step_carries_out_more_because_operations_are_nested(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nested_operations_count_towards_the_slice_limit(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     operations = [nested(*(nested(put(b"%d" % (10 * row + column))) for column in range(10))) for row in range(50)]
     puts = [0]
     plain = store.put
@@ -351,7 +351,7 @@ def test_consecutive_deletes_equal_separate_ones() -> None:
     assert list(together.snapshot()) == list(separate.snapshot())
 
 
-def test_the_failure_branch(store: Store) -> None:
+def test_failed_compare_runs_the_failure_branch(store: Store) -> None:
     compare = Compare(key=b"a", target=Compare.VERSION, version=9)
     answer = execute_checked(store, TxnRequest(compare=[compare], success=[put(b"s")], failure=[put(b"f")]))
     assert not answer.succeeded
@@ -403,7 +403,7 @@ def test_an_unbounded_delete_and_a_put_run_in_order(store: Store) -> None:
 
 @pytest.mark.parametrize("revision", [1, 0x7E, 0x7F, 0x3FFE, 0x3FFF, 0x1FFFFE, 0x1FFFFF, 0xFFFFFFF])
 @pytest.mark.parametrize("fields", [{}, {"prev_kv": True}, {"lease": 7}, {"ignore_value": True}])
-def test_a_put_is_answered_as_protobuf_would_write_it(revision: int, fields: dict[str, object]) -> None:
+def test_put_response_matches_protobuf_serialization(revision: int, fields: dict[str, object]) -> None:
     lessor = Lessor()
     lessor.grant(7, 60)
     store = Store(lessor)

@@ -64,7 +64,7 @@ def test_ids_are_chosen_by_the_stream_or_by_the_client(world: World) -> None:
     assert world.watchable.watcher_count == 5
 
 
-def test_what_is_refused(world: World) -> None:
+def test_negative_start_revision_and_empty_range_are_rejected(world: World) -> None:
     with pytest.raises(NegativeStartRevisionError, match="etcdserver: mvcc: required revision has been compacted"):
         world.stream.watch(b"k", start_revision=-1)
     for end in (b"k", b"a"):
@@ -73,7 +73,7 @@ def test_what_is_refused(world: World) -> None:
     assert world.stream.watchers == {}
 
 
-def test_the_empty_key_is_the_first_there_can_be(world: World) -> None:
+def test_empty_key_watches_from_the_smallest_key(world: World) -> None:
     world.stream.watch(b"")
     world.stream.watch(b"", b"\0")
     world.put(b"\0", b"a")
@@ -136,9 +136,7 @@ def test_large_events_are_split_between_revisions_only(
     assert [revision for revision, _ in deliveries] == [group[-1] for group in revisions[:-1]] + [9 if is_late else 8]
 
 
-def test_a_slow_stream_goes_on_between_the_portions_of_large_events(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_slow_stream_resumes_between_batches_of_large_events(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(events, "RESPONSE_BYTES_MAX", 100)
     for _ in range(5):
         world.store.put(b"k", b"v" * 90)
@@ -162,7 +160,7 @@ def test_a_delete_holds_key_and_revision_only(world: World) -> None:
     assert event == Event(type=Event.DELETE, kv={"key": b"a", "mod_revision": 3})  # type: ignore[arg-type]
 
 
-def test_filters(world: World) -> None:
+def test_noput_and_nodelete_filters_drop_events(world: World) -> None:
     world.stream.watch(b"a", filters=(WatchCreateRequest.NOPUT,))
     world.stream.watch(b"a", filters=(WatchCreateRequest.NODELETE,))
     world.stream.watch(b"a", filters=(WatchCreateRequest.NOPUT, WatchCreateRequest.NODELETE))
@@ -349,7 +347,7 @@ def test_compaction_takes_nothing_from_synced_watchers(world: World) -> None:
 # -- progress ---------------------------------------------------------------------------------------------------------
 
 
-def test_requested_progress_is_one_answer_for_the_stream_if_all_are_synced(world: World) -> None:
+def test_progress_request_is_reported_once_per_stream_when_all_watchers_are_synced(world: World) -> None:
     assert world.stream.request_progress()
     assert world.sink.reports == [(-1, 1)]
     world.put(b"a", b"a")

@@ -55,7 +55,7 @@ def holds(watcher: Named, name: bytes) -> bool:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_random_watchers(seed: int) -> None:
+def test_watcher_index_matches_a_linear_search(seed: int) -> None:
     rng = random.Random(seed)
     index, present = WatcherIndex(), []
     for _ in range(400):
@@ -100,5 +100,5 @@ def test_random_watchers(seed: int) -> None:
         (b"x" * 65, b"x" * 64 + b"y", False),
     ],
 )
-def test_prefixes(start: bytes, end: bytes | None, prefix: bool) -> None:
+def test_is_prefix_recognizes_prefix_ranges(start: bytes, end: bytes | None, prefix: bool) -> None:
     assert is_prefix(start, end) is prefix

@@ -11,7 +11,7 @@ from tests.node.cluster import Cluster
 from tests.node.shell import Shell, Ticket, failed
 
 
-def test_three_members_elect_replicate_apply_and_answer() -> None:
+def test_three_members_elect_a_leader_and_replicate_a_write() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     ticket = leader.put(b"k", b"1")
@@ -23,7 +23,7 @@ def test_three_members_elect_replicate_apply_and_answer() -> None:
     cluster.check_equal()
 
 
-def test_a_write_is_answered_by_the_member_that_took_it_once_it_can_be_read_there() -> None:
+def test_follower_responds_to_a_write_once_it_is_readable_there() -> None:
     cluster = Cluster()
     cluster.elect()
     for number, follower in enumerate(cluster.followers()):
@@ -55,7 +55,7 @@ def hand_to(cluster: Cluster, target: Shell) -> None:
     assert ticket.result == b""
 
 
-def test_a_repeated_proposal_is_not_done_twice() -> None:
+def test_duplicated_proposal_is_applied_once() -> None:
     cluster = Cluster()
     cluster.elect()
     cluster.repetition = 1.0
@@ -82,7 +82,7 @@ def test_a_proposal_outlives_the_connection_it_was_sent_over(arrived: bool) -> N
     assert (leader.raft.term, version(leader, b"k")) == (term, 1)
 
 
-def test_a_proposal_that_arrives_after_its_term_is_not_done_a_second_time() -> None:
+def test_proposal_delayed_past_its_term_is_not_applied_twice() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     follower, other = cluster.followers()
@@ -98,7 +98,7 @@ def test_a_proposal_that_arrives_after_its_term_is_not_done_a_second_time() -> N
     assert version(leader, b"k") == 1
 
 
-def test_what_a_cut_off_leader_took_is_done_under_the_next_one() -> None:
+def test_writes_of_a_partitioned_leader_are_retried_with_the_next_leader() -> None:
     cluster = Cluster()
     old = cluster.elect()
     followers = cluster.followers()
@@ -117,7 +117,7 @@ def test_what_a_cut_off_leader_took_is_done_under_the_next_one() -> None:
     cluster.check_equal()
 
 
-def test_what_could_not_be_decided_in_time_is_not_called_a_success() -> None:
+def test_uncommitted_write_times_out_as_unavailable() -> None:
     cluster = Cluster(request_timeout_ticks=40)
     old = cluster.elect()
     cluster.isolate(old.member_id)
@@ -127,7 +127,7 @@ def test_what_could_not_be_decided_in_time_is_not_called_a_success() -> None:
     assert ticket.result.code == Code.UNAVAILABLE
 
 
-def test_a_member_that_is_cut_off_reads_nothing_but_what_is_asked_to_be_stale() -> None:
+def test_partitioned_member_serves_only_stale_reads() -> None:
     cluster = Cluster(request_timeout_ticks=40)
     leader = cluster.elect()
     cluster.see_through(leader.put(b"k", b"1"))
@@ -145,7 +145,7 @@ def test_a_member_that_is_cut_off_reads_nothing_but_what_is_asked_to_be_stale() 
     assert lonely.value(b"k") == b"2"
 
 
-def test_an_answer_to_an_earlier_life_confirms_no_read() -> None:
+def test_read_index_response_from_before_a_restart_confirms_no_read() -> None:
     cluster = Cluster()
     cluster.elect()
     follower = cluster.followers()[0]

@@ -41,7 +41,7 @@ def test_the_minority_is_corrupt(hashes: dict[int, Hash], corrupt: set[int]) -> 
         ("b", "gg", {1}),
     ],
 )
-def test_learners_outvote_nobody_but_a_single_voter(voters: str, learners: str, corrupt: set[int]) -> None:
+def test_learners_can_outvote_only_a_single_voter(voters: str, learners: str, corrupt: set[int]) -> None:
     hashes = {member_id: (ord(state), 20, 1) for member_id, state in enumerate(voters + learners, 1)}
     assert find_corrupt(hashes, list(hashes)[len(voters) :]) == corrupt
 

@@ -55,7 +55,7 @@ def close(data_dir: DataDir) -> None:
 
 
 @pytest.mark.parametrize("last", [10, 30])
-def test_the_log_goes_on_after_the_snapshot(last: int) -> None:
+def test_log_continues_after_an_installed_snapshot(last: int) -> None:
     """Whether it ended before it, or went beyond with entries that were never committed."""
     fs = SimFileSystem()
     before = start(fs)

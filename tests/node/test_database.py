@@ -38,7 +38,7 @@ def lived_in() -> StateMachine:
     return machine
 
 
-def test_the_pieces_make_a_file_of_the_moment_when_it_was_begun() -> None:
+def test_stream_yields_a_database_file_without_later_writes() -> None:
     machine = lived_in()
     hashed, leases, index = machine.store.hash_kv(), machine.lessor.snapshot(), machine.applied_index
     stream = DatabaseStream(machine, PIECE_BYTES)

@@ -217,7 +217,7 @@ def test_disk_limits_survive_a_snapshot() -> None:
 
 
 @pytest.mark.parametrize("victim", ["leader", "follower"])
-def test_a_quorum_goes_on_without_a_member_whose_disk_is_full(victim: str) -> None:
+def test_quorum_keeps_serving_when_one_members_disk_is_full(victim: str) -> None:
     cluster, leader = running(3, **FORMAT_5)
     full = leader if victim == "leader" else cluster.followers()[0]
     client = cluster.followers()[1]

@@ -20,7 +20,7 @@ from tests.support import member as support
 from tests.support.simfs import SimFileSystem
 
 
-def test_a_member_removed_while_its_log_is_written_comes_to_rest() -> None:
+def test_removed_member_becomes_idle_after_its_pending_write() -> None:
     member = Member(SimFileSystem(), quick=0)
     member.settle()
     member.propose(Request((Put(b"a", b"1"),)), lambda result: None)
@@ -33,7 +33,7 @@ def test_a_member_removed_while_its_log_is_written_comes_to_rest() -> None:
     assert driver.is_idle
 
 
-def test_who_asks_during_long_work_waits_for_one_slice_of_it() -> None:
+def test_request_during_a_long_job_waits_for_one_slice() -> None:
     member = support.Member(SimFileSystem(), Config(data_dir="/data"), quick=1.0)
     member.settle()
     done: list[object] = []
@@ -74,7 +74,7 @@ class _Witness(NullTransport):
 
 
 @pytest.mark.parametrize("kind", [MessageType.VOTE, MessageType.APPEND])
-def test_what_a_member_alone_promises_to_a_former_one_is_durable(kind: MessageType) -> None:
+def test_single_member_syncs_before_responding_to_a_removed_member(kind: MessageType) -> None:
     """One that was removed and does not know it yet may win an election with that vote, or commit with that answer."""
     member = Member(SimFileSystem(), quick=1)
     member.settle()
@@ -94,7 +94,7 @@ def test_what_a_member_alone_promises_to_a_former_one_is_durable(kind: MessageTy
         assert answer.index == survivor.engine.raft.last_index() == last + 1
 
 
-def test_a_member_alone_acts_on_a_new_one_only_when_that_cannot_be_undone() -> None:
+def test_single_member_contacts_a_new_member_only_after_the_change_is_durable() -> None:
     member = Member(SimFileSystem(), quick=1)
     member.settle()
     engine = member.engine
@@ -109,9 +109,7 @@ def test_a_member_alone_acts_on_a_new_one_only_when_that_cannot_be_undone() -> N
 
 
 @pytest.mark.parametrize("quick", [0.0, 1.0], ids=["a slow disk", "a quick disk"])
-def test_a_put_on_one_member_takes_a_pass_to_write_it_and_a_pass_to_apply_it(
-    quick: float, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_single_member_put_takes_two_ready_passes(quick: float, monkeypatch: pytest.MonkeyPatch) -> None:
     member = support.Member(SimFileSystem(), Config(data_dir="/data"), quick=quick, make_driver=Driver)
     member.settle()
     passes: list[object] = []

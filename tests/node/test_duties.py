@@ -12,7 +12,7 @@ from tests.node.cluster import running
 from tests.node.shell import MEMBER, PUT_OPERATION, Shell, Ticket, put, txn
 
 
-def test_a_compaction_answers_at_once_and_a_physical_one_when_the_removal_is_done() -> None:
+def test_only_physical_compaction_waits_for_the_removal() -> None:
     shell = Shell()
     for number in range(20_000):
         shell.put(b"k", b"%d" % number)
@@ -54,7 +54,7 @@ def disarm(shell: Shell, alarm: pb.AlarmType.ValueType) -> None:
 DELETE_OPERATION = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"t"))
 
 
-def test_a_store_above_its_quota_refuses_what_makes_it_grow_until_it_is_disarmed() -> None:
+def test_nospace_alarm_rejects_growth_until_it_is_disarmed() -> None:
     shell = Shell(quota_bytes=2000)
     shell.do(pb.LeaseGrantRequest(ID=1, TTL=60))
     shell.do(put(b"big", bytes(3000)))
@@ -85,7 +85,7 @@ def test_a_store_above_its_quota_refuses_what_makes_it_grow_until_it_is_disarmed
     assert shell.machine.alarms() == []
 
 
-def test_the_alarm_comes_back_when_it_is_disarmed_above_the_quota() -> None:
+def test_nospace_alarm_is_raised_again_when_disarmed_above_the_quota() -> None:
     shell = Shell(quota_bytes=2000)
     shell.do(put(b"big", bytes(3000)))
     shell.ticks()
@@ -94,7 +94,7 @@ def test_the_alarm_comes_back_when_it_is_disarmed_above_the_quota() -> None:
     assert [alarm.alarm for alarm in shell.machine.alarms()] == [pb.NOSPACE]
 
 
-def test_an_alarm_that_could_not_be_raised_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_alarm_proposal_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     shell = Shell(quota_bytes=2000)
     shell.do(put(b"big", bytes(3000)))
     monkeypatch.setattr("kvserver.node.core.engine.PENDING_PROPOSALS_MAX", 0)
@@ -105,7 +105,7 @@ def test_an_alarm_that_could_not_be_raised_is_tried_again(monkeypatch: pytest.Mo
     assert [alarm.alarm for alarm in shell.machine.alarms()] == [pb.NOSPACE]
 
 
-def test_a_corrupt_store_serves_nothing_but_its_alarms() -> None:
+def test_corrupt_alarm_rejects_everything_but_alarm_requests() -> None:
     shell = Shell()
     shell.do(put(b"k"))
     shell.do(pb.LeaseGrantRequest(ID=1, TTL=2))
@@ -149,7 +149,7 @@ def test_alarms_survive_a_restart_and_can_be_disarmed_after_it() -> None:
     assert isinstance(restarted.do(put(b"k")), bytes)
 
 
-def test_periodic_keeps_a_whole_period_and_at_most_a_note_more() -> None:
+def test_periodic_mode_keeps_one_period_and_at_most_one_more_sample() -> None:
     compactor = AutoCompactor(period_seconds=100.0)
     revision_at = {}
     compacted = []
@@ -163,12 +163,12 @@ def test_periodic_keeps_a_whole_period_and_at_most_a_note_more() -> None:
         assert revision_at[max(0, second - 111)] <= target <= revision_at[second - 100]
 
 
-def test_periodic_says_nothing_before_a_period_has_passed() -> None:
+def test_periodic_mode_is_not_due_before_one_period() -> None:
     compactor = AutoCompactor(period_seconds=60.0)
     assert [compactor.due(float(second), 50 + second) for second in range(60)] == [0] * 60
 
 
-def test_periodic_goes_on_from_restored_notes_as_soon_as_the_member_leads() -> None:
+def test_periodic_mode_resumes_from_restored_samples_once_the_member_leads() -> None:
     compactor = AutoCompactor(period_seconds=100.0)
     compactor.restore(0.0, [(300.0, 5), (120.0, 6), (70.0, 7), (0.0, 8)])
     assert compactor.due(0.0, 8, leads=False) == 0
@@ -176,7 +176,7 @@ def test_periodic_goes_on_from_restored_notes_as_soon_as_the_member_leads() -> N
     assert [(second, target) for second, target in targets if target] == [(1, 6), (30, 7)]
 
 
-def test_revision_mode_looks_every_five_minutes_and_keeps_the_last_n() -> None:
+def test_revision_mode_runs_every_five_minutes_and_keeps_the_last_n() -> None:
     compactor = AutoCompactor(revisions=1000)
     answers = [(second, compactor.due(float(second), 2000 + second)) for second in range(0, 901, 100)]
     assert [(second, target) for second, target in answers if target] == [(300, 1300), (600, 1600), (900, 1900)]
@@ -188,13 +188,13 @@ def test_an_idle_store_is_not_compacted_again() -> None:
     assert [compactor.due(second * 300.0, 500, compacted=490) for second in range(2, 5)] == [0, 0, 0]
 
 
-def test_off_means_never() -> None:
+def test_disabled_compactor_is_never_due() -> None:
     compactor = AutoCompactor()
     assert not compactor.enabled
     assert [compactor.due(float(second * 1000), second) for second in range(9)] == [0] * 9
 
 
-def test_history_is_compacted_though_nobody_leads_for_a_whole_period() -> None:
+def test_history_is_compacted_despite_frequent_leader_changes() -> None:
     cluster, leader = running(auto_compaction_period_seconds=10.0)
     for _ in range(5):
         cluster.see_through(leader.put(b"k"))

@@ -13,7 +13,7 @@ from kvserver.proto import rpc_pb2 as pb
 from tests.node.shell import MEMBER, Shell, Ticket, depose, failed, put
 
 
-def test_nothing_is_answered_or_applied_before_its_write_is_durable() -> None:
+def test_write_is_neither_acknowledged_nor_applied_before_it_is_durable() -> None:
     shell = Shell()
     ticket = shell.put(b"k")
     shell.turns()
@@ -29,7 +29,7 @@ def test_nothing_is_answered_or_applied_before_its_write_is_durable() -> None:
     assert shell.value(b"k") == b"v"
 
 
-def test_what_arrives_while_a_write_is_outstanding_goes_into_the_next_one() -> None:
+def test_proposals_during_a_pending_write_are_batched_into_the_next() -> None:
     shell = Shell()
     writes = shell.driver.writes
     first = shell.put(b"first")
@@ -52,7 +52,7 @@ def test_what_arrives_while_a_write_is_outstanding_goes_into_the_next_one() -> N
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.slow
-def test_answers_come_in_order_each_once_and_only_for_what_is_durable(seed: int) -> None:
+def test_responses_are_ordered_unique_and_durable(seed: int) -> None:
     rng = Random(seed)
     shell = Shell(snapshot_count=30)
     begun = len(shell.answered)
@@ -79,7 +79,7 @@ def test_answers_come_in_order_each_once_and_only_for_what_is_durable(seed: int)
     assert revisions == list(range(2, 2 + len(tickets)))
 
 
-def test_the_shell_is_woken_once_until_the_next_turn() -> None:
+def test_driver_is_woken_once_per_turn() -> None:
     shell = Shell()
     wakes = shell.driver.wakes
     for number in range(10):
@@ -90,7 +90,7 @@ def test_the_shell_is_woken_once_until_the_next_turn() -> None:
     assert shell.driver.wakes > wakes + 1
 
 
-def test_a_failed_request_is_answered_like_any_other_and_changes_nothing() -> None:
+def test_failed_request_responds_in_order_and_changes_nothing() -> None:
     shell = Shell()
     first, bad, last = shell.put(b"a"), shell.put(b"b", lease=404), shell.put(b"c")
     shell.settle()
@@ -111,7 +111,7 @@ def test_without_a_leader_writes_wait_for_one() -> None:
     assert shell.value(b"k") == b"v"
 
 
-def test_without_a_leader_few_writes_wait_and_not_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writes_without_a_leader_are_bounded_and_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "FORWARDED_MAX", 2)
     shell = Shell(started=False, request_timeout_ticks=5)
     tickets = [shell.put(b"%d" % number) for number in range(3)]
@@ -131,7 +131,7 @@ def test_too_many_waiting_writes_are_refused(monkeypatch: pytest.MonkeyPatch) ->
     assert isinstance(shell.do(put(b"again")), bytes)
 
 
-def test_a_write_that_waits_too_long_is_told_and_its_late_result_dropped() -> None:
+def test_write_times_out_and_its_late_result_is_dropped() -> None:
     shell = Shell(request_timeout_ticks=50)
     early = shell.put(b"early")
     shell.turns()
@@ -179,7 +179,7 @@ def test_reads_wait_until_the_member_leads_and_has_applied_in_its_term() -> None
     assert late.result is None
 
 
-def test_reads_asked_of_a_leader_that_is_gone_are_asked_again() -> None:
+def test_reads_are_retried_after_the_leader_is_lost() -> None:
     shell = Shell()
     depose(shell)
     waiting = [shell.read() for _ in range(3)]
@@ -192,7 +192,7 @@ def test_reads_asked_of_a_leader_that_is_gone_are_asked_again() -> None:
     assert shell.answered[-3:] == waiting
 
 
-def test_a_read_that_waits_too_long_is_told_and_its_late_result_dropped() -> None:
+def test_read_times_out_and_its_late_result_is_dropped() -> None:
     shell = Shell(request_timeout_ticks=5)
     depose(shell)
     early = shell.read()
@@ -236,7 +236,7 @@ def test_a_member_publishes_itself_at_its_start_and_the_clusters_version_once() 
     assert restarted.engine.is_serving
 
 
-def test_stopping_answers_everybody_who_waits() -> None:
+def test_stop_fails_all_pending_requests() -> None:
     shell = Shell()
     for number in range(20_000):
         shell.put(b"k", b"%d" % number)
@@ -279,7 +279,7 @@ def test_stopping_answers_everybody_who_waits() -> None:
     assert not shell.engine.has_work
 
 
-def test_draining_refuses_what_is_new_and_lets_the_rest_end() -> None:
+def test_drain_rejects_new_requests_and_completes_pending_ones() -> None:
     shell = Shell()
     write = shell.put(b"k")
     shell.turns()
@@ -291,7 +291,7 @@ def test_draining_refuses_what_is_new_and_lets_the_rest_end() -> None:
     assert shell.engine.is_drained
 
 
-def test_an_answer_may_be_asked_for_by_nobody() -> None:
+def test_proposal_callback_is_optional() -> None:
     shell = Shell()
     request = put(b"k")
     shell.engine.propose(b"\1", request.SerializeToString(), request, None)

@@ -38,7 +38,7 @@ def count(shell: Shell) -> int:
         pb.TxnRequest(success=[pb.RequestOp(request_delete_range=DELETE_ALL)]),
     ],
 )
-def test_many_keys_go_in_steps_that_nobody_sees(
+def test_incremental_apply_of_many_keys_is_atomic_to_readers(
     request_: pb.DeleteRangeRequest | pb.LeaseRevokeRequest | pb.TxnRequest,
 ) -> None:
     shell = Shell()
@@ -80,7 +80,7 @@ def test_many_keys_go_in_steps_that_nobody_sees(
 
 
 @pytest.mark.usefixtures("_small_steps")
-def test_a_txn_that_reads_many_keys_sees_one_state_and_holds_up_nobody() -> None:
+def test_large_read_txn_sees_one_revision_without_blocking_writes() -> None:
     shell = Shell()
     for number in range(10):
         shell.do(put(b"k%d" % number))
@@ -102,7 +102,7 @@ def test_a_txn_that_reads_many_keys_sees_one_state_and_holds_up_nobody() -> None
 
 
 @pytest.mark.usefixtures("_small_steps")
-def test_a_txn_that_reads_few_of_many_keys_is_no_long_work() -> None:
+def test_txn_with_limited_reads_is_applied_in_one_step() -> None:
     shell = Shell()
     for number in range(10):
         shell.do(put(b"k%d" % number))
@@ -133,7 +133,7 @@ def large_txn(rng: Random) -> pb.TxnRequest:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_steps_come_to_the_same_as_doing_it_at_once(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incremental_apply_equals_single_step_apply(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     hashes = set()
     for at_once in (0, 1_000_000):
         monkeypatch.setattr("kvserver.node.core.state_machine.APPLY_KEYS_AT_ONCE", at_once)
@@ -171,7 +171,7 @@ def counting(count: int, log: list[str], name: str) -> Generator[None, None, byt
     return name.encode()
 
 
-def test_long_reads_take_turns_and_a_few_run_at_once() -> None:
+def test_long_reads_are_interleaved_with_bounded_concurrency() -> None:
     shell = Shell()
     log: list[str] = []
     count = limits.JOBS_AT_ONCE + 2
@@ -187,7 +187,7 @@ def test_long_reads_take_turns_and_a_few_run_at_once() -> None:
     assert not shell.engine.has_work
 
 
-def test_a_long_read_that_fails_is_answered_and_harms_nobody(caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_long_read_does_not_affect_other_reads(caplog: pytest.LogCaptureFixture) -> None:
     def broken() -> Generator[None, None, bytes]:
         yield
         raise ZeroDivisionError
@@ -219,7 +219,7 @@ def test_too_many_long_reads_are_refused(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize("by_operations", [False, True])
-def test_a_turn_applies_only_so_much_of_what_is_committed(by_operations: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_turn_applies_a_bounded_number_of_entries(by_operations: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvserver.node.core.execution.APPLY_ENTRIES_AT_ONCE", 1000 if by_operations else 4)
     monkeypatch.setattr("kvserver.node.core.execution.APPLY_OPERATIONS_AT_ONCE", 3)
     monkeypatch.setattr("kvserver.node.core.state_machine.TXN_OPERATIONS_FEW", 0)

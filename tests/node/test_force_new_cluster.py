@@ -65,7 +65,7 @@ def put(index: int, key: bytes) -> Entry:
     return Entry(2, index, EntryType.NORMAL, log_records.PUT + pb.PutRequest(key=key, value=b"v").SerializeToString())
 
 
-def test_a_forced_member_leads_alone_and_keeps_even_what_it_did_not_know_committed() -> None:
+def test_forced_member_leads_alone_and_keeps_uncommitted_entries() -> None:
     fs = write_log(founding(put(4, b"committed"), put(5, b"received")), HardState(2, 3, 4))
     for force in (True, True, False):
         engine = run(fs, force=force)
@@ -76,11 +76,11 @@ def test_a_forced_member_leads_alone_and_keeps_even_what_it_did_not_know_committ
         assert engine.machine.store.get(b"received") is not None
 
 
-def test_a_new_member_just_begins() -> None:
+def test_forced_member_with_an_empty_data_dir_becomes_leader() -> None:
     assert run(SimFileSystem()).is_leader
 
 
-def test_without_the_flag_it_waits_for_the_others() -> None:
+def test_member_without_the_flag_keeps_its_membership_and_does_not_lead() -> None:
     engine = run(write_log(founding(), HardState(2, 3, 3)), force=False)
     assert not engine.is_leader
     assert len(engine.machine.membership.members()) == 3

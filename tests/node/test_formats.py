@@ -28,7 +28,7 @@ def fields(entries: list[Entry]) -> list[tuple[int, int, int, bytes]]:
 
 
 @given(batches())
-def test_entries_come_back(batch: list[Entry]) -> None:
+def test_entries_round_trip(batch: list[Entry]) -> None:
     decoded = [entry for payload in log_records.encode_entries(batch) for entry in log_records.decode_entries(payload)]
     assert fields(decoded) == fields(batch)
 
@@ -48,7 +48,7 @@ def test_the_span_is_that_of_the_entries(batch: list[Entry]) -> None:
         assert log_records.entries_span(payload) == (decoded[0].index, decoded[-1].index)
 
 
-def test_hard_state_and_marker_come_back_and_refuse_other_lengths() -> None:
+def test_hard_state_and_marker_round_trip_and_reject_other_lengths() -> None:
     state = HardState(3, 2**63 + 5, 99)
     assert log_records.decode_hard_state(log_records.encode_hard_state(state)) == state
     assert log_records.decode_marker(log_records.encode_marker(12, 3)) == (12, 3)
@@ -66,7 +66,7 @@ def test_a_batch_larger_than_a_record_becomes_several(monkeypatch: pytest.Monkey
     assert all(len(payload) < 1100 or len(log_records.decode_entries(payload)) == 1 for payload in payloads)
 
 
-def test_a_named_proposal_says_who_asks() -> None:
+def test_named_proposal_encodes_its_user() -> None:
     for user in ("ann", "\u00e9" * 40_000):
         data = log_records.encode_name(user, 1 << 40) + log_records.PUT + b"request"
         assert log_records.decode_name(data) == (user, 1 << 40, log_records.PUT + b"request")
@@ -78,7 +78,7 @@ def test_a_named_proposal_says_who_asks() -> None:
     assert log_records.decode_name(log_records.CLUSTER + log_records.PUT) == ("", 0, log_records.PUT)
 
 
-def test_only_what_any_member_may_propose_is_forwarded() -> None:
+def test_privileged_entry_kinds_are_not_forwardable() -> None:
     for kind in (
         log_records.CLUSTER_VERSION,
         log_records.TOKENS_ENDED,

@@ -42,7 +42,7 @@ def view(founding: Identity, *, started: str = "", without: str = "") -> Cluster
     return decode_view(encode_members(members), f"{founding.cluster_id:x}")
 
 
-def test_all_founders_compute_the_cluster_that_etcd_computes() -> None:
+def test_all_initial_members_compute_the_same_ids_as_etcd() -> None:
     foundings = [found(member(name), None) for name in URLS]
     assert {one.cluster_id for one in foundings} == {0xC772E7AF363AA7E2}
     assert [one.member_id for one in foundings] == [0xD5811B26AE265D01, 0x819450A5536D704F, 0x2B6D7F19FE480BE8]
@@ -50,7 +50,7 @@ def test_all_founders_compute_the_cluster_that_etcd_computes() -> None:
     assert [one.name for one in foundings[0].founders] == ["c", "b", "a"]
 
 
-def test_the_others_are_asked() -> None:
+def test_peers_to_query_excludes_the_member_itself() -> None:
     assert peers_to_query(member("b")) == (URLS["a"], URLS["c"])
     assert peers_to_query(Config()) == ()
 
@@ -66,36 +66,36 @@ def test_the_others_are_asked() -> None:
         ),
     ],
 )
-def test_flags_that_found_no_cluster(config: Config, message: str) -> None:
+def test_invalid_bootstrap_flags_are_rejected(config: Config, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         found(config, None)
 
 
-def test_an_advertised_url_that_the_cluster_does_not_list() -> None:
+def test_advertised_url_missing_from_initial_cluster_is_rejected() -> None:
     config = Config(name="a", initial_cluster="a=http://h:1", initial_advertise_peer_urls=("http://h:1", "http://h:2"))
     with pytest.raises(ConfigError, match="has http://h:2 but missing from --initial-cluster=a=http://h:1"):
         found(config, None)
 
 
-def test_a_founder_may_begin_after_the_others() -> None:
+def test_initial_member_may_start_after_the_others() -> None:
     alone = found(member("c"), None)
     assert found(member("c"), view(alone, started="ab")) == alone
 
 
-def test_a_founder_that_lost_its_data_does_not_found_again() -> None:
+def test_initial_member_that_lost_its_data_does_not_bootstrap_again() -> None:
     running = view(found(member("c"), None), started="abc")
     with pytest.raises(ConfigError, match=r"member 2b6d7f19fe480be8 has already been bootstrapped.*'member remove'"):
         found(member("c"), running)
 
 
-def test_a_removed_founder_does_not_found_again() -> None:
+def test_removed_initial_member_does_not_bootstrap_again() -> None:
     running = view(found(member("c"), None), started="ab", without="c")
     with pytest.raises(ConfigError, match="member 2b6d7f19fe480be8 has been removed"):
         found(member("c"), running)
 
 
 @pytest.mark.parametrize("config", [member("c", token="other"), member("c", cluster=f"{CLUSTER},d=http://h:1")])
-def test_a_founder_with_other_flags_than_the_rest_does_not_found_a_second_cluster(config: Config) -> None:
+def test_mismatched_flags_do_not_bootstrap_a_second_cluster(config: Config) -> None:
     running = view(found(member("a"), None), started="ab")
     with pytest.raises(ConfigError, match=r"cluster ID mismatch.*belong to cluster c772e7af363aa7e2"):
         found(config, running)
@@ -107,13 +107,13 @@ def test_a_member_that_joins_gets_its_id_from_the_cluster() -> None:
     assert found(member("b", "existing"), running) == Identity(77, 6)
 
 
-def test_whether_a_running_cluster_expects_a_member() -> None:
+def test_is_expected_only_for_members_that_the_cluster_lists() -> None:
     running = ClusterView(77, (Member(5, (URLS["a"],)), Member(6, (URLS["b"],))))
     assert is_expected(member("b", "existing"), running)
     assert not is_expected(member("c", "existing"), running)
 
 
-def test_a_member_that_nobody_added_does_not_join() -> None:
+def test_member_that_was_not_added_cannot_join() -> None:
     running = ClusterView(77, (Member(5, (URLS["a"],), "a", ("http://h:1",)),))
     with pytest.raises(
         ConfigError, match=r"cluster 4d has no member with the peer URLs http://127.0.0.1:22380; add it"
@@ -121,7 +121,7 @@ def test_a_member_that_nobody_added_does_not_join() -> None:
         found(member("b", "existing"), running)
 
 
-def test_a_member_whose_data_is_gone_does_not_join_in_its_old_place() -> None:
+def test_member_that_lost_its_data_cannot_rejoin_under_its_old_id() -> None:
     running = ClusterView(77, (Member(6, (URLS["b"],), "b", ("http://h:1",)),))
     with pytest.raises(ConfigError, match="member 6 has already been bootstrapped"):
         found(member("b", "existing"), running)
@@ -135,7 +135,7 @@ def test_joining_needs_a_running_member() -> None:
 
 
 @pytest.mark.parametrize(("body", "cluster_id"), [(b"[]", "1"), (b"{}", "1"), (b"x", "1"), (b'[{"id":1}]', "1")])
-def test_an_answer_that_is_no_list_of_members(body: bytes, cluster_id: str) -> None:
+def test_malformed_member_list_is_rejected(body: bytes, cluster_id: str) -> None:
     with pytest.raises(ValueError, match="member"):
         decode_view(body, cluster_id)
 

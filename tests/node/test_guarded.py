@@ -149,7 +149,7 @@ def revoke(cluster: Cluster, shell: Shell, user: str) -> None:
 # -- who may ---------------------------------------------------------------------------------------------------------
 
 
-def test_users_may_what_their_roles_say_on_every_member() -> None:
+def test_every_member_enforces_role_permissions() -> None:
     cluster, _ = guarded()
     for shell in cluster.members.values():
         ann, bob, nobody = Client(shell, "ann"), Client(shell, "bob"), Client(shell)
@@ -163,7 +163,7 @@ def test_users_may_what_their_roles_say_on_every_member() -> None:
     cluster.check_equal()
 
 
-def test_a_certificate_names_its_user_but_never_through_a_gateway() -> None:
+def test_certificate_identifies_the_user_except_through_the_gateway() -> None:
     cluster, leader = guarded(1)
     options = UserAddOptions(no_password=True)
     change_as_root(cluster, leader, "UserAdd", pb.AuthUserAddRequest(name="cert", options=options))
@@ -178,7 +178,7 @@ def test_a_certificate_names_its_user_but_never_through_a_gateway() -> None:
     assert do(cluster, Client(leader, "bob", certificate="cert"), "KV/Put", put(b"a/1")) == told(DENIED)
 
 
-def test_an_rpc_without_a_row_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rpc_without_a_policy_is_denied(monkeypatch: pytest.MonkeyPatch) -> None:
     from kvserver.auth.policies import POLICIES
 
     cluster, leader = guarded(1)
@@ -194,7 +194,7 @@ def test_an_rpc_without_a_row_is_refused(monkeypatch: pytest.MonkeyPatch) -> Non
 # -- races -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_write_under_way_is_judged_by_the_rights_at_its_place_in_the_log() -> None:
+def test_in_flight_write_is_authorized_at_its_log_position() -> None:
     cluster, leader = guarded()
     ann, root = Client(leader, "ann"), Client(leader, "root")
     request = pb.AuthRoleRevokePermissionRequest(role="ann", key=A[0], range_end=A[1])
@@ -206,7 +206,7 @@ def test_a_write_under_way_is_judged_by_the_rights_at_its_place_in_the_log() -> 
     assert [leader.value(key) for key in (b"a/1", b"a/2")] == [b"v", None]
 
 
-def test_a_change_of_other_users_costs_nobody_an_error() -> None:
+def test_unrelated_auth_change_does_not_fail_a_write() -> None:
     cluster, leader = guarded()
     for number, shell in enumerate(cluster.members.values()):
         ann = Client(shell, "ann")
@@ -218,7 +218,7 @@ def test_a_change_of_other_users_costs_nobody_an_error() -> None:
     cluster.check_equal()
 
 
-def test_another_password_ends_what_the_old_one_began() -> None:
+def test_password_change_fails_calls_with_an_old_token() -> None:
     cluster, leader = guarded()
     late = cluster.followers()[0]
     ann = Client(late, "ann")
@@ -234,7 +234,7 @@ def test_another_password_ends_what_the_old_one_began() -> None:
     assert leader.value(b"a/1") is None
 
 
-def test_a_member_that_lags_shows_nothing_to_who_lost_the_right() -> None:
+def test_lagging_member_denies_reads_after_a_revocation() -> None:
     cluster, leader = guarded()
     late = cluster.followers()[0]
     assert isinstance(do(cluster, Client(leader, "ann"), "KV/Put", put(b"a/secret")), bytes)
@@ -259,7 +259,7 @@ def long_read(*keys: bytes) -> pb.TxnRequest:
     return pb.TxnRequest(success=reads)
 
 
-def test_a_long_txn_that_reads_is_for_those_who_may_read_all_of_it() -> None:
+def test_long_read_txn_needs_permission_for_every_key() -> None:
     cluster, leader = guarded()
     assert isinstance(do(cluster, Client(leader, "ann"), "KV/Put", put(b"a/200")), bytes)
     for shell in cluster.members.values():
@@ -273,7 +273,7 @@ def test_a_long_txn_that_reads_is_for_those_who_may_read_all_of_it() -> None:
 
 
 @pytest.mark.parametrize("steps", range(0, 12, 2))
-def test_a_long_txn_that_reads_tells_nothing_to_who_lost_the_right_meanwhile(steps: int) -> None:
+def test_long_read_txn_is_denied_if_permission_is_revoked_midway(steps: int) -> None:
     cluster, leader = guarded(1)
     leader.service.txn_operations_max = 1000
     bob = Client(leader, "bob")
@@ -287,7 +287,7 @@ def test_a_long_txn_that_reads_tells_nothing_to_who_lost_the_right_meanwhile(ste
     assert isinstance(outcome, bytes) if done else outcome == told(DENIED)
 
 
-def test_a_member_that_lags_refuses_nobody_before_it_has_caught_up() -> None:
+def test_lagging_member_catches_up_before_it_denies_a_request() -> None:
     cluster, leader = guarded()
     late = cluster.followers()[0]
     cluster.isolate(late.member_id)
@@ -320,7 +320,7 @@ def test_a_former_root_cannot_change_members_through_a_member_that_lags() -> Non
 # -- enabling --------------------------------------------------------------------------------------------------------
 
 
-def test_nobodys_calls_under_way_end_when_authentication_is_enabled() -> None:
+def test_anonymous_in_flight_calls_fail_when_auth_is_enabled() -> None:
     cluster, leader = running(3, **USERS)
     for name, request in (
         ("UserAdd", pb.AuthUserAddRequest(name="root")),
@@ -341,7 +341,7 @@ def test_nobodys_calls_under_way_end_when_authentication_is_enabled() -> None:
     assert watching.ending == told(AuthEnabledDuringCallError)
 
 
-def test_disabling_lets_everybody_in_again() -> None:
+def test_disabling_auth_admits_anonymous_calls_again() -> None:
     cluster, leader = guarded()
     change_as_root(cluster, leader, "AuthDisable", pb.AuthDisableRequest())
     cluster.settle()
@@ -350,7 +350,7 @@ def test_disabling_lets_everybody_in_again() -> None:
         assert isinstance(do(cluster, Client(shell), "KV/Range", get(b"x")), bytes)
 
 
-def test_a_member_that_starts_again_is_guarded_from_its_first_call_on() -> None:
+def test_restarted_member_enforces_auth_from_its_first_call() -> None:
     cluster, _ = guarded(1)
     cluster.members[1].defragment()
     cluster.settle()
@@ -364,7 +364,7 @@ def test_a_member_that_starts_again_is_guarded_from_its_first_call_on() -> None:
 # -- long calls ------------------------------------------------------------------------------------------------------
 
 
-def test_a_watch_ends_when_its_right_ends_and_the_others_go_on() -> None:
+def test_revocation_cancels_only_the_affected_watch() -> None:
     cluster, leader = guarded()
     shell = cluster.followers()[0]
     stream, watch = Client(shell, "bob").open("Watch/Watch")
@@ -396,7 +396,7 @@ def test_a_watch_ends_when_its_right_ends_and_the_others_go_on() -> None:
     assert pb.WatchResponse.FromString(stream.take()[0]).canceled
 
 
-def test_a_lease_is_renewed_for_who_may_write_its_keys() -> None:
+def test_lease_renewal_needs_write_permission_on_its_keys() -> None:
     cluster, leader = guarded()
     root = Client(leader, "root")
     assert isinstance(do(cluster, root, "Lease/LeaseGrant", pb.LeaseGrantRequest(ID=7, TTL=60)), bytes)
@@ -413,7 +413,7 @@ def test_a_lease_is_renewed_for_who_may_write_its_keys() -> None:
 # -- the cluster itself ----------------------------------------------------------------------------------------------
 
 
-def test_the_clusters_own_duties_need_no_user() -> None:
+def test_internal_proposals_need_no_user() -> None:
     cluster, leader = guarded(3, quota_bytes=4000, auto_compaction_revisions=5)
     root = Client(leader, "root")
     assert isinstance(do(cluster, root, "Lease/LeaseGrant", pb.LeaseGrantRequest(ID=7, TTL=2)), bytes)
@@ -432,7 +432,7 @@ def test_the_clusters_own_duties_need_no_user() -> None:
     cluster.until(lambda: bool(leader.machine.alarms()))
 
 
-def test_an_entry_that_does_not_say_who_asks_is_refused() -> None:
+def test_entry_without_a_user_is_rejected() -> None:
     cluster, leader = guarded()
     for request in (
         put(b"a/1"),
@@ -450,7 +450,7 @@ def test_an_entry_that_does_not_say_who_asks_is_refused() -> None:
     cluster.check_equal()
 
 
-def test_tokens_that_are_used_anywhere_live_everywhere_and_idle_ones_end() -> None:
+def test_token_use_is_replicated_and_idle_tokens_expire() -> None:
     cluster, leader = guarded()
     follower = cluster.followers()[0]
     ann = Client(follower, "ann")

@@ -147,7 +147,7 @@ def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, snapshot: InitialSnap
     assert not any((tmp_path / "made").iterdir())
 
 
-def test_an_interrupted_restore_does_not_stand_in_the_way(tmp_path: Path, snapshot: InitialSnapshot) -> None:
+def test_interrupted_restore_can_be_retried(tmp_path: Path, snapshot: InitialSnapshot) -> None:
     made = Path(config(tmp_path).data_dir)
     unfinished = made.with_name(made.name + UNFINISHED_SUFFIX) / "member"
     unfinished.mkdir(parents=True)
@@ -159,7 +159,7 @@ def test_an_interrupted_restore_does_not_stand_in_the_way(tmp_path: Path, snapsh
     assert [path.name for path in made.parent.iterdir()] == ["a"]
 
 
-def test_a_file_without_a_checksum_is_taken_only_when_that_is_meant(tmp_path: Path, snapshot: InitialSnapshot) -> None:
+def test_file_without_a_checksum_needs_an_explicit_opt_in(tmp_path: Path, snapshot: InitialSnapshot) -> None:
     path = Path(snapshot.path)
     path.write_bytes(path.read_bytes()[:-32])
     with pytest.raises(DataDirError, match="snapshot missing hash: the file is truncated, or "):

@@ -7,7 +7,7 @@ from tests.node.cluster import LEARNER, Cluster, request, running
 from tests.node.shell import Ticket, failed
 
 
-def test_leadership_is_handed_over_and_writes_do_not_notice() -> None:
+def test_writes_succeed_during_a_leadership_transfer() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     target = cluster.followers()[0]
@@ -22,7 +22,7 @@ def test_leadership_is_handed_over_and_writes_do_not_notice() -> None:
     cluster.check_equal()
 
 
-def test_a_member_that_is_going_to_stop_hands_over_to_one_that_lives() -> None:
+def test_step_down_transfers_leadership_to_a_live_member() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     dead, alive = cluster.followers()
@@ -35,7 +35,7 @@ def test_a_member_that_is_going_to_stop_hands_over_to_one_that_lives() -> None:
     assert alive.engine.is_leader
 
 
-def test_without_a_leader_for_three_election_timeouts_streams_are_told() -> None:
+def test_leaderless_callbacks_fire_after_three_election_timeouts() -> None:
     cluster = Cluster()
     cluster.elect()
     told: list[int] = []
@@ -49,7 +49,7 @@ def test_without_a_leader_for_three_election_timeouts_streams_are_told() -> None
     assert told
 
 
-def test_leadership_is_handed_over() -> None:
+def test_transfer_makes_the_target_leader() -> None:
     cluster, leader = running()
     target = cluster.followers()[0]
     ticket = Ticket(leader)
@@ -59,7 +59,7 @@ def test_leadership_is_handed_over() -> None:
     assert target.engine.is_leader
 
 
-def test_leadership_is_not_handed_to_those_who_cannot_lead() -> None:
+def test_invalid_leadership_transfer_is_rejected() -> None:
     cluster, leader = running()
     cluster.see_through(request(leader, LEARNER))
     for target in (4, 9):
@@ -72,7 +72,7 @@ def test_leadership_is_not_handed_to_those_who_cannot_lead() -> None:
     assert failed(ticket, errors.NotLeaderError)
 
 
-def test_a_handover_to_a_member_that_is_down_is_given_up() -> None:
+def test_transfer_to_an_unreachable_member_times_out() -> None:
     cluster, leader = running()
     target = cluster.followers()[0]
     cluster.isolate(target.member_id)
@@ -85,7 +85,7 @@ def test_a_handover_to_a_member_that_is_down_is_given_up() -> None:
     assert isinstance(written.result, bytes)
 
 
-def test_a_leader_whose_disk_stands_still_lets_another_lead() -> None:
+def test_leader_with_a_stalled_disk_is_replaced() -> None:
     cluster = Cluster()
     stuck = cluster.elect()
     cluster.tick(3)

@@ -62,7 +62,7 @@ def test_a_long_lease_keeps_its_time_across_a_restart(through_snapshot: bool) ->
 
 
 @pytest.mark.parametrize("ttl", [GRACE, 10])
-def test_a_lease_that_nobody_renews_ends_though_no_leader_lasts_for_its_ttl(ttl: int) -> None:
+def test_unrenewed_lease_expires_despite_frequent_leader_changes(ttl: int) -> None:
     cluster, leader = cluster_with_lease(ttl)
     terms = 0
     while leader.machine.lessor.exists(LEASE):

@@ -25,7 +25,7 @@ def test_leases_are_granted_for_the_minimum_at_least() -> None:
     assert (answer.ID, answer.TTL) == (5, 1)
 
 
-def test_who_takes_a_grant_decides_its_shortest_ttl_for_all_members() -> None:
+def test_receiving_member_applies_the_minimum_ttl_before_proposing() -> None:
     shell = Shell(election_timeout_seconds=10.0)
     service = shell.service
     request = pb.LeaseGrantRequest(ID=5, TTL=3)
@@ -50,7 +50,7 @@ def test_an_expired_lease_is_revoked_through_the_log_and_takes_its_keys_along() 
     assert (shell.engine.background_tasks.leases_expired, shell.machine.leases_revoked) == (1, 1)
 
 
-def test_a_renewal_is_answered_as_protobuf_serializes_it() -> None:
+def test_keepalive_response_matches_protobuf_serialization() -> None:
     shell = Shell()
     service = shell.service
     lease_id = 2**62 + 1
@@ -67,7 +67,7 @@ def test_a_renewal_is_answered_as_protobuf_serializes_it() -> None:
     assert shell.engine.leases_renewed == 4
 
 
-def test_a_member_that_stood_still_lets_renewals_in_before_it_ends_leases() -> None:
+def test_paused_member_accepts_renewals_before_it_expires_leases() -> None:
     shell = Shell()
     leases = shell.service._leases
     grant(shell, 5, 2)
@@ -137,7 +137,7 @@ def test_only_the_leader_revokes() -> None:
     assert not shell.machine.lessor.exists(5)
 
 
-def test_a_renewal_at_the_leader_is_confirmed_in_the_same_turn_and_leaves_it_awake_for_the_next() -> None:
+def test_renewal_starts_confirmation_in_the_same_turn_and_loses_no_wakeup() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     cluster.see_through(leader.propose(pb.LeaseGrantRequest(ID=5, TTL=3)))
@@ -170,7 +170,7 @@ def test_a_lease_is_renewed_through_any_member_and_ends_by_the_leaders_clock() -
     cluster.check_equal()
 
 
-def test_a_renewal_that_its_leader_cannot_confirm_any_more_is_the_next_leaders() -> None:
+def test_unconfirmed_renewal_is_retried_with_the_next_leader() -> None:
     cluster = Cluster(request_timeout_ticks=300)
     old = cluster.elect()
     cluster.see_through(old.propose(pb.LeaseGrantRequest(ID=5, TTL=30)))
@@ -207,7 +207,7 @@ def test_a_leader_whose_process_ended_is_replaced_without_waiting_for_the_timeou
     assert cluster.elect(others).member_id == min(others)
 
 
-def test_a_leader_taken_for_gone_by_one_member_stays_the_leader() -> None:
+def test_leader_survives_one_member_reporting_it_gone() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     term = leader.raft.term

@@ -34,7 +34,7 @@ def test_a_learner_is_added_joins_and_is_promoted_by_requests_to_any_member() ->
     assert all(shell.machine.conf_state.voters == (1, 2, 3, 4) for shell in cluster.members.values())
 
 
-def test_two_changes_at_once_are_made_one_after_the_other() -> None:
+def test_concurrent_changes_are_serialized() -> None:
     cluster, leader = running()
     tickets = [request(leader, LEARNER), request(cluster.followers()[0], removal(4))]
     cluster.see_through(*tickets)
@@ -52,7 +52,7 @@ def test_two_changes_at_once_are_made_one_after_the_other() -> None:
         (update(9, ["http://127.0.0.1:9"]), errors.MemberNotFoundError),
     ],
 )
-def test_a_refusal_reaches_who_asked(change: ConfChange, error: type[KvError]) -> None:
+def test_rejection_reaches_the_caller_on_any_member(change: ConfChange, error: type[KvError]) -> None:
     cluster, leader = running()
     tickets = [request(shell, change) for shell in cluster.members.values()]
     cluster.see_through(*tickets)
@@ -71,7 +71,7 @@ def test_a_member_is_removed_once() -> None:
     assert failed(again, errors.MemberNotFoundError)
 
 
-def test_only_time_tells_that_a_member_is_down() -> None:
+def test_newly_unreachable_member_blocks_additions_but_can_be_removed() -> None:
     cluster, leader = running()
     down = cluster.followers()[0].member_id
     cluster.isolate(down)  # a moment ago it was still there
@@ -83,7 +83,7 @@ def test_only_time_tells_that_a_member_is_down() -> None:
     assert down not in members(taken)
 
 
-def test_without_strict_checks_the_operator_decides() -> None:
+def test_strict_reconfig_check_can_be_disabled() -> None:
     cluster, leader = running(strict_reconfig_check=False)
     cluster.isolate(cluster.followers()[0].member_id)
     cluster.tick(2 * leader.engine.settings.election_ticks)
@@ -93,7 +93,7 @@ def test_without_strict_checks_the_operator_decides() -> None:
 
 
 @pytest.mark.parametrize("change", [VOTER, removal(3), update(3, ["http://127.0.0.1:33"])])
-def test_a_change_whose_leader_is_lost_is_asked_of_the_next_one(change: ConfChange) -> None:
+def test_change_is_retried_with_the_next_leader(change: ConfChange) -> None:
     for step in range(0, 12, 2):
         cluster, leader = running(strict_reconfig_check=False)
         asked = next(shell for shell in cluster.followers() if shell.member_id != 3)
@@ -148,7 +148,7 @@ NEW_LEARNER = addition(Member(9, ("http://h:9",), is_learner=True))
         (update(4, ["http://h:44"]), errors.UnhealthyError),
     ],
 )
-def test_until_the_second_member_runs_a_change_is_refused_with_the_reason_and_for_good(change, error) -> None:
+def test_change_rejected_before_the_second_member_starts_is_never_applied(change, error) -> None:
     cluster, first = running(1)
     cluster.see_through(request(first, VOTER))
     ticket = request(first, change)
@@ -161,7 +161,7 @@ def test_until_the_second_member_runs_a_change_is_refused_with_the_reason_and_fo
     assert first.raft.log.conf_change_index == changed_at
 
 
-def test_a_member_that_has_lost_the_others_says_so_at_once() -> None:
+def test_partitioned_member_rejects_a_change_immediately() -> None:
     cluster, leader = running()
     cluster.isolate(leader.member_id)
     cluster.tick(40)
@@ -171,7 +171,7 @@ def test_a_member_that_has_lost_the_others_says_so_at_once() -> None:
 
 
 @pytest.mark.parametrize("waits_for", ["a majority", "the last voter's heartbeat"])
-def test_an_addition_is_not_made_after_its_client_has_given_up(waits_for) -> None:
+def test_addition_is_dropped_after_its_deadline(waits_for) -> None:
     cluster, leader = running()
     cluster.isolate(leader.member_id if waits_for == "a majority" else cluster.followers()[0].member_id)
     ticket = Ticket(leader, VOTER)
@@ -223,7 +223,9 @@ def health_of(text: str) -> tuple[Membership, set[int]]:
         ("vvd", update(3, ["http://h:4"]), None),
     ],
 )
-def test_what_might_cost_the_quorum_is_refused(cluster: str, change: ConfChange, error: type[KvError] | None) -> None:
+def test_change_that_risks_the_quorum_is_rejected(
+    cluster: str, change: ConfChange, error: type[KvError] | None
+) -> None:
     membership, running = health_of(cluster)
     if error is None:
         check_quorum_safety(membership, change, running)

@@ -129,7 +129,7 @@ def test_members_come_and_go_while_others_fail(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_the_campaign_does_what_it_is_for() -> None:
+def test_campaign_completes_writes_and_every_kind_of_change() -> None:
     """All kinds of changes succeed in it, and writes too."""
     kinds = set()
     writes = 0

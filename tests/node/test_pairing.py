@@ -63,21 +63,21 @@ def test_a_restored_directory_is_refused_the_old_log(marked: bool, own: str) -> 
 
 
 @either_release
-def test_a_backup_that_is_restored_again_is_refused_the_log_of_the_first_time(marked: bool) -> None:
+def test_second_restore_of_a_backup_rejects_the_wal_of_the_first(marked: bool) -> None:
     start("old", "disk", marked=marked, initial_snapshot="backup.db")
     make_data_dir(OsFileSystem(), Config(data_dir="new"), InitialSnapshot("backup.db"))
     refused("new", "disk", "was used with another")
 
 
 @either_release
-def test_an_initial_snapshot_is_not_passed_over_for_an_old_log(marked: bool) -> None:
+def test_initial_snapshot_is_not_ignored_in_favour_of_an_old_wal(marked: bool) -> None:
     start("old", "disk", marked=marked)
     refused("new", "disk", "the data directory is new", initial_snapshot="backup.db")
 
 
 @either_release
 @pytest.mark.parametrize("given", ["disk", "disk/below", ""])
-def test_a_member_does_not_begin_anew_when_its_log_is_away(marked: bool, given: str) -> None:
+def test_member_refuses_to_start_when_its_wal_is_missing(marked: bool, given: str) -> None:
     start("data", "disk", marked=marked)
     Path("disk").rename("moved")
     Path("disk").mkdir()
@@ -95,13 +95,13 @@ def test_a_log_can_be_copied_to_another_disk_and_the_old_one_is_refused_from_the
     refused("data", "", "has switched to a copy")
 
 
-def test_a_log_may_have_two_names() -> None:
+def test_wal_may_be_opened_through_a_symlink() -> None:
     mark = start("data")
     Path("link").symlink_to("data/member/wal")
     assert start("data", "link") == start("data") == mark
 
 
-def test_members_with_equal_flags_are_told_apart() -> None:
+def test_wal_of_another_member_with_equal_flags_is_rejected() -> None:
     start("one", "disk1")
     start("two", "disk2")
     refused("one", "disk2", "the log was used with another data directory")
@@ -113,7 +113,7 @@ def test_an_unmarked_directory_with_a_log_is_refused_that_of_another_member() ->
     refused("one", "disk", "the log of another member")
 
 
-def test_a_snapshot_that_may_be_of_another_log_is_kept() -> None:
+def test_snapshot_that_may_belong_to_another_wal_is_set_aside() -> None:
     fs = SimFileSystem()
     member = Member(fs, Config(data_dir="/one", wal_dir="/disk1"))
     member.settle()
@@ -126,13 +126,13 @@ def test_a_snapshot_that_may_be_of_another_log_is_kept() -> None:
     assert fs.listdir("/one/member/snap") == [f"{name}.unknown"]
 
 
-def test_a_first_start_that_failed_does_not_stand_in_the_way() -> None:
+def test_failed_first_start_can_be_retried_with_another_wal_dir() -> None:
     with pytest.raises(ConfigError, match="cannot fetch cluster info"):
         start("data", "disk", initial_cluster_state="existing")
     start("data", "disk2")
 
 
-def test_a_member_that_was_wiped_begins_anew() -> None:
+def test_wiped_member_gets_a_new_pairing_mark() -> None:
     mark = start("data", "disk")
     shutil.rmtree("data")
     next(Path("disk").glob("*.wal")).unlink()
@@ -145,7 +145,7 @@ def unmarked(image: Image) -> Image:
 
 @pytest.mark.parametrize("wal", ["", "/disk"])
 @pytest.mark.parametrize("upgrade", [False, True], ids=["first start", "upgrade"])
-def test_a_power_loss_at_any_step_leaves_what_starts(wal: str, upgrade: bool) -> None:
+def test_pairing_survives_power_loss_at_any_step(wal: str, upgrade: bool) -> None:
     config = Config(data_dir="/data", wal_dir=wal)
     before = unmarked(Member(SimFileSystem(), config).fs.image()) if upgrade else None
     fs = SimFileSystem(before, record=True)
@@ -161,7 +161,7 @@ def test_a_power_loss_at_any_step_leaves_what_starts(wal: str, upgrade: bool) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wal", ["", "/disk"])
-def test_a_power_loss_at_any_step_of_an_initial_snapshot_leaves_what_starts_with_its_data(wal: str) -> None:
+def test_initial_snapshot_survives_power_loss_at_any_step(wal: str) -> None:
     config = Config(data_dir="/data", wal_dir=wal, initial_snapshot="backup.db")
     fs = SimFileSystem(record=True)
     Member(fs, config, started=False)

@@ -94,7 +94,7 @@ def test_large_states_are_saved_when_the_log_has_grown_as_much(monkeypatch: pyte
     assert gaps[-1] > 50
 
 
-def test_a_state_that_compresses_well_is_not_saved_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compressible_state_is_snapshotted_at_growing_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SNAPSHOT_SMALL_BYTES", 100)
     shell = Shell(snapshot_count=10)
     for number in range(200):
@@ -119,7 +119,7 @@ def test_the_log_is_kept_when_a_snapshot_fails_and_the_next_is_tried_in_its_time
     assert shell.driver.snapshots[0] == failed_at + 30
 
 
-def test_who_asks_for_a_snapshot_gets_one_that_began_after_the_question() -> None:
+def test_requested_snapshot_starts_after_the_request() -> None:
     shell = Shell()
     first = shell.defragment()
     shell.turns()
@@ -143,7 +143,7 @@ def test_who_asks_for_a_snapshot_gets_one_that_began_after_the_question() -> Non
     assert shell.driver.snapshots[1] > shell.driver.snapshots[0]
 
 
-def test_a_member_goes_on_from_a_snapshot_and_the_log_behind_it() -> None:
+def test_member_restarts_from_a_snapshot_and_the_following_log() -> None:
     shell = Shell(snapshot_count=40)
     grant(shell, 5, 60)
     for number in range(100):
@@ -159,7 +159,7 @@ def test_a_member_goes_on_from_a_snapshot_and_the_log_behind_it() -> None:
     assert isinstance(restarted.do(put(b"more")), bytes)
 
 
-def test_applied_entries_leave_memory_but_those_that_lagging_members_may_need() -> None:
+def test_applied_entries_are_evicted_except_for_catch_up_entries() -> None:
     shell = Shell(snapshot_catchup_entries=20)
     for number in range(2000):
         shell.put(b"k%d" % number)
@@ -176,7 +176,7 @@ def test_applied_entries_leave_memory_but_those_that_lagging_members_may_need() 
     assert 20 <= kept <= 20 + limits.RAFT_LOG_SLACK_ENTRIES + 1
 
 
-def test_lagging_members_may_need_much_but_not_all_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_catch_up_entries_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "RAFT_KEPT_BYTES_MAX", 100_000)
     monkeypatch.setattr(limits, "LOG_BOUND_BYTES_MIN", 1)
     shell = Shell(snapshot_catchup_entries=1000)

@@ -52,7 +52,7 @@ def test_a_leader_takes_no_proposal_that_members_could_not_apply(kind: bytes) ->
         (leader_calls.HASH, b"\xff"),
     ],
 )
-def test_a_question_that_cannot_be_read_is_refused_and_harms_nobody(kind: int, payload: bytes) -> None:
+def test_malformed_leader_call_is_rejected_without_side_effects(kind: int, payload: bytes) -> None:
     cluster = Cluster()
     leader = cluster.elect()
     CorruptionChecks(leader.engine, 1)

@@ -13,7 +13,7 @@ from tests.node.cluster import Cluster
 from tests.node.shell import Ticket
 
 
-def test_reads_are_done_however_late_the_leader_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_completes_with_a_late_read_index_response(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster()
     leader = cluster.elect()
     follower = cluster.followers()[0]
@@ -41,7 +41,7 @@ def test_reads_are_done_however_late_the_leader_answers(monkeypatch: pytest.Monk
     assert not newer.done
 
 
-def test_the_only_voter_does_not_read_behind_its_learner() -> None:
+def test_sole_voter_never_reads_older_state_than_its_learner() -> None:
     """The learner may apply what is committed first, and answer a client."""
     cluster = Cluster(1)
     leader = cluster.elect()

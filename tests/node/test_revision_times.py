@@ -77,7 +77,7 @@ async def test_a_stop_right_after_a_write_keeps_the_idle_time_before_it(member: 
     assert await member.revision_at(40) == 2
 
 
-async def test_another_endpoint_is_asked_if_the_first_cannot_tell(tmp_path: Path) -> None:
+async def test_lookup_falls_back_to_another_endpoint(tmp_path: Path) -> None:
     async with (
         server_in(tmp_path / "a") as one,
         server_in(tmp_path / "b") as two,
@@ -90,7 +90,7 @@ async def test_another_endpoint_is_asked_if_the_first_cannot_tell(tmp_path: Path
         assert (await sighting_of_any(kv, b"", 10.5)).revision == 1
 
 
-async def test_a_gap_is_refused_if_the_keys_changed_in_it(member: ClockedMember) -> None:
+async def test_lookup_in_a_gap_fails_if_the_keys_changed(member: ClockedMember) -> None:
     await member.live(10)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(type(member.node), "confirm_read", lambda _, done: done(NoLeaderError()))

@@ -58,7 +58,7 @@ def names(directory: Path) -> list[str]:
 
 
 @pytest.mark.asyncio
-async def test_the_newest_stay_and_others_files_too(tmp_path: Path) -> None:
+async def test_pruning_keeps_the_newest_backups_and_foreign_files(tmp_path: Path) -> None:
     directory = tmp_path / "new" / "backups"
     node = Node()
     backups = node.backups(directory)
@@ -103,7 +103,7 @@ async def test_a_failure_costs_no_backup(tmp_path: Path, caplog: pytest.LogCaptu
 
 
 @pytest.mark.asyncio
-async def test_a_member_that_starts_again_waits_its_time(tmp_path: Path) -> None:
+async def test_restarted_member_waits_for_the_rest_of_the_interval(tmp_path: Path) -> None:
     node = Node()
     assert await node.backups(tmp_path).make()
     node.time += 3590
@@ -173,7 +173,7 @@ def test_a_full_disk_for_backups_does_not_refuse_the_start(tmp_path: Path, caplo
 
 
 @pytest.mark.processes
-def test_a_node_makes_backups_as_its_flags_say(tmp_path: Path) -> None:
+def test_node_takes_backups_according_to_its_flags(tmp_path: Path) -> None:
     flags = [f"--backup-dir={tmp_path}", "--backup-interval=1s", "--backup-keep=2"]
     with NodeProcess(args=flags):
         seen: set[str] = set()

@@ -87,7 +87,7 @@ async def scrape(url: str) -> dict[str, float]:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("repeats", [1, 150_000], ids=["on the loop", "on the log thread"])
-async def test_a_slow_disk_is_named(
+async def test_slow_request_is_attributed_to_the_disk(
     tmp_path: Path, clock: SteppedClock, caplog: pytest.LogCaptureFixture, repeats: int
 ) -> None:
     clock.slow_down_disk_for("put", "secret")
@@ -102,7 +102,7 @@ async def test_a_slow_disk_is_named(
 
 
 @pytest.mark.asyncio
-async def test_work_in_the_store_is_named(
+async def test_slow_request_is_attributed_to_store_work(
     tmp_path: Path, clock: SteppedClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with node(tmp_path, clock) as server, Client(server.client_url) as kv:
@@ -123,7 +123,7 @@ async def test_work_in_the_store_is_named(
 
 
 @pytest.mark.asyncio
-async def test_all_are_counted_and_few_a_second_logged(
+async def test_slow_requests_are_all_counted_but_logging_is_rate_limited(
     tmp_path: Path, clock: SteppedClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with node(tmp_path, clock) as server:
@@ -136,7 +136,7 @@ async def test_all_are_counted_and_few_a_second_logged(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("seconds", "count"), [(3.0, 0), (1.0, 1)])
-async def test_the_flag_says_what_is_slow_and_no_password_shows(
+async def test_threshold_is_configurable_and_passwords_are_not_logged(
     tmp_path: Path, clock: SteppedClock, caplog: pytest.LogCaptureFixture, seconds: float, count: int
 ) -> None:
     async with (
@@ -152,7 +152,7 @@ async def test_the_flag_says_what_is_slow_and_no_password_shows(
 
 @pytest.mark.asyncio
 @pytest.mark.processes
-async def test_members_that_do_not_answer_are_named() -> None:
+async def test_slow_request_is_attributed_to_unresponsive_members() -> None:
     with ClusterProcesses(size=2, args=["--experimental-warning-unary-request-duration=200ms"]) as cluster:
         asked, other = cluster["m1"], cluster["m2"]
         async with Client(asked.endpoint, timeout=30) as kv:

@@ -32,7 +32,7 @@ def lagging(cluster: Cluster) -> tuple[Shell, Shell]:
     return leader, behind
 
 
-def test_a_member_that_lags_far_behind_is_sent_the_state() -> None:
+def test_lagging_member_receives_a_snapshot() -> None:
     cluster = Cluster()
     leader, behind = lagging(cluster)
     cluster.until(lambda: behind.machine.applied_index == leader.machine.applied_index)
@@ -44,7 +44,7 @@ def test_a_member_that_lags_far_behind_is_sent_the_state() -> None:
     cluster.check_equal()
 
 
-def test_an_installed_state_survives_a_crash_at_every_step() -> None:
+def test_snapshot_install_survives_a_crash_at_every_step() -> None:
     steps = 0
     finished = False
     while not finished:
@@ -64,7 +64,7 @@ def test_an_installed_state_survives_a_crash_at_every_step() -> None:
     assert steps > 3
 
 
-def test_a_member_does_not_lead_before_it_has_loaded_the_state() -> None:
+def test_member_does_not_lead_before_it_has_loaded_the_snapshot() -> None:
     cluster = Cluster()
     leader, behind = lagging(cluster)
     while not cluster.snapshots_sent:
@@ -122,7 +122,7 @@ def take_stream(cluster: Cluster) -> Callable[[], None]:
                 shell.ticks(settled=False)
 
 
-def test_a_state_is_not_too_old_when_it_arrives_however_much_was_written_meanwhile() -> None:
+def test_leader_keeps_the_log_during_a_snapshot_transfer() -> None:
     cluster = Cluster()
     leader, behind = lagging(cluster)
     arrive = take_stream(cluster)
@@ -138,7 +138,7 @@ def test_a_state_is_not_too_old_when_it_arrives_however_much_was_written_meanwhi
     assert kept <= SETTINGS.snapshot_catchup_entries + RAFT_LOG_SLACK_ENTRIES + 1
 
 
-def test_a_member_that_cannot_take_a_state_is_not_sent_one_after_the_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejected_snapshots_are_resent_with_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster()
     leader, behind = lagging(cluster)
     asked: list[object] = []
@@ -150,7 +150,7 @@ def test_a_member_that_cannot_take_a_state_is_not_sent_one_after_the_other(monke
     cluster.check_equal()
 
 
-def test_entries_behind_one_that_takes_many_steps_are_not_applied_to_a_newer_state(
+def test_entries_queued_behind_a_long_entry_are_not_applied_to_a_newer_snapshot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("kvserver.node.core.state_machine.APPLY_KEYS_AT_ONCE", 3)

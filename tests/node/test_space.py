@@ -111,7 +111,7 @@ def test_old_history_goes_although_the_revisions_before_it_are_live() -> None:
         assert accepts(shell, put(b"k", bytes(20_000)))
 
 
-def test_writes_go_on_after_one_delete_whose_tombstones_fill_the_memory() -> None:
+def test_writes_succeed_after_one_delete_whose_tombstones_fill_the_memory() -> None:
     shell = member(quota_bytes=1 << 30, memory_bytes=limits.MEMORY_BUDGET_BYTES_MIN)
     for start in range(0, 23_000, 1000):
         assert accepts(shell, txn(*(put_op(b"item/%05d" % n, b"") for n in range(start, start + 1000))))
@@ -135,7 +135,7 @@ def test_without_compaction_history_counts_as_data_until_a_client_compacts() -> 
     assert alarms(shell) == []
 
 
-def test_a_write_that_waits_in_vain_is_rejected_and_one_that_waits_at_a_stop_is_answered() -> None:
+def test_waiting_write_fails_on_timeout_or_on_stop() -> None:
     shell = member()
     shell.machine.store.pin(1)  # as a backup does that is read slowly
     while True:

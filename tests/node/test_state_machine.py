@@ -158,7 +158,9 @@ def test_machines_that_applied_the_same_entries_are_equal_to_the_byte(
 
 @pytest.mark.parametrize("nested", [False, True])
 @pytest.mark.parametrize("parsed", [False, True])
-def test_no_step_looks_at_all_of_a_very_long_txn(nested: bool, parsed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_txn_is_parsed_and_authorized_in_bounded_steps(
+    nested: bool, parsed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Neither to take it apart, on a member that has it from the log, nor to judge whether its user may."""
     machine = new_machine()
     auth = machine.auth
@@ -207,7 +209,7 @@ def test_an_entry_without_data_changes_nothing() -> None:
     assert list(machine.snapshot()) == before
 
 
-def test_an_entry_of_an_unknown_kind_says_what_it_is() -> None:
+def test_unknown_entry_kind_is_reported_with_its_index() -> None:
     with pytest.raises(
         DataDirError, match=r"entry 12 is of kind 250, which this version does not support: .* newer version"
     ):
@@ -244,7 +246,7 @@ def test_an_impossible_membership_change_reaches_neither_the_members_nor_raft() 
     assert state.voters == (1,) == tuple(member.member_id for member in machine.membership.members())
 
 
-def test_a_snapshot_remembers_who_was_removed() -> None:
+def test_snapshot_keeps_removed_members() -> None:
     machine = new_machine()
     for change in (addition(Member(1, ("http://h:1",))), addition(Member(2, ("http://h:2",))), removal(2)):
         assert machine.apply(Entry(1, 1, EntryType.CONF_CHANGE, change.encode()), None) == b""
@@ -257,7 +259,7 @@ def test_a_snapshot_remembers_who_was_removed() -> None:
     )
 
 
-def test_alarms_are_listed_in_order_and_tell_what_changed() -> None:
+def test_alarms_are_sorted_and_responses_list_the_changes() -> None:
     machine = new_machine()
 
     def alarm(action: pb.AlarmRequest.AlarmAction.ValueType, member: int, kind: pb.AlarmType.ValueType) -> int:
@@ -311,7 +313,7 @@ def changed(chunks: list[bytes], **fields: object) -> list[bytes]:
         ({"conf_state": {}}, "here: invalid snapshot header"),
     ],
 )
-def test_a_snapshot_that_does_not_fit_is_refused(fields: dict[str, object], message: str) -> None:
+def test_incompatible_snapshot_is_rejected(fields: dict[str, object], message: str) -> None:
     assert CLUSTER == 0x63
     chunks = list(new_machine().snapshot())
     with pytest.raises(DataDirError, match=message):
@@ -330,7 +332,7 @@ def test_a_header_that_is_no_json_is_refused() -> None:
         new_machine().restore(iter([b"\0\1"]), "here")
 
 
-def test_a_snapshot_is_of_the_moment_it_was_asked_for() -> None:
+def test_snapshot_excludes_later_writes() -> None:
     machine = new_machine()
     request = pb.PutRequest(key=b"k", value=b"1")
     apply(machine, entry_of(1, log_records.PUT, request), request)
@@ -359,7 +361,7 @@ def test_very_many_leases_are_saved_in_steps_and_as_they_were(monkeypatch: pytes
     assert restored.lessor.snapshot() == wanted
 
 
-def test_headers_name_the_member_that_answers_not_the_one_that_applied_first() -> None:
+def test_response_header_has_the_local_member_id() -> None:
     one = StateMachine(HeaderEncoder(CLUSTER, 1), lease_ttl_min_seconds=2, progress_interval_ticks=1)
     two = StateMachine(HeaderEncoder(CLUSTER, 2), lease_ttl_min_seconds=2, progress_interval_ticks=1)
     request = pb.PutRequest(key=b"k")

@@ -28,7 +28,7 @@ def is_readable(shell: Shell, revision: int) -> bool:
 
 @pytest.mark.parametrize("share", [0.69, 0.75, 0.89])
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_large_delete_stays_undoable_while_small_writes_go_on(share: float, restarts: bool) -> None:
+def test_large_delete_stays_undoable_during_small_writes(share: float, restarts: bool) -> None:
     shell = filled_to(share)
     before = shell.machine.store.revision
     assert accepts(shell, delete_items())

@@ -45,7 +45,7 @@ def prepare(shell: Shell) -> None:
         ticket.answer(CHANGES[name].response)
 
 
-def test_users_come_back_from_the_log_and_from_a_snapshot() -> None:
+def test_users_are_recovered_from_the_log_and_from_a_snapshot() -> None:
     shell = Shell(**USERS)
     prepare(shell)
     state = shell.machine.auth.dump()
@@ -58,7 +58,7 @@ def test_users_come_back_from_the_log_and_from_a_snapshot() -> None:
     assert again.after_crash(started=False).machine.auth.dump() == state
 
 
-def test_any_member_takes_a_change_and_all_have_it() -> None:
+def test_auth_change_through_any_member_is_replicated() -> None:
     cluster, _ = running(3, **USERS)
     for shell, (name, request) in zip(
         [*cluster.followers(), *cluster.members.values()], PREPARED.items(), strict=False
@@ -93,7 +93,7 @@ def test_a_change_waits_until_the_members_have_agreed_on_their_version() -> None
         ticket.answer(pb.AuthRoleAddResponse)
 
 
-def test_a_change_is_refused_at_once_by_a_member_of_an_older_release_and_in_time_by_one_that_is_not_there() -> None:
+def test_auth_change_is_rejected_while_a_member_is_old_or_has_no_known_version() -> None:
     cluster = founded({3: "3.5.1"})
     for shell in list(cluster.members.values())[:2]:
         assert isinstance(change(shell, "RoleAdd", pb.AuthRoleAddRequest(name="r")).result, UsersTooEarlyError)
@@ -108,7 +108,7 @@ def test_a_change_is_refused_at_once_by_a_member_of_an_older_release_and_in_time
     assert isinstance(ticket.result, StoppedError)
 
 
-def test_a_member_that_lags_gets_users_with_the_state() -> None:
+def test_lagging_member_receives_users_in_the_snapshot() -> None:
     cluster, leader = running(3, **USERS)
     late = cluster.followers()[0]
     cluster.isolate(late.member_id)
@@ -122,14 +122,14 @@ def test_a_member_that_lags_gets_users_with_the_state() -> None:
     assert late.machine.auth.dump() == leader.machine.auth.dump()
 
 
-def test_no_users_before_all_members_know_them() -> None:
+def test_auth_changes_require_all_members_to_be_upgraded() -> None:
     shell = Shell()  # agreed on 3.5.0
     ticket = change(shell, "RoleAdd", PREPARED["RoleAdd"])
     assert "until all members run this release" in str(ticket.result)
     assert shell.machine.auth.is_pristine
 
 
-def test_a_snapshot_with_users_has_a_format_that_the_release_before_refuses() -> None:
+def test_snapshot_with_users_has_a_newer_format() -> None:
     shell = Shell(**USERS)
     assert orjson.loads(next(shell.machine.snapshot()))["format"] == 1
     prepare(shell)
@@ -142,7 +142,7 @@ def test_a_snapshot_with_users_has_a_format_that_the_release_before_refuses() ->
             shell.machine.restore(iter([orjson.dumps(fields), *list(shell.machine.snapshot())[1:]]), "here")
 
 
-def test_a_member_that_cannot_catch_up_does_not_refuse_by_what_it_knew() -> None:
+def test_member_that_cannot_catch_up_does_not_deny_from_stale_permissions() -> None:
     shell = Shell(**USERS)
     for name, request in (
         ("UserAdd", pb.AuthUserAddRequest(name="root", hashedPassword="$2b$root")),

@@ -48,7 +48,7 @@ def test_the_request_of_an_older_release_has_witnessed_nothing() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_member_learns_what_was_witnessed_of_it_and_may_come_back_at_another_address() -> None:
+async def test_moved_member_receives_its_witnessed_state_and_is_not_fenced() -> None:
     async with cluster() as (one, two):
         one.witnessed[2] = Acknowledged(7, True, 99, (6, 100))
         await two.network.stop()

@@ -68,21 +68,21 @@ def read_all(reader: FrameReader, data: bytes, cuts: list[int]) -> list[tuple[in
 
 
 @given(st.lists(messages(), min_size=1, max_size=5), st.lists(st.integers(0, 2**20), max_size=8))
-def test_messages_come_back_however_the_bytes_are_cut(sent: list[Message], cuts: list[int]) -> None:
+def test_messages_round_trip_however_the_bytes_are_split(sent: list[Message], cuts: list[int]) -> None:
     encoder = MessageEncoder()
     frames = read_all(FrameReader(), b"".join(map(encoder.encode, sent)), cuts)
     assert [kind for kind, _ in frames] == [codec.MESSAGE] * len(sent)
     assert [codec.decode_message(payload, 1, 2) for _, payload in frames] == sent
 
 
-def test_a_connection_says_who_speaks_not_the_message() -> None:
+def test_sender_id_comes_from_the_connection_not_the_message() -> None:
     frame = MessageEncoder().encode(Message(MessageType.HEARTBEAT, to_id=7, from_id=8, term=3))
     [(_, payload)] = FrameReader().feed(frame)
     message = codec.decode_message(payload, 1, 2)
     assert (message.from_id, message.to_id) == (1, 2)
 
 
-def test_the_same_entries_are_encoded_once_and_others_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_identical_entries_are_encoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
     encoded = []
     encode = codec.log_records.encode_entries
     monkeypatch.setattr(codec.log_records, "encode_entries", lambda entries: encoded.append(1) or encode(entries))
@@ -119,7 +119,7 @@ def test_a_shortened_message_is_refused(message: Message, data: st.DataObject) -
 
 
 @given(st.binary(max_size=200))
-def test_random_payloads_are_refused_by_name_or_read(payload: bytes) -> None:
+def test_random_payloads_decode_or_raise_peer_protocol_error(payload: bytes) -> None:
     for read in (
         lambda: codec.decode_message(payload, 1, 2),
         lambda: codec.decode_request(payload),
@@ -150,7 +150,7 @@ def test_a_snapshot_cannot_claim_more_members_than_it_has_bytes() -> None:
 
 
 @given(NUMBER, st.integers(0, 255), st.binary(max_size=50))
-def test_questions_and_answers_come_back(number: int, kind: int, payload: bytes) -> None:
+def test_requests_and_responses_round_trip(number: int, kind: int, payload: bytes) -> None:
     [(frame_kind, question)] = FrameReader().feed(codec.encode_request(number, kind, payload))
     assert frame_kind == codec.REQUEST
     assert codec.decode_request(question) == (number, kind, payload)
@@ -158,7 +158,7 @@ def test_questions_and_answers_come_back(number: int, kind: int, payload: bytes)
     assert codec.decode_response(frame_kind, answer) == (number, payload)
 
 
-def test_errors_of_the_protocol_come_back_as_their_class_and_others_as_they_are() -> None:
+def test_errors_round_trip_with_class_code_and_message() -> None:
     for error in (errors.LeaseNotFoundError(), errors.NoLeaderError(), KvError("kvserver: too bad", 13)):
         [(kind, payload)] = FrameReader().feed(codec.encode_response(5, error))
         number, result = codec.decode_response(kind, payload)

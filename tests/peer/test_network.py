@@ -24,7 +24,7 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("transport")]
 
 
-async def test_messages_arrive_in_order_with_all_they_hold() -> None:
+async def test_messages_arrive_in_order_and_intact() -> None:
     async with cluster(3) as (one, two, three):
         large = b"x" * 3_000_000
         sent = [append(one, two, 1, b"a", b"b"), append(one, three, 1, b"a", b"b"), append(one, two, 3, large, b"")]
@@ -36,7 +36,7 @@ async def test_messages_arrive_in_order_with_all_they_hold() -> None:
         assert not one.lost
 
 
-async def test_a_member_that_is_away_is_told_of_and_found_again() -> None:
+async def test_unreachable_member_is_reported_and_reconnected() -> None:
     async with cluster() as (one, two):
         await two.network.stop()
         await eventually(lambda: not is_up(one, two))
@@ -73,7 +73,7 @@ async def test_a_member_with_a_mistyped_url_stays_connected_and_is_found_again()
             await again.network.stop()
 
 
-async def test_a_member_that_moves_is_followed_when_its_new_url_answers(caplog: pytest.LogCaptureFixture) -> None:
+async def test_connection_moves_once_the_new_url_is_reachable(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     async with cluster() as (one, two):
         port = free_port()
@@ -107,13 +107,13 @@ def forwarding_to(url: str) -> Callable[[asyncio.StreamReader, asyncio.StreamWri
     return handle
 
 
-async def test_messages_to_somebody_unknown_are_lost() -> None:
+async def test_message_to_an_unknown_member_is_reported_as_lost() -> None:
     async with cluster() as (one, _):
         one.network.send([Message(MessageType.HEARTBEAT, 99, 1, 1)])
         await eventually(lambda: one.lost == [99])
 
 
-async def test_questions_get_their_answers_errors_as_themselves() -> None:
+async def test_calls_return_responses_and_typed_errors() -> None:
     async with cluster() as (one, two):
         answers: list[bytes | KvError] = []
         one.network.call(2, 1, b"hello", answers.append)
@@ -128,7 +128,7 @@ async def test_questions_get_their_answers_errors_as_themselves() -> None:
         assert isinstance(answers[1], LeaseNotFoundError)
 
 
-async def test_a_question_is_given_up_when_its_connection_is_lost_and_refused_without_one() -> None:
+async def test_call_fails_when_the_connection_is_lost_or_absent() -> None:
     async with cluster() as (one, two):
         answers: list[bytes | KvError] = []
         one.network.call(2, 7, b"?", answers.append)
@@ -167,7 +167,9 @@ async def test_a_member_of_another_cluster_is_refused_with_the_reason(caplog: py
         (Identity(CLUSTER, 3, ("ftp://x",)), 1, 400, "X-PeerURLs: URL scheme"),
     ],
 )
-async def test_callers_that_do_not_fit_are_refused(identity: Identity, to_id: int, status: int, reason: str) -> None:
+async def test_caller_with_a_mismatched_identity_is_refused(
+    identity: Identity, to_id: int, status: int, reason: str
+) -> None:
     one = Member(1)
     one.removed = {9}
     one.start()
@@ -193,7 +195,7 @@ async def test_callers_are_logged_by_their_own_address_where_both_families_are_s
         await one.network.stop()
 
 
-async def test_a_removed_member_is_told_so() -> None:
+async def test_removed_member_is_notified() -> None:
     async with cluster() as (one, two):
         one.removed.add(2)
         one.network.set_peers({})
@@ -207,7 +209,7 @@ async def test_a_removed_member_is_told_so() -> None:
             await again.network.stop()
 
 
-async def test_a_member_that_is_not_known_yet_is_answered_where_it_says() -> None:
+async def test_unknown_member_is_reached_at_its_advertised_url() -> None:
     old, new = Member(1), Member(2)
     try:
         old.start()
@@ -221,7 +223,7 @@ async def test_a_member_that_is_not_known_yet_is_answered_where_it_says() -> Non
         await new.network.stop()
 
 
-async def test_garbage_cuts_off_who_sends_it_and_nobody_else() -> None:
+async def test_garbage_closes_only_the_senders_connection() -> None:
     async with cluster() as (one, two):
         stream, _ = await upgrade(one.url, MESSAGES_PATH, Identity(CLUSTER, 3, ()).headers(1), one.credentials)
         sock = take_socket(stream)
@@ -288,7 +290,7 @@ async def test_a_connection_that_went_silent_is_replaced(monkeypatch: pytest.Mon
             await one.network.stop()
 
 
-async def test_the_port_answers_the_pages_that_tools_know() -> None:
+async def test_peer_port_serves_the_standard_http_endpoints() -> None:
     async with cluster() as (one, _):
         members = await http_get(one.url, "/members", {}, one.credentials)
         assert (members.status, members.body) == (200, b'[{"id":1}]')
@@ -325,7 +327,7 @@ async def test_a_round_trip_is_measured(monkeypatch: pytest.MonkeyPatch, caplog:
     assert "member 2 is connected" in caplog.text
 
 
-async def test_news_of_a_commit_goes_along_with_entries_or_alone_after_a_moment() -> None:
+async def test_commit_update_is_piggybacked_on_entries_or_sent_after_a_delay() -> None:
     async with cluster() as (one, two):
         news = Message(MessageType.APPEND, 2, 1, 1, 5, 1, commit=5)
         one.network.send_soon([news])
@@ -340,7 +342,7 @@ async def test_news_of_a_commit_goes_along_with_entries_or_alone_after_a_moment(
         assert two.messages[1].entries
 
 
-async def test_each_news_waits_its_own_moment_for_entries() -> None:
+async def test_each_commit_update_gets_its_own_delay() -> None:
     async with cluster() as (one, two):
         news = Message(MessageType.APPEND, 2, 1, 1, 5, 1, commit=5)
         one.network.send_soon([news])
@@ -350,7 +352,7 @@ async def test_each_news_waits_its_own_moment_for_entries() -> None:
         assert [message.type for message in two.messages] == [MessageType.HEARTBEAT, MessageType.APPEND]
 
 
-async def test_a_dial_that_a_proxy_holds_is_made_anew_when_the_member_shows_itself(monkeypatch) -> None:
+async def test_stalled_dial_is_retried_when_the_member_connects(monkeypatch) -> None:
     monkeypatch.setattr(limits, "PEER_DIAL_SECONDS", 3600)
     one, port = Member(1), free_port()
     with socket.create_server(("127.0.0.1", port)) as proxy:
@@ -369,7 +371,7 @@ async def test_a_dial_that_a_proxy_holds_is_made_anew_when_the_member_shows_itse
 
 
 @pytest.mark.parametrize("mishap", ["closed after connecting", "closed after the upgrade", "a defect"])
-async def test_no_mishap_of_one_dial_ends_the_dialling(mishap: str, monkeypatch, caplog) -> None:
+async def test_dialing_continues_after_any_dial_failure(mishap: str, monkeypatch, caplog) -> None:
     module, name = (TCPClient, "connect") if mishap == "closed after connecting" else (network, "upgrade")
     original = getattr(module, name)
 

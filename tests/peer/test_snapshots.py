@@ -54,7 +54,7 @@ async def test_a_snapshot_that_is_not_wanted_is_refused() -> None:
         assert not two.installed
 
 
-async def test_a_snapshot_to_nobody_fails() -> None:
+async def test_snapshot_to_an_unknown_member_fails() -> None:
     async with cluster() as (one, two):
         message = snapshot_message(one, two)
         message.to_id = 99
@@ -65,7 +65,7 @@ async def test_a_snapshot_to_nobody_fails() -> None:
 
 
 @pytest.mark.parametrize("ending", ["closed", "too few chunks"])
-async def test_a_snapshot_that_breaks_off_is_forgotten(ending: str) -> None:
+async def test_incomplete_snapshot_is_aborted(ending: str) -> None:
     async with cluster() as (one, two):
         stream, _ = await upgrade(two.url, SNAPSHOTS_PATH, one.identity.headers(2), one.credentials)
         await stream.write(codec.MessageEncoder().encode(snapshot_message(one, two)))

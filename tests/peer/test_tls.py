@@ -36,7 +36,7 @@ def showing(settings: TlsSettings, pair: Pair) -> TlsSettings:
     return replace(settings, client_cert_file=str(pair.cert), client_key_file=str(pair.key))
 
 
-async def test_a_stranger_is_refused_and_both_sides_say_why(
+async def test_untrusted_certificate_is_rejected_and_logged_on_both_sides(
     settings: TlsSettings, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     pair = TestAuthority(tmp_path).server()
@@ -67,9 +67,7 @@ async def test_a_certificate_for_another_machine_is_refused_unless_the_check_is_
         await connected(*await start(stack, monkeypatch, (replace(side, checks_address=False), elsewhere)))
 
 
-async def test_members_that_make_their_certificates_speak_to_each_other(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+async def test_members_connect_with_generated_certificates(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     sides = [
         TlsSettings(
             flags="peer-",

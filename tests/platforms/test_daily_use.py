@@ -83,14 +83,14 @@ def test_the_program_of_the_readme(node: EmbeddedNode) -> None:
     assert run("-c", program) == (0, printed)
 
 
-def test_the_fixtures(tmp_path: Path) -> None:
+def test_pytest_plugin_provides_the_kv_fixture(tmp_path: Path) -> None:
     test = tmp_path / "test_user.py"
     test.write_text("async def test(kv):\n    await kv.put('k', 'v')\n    assert (await kv.get('k')).text == 'v'\n")
     code, output = run("-m", "pytest", "-p", "recipes.testing.plugin", "--asyncio-mode=auto", str(test))
     assert code == 0, output
 
 
-def test_data_survives_a_kill_and_comes_back_from_a_backup(tmp_path: Path) -> None:
+def test_data_survives_a_kill_and_a_backup_restore(tmp_path: Path) -> None:
     written = {b"%03d" % number: b"\r\n\x1a\n%d" % number for number in range(100)}  # what text mode would change
     backup, restored = tmp_path / "backup.db", tmp_path / "restored é"
 

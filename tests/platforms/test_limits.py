@@ -26,7 +26,7 @@ only_on_windows = pytest.mark.skipif(not WINDOWS, reason="runs with python -m te
 
 
 @pytest.mark.parametrize("implementation", ["c", "python"])
-def test_slow_checksums_are_told(monkeypatch: pytest.MonkeyPatch, implementation: str) -> None:
+def test_warns_about_pure_python_crc32c(monkeypatch: pytest.MonkeyPatch, implementation: str) -> None:
     monkeypatch.setattr(google_crc32c, "implementation", implementation)
     assert any("checksums" in notice for notice in platform_notices()) == (implementation == "python")
 

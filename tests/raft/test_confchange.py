@@ -35,7 +35,7 @@ def change(
 
 
 @given(changes)
-def test_encoding_comes_back(value: ConfChange) -> None:
+def test_conf_change_round_trips(value: ConfChange) -> None:
     assert ConfChange.decode(value.encode()) == value
 
 
@@ -66,7 +66,7 @@ def test_explicit_joint_configurations_are_not_left_automatically() -> None:
     assert state == ConfState((1, 2), (), (1,), ())
 
 
-def test_nonsense_is_refused() -> None:
+def test_invalid_changes_are_rejected() -> None:
     with pytest.raises(ConfChangeError, match="not joint"):
         apply_change(ConfState(voters=(1,)), ConfChange())
     with pytest.raises(ConfChangeError, match="all voters"):

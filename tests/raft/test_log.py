@@ -35,7 +35,7 @@ def terms_of(log: RaftLog) -> list[int]:
         (5, 3, [4], None, [1, 2, 3]),  # a gap
     ],
 )
-def test_what_a_leader_sends_is_appended_where_it_belongs(
+def test_maybe_append_matches_truncates_or_rejects(
     index: int, term: int, sent: list[int], last_new: int | None, terms: list[int]
 ) -> None:
     log = log_of(1, 2, 3)
@@ -79,7 +79,7 @@ def test_a_write_whose_entries_were_overwritten_does_not_count() -> None:
     assert log.stable == 2
 
 
-def test_an_overwritten_entry_that_comes_back_is_written_again() -> None:
+def test_entry_appended_again_after_truncation_is_written_again() -> None:
     """Index and term alone do not tell that a write covers what is in the log now."""
     log = log_of()
     log.append(entries(1, 1))

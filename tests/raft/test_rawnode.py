@@ -76,7 +76,7 @@ def leader(initial: InitialState = ONE, **settings: int) -> RawNode:
     return node
 
 
-def test_indexes_are_given_at_once_and_come_back_in_order() -> None:
+def test_propose_returns_indexes_and_entries_commit_in_order() -> None:
     node = leader()
     assert node.propose(b"a") == 2
     assert node.propose_batch([b"b", b"c"]) == 3
@@ -111,7 +111,7 @@ def test_only_the_ready_that_waits_can_be_reported_durable() -> None:
         node.persisted(ready)
 
 
-def test_a_restart_goes_on_from_hard_state_snapshot_and_entries() -> None:
+def test_restart_resumes_from_hard_state_snapshot_and_entries() -> None:
     initial = InitialState(
         HardState(4, 1, 7),
         Snapshot(5, 3, ConfState(voters=(1,))),
@@ -133,7 +133,7 @@ def test_damage_to_what_is_on_disk_is_refused() -> None:
         make(InitialState(HardState(1, 0, 0), ONE.snapshot, [Entry(2, 1, 0, b"")]))
 
 
-def test_bootstrap_puts_the_founding_members_into_the_log() -> None:
+def test_bootstrap_appends_the_initial_members_to_the_log() -> None:
     node = make(InitialState())
     node.bootstrap([(1, b"one")])
     node.campaign()
@@ -243,7 +243,7 @@ def test_the_commit_index_alone_is_written_with_the_next_tick() -> None:
     assert node.ready() is None
 
 
-def test_messages_that_make_no_sense_are_ignored() -> None:
+def test_invalid_messages_are_ignored() -> None:
     node = leader()
     before = node.status()
     node.step(Message(MessageType.APPEND, 7, 2, 99))
@@ -274,7 +274,7 @@ def test_status_is_a_copy() -> None:
     "settings",
     [{"id": 0}, {"heartbeat_ticks": 0}, {"election_ticks": 1}, {"message_bytes_max": 0}, {"inflight_messages_max": 0}],
 )
-def test_settings_without_sense_are_refused(settings: dict[str, int]) -> None:
+def test_invalid_config_is_rejected(settings: dict[str, int]) -> None:
     with pytest.raises(ValueError, match="must"):
         Config(**{"id": 1, "rng": random.Random(1), **settings})  # type: ignore[arg-type]
 
@@ -309,7 +309,7 @@ def test_the_core_is_pure() -> None:
 
 
 @pytest.mark.parametrize(("ticks", "role"), [(1, Role.CANDIDATE), (10, Role.FOLLOWER)])
-def test_a_handover_that_waits_for_a_membership_change_is_given_up_before_the_leader_does(ticks, role) -> None:
+def test_transferee_waiting_for_a_conf_change_times_out_before_the_leader(ticks, role) -> None:
     node = make(InitialState(snapshot=Snapshot(0, 0, ConfState(voters=(1, 2, 3)))), election_ticks=10)
     change = ConfChange(changes=(ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, 4),))
     entry = Entry(1, 1, kvserver.raft.EntryType.CONF_CHANGE, change.encode())
@@ -323,7 +323,7 @@ def test_a_handover_that_waits_for_a_membership_change_is_given_up_before_the_le
     assert node.role is role
 
 
-def test_the_checker_knows_entries_that_a_lone_leader_commits_and_drops_in_one_step() -> None:
+def test_checker_tracks_entries_committed_and_compacted_in_one_step() -> None:
     invariants = Invariants("here", lambda node, index, term: ([node.conf_state], {1: True}))
     invariants.started(1, 0)
     node = leader()

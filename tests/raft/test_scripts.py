@@ -26,5 +26,5 @@ def test_script(path: Path) -> None:
         assert actual == expected
 
 
-def test_there_are_scripts() -> None:
+def test_at_least_twenty_scripts_are_found() -> None:
     assert len(SCRIPTS) >= 20

@@ -60,7 +60,7 @@ def test_invariants_hold_in_storms_and_the_cluster_recovers_after_them(group: in
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in MUTANTS if name not in NOT_BY_STORM])
-def test_a_broken_core_is_found(name: str) -> None:
+def test_every_mutant_is_detected(name: str) -> None:
     for seed in range(SEEDS_PER_MUTANT):
         simulation = Simulation(seed, make_node=MUTANTS[name])
         try:
@@ -70,7 +70,7 @@ def test_a_broken_core_is_found(name: str) -> None:
     pytest.fail(f"{name}: not found in {SEEDS_PER_MUTANT} seeds")
 
 
-def test_one_seed_is_one_run_whatever_the_hash_seed() -> None:
+def test_run_is_independent_of_the_hash_seed() -> None:
     program = (
         "from tests.raft.simulation import Simulation\n"
         "for seed in (3, 8):\n"

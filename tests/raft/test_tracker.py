@@ -10,7 +10,7 @@ def progress(match: int, next: int) -> FollowerProgress:
     return FollowerProgress(match, next, is_learner=False)
 
 
-def test_a_probe_waits_for_its_answer() -> None:
+def test_probe_pauses_until_its_response() -> None:
     one = progress(0, 5)
     assert not one.is_paused(10, 1000)
     one.sent(6, 2, 10)
@@ -46,7 +46,7 @@ def test_match_and_next_never_cross_and_match_never_goes_back() -> None:
     assert (one.match, one.next) == (3, 4)  # a hint below match is no reason to go below it
 
 
-def test_a_stale_refusal_is_ignored_while_replicating() -> None:
+def test_stale_rejection_is_ignored_while_replicating() -> None:
     one = progress(5, 6)
     one.become_replicate()
     one.sent(9, 4, 10)
@@ -56,7 +56,7 @@ def test_a_stale_refusal_is_ignored_while_replicating() -> None:
     assert one.next == 6
 
 
-def test_after_a_snapshot_probing_goes_on_behind_it() -> None:
+def test_probing_resumes_after_the_snapshot_index() -> None:
     one = progress(2, 3)
     one.become_snapshot(9)
     assert one.is_paused(10, 1000)

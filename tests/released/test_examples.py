@@ -62,7 +62,7 @@ def promised(program: Path) -> str:
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_prints_what_it_promised(name: str, kv_node: EmbeddedNode) -> None:
+def test_first_release_examples_print_their_documented_output(name: str, kv_node: EmbeddedNode) -> None:
     assert run(name, kv_node) == promised(checkout(FIRST, "examples") / f"examples/{name}.py")
 
 
@@ -70,11 +70,13 @@ def test_prints_what_it_promised(name: str, kv_node: EmbeddedNode) -> None:
     ("release", "name"),
     [(SECOND, "multilock"), (SECOND, "pubsub"), (SECOND, "queue"), (SECOND, "ratelimiter"), (THIRD, "cron")],
 )
-def test_what_a_later_release_added_or_rewrote(release: str, name: str, kv_node: EmbeddedNode) -> None:
+def test_examples_of_later_releases_print_their_documented_output(
+    release: str, name: str, kv_node: EmbeddedNode
+) -> None:
     assert run(name, kv_node, release) == promised(checkout(release, "examples") / f"examples/{name}.py")
 
 
-def test_a_queue_does_the_same_but_for_the_second_try_which_waits(kv_node: EmbeddedNode) -> None:
+def test_queue_example_differs_only_by_the_retry_backoff(kv_node: EmbeddedNode) -> None:
     assert run("queue", kv_node) == "to ada: sent\nto bob: sent\nto nobody: failed at try 1\n"
 
 

@@ -45,7 +45,7 @@ def times(packages: Path, node: NodeProcess, *, ahead: float = 0, count: int = 2
     return [datetime.fromisoformat(line) for line in done.stdout.split()]
 
 
-def test_the_first_release_goes_on_after_this_one_has_freed_the_times_of_a_wrong_clock() -> None:
+def test_first_release_keeps_firing_after_this_one_clears_times_of_a_wrong_clock() -> None:
     first = checkout(FIRST)
     with NodeProcess() as node:
         right = times(first, node)
@@ -56,7 +56,7 @@ def test_the_first_release_goes_on_after_this_one_has_freed_the_times_of_a_wrong
     assert (found[-1] - found[0]).total_seconds() < 100
 
 
-def test_the_previous_release_goes_on_after_this_one_has_recorded_missed_runs() -> None:
+def test_previous_release_keeps_firing_after_this_one_records_missed_runs() -> None:
     with NodeProcess() as node, Client(node.endpoint, timeout=30) as kv:
         kv.put("fires.last/report", "2020-01-01T00:00:00Z")
         found = [*times(ROOT, node, count=1), *times(checkout(THIRD), node)]

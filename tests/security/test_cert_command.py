@@ -18,7 +18,9 @@ def hosts_of(certificate: Path) -> set[str]:
     return {str(name.value) for name in names}
 
 
-def test_each_holder_gets_what_it_needs_and_no_more(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_member_and_client_directories_hold_only_the_files_they_need(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     certs = tmp_path / "certs"
     assert main(["init", str(certs)]) == 0
     assert main(["member", str(certs), "m1", "10.0.0.1", "m1.example.com"]) == 0
@@ -73,7 +75,7 @@ def serial(path: Path) -> int:
     return x509.load_pem_x509_certificate(path.read_bytes()).serial_number
 
 
-def test_what_was_revoked_stands_in_the_folder_of_each_member(
+def test_revocation_lists_are_written_to_each_members_directory(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     certs, client = str(tmp_path), tmp_path / "clients" / "deploy" / "client.crt"
@@ -100,14 +102,14 @@ def test_what_was_revoked_stands_in_the_folder_of_each_member(
     assert listed.is_signature_valid(authority.public_key())  # type: ignore[arg-type]
 
 
-def test_a_certificate_can_name_nobody(tmp_path: Path) -> None:
+def test_no_user_certificate_has_no_common_name(tmp_path: Path) -> None:
     main(["init", str(tmp_path)])
     main(["client", str(tmp_path), "web", "--no-user"])
     certificate = x509.load_pem_x509_certificate((tmp_path / "clients" / "web" / "client.crt").read_bytes())
     assert certificate.subject.rfc4514_string() == "OU=web"
 
 
-def test_mistakes_are_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_usage_errors_are_explained(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     steps = [  # each finds what those before have made
         (["client", "deploy"], "members-ca.crt does not exist|clients-ca.crt does not exist; create it with"),
         (["init"], ""),
@@ -130,7 +132,7 @@ def test_mistakes_are_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) 
         assert not message or any(part in said for part in message.split("|")), said
 
 
-def test_a_members_folder_stands_for_all_its_flags(tmp_path: Path) -> None:
+def test_cert_dir_sets_all_tls_flags(tmp_path: Path) -> None:
     config = Config.load([f"--cert-dir={tmp_path}", "--peer-key-file=other.key"], {})
     assert config.client_tls.cert_file == config.peer_tls.cert_file == str(tmp_path / "member.crt")
     assert config.client_tls.trusted_ca_file == str(tmp_path / "clients-ca.crt")
@@ -139,7 +141,7 @@ def test_a_members_folder_stands_for_all_its_flags(tmp_path: Path) -> None:
     assert config.peer_tls.key_file == "other.key", "a flag of its own counts more"
 
 
-def test_the_strictest_verifiers_take_them(tmp_path: Path) -> None:
+def test_certificates_pass_strict_verification(tmp_path: Path) -> None:
     """OpenSSL with the flags that Python 3.13 sets by default; Go's are met in ``test_foreign_clients``."""
     main(["init", str(tmp_path)])
     main(["member", str(tmp_path), "m1", "m1.example.com"])

@@ -60,7 +60,7 @@ def no_revocation_list(directory: Path, authority: TestAuthority) -> TlsSettings
         (no_revocation_list, "--client-crl-file=.*/empty: not a PEM or DER revocation list"),
     ],
 )
-def test_a_file_that_cannot_be_used_is_named_with_its_flag(
+def test_unusable_file_is_reported_with_its_flag(
     spoil: Spoil, text: str, tmp_path: Path, authority: TestAuthority
 ) -> None:
     with pytest.raises(StartupError, match=text):
@@ -90,7 +90,7 @@ def test_a_generated_certificate_is_made_once_and_renewed_in_time(
     assert pair.serial != first
 
 
-def test_a_generated_certificate_for_other_hosts_is_made_anew(tmp_path: Path) -> None:
+def test_generated_certificate_is_reissued_when_the_hosts_change(tmp_path: Path) -> None:
     pair = Pair(tmp_path / "cert.pem", tmp_path / "key.pem")
     Credentials(settings(pair, generated=Generated(("127.0.0.1",), 1)))
     first = pair.serial

@@ -35,16 +35,14 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [f"{record.levelname} {record.getMessage().partition(':')[0]}" for record in records]
 
 
-def test_the_first_end_in_a_file_counts_but_for_a_renewed_authority(tmp_path: Path) -> None:
+def test_earliest_expiry_counts_except_for_a_renewed_ca(tmp_path: Path) -> None:
     pem = b"".join(lasting(tmp_path, *one).cert.read_bytes() for one in (("a", 90), ("a", 5), ("b", 40)))
     pem += b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
     assert (days_of(pem), days_of(pem, is_ca_bundle=True)) == (5, 40)
 
 
 @pytest.mark.asyncio
-async def test_the_log_warns_once_a_day_until_a_renewal_is_in_force(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_expiry_warning_is_logged_daily_until_renewal(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     pair, renewed = lasting(tmp_path, "node", 30.5), lasting(tmp_path, "node", 131)
     now = began = time.time()
     watch = ExpiryWatch([Credentials(TlsSettings(cert_file=str(pair.cert), key_file=str(pair.key)))], lambda: now)
@@ -64,7 +62,7 @@ async def test_the_log_warns_once_a_day_until_a_renewal_is_in_force(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("scheme", "said"), [("https", ["ERROR a certificate has expired"]), ("http", [])])
-async def test_a_node_says_at_its_start_that_a_certificate_in_use_has_expired(
+async def test_expired_certificate_is_logged_at_startup(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, scheme: str, said: list[str]
 ) -> None:
     async with node(tmp_path, lasting(tmp_path, "node", -1), listen_client_urls=(f"{scheme}://127.0.0.1:0",)):
@@ -72,7 +70,7 @@ async def test_a_node_says_at_its_start_that_a_certificate_in_use_has_expired(
 
 
 @pytest.mark.asyncio
-async def test_kvctl_and_the_console_tell_of_certificates_that_no_client_sees(
+async def test_kvctl_and_console_warn_about_expiring_peer_and_client_certificates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ca = lasting(tmp_path, "ca", 999)
@@ -100,7 +98,7 @@ async def test_kvctl_and_the_console_tell_of_certificates_that_no_client_sees(
 
 @pytest.mark.asyncio
 @pytest.mark.processes
-async def test_kvctl_tells_of_the_certificate_that_genuine_etcd_shows(authority: TestAuthority) -> None:
+async def test_kvctl_warns_about_the_expiring_certificate_of_genuine_etcd(authority: TestAuthority) -> None:
     etcd = GenuineEtcd(release=newest(), args=authority.server("short", days=10).flags())
     etcd.context = authority.context()
     with etcd:
@@ -108,7 +106,7 @@ async def test_kvctl_tells_of_the_certificate_that_genuine_etcd_shows(authority:
     assert (code, said) == (0, f"Warning: a certificate in --cert-file of {etcd.endpoint} expires in 9 days\n")
 
 
-def test_the_certificates_of_members_end_apart_and_outlast_a_year(tmp_path: Path) -> None:
+def test_member_certificates_have_staggered_expiries_of_over_a_year(tmp_path: Path) -> None:
     def issue(name: str, *flags: str) -> int:
         assert cert.main(["member", str(tmp_path), name, "127.0.0.1", *flags]) == 0
         return days_of((tmp_path / "members" / name / "member.crt").read_bytes())

@@ -69,7 +69,7 @@ async def refusals(url: str, tls: Tls) -> tuple[str, str]:
         ((-1, 99), "127.0.0.1", False, "to the CA certificate that signed"),
     ],
 )
-async def test_what_is_wrong_with_the_certificate_of_a_server(
+async def test_server_certificate_errors_name_their_cause(
     tmp_path: Path, ca: Pair, days: tuple[int, int], host: str, is_trusted: bool, text: str
 ) -> None:
     async with node(tmp_path, bare_certificate(tmp_path / "node.crt", "node", ca, days=days)) as server:
@@ -88,7 +88,7 @@ async def test_what_is_wrong_with_the_certificate_of_a_server(
         ("", (-1, 99), "requires a client certificate", "the peer sent none"),
     ],
 )
-async def test_what_is_wrong_with_the_certificate_of_a_client(
+async def test_client_certificate_errors_name_their_cause(
     tmp_path: Path,
     ca: Pair,
     shown: Pair,
@@ -109,7 +109,7 @@ async def test_what_is_wrong_with_the_certificate_of_a_client(
 
 
 @pytest.mark.asyncio
-async def test_an_authority_in_the_store_of_the_system_counts_in_every_python(
+async def test_system_ca_is_trusted_on_every_python_version(
     tmp_path: Path, ca: Pair, shown: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     default = ssl.create_default_context
@@ -137,9 +137,7 @@ async def test_spaces_between_endpoints_are_no_failure(tmp_path: Path, ca: Pair,
 @pytest.mark.parametrize(
     ("command", "cert", "key"), [(["get", "k"], "--cert", "--key"), (["console"], "--cert-file", "--key-file")]
 )
-def test_nobody_is_asked_for_a_passphrase_without_a_terminal(
-    encrypted: Pair, command: list[str], cert: str, key: str
-) -> None:
+def test_no_passphrase_prompt_without_a_terminal(encrypted: Pair, command: list[str], cert: str, key: str) -> None:
     flags = [f"--endpoints=127.0.0.1:{refusing_port()}", f"{cert}={encrypted.cert}", f"{key}={encrypted.key}"]
     done = subprocess.run(
         [sys.executable, "-m", "recipes.ctl", *command, *flags],
@@ -153,7 +151,7 @@ def test_nobody_is_asked_for_a_passphrase_without_a_terminal(
 
 
 @pytest.mark.asyncio
-async def test_a_passphrase_is_asked_for_on_a_terminal(
+async def test_passphrase_prompt_on_a_terminal(
     tmp_path: Path, ca: Pair, shown: Pair, encrypted: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     typed = iter(("wrong", "secret"))

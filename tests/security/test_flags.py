@@ -64,7 +64,7 @@ def test_a_member_that_makes_its_certificates_keeps_them_with_its_data() -> None
     assert config.client_tls.generated == Generated(("10.0.0.1", "127.0.0.1"), 1)
 
 
-def test_an_operator_is_told_what_the_flags_do_not_protect() -> None:
+def test_insecure_tls_flags_cause_warnings() -> None:
     tls = ["--cert-file=a", "--key-file=b"]
     plain = Config.load([*tls, "--auto-tls", "--client-cert-auth"], {}).notices
     assert (

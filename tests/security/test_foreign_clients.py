@@ -102,12 +102,12 @@ def test_the_recipes_and_kvctl(node: NodeProcess, folder: Path) -> None:
         assert run([*KVCTL, "get", "recipes", "--print-value-only"], node, folder) == "1\n"
 
 
-def test_kvctl_says_that_a_port_is_encrypted(node: NodeProcess) -> None:
+def test_kvctl_suggests_https_for_a_tls_port(node: NodeProcess) -> None:
     command = [*KVCTL, f"--endpoints=http://{node.endpoint}", "--command-timeout=500ms", "get", "k"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert "this port is encrypted: use https:// in its endpoint" in done.stderr
 
 
-def test_a_page_for_browsers(node: NodeProcess) -> None:
+def test_urllib_reads_health_over_tls(node: NodeProcess) -> None:
     with urllib.request.urlopen(f"{node.client_url}/health", timeout=30, context=node.context) as answer:
         assert answer.read() == b'{"health":"true","reason":""}'

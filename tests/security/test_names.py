@@ -55,7 +55,7 @@ async def resolve(host: str) -> frozenset[str]:
         ((("IP Address", "10.0.0.9"), ("DNS", "m2.example.com")), "10.0.0.2", True),
     ],
 )
-async def test_a_certificate_with_names_has_to_be_that_of_the_machine(
+async def test_certificate_sans_must_match_the_peer_address(
     alternatives: tuple[tuple[str, str], ...], address: str, fits: bool
 ) -> None:
     assert await hostnames.is_from({"subjectAltName": alternatives}, address, resolve) is fits

@@ -38,7 +38,7 @@ def contexts(authority: TestAuthority) -> tuple[ssl.SSLContext, ssl.SSLContext]:
 
 @settings(max_examples=30)
 @given(messages=st.lists(st.binary(min_size=1, max_size=40_000), max_size=5), data=st.data())
-def test_what_is_encrypted_comes_out_however_it_is_cut(
+def test_decryption_is_independent_of_how_input_is_split(
     contexts: tuple[ssl.SSLContext, ssl.SSLContext], messages: list[bytes], data: st.DataObject
 ) -> None:
     ours, theirs = connect(*contexts)

@@ -24,7 +24,7 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[FileSystem, s
     return SimFileSystem(), "/data"
 
 
-def test_both_file_systems_answer_alike(place: tuple[FileSystem, str]) -> None:
+def test_real_and_simulated_file_systems_behave_alike(place: tuple[FileSystem, str]) -> None:
     fs, root = place
     directory = f"{root}/a/b"
     assert not fs.is_dir(directory)
@@ -82,7 +82,7 @@ def test_both_file_systems_answer_alike(place: tuple[FileSystem, str]) -> None:
     fs.lock(f"{root}/lock").release()
 
 
-def test_somebody_else_may_make_the_directory_meanwhile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mkdir_tolerates_concurrent_creation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     make = os.mkdir
 
     def too_late(path: str, mode: int) -> None:
@@ -110,7 +110,7 @@ def test_directories_are_0700_and_files_0600_whatever_the_umask(tmp_path: Path) 
     assert stat.S_IMODE((tmp_path / "x" / "lock").stat().st_mode) == 0o600
 
 
-def test_a_second_process_is_told_who_holds_the_data_directory(tmp_path: Path) -> None:
+def test_lock_error_names_the_holding_process(tmp_path: Path) -> None:
     path = f"{tmp_path}/lock"
     lock = OsFileSystem().lock(path)
     program = (

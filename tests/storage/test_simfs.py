@@ -10,7 +10,7 @@ import pytest
 from tests.support.simfs import Disk, Fault, Image, Loss, PowerLossError, SimFileSystem, crash_points
 
 
-def test_only_what_was_synced_survives_the_worst() -> None:
+def test_only_synced_data_survives_a_total_power_loss() -> None:
     fs = SimFileSystem()
     file = fs.open("/data/f", create=True)
     file.pwritev((b"durable",), 0, durable=True)
@@ -83,7 +83,7 @@ def test_a_random_loss_is_a_function_of_its_seed(loss: Loss) -> None:
         assert any(lose(1) != lose(seed) for seed in range(2, 8))
 
 
-def test_faults_strike_once_or_from_then_on_and_space_only_where_it_is_needed() -> None:
+def test_faults_are_one_shot_or_sticky_and_enospc_hits_only_growth() -> None:
     fs = SimFileSystem(Image({"/data/f": b"abc"}, ("/data",)))
     file = fs.open("/data/f", write=True)
     once = fs.inject(Fault(nth=2))

@@ -45,7 +45,7 @@ def path_of(info: SnapshotInfo) -> str:
 
 @settings(max_examples=50, deadline=None)
 @given(chunks=st.lists(st.one_of(st.binary(max_size=300), st.integers(0, 5000).map(bytes)), max_size=12))
-def test_chunks_come_back_with_their_borders(chunks: list[bytes]) -> None:
+def test_chunks_round_trip_with_their_boundaries(chunks: list[bytes]) -> None:
     fs = SimFileSystem()
     info = save(fs, 7, chunks=chunks)
     fs.power_loss(Loss.ALL, Random(0))
@@ -192,7 +192,7 @@ def test_a_damaged_snapshot_is_set_aside_and_the_older_one_used(caplog: pytest.L
     assert load(fs, old) == CHUNKS
 
 
-def test_a_missing_snapshot_and_another_format_are_told() -> None:
+def test_missing_snapshot_and_unknown_format_version_are_reported() -> None:
     from kvserver.storage.frame import crc32c_extend
     from kvserver.storage.snapshot import _CRC, _HEADER, MAGIC
 
@@ -211,7 +211,9 @@ def test_a_missing_snapshot_and_another_format_are_told() -> None:
 @pytest.mark.parametrize("outcome", ["cached", "durable"])
 @pytest.mark.parametrize("sticky", [False, True], ids=["once", "from then on"])
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC], ids=["EIO", "ENOSPC"])
-def test_the_nth_operation_fails(error: int, sticky: bool, outcome: Literal["cached", "durable"]) -> None:
+def test_failure_at_any_operation_leaves_a_valid_snapshot(
+    error: int, sticky: bool, outcome: Literal["cached", "durable"]
+) -> None:
     nth = 0
     while True:
         nth += 1

@@ -36,7 +36,7 @@ def test_a_new_log_is_empty_and_knows_its_metadata() -> None:
     assert wal.segment_count == 1
 
 
-def test_records_come_back_in_order_with_their_types() -> None:
+def test_records_are_replayed_in_order_with_their_types() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     batches = sample_batches(seed=1, count=120)
@@ -75,7 +75,7 @@ def test_replay_from_what_is_no_position_is_refused() -> None:
             list(wal.replay(wrong))
 
 
-def test_writing_goes_on_after_reopening_even_without_a_replay() -> None:
+def test_reopened_log_is_writable_without_a_replay() -> None:
     fs = SimFileSystem()
     write(create(fs), (1, b"first"))
     wal = Wal.open(fs, DIRECTORY, TINY)
@@ -106,7 +106,7 @@ def test_a_begun_batch_is_durable_once_finished_or_followed_by_another() -> None
     assert survivors(fs)[1:] == [(1, b"a"), (1, b"b"), (1, b"c"), (1, b"d")]
 
 
-def test_a_sync_that_fails_stops_the_log_for_good() -> None:
+def test_failed_sync_stops_the_log_permanently() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     write(wal, (1, b"kept"))
@@ -141,7 +141,7 @@ def test_a_batch_larger_than_a_frame_is_several_frames() -> None:
     assert read(fs, first) == items
 
 
-def test_records_out_of_bounds_are_refused_before_they_harm() -> None:
+def test_out_of_bounds_records_are_rejected_before_any_write() -> None:
     wal = create(SimFileSystem())
     for record_type in (0, 256, -1):
         with pytest.raises(ValueError, match="record type"):
@@ -259,7 +259,7 @@ def test_a_closed_log_is_not_written() -> None:
         write(wal, (1, b"x"))
 
 
-def test_an_interrupted_write_stops_the_log_for_good() -> None:
+def test_interrupted_write_stops_the_log_permanently() -> None:
     """A later batch must never go out without an earlier one."""
     fs = SimFileSystem()
     wal = create(fs)
@@ -287,7 +287,7 @@ def test_what_a_killed_process_left_unsynced_is_durable_once_replayed() -> None:
     assert read(fs) == [(1, b"synced"), (1, b"seen, not synced")]
 
 
-def test_a_disk_without_space_stops_the_log_and_a_restart_goes_on() -> None:
+def test_full_disk_stops_the_log_until_it_is_reopened() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     fault = fs.inject(Fault(nth=1, error=errno.ENOSPC, sticky=True))
@@ -331,7 +331,7 @@ def crc32c(crc: int, data: bytes) -> int:
     return crc ^ 0xFFFFFFFF
 
 
-def test_the_frame_format_is_what_it_was() -> None:
+def test_frame_format_matches_golden_bytes() -> None:
     """Golden bytes: logs written by an earlier version must stay readable."""
     frame, chain = encode_frame(
         segment=3, offset=48, chain=0x01020304, record_type=7, flags=0, stored=b"hello", raw_bytes=5
@@ -421,7 +421,7 @@ def test_the_log_equals_a_list_of_records() -> None:
 
 @settings(max_examples=60, deadline=None)
 @given(batches=st.lists(st.lists(items, min_size=1, max_size=4), max_size=12))
-def test_any_batches_come_back(batches: list[list[Item]]) -> None:
+def test_arbitrary_batches_round_trip(batches: list[list[Item]]) -> None:
     fs = SimFileSystem()
     wal = create(fs)
     for batch in batches:

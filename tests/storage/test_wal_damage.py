@@ -162,7 +162,7 @@ def test_a_log_stored_as_a_value_is_not_taken_for_frames() -> None:
 
 
 @pytest.mark.parametrize("which", ["second", "middle"])
-def test_a_missing_segment_is_named(which: str) -> None:
+def test_missing_segment_is_reported_with_its_path(which: str) -> None:
     image, _, count = segments_log()
     assert count >= 5
     sequence = 2 if which == "second" else count - 2
@@ -250,7 +250,7 @@ def test_a_damaged_header_of_the_last_segment_is_refused() -> None:
         assert caught.value.path == path
 
 
-def test_foreign_files_are_told_apart_from_damage() -> None:
+def test_foreign_files_are_distinguished_from_corruption() -> None:
     image, _, _ = segments_log()
     with pytest.raises(WalError, match="not a WAL segment: expected magic 4b56574c at byte 0"):
         recover(image.with_file(FIRST, b"SQLite format 3\0" * 100))
@@ -259,7 +259,7 @@ def test_foreign_files_are_told_apart_from_damage() -> None:
     assert recover(image.with_file(f"{DIRECTORY}/notes.txt", b"ignored")) == recover(image)
 
 
-def test_another_format_version_is_named() -> None:
+def test_unknown_format_version_is_reported() -> None:
     from kvserver.storage.frame import CRCS, HEAD, crc32c_extend
 
     header, chain = encode_segment_header(1, 0, METADATA)
@@ -283,7 +283,7 @@ def test_another_format_version_is_named() -> None:
         (1, b"abc", 1 << 31, WalError),
     ],
 )
-def test_a_frame_whose_checksum_fits_its_nonsense_is_refused(
+def test_malformed_frame_with_a_valid_checksum_is_rejected(
     flags: int, stored: bytes, raw_bytes: int, expected: type[Exception]
 ) -> None:
     """A forged or foreign-made frame: bounded, and an error of ours."""

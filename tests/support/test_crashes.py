@@ -44,7 +44,7 @@ def test_a_server_that_dies_fails_the_run_although_its_test_passes(pytester: pyt
     result.stdout.fnmatch_lines(["*died, which fails the run*", "*test_does_not_notice*", "*Segmentation fault"])
 
 
-def test_an_error_beside_a_dead_server_has_its_exit_code_and_log() -> None:
+def test_error_gets_a_note_with_the_dead_servers_exit_code_and_log() -> None:
     with pytest.raises(TimeoutError) as raised, NodeProcess() as node:
         code, log = node.kill(), node.log_tail()
         raise TimeoutError

@@ -19,7 +19,7 @@ def test_every_unicode_encoding_is_read(encoding: str) -> None:
     assert decode_text(TEXT.encode(encoding)) == TEXT
 
 
-def test_a_big_endian_mark() -> None:
+def test_utf_16_with_a_big_endian_bom_is_decoded() -> None:
     assert decode_text(codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be")) == TEXT
 
 
@@ -28,11 +28,11 @@ def test_an_empty_document_is_empty_text(data: bytes) -> None:
     assert decode_text(data) == ""
 
 
-def test_one_character_is_no_utf_16() -> None:
+def test_single_byte_is_not_decoded_as_utf_16() -> None:
     assert decode_text(b"3") == "3"
 
 
-def test_line_ends_of_old_macintosh_programs() -> None:
+def test_bare_carriage_returns_become_newlines() -> None:
     assert decode_text(b"a = 1\rb = 2\r") == "a = 1\nb = 2\n"
     assert decode_text(b"a = 1\r\nb = 2\r\n") == "a = 1\r\nb = 2\r\n"
 
@@ -67,7 +67,7 @@ def test_the_nodes_configuration_file_in_any_of_them(tmp_path: Path, encoding: s
     assert (config.name, config.snapshot_count) == ("first", 5000)
 
 
-def test_an_empty_configuration_file_means_the_defaults_and_is_told(tmp_path: Path) -> None:
+def test_empty_configuration_file_uses_defaults_with_a_warning(tmp_path: Path) -> None:
     path = tmp_path / "node.yaml"
     for content in (b"", b"\xef\xbb\xbf", b"# nothing yet\n"):
         path.write_bytes(content)

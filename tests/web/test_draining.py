@@ -42,7 +42,7 @@ async def settled(served: Served) -> None:
 
 @pytest.mark.parametrize("sent", [0, 2, 30, len(PUT) - 1])
 @pytest.mark.parametrize("is_first", [True, False])
-async def test_a_request_on_its_way_is_answered_as_the_last_of_its_connection(sent: int, is_first: bool) -> None:
+async def test_in_flight_request_is_served_with_connection_close(sent: int, is_first: bool) -> None:
     async with serving() as served:
         client = await served.connect()
         if not is_first:
@@ -68,7 +68,7 @@ async def test_a_connection_that_was_not_accepted_yet_is_served() -> None:
         await client.close()
 
 
-async def test_a_call_of_the_lock_service_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lock_call_completes_during_draining(monkeypatch: pytest.MonkeyPatch) -> None:
     waits = asyncio.Event()
     monkeypatch.setattr(EchoStream, "on_half_close", lambda self: waits.set())
     async with serving() as served:
@@ -82,7 +82,7 @@ async def test_a_call_of_the_lock_service_goes_on(monkeypatch: pytest.MonkeyPatc
         await client.close()
 
 
-async def test_a_call_that_outlasts_the_grace_is_told_so() -> None:
+async def test_call_that_outlasts_the_grace_period_fails_as_stopped() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(PUT.replace(b"put", b"compaction"))
@@ -116,7 +116,7 @@ async def test_http2_serves_what_crosses_its_goaway_and_ends_endless_calls() -> 
         await drained
 
 
-async def test_who_waits_for_a_lock_keeps_their_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lock_waiter_keeps_its_key_across_a_shutdown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The client asks again elsewhere with the same key: a member that stops must not delete it behind its back."""
     monkeypatch.setattr(limits, "SHUTDOWN_GRACE_SECONDS", 0.05)
     anywhere = ("http://127.0.0.1:0",)

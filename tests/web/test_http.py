@@ -29,7 +29,7 @@ def test_every_path_of_the_gateway_has_an_rpc() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("prefix", ["/v3", "/v3beta", "/v3alpha"])
-async def test_the_gateway_answers_under_all_its_names(prefix: str) -> None:
+async def test_gateway_serves_every_api_prefix(prefix: str) -> None:
     async with serving() as served:
         client = await served.connect()
         assert (await client.request("POST", f"{prefix}/kv/put", PUT_BODY)).json == {"header": {"revision": "2"}}
@@ -56,7 +56,7 @@ async def test_requests_of_one_connection_are_answered_in_order_even_when_pipeli
 
 
 @pytest.mark.asyncio
-async def test_a_client_that_closed_its_half_gets_its_answer() -> None:
+async def test_half_closed_client_gets_its_response() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(b"POST /v3/kv/compaction HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}")
@@ -88,7 +88,7 @@ async def test_many_pipelined_requests_are_answered_in_order(pause: bool) -> Non
 
 
 @pytest.mark.asyncio
-async def test_an_answer_larger_than_the_sockets_buffer_arrives_whole() -> None:
+async def test_response_larger_than_the_socket_buffer_arrives_whole() -> None:
     kvs = [KeyValue(key=b"k", value=b"v" * 1_000_000) for _ in range(9)]
     async with serving() as served:
         served.rpcs.range_answer = RangeResponse(header=ResponseHeader(revision=5), kvs=kvs).SerializeToString()
@@ -183,7 +183,7 @@ async def test_a_head_too_large_ends_the_connection() -> None:
 
 
 @pytest.mark.asyncio
-async def test_messages_and_bodies_above_the_limit_are_refused_in_grpcs_words() -> None:
+async def test_oversized_messages_and_bodies_get_the_grpc_size_error() -> None:
     async with serving(max_request_bytes=1000) as served:
         client = await served.connect()
         most = 1000 + 524_288
@@ -232,7 +232,7 @@ async def test_of_a_repeated_header_the_first_counts() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_call_past_its_deadline_is_answered_once() -> None:
+async def test_call_past_its_deadline_gets_one_response() -> None:
     async with serving() as served:
         client = await served.connect()
         answer = await client.request("POST", "/v3/kv/compaction", b"{}", {"Grpc-Timeout": "20m"})
@@ -245,7 +245,7 @@ async def test_a_call_past_its_deadline_is_answered_once() -> None:
 
 
 @pytest.mark.asyncio
-async def test_an_answer_to_a_client_that_left_is_dropped() -> None:
+async def test_response_to_a_disconnected_client_is_dropped() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(b"POST /v3/kv/compaction HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}")
@@ -261,7 +261,7 @@ async def test_an_answer_to_a_client_that_left_is_dropped() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_fault_of_a_handler_is_an_answer_and_a_log_line(caplog: pytest.LogCaptureFixture) -> None:
+async def test_handler_exception_is_logged_and_returns_500(caplog: pytest.LogCaptureFixture) -> None:
     async with serving() as served:
         client = await served.connect()
         answer = await client.request("POST", "/v3/kv/txn", b"{}")
@@ -300,7 +300,7 @@ STREAM_HEAD = b"POST /v3/lease/keepalive HTTP/1.1\r\nHost: x\r\nTransfer-Encodin
 
 
 @pytest.mark.asyncio
-async def test_a_stream_is_answered_message_by_message_while_the_request_still_comes() -> None:
+async def test_stream_responds_per_message_while_the_request_is_still_open() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(STREAM_HEAD + b'b\r\n{"ID":"5"} \r\n')
@@ -329,7 +329,7 @@ async def test_a_stream_learns_that_its_client_left() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_stream_that_is_not_read_is_told_so_and_told_when_it_drained() -> None:
+async def test_unread_stream_buffers_and_notifies_its_handler_when_drained() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(STREAM_HEAD + b"8\r\n" + b'{"ID":5}' + b"\r\n")
@@ -349,7 +349,7 @@ async def test_a_stream_that_is_not_read_is_told_so_and_told_when_it_drained() -
 
 
 @pytest.mark.asyncio
-async def test_a_unary_rpc_served_by_a_stream_handler_answers_one_object() -> None:
+async def test_unary_rpc_served_by_a_stream_handler_returns_one_object() -> None:
     async with serving() as served:
         client = await served.connect()
         answer = await client.request("POST", "/v3/lock/lock", b"{}")
@@ -358,7 +358,7 @@ async def test_a_unary_rpc_served_by_a_stream_handler_answers_one_object() -> No
 
 
 @pytest.mark.asyncio
-async def test_a_large_answer_is_written_in_slices_while_others_are_served() -> None:
+async def test_large_response_is_written_in_slices_while_others_are_served() -> None:
     kvs = [KeyValue(key=b"key%06d" % number, value=b"v" * 64) for number in range(20_000)]
     async with serving() as served:
         served.rpcs.range_answer = RangeResponse(
@@ -434,7 +434,7 @@ async def test_pages_of_other_sites_can_make_no_calls_unless_cors_allows_them(or
 
 
 @pytest.mark.asyncio
-async def test_health_tells_alarms_and_excludes_them() -> None:
+async def test_health_reports_alarms_unless_excluded() -> None:
     async with serving() as served:
         client = await served.connect()
         assert (await client.request("GET", "/health")).body == b'{"health":"true","reason":""}'
@@ -529,7 +529,7 @@ async def test_the_metrics_port_serves_metrics_and_health_only() -> None:
 
 
 @pytest.mark.asyncio
-async def test_stopping_ends_streams_with_a_last_line_that_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stop_ends_streams_with_a_server_stopped_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(EchoStream, "on_half_close", lambda self: self.half_closed.set())
     async with serving() as served:
         client = await served.connect()

@@ -109,7 +109,7 @@ REQUESTS = {
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-async def test_the_answer_is_that_of_http1(name: str) -> None:
+async def test_response_equals_that_of_http1(name: str) -> None:
     status, *request = REQUESTS[name]
     flags = {"cors": ("http://friend",), "host_whitelist": ("localhost",), "max_request_bytes": 1024}
     async with serving(**flags) as served, connected(served) as client:
@@ -148,7 +148,7 @@ async def test_client_urls_that_are_left_to_grpc_serve_no_json() -> None:
         assert (await client.request("POST", "/v3/kv/put", b"{}")).status == 415
 
 
-async def test_a_stream_answers_while_its_request_comes_and_learns_of_a_slow_client_and_of_its_reset() -> None:
+async def test_stream_is_full_duplex_and_notices_backpressure_and_reset() -> None:
     async with serving() as served, connected(served) as client:
         stream = client.begin("POST", "/v3/lease/keepalive", {"expect": "100-continue"})
         await client.until(lambda: client.answers[stream].status == 100)
@@ -190,7 +190,7 @@ async def test_a_body_that_is_not_of_its_length_is_not_used(length: str) -> None
 
 
 @pytest.mark.parametrize(("path", "headers"), [("/a b", {}), ("/version", {"a": "1\r\nb: 2"}), ("/", {"a b": "1"})])
-async def test_a_head_that_http1_could_not_carry_is_refused(path: str, headers: dict[str, str]) -> None:
+async def test_headers_that_are_invalid_in_http1_are_rejected(path: str, headers: dict[str, str]) -> None:
     async with serving() as served, connected(served) as client:
         assert (await client.request("GET", path, b"", headers)).status == 400
 
@@ -211,7 +211,7 @@ async def test_unfinished_bodies_of_a_connection_have_a_limit_and_ended_ones_do_
 
 
 @pytest.mark.parametrize("path", ["/v3/kv/compaction", "/v3/watch"])
-async def test_a_complete_body_does_not_count_as_unfinished_while_its_answer_lasts(path: str) -> None:
+async def test_complete_body_does_not_count_as_unfinished_during_its_response(path: str) -> None:
     async with serving() as served:
         served.grpc.limits = WireLimits(partial_bytes_max=1500)
         async with connected(served) as client:
@@ -244,7 +244,7 @@ async def test_only_a_unary_request_whose_body_stops_coming_is_reset() -> None:
         assert client.answers[slow].status == 200
 
 
-async def test_a_client_of_pages_may_ping_an_idle_connection() -> None:
+async def test_http_client_may_ping_an_idle_connection() -> None:
     async with serving() as served, connected(served) as client:
         await client.request("GET", "/health")
         for _ in range(10):

@@ -66,7 +66,7 @@ def by_protobuf(message: Message) -> object:
 
 @settings(max_examples=150, deadline=None)
 @given(RESPONSES)
-def test_answers_are_what_protobuf_itself_would_write(message: Message) -> None:
+def test_responses_match_protobufs_json_encoding(message: Message) -> None:
     codec = codec_of(message.DESCRIPTOR)
     data = message.SerializeToString()
     written = codec.to_json(data)
@@ -126,7 +126,7 @@ def test_base64_is_read_in_both_alphabets_with_and_without_padding() -> None:
             codec.from_json(b'{"key":"%b"}' % text.encode())
 
 
-def test_integers_may_have_a_fraction_of_nothing_and_an_exponent() -> None:
+def test_integers_may_have_a_zero_fraction_and_an_exponent() -> None:
     codec = codec_of(PutRequest.DESCRIPTOR)
     for text in ("100", "1e2", "100.0", '"1e2"', '"100"', "10.0E1"):
         assert PutRequest.FromString(codec.from_json(b'{"lease":%b}' % text.encode())).lease == 100
@@ -167,7 +167,7 @@ VALUES = [
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 1000])
-def test_a_stream_of_values_is_cut_the_same_however_it_arrives(size: int) -> None:
+def test_splitter_output_is_independent_of_chunking(size: int) -> None:
     text = b" ".join(VALUES) + b"\n"
     splitter = Splitter()
     found = []
@@ -193,7 +193,7 @@ def test_values_before_a_fault_are_delivered() -> None:
 
 @settings(max_examples=300, deadline=None)
 @given(st.text(alphabet='{}[]",:0123456789.eE+-truefalsn\\u \n', max_size=20))
-def test_whatever_python_reads_the_splitter_reads_and_the_other_way_round(text: str) -> None:
+def test_splitter_accepts_the_same_input_as_pythons_json(text: str) -> None:
     splitter = Splitter()
     try:
         found = list(splitter.feed(text.encode()).values()) + splitter.finish()
@@ -206,7 +206,7 @@ def test_whatever_python_reads_the_splitter_reads_and_the_other_way_round(text: 
                 position = decoder.raw_decode(text, position)[1]
 
 
-def test_the_first_value_counts_and_the_rest_does_not() -> None:
+def test_first_value_ignores_trailing_data() -> None:
     assert first_value(b'{"a":1} trailing', 100) == {"a": 1}
     assert first_value(b"  ", 100) is None
     with pytest.raises(JsonError, match="unexpected EOF"):

@@ -51,7 +51,7 @@ def test_the_http2_preface_is_recognised_when_it_is_complete_and_not_before() ->
 
 
 @pytest.mark.parametrize("data", [b"\x00", b"hello", b"GETX /", b"PRIX", b"get / HTTP/1.1", b"\xff" * 24, b" GET /"])
-def test_garbage_is_recognised_at_once(data: bytes) -> None:
+def test_garbage_is_detected_immediately(data: bytes) -> None:
     assert detect_protocol(data) == "garbage"
 
 
@@ -133,7 +133,7 @@ async def test_a_request_split_at_every_byte_is_http() -> None:
         (b"HELLO\r\n", "speaks neither gRPC"),
     ],
 )
-async def test_foreign_bytes_end_their_connection_with_a_log_line_and_nobody_elses(
+async def test_unknown_protocol_is_logged_and_closes_only_its_connection(
     data: bytes, reason: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with serving() as served:
@@ -260,7 +260,7 @@ async def test_several_urls_and_unix_sockets_are_served(tmp_path: Path) -> None:
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]"])
 @pytest.mark.asyncio
-async def test_every_address_means_those_of_both_families(host: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_wildcard_address_listens_on_ipv4_and_ipv6(host: str, caplog: pytest.LogCaptureFixture) -> None:
     async with serving(listen_metrics_urls=(f"http://{host}:0",)) as served:
         url = served.web.metrics_urls[0]
         assert url.startswith(f"http://{host}:")
@@ -280,7 +280,7 @@ async def test_every_address_means_those_of_both_families(host: str, caplog: pyt
         await writer.wait_closed()
 
 
-def test_without_ipv6_every_address_means_those_of_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wildcard_address_falls_back_to_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
     async def bound() -> tuple[str, ...]:
         listener_ = Listener("x", ("http://0.0.0.0:0",), grpc=None, http=lambda sock, peer: None)
         listener_.bind()
@@ -316,7 +316,7 @@ async def test_grpc_on_the_metrics_port_is_refused(caplog: pytest.LogCaptureFixt
 
 
 @pytest.mark.asyncio
-async def test_accepting_pauses_at_the_limit_and_goes_on_afterwards(
+async def test_accepting_pauses_at_the_connection_limit_and_resumes(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(limits, "ACCEPT_PAUSE_SECONDS", 0.05)

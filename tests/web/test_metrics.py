@@ -52,7 +52,7 @@ def test_numbers_labels_and_histograms_become_text() -> None:
     assert any(line.startswith("os_fd_used ") for line in lines)
 
 
-def test_sources_are_asked_at_each_scrape_and_the_later_one_counts() -> None:
+def test_sources_are_read_at_each_scrape_and_the_last_one_wins() -> None:
     metrics = Metrics()
     number = iter(range(10))
     metrics.add_source(lambda: {"etcd_mvcc_put_total": 100})
@@ -81,7 +81,7 @@ class Loads:
 
 
 @pytest.mark.asyncio
-async def test_nobody_waits_until_the_first_scrape_has_loaded_its_library(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_first_scrape_imports_its_library_off_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in [name for name in sys.modules if name.partition(".")[0] == "prometheus_client"]:
         monkeypatch.delitem(sys.modules, name)
     loads = Loads("prometheus_client")
@@ -99,7 +99,7 @@ async def test_nobody_waits_until_the_first_scrape_has_loaded_its_library(monkey
 
 
 @pytest.mark.asyncio
-async def test_a_scrape_that_fails_is_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_scrape_returns_500(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(metrics: Metrics) -> None:
         raise ImportError("no such library")
 
@@ -112,7 +112,7 @@ async def test_a_scrape_that_fails_is_answered(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.asyncio
-async def test_what_the_client_port_counts() -> None:
+async def test_client_port_traffic_is_counted() -> None:
     async with serving() as served:
         connection = await GrpcConnection.connect("127.0.0.1", served.port)
         await connection.unary(b"/etcdserverpb.KV/Put", PutRequest(key=b"k").SerializeToString(), timeout_seconds=5)

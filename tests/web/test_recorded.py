@@ -42,7 +42,7 @@ def test_the_recording_belongs_to_the_steps() -> None:
 
 
 @pytest.mark.parametrize("number", range(len(STEPS)))
-def test_the_answer_is_etcds(number: int, answers: list[dict[str, object]]) -> None:
+def test_response_matches_etcd(number: int, answers: list[dict[str, object]]) -> None:
     step = STEPS[number]
     ours, recorded = comparable(answers[number]), RECORDED_ANSWERS[number]
     if (step.path, step.body) in DIFFERENT:

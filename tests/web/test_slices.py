@@ -34,7 +34,7 @@ def sliced(codec: Codec, parts: list[bytes]) -> tuple[list[bytes], int]:
 
 @settings(max_examples=100, deadline=None)
 @given(RESPONSES, st.integers(12, 200), st.integers(1, 100))
-def test_the_json_is_the_same_however_it_is_cut(message: Message, slice_bytes: int, part_bytes: int) -> None:
+def test_json_is_independent_of_slice_size(message: Message, slice_bytes: int, part_bytes: int) -> None:
     codec, data = codec_of(message.DESCRIPTOR), message.SerializeToString()
     with mock.patch.object(limits, "JSON_SLICE_BYTES", slice_bytes):
         pieces, _ = sliced(codec, [data[start : start + part_bytes] for start in range(0, len(data), part_bytes)])
@@ -62,7 +62,7 @@ def test_no_slice_is_large_whatever_the_shape_of_the_message(message: Message) -
 
 
 @pytest.mark.parametrize(("count", "size", "is_few"), [(1, 20_000, True), (2000, 10, False), (1, 200_000, False)])
-def test_only_a_few_values_of_moderate_size_are_spared_the_slices(count: int, size: int, is_few: bool) -> None:
+def test_has_few_values_only_for_few_moderate_values(count: int, size: int, is_few: bool) -> None:
     kvs = [{"key": b"k", "value": bytes(size)}] * count
     for message in (
         RangeResponse(header={"revision": 1}, kvs=kvs, count=count),
@@ -74,7 +74,7 @@ def test_only_a_few_values_of_moderate_size_are_spared_the_slices(count: int, si
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("headers", [{}, {"Connection": "close"}], ids=["bare socket", "Tornado"])
-async def test_an_answer_of_many_writes_arrives_whole(headers: dict[str, str]) -> None:
+async def test_response_spanning_many_writes_arrives_whole(headers: dict[str, str]) -> None:
     async with serving() as served:
         data = served.rpcs.range_answer = RangeResponse(
             kvs=[{"value": bytes(range(250)) * 4000}] * 8

@@ -101,7 +101,7 @@ async def test_urls_with_port_0_get_a_port_each(authority: TestAuthority) -> Non
 
 
 @pytest.mark.asyncio
-async def test_without_an_agreement_the_first_decrypted_bytes_decide(authority: TestAuthority) -> None:
+async def test_protocol_is_detected_from_the_first_bytes_without_alpn(authority: TestAuthority) -> None:
     async with secure(authority) as served:
         client = await served.connect(authority.context())
         for byte in b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00":
@@ -157,7 +157,7 @@ async def refusal(served: Served, context: ssl.SSLContext) -> BaseException | No
 
 
 @pytest.mark.asyncio
-async def test_authorities_alone_demand_certificates_and_the_client_is_told(authority: TestAuthority) -> None:
+async def test_trusted_ca_file_alone_requires_a_client_certificate(authority: TestAuthority) -> None:
     async with secure(authority, trusted_ca_file=str(authority.file)) as served:
         await put_by_http(served, authority.context(authority.client()))
         error = await refusal(served, authority.context())
@@ -166,7 +166,7 @@ async def test_authorities_alone_demand_certificates_and_the_client_is_told(auth
 
 
 @pytest.mark.asyncio
-async def test_certificates_of_strangers_and_old_ones_are_refused_and_the_client_is_told(
+async def test_untrusted_and_expired_client_certificates_get_a_tls_alert(
     authority: TestAuthority, tmp_path: Path
 ) -> None:
     stranger = TestAuthority(tmp_path, "stranger").client()
@@ -180,7 +180,7 @@ async def test_certificates_of_strangers_and_old_ones_are_refused_and_the_client
 
 
 @pytest.mark.asyncio
-async def test_the_connection_of_grpc_knows_whose_it_is_where_certificates_name_users(
+async def test_grpc_caller_is_the_certificate_user_with_client_cert_auth(
     authority: TestAuthority,
 ) -> None:
     deploy = authority.client("deploy")
@@ -402,7 +402,7 @@ async def test_replaced_files_count_from_the_next_connection_on_and_open_ones_st
 
 
 @pytest.mark.asyncio
-async def test_plain_speech_to_an_encrypted_port_and_tls_to_a_plain_one_are_answered_with_what_to_do(
+async def test_tls_and_plaintext_mismatch_gets_an_explanatory_error(
     authority: TestAuthority, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with secure(authority) as served:
@@ -425,7 +425,7 @@ async def test_plain_speech_to_an_encrypted_port_and_tls_to_a_plain_one_are_answ
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("data", [b"", b"\x16\x03\x01\x02\x00\x01\x00"])
-async def test_a_silent_handshake_ends_at_its_deadline_and_holds_up_nobody(
+async def test_stalled_handshake_times_out_without_blocking_others(
     data: bytes, authority: TestAuthority, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(limits, "TLS_HANDSHAKE_SECONDS", 3600)
@@ -486,9 +486,7 @@ async def test_a_unix_socket_speaks_tls_too(authority: TestAuthority, tmp_path: 
 
 
 @pytest.mark.asyncio
-async def test_a_port_probe_that_says_nothing_is_not_worth_a_line_in_the_log(
-    authority: TestAuthority, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_silent_port_probe_logs_no_warning(authority: TestAuthority, caplog: pytest.LogCaptureFixture) -> None:
     async with secure(authority) as served:
         for _ in range(5):
             with socket.create_connection(("127.0.0.1", served.port)):

@@ -126,7 +126,7 @@ def test_large_messages_both_ways_over_small_windows() -> None:
     assert client.trailers[stream_id]["grpc-status"] == "0"
 
 
-def test_several_large_answers_share_the_connection() -> None:
+def test_large_responses_share_the_connection() -> None:
     client = H2Client(window=1 << 20)
     ids = [client.call("/test.Echo/Hold", b"") for _ in range(5)]
     for stream_id in ids:
@@ -137,7 +137,7 @@ def test_several_large_answers_share_the_connection() -> None:
 
 
 @pytest.mark.parametrize("sizes", [(), (0, 3, 0, 5), (100, 70_000, 0, 1, 200_000), (20_000, 20_000)])
-def test_an_answer_in_parts_is_one_message(sizes: tuple[int, ...]) -> None:
+def test_response_in_parts_is_one_message(sizes: tuple[int, ...]) -> None:
     client = H2Client(window=30_000)
     stream_id = client.call("/test.Echo/Hold", b"")
     parts = [bytes([number]) * size for number, size in enumerate(sizes)]
@@ -340,7 +340,7 @@ def test_any_mix_of_calls_ends_well_with_h2(calls: list[tuple[str, int, bool, in
 
 
 @pytest.mark.parametrize("size", [0, 1, 16_379, 16_380, 65_530, 65_531, 100_000])
-def test_sizes_around_frame_and_window_bounds(size: int) -> None:
+def test_messages_echo_at_frame_and_window_boundaries(size: int) -> None:
     client = H2Client()
     stream_id = client.call("/test.Echo/Echo", bytes(size))
     assert client.data[stream_id] == message(bytes(size))

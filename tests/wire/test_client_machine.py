@@ -155,7 +155,7 @@ def test_later_calls_are_short_and_still_read_right() -> None:
     assert sizes[-1] < 12 < sizes[0]
 
 
-def test_answers_complete_calls_in_any_order() -> None:
+def test_responses_complete_calls_in_any_order() -> None:
     client = Client()
     calls = [client.unary() for _ in range(3)]
     client.out()
@@ -167,7 +167,7 @@ def test_answers_complete_calls_in_any_order() -> None:
         client.out()
 
 
-def test_answers_split_at_every_byte() -> None:
+def test_responses_may_be_split_at_any_byte() -> None:
     def scripted(client: Client) -> tuple[bytes, list[Outcome]]:
         calls = [client.unary() for _ in range(5)]
         client.out()
@@ -286,7 +286,7 @@ def test_a_call_that_the_server_gives_up_at_its_deadline_has_timed_out(passed: f
     assert outcome.error.code == status
 
 
-def test_a_timeout_that_the_server_reports_without_its_code_is_one() -> None:
+def test_deadline_message_without_its_code_maps_to_deadline_exceeded() -> None:
     """As etcd 3.5 does for Lock and Campaign."""
     client = Client()
     outcome, other = client.unary(timeout=1.0), client.unary(timeout=1.0)
@@ -295,7 +295,7 @@ def test_a_timeout_that_the_server_reports_without_its_code_is_one() -> None:
     assert [call.error and call.error.code for call in (outcome, other)] == [Code.DEADLINE_EXCEEDED, Code.UNKNOWN]
 
 
-def test_an_answer_with_headers_above_the_limit_fails_its_call_only() -> None:
+def test_oversized_response_headers_fail_only_their_call() -> None:
     client = Client(WireLimits(header_list_bytes_max=1000))
     first, second = client.unary(), client.unary()
     out = client.feed(client.headers(1, (":status", "200"), ("content-type", "application/grpc"), ("x", "v" * 1000)))
@@ -322,7 +322,7 @@ def test_cancelling_resets() -> None:
 
 
 @pytest.mark.parametrize("arrived", [0, 1, 2, 3])
-def test_a_call_that_is_handed_over_goes_on_without_a_reset(arrived: int) -> None:
+def test_handed_over_call_continues_without_a_reset(arrived: int) -> None:
     client = Client()
     call, heir, body = client.unary(), Outcome(), b"answer"
     client.out()
@@ -335,7 +335,7 @@ def test_a_call_that_is_handed_over_goes_on_without_a_reset(arrived: int) -> Non
     assert not client.machine.hand_over(heir, Outcome())
 
 
-def test_deadlines() -> None:
+def test_deadlines_expire_sent_and_queued_calls() -> None:
     client = Client(greeting=settings((3, 1)))
     first = client.unary(timeout=5)
     waiting = client.unary(timeout=3)
@@ -369,7 +369,7 @@ def test_large_requests_wait_for_windows() -> None:
     assert call.result == b"ok"
 
 
-def test_an_early_answer_stops_the_rest_of_the_request() -> None:
+def test_early_response_stops_the_rest_of_the_request() -> None:
     client = Client(greeting=settings((4, 100)))
     call = client.unary(bytes(1000))
     client.out()
@@ -413,7 +413,7 @@ def test_messages_larger_than_the_window_do_not_stall() -> None:
     assert stream.messages == [bytes(5000)]
 
 
-def test_streams_both_ways() -> None:
+def test_bidirectional_stream_sends_receives_and_half_closes() -> None:
     client = Client()
     stream = Recorder(client.machine)
     client.machine.start_stream(stream, b"/a.B/S", None, ((b"x-bin", b"\1\2"), (b"token", b"t")))
@@ -493,7 +493,7 @@ def test_a_server_that_breaks_the_rules_ends_the_connection(data: bytes, code: E
         lambda client: client.headers(1, (":status", "200"), ("content-type", "application/grpc"), end=True),
     ],
 )
-def test_odd_answers_fail_their_call_only(extra: object) -> None:
+def test_malformed_response_fails_only_its_call(extra: object) -> None:
     client = Client()
     call, other = client.unary(), client.unary()
     client.out()
@@ -527,7 +527,7 @@ def test_keepalive_pings_while_calls_are_open() -> None:
 
 
 @pytest.mark.parametrize("is_open", [False, True])
-def test_however_often_it_is_asked_to_a_client_never_pings_too_often(is_open: bool) -> None:
+def test_client_pings_stay_within_the_servers_rate_limit(is_open: bool) -> None:
     """Against our own server's rule, which is grpc-go's; as when one lock call after the other times out."""
     client, server = Client(), Server()
     server.feed(server.request(1, "/test.Echo/Hold" if is_open else "/test.Echo/Echo"))
@@ -548,7 +548,7 @@ def test_however_often_it_is_asked_to_a_client_never_pings_too_often(is_open: bo
     assert pings >= (9 if is_open else 2)
 
 
-def test_a_server_may_ping_with_every_call_but_not_for_nothing() -> None:
+def test_server_may_ping_per_call_but_not_flood() -> None:
     client = Client(WireLimits(idle_frames_base=5, idle_frames_per_work=1))
     for number in range(50):  # grpc-go measures the link so
         outcome = client.unary()

@@ -69,7 +69,7 @@ class _Transport(asyncio.Transport):
         self._events.append(f"no {self._name}")
 
 
-async def test_all_are_handled_before_the_first_is_answered() -> None:
+async def test_batch_is_handled_before_any_response_is_written() -> None:
     clients = Clients(3)
     await clients.greeted()
     for number, connection in enumerate(clients.connections):
@@ -79,7 +79,7 @@ async def test_all_are_handled_before_the_first_is_answered() -> None:
     assert clients.events == [f"{what} {number}" for what in ("request", "answer") for number in range(3)]
 
 
-async def test_one_busy_client_is_answered_at_once() -> None:
+async def test_single_busy_client_is_served_without_batching() -> None:
     clients = Clients(2)
     await clients.greeted()
     clients.connections[0].data_received(request(1, b"request 0"))
@@ -109,7 +109,7 @@ async def test_a_request_before_the_end_of_the_stream_is_handled() -> None:
     assert clients.events == ["request 0", "answer 0"]
 
 
-async def test_a_fault_in_one_connection_does_not_keep_the_others_waiting() -> None:
+async def test_failure_in_one_connection_does_not_block_the_batch() -> None:
     clients = Clients(3)
     await clients.greeted()
 

@@ -152,7 +152,7 @@ def test_a_block_with_a_round_timeout_is_cached_and_others_are_not() -> None:
     assert [block in reader.blocks for block in blocks] == [True, True, False]
 
 
-def test_what_a_byte_does_to_a_huffman_state_depends_on_nothing_else() -> None:
+def test_huffman_state_alone_determines_completeness() -> None:
     ends: dict[int, set[bool]] = {}
     for state, flags, _ in HUFFMAN_TABLE:
         if not flags & HUFFMAN_FAIL:

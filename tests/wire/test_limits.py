@@ -282,7 +282,7 @@ def test_pings_with_a_stream_may_come_every_five_seconds() -> None:
     assert _goaway(_ping(server))[1] == b"too_many_pings"
 
 
-def test_answers_forgive_early_pings() -> None:
+def test_responses_reset_ping_strikes() -> None:
     server = Server()
     for number in range(20):
         for _ in range(2):
@@ -294,7 +294,7 @@ def test_answers_forgive_early_pings() -> None:
 # -- memory ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_peer_that_sends_beyond_its_windows_is_ended() -> None:
+def test_exceeding_a_window_is_a_flow_control_error() -> None:
     server = Server(WireLimits(stream_window_bytes=20_000, message_bytes_max=1 << 20))
     server.feed(frame(HEADERS, 4, 1, server.block()))
     server.feed(frame(DATA, 0, 1, message(bytes(1 << 20))[:9_000]))
@@ -322,7 +322,7 @@ def test_unfinished_requests_are_bounded_together() -> None:
     assert server.machine._partial_bytes == 0
 
 
-def test_answers_nobody_takes_are_bounded() -> None:
+def test_unread_responses_are_bounded() -> None:
     server = Server(WireLimits(queued_bytes_max=100_000))
     server.feed(settings((4, 0)))
     statuses = []
@@ -338,7 +338,7 @@ def test_answers_nobody_takes_are_bounded() -> None:
     assert server.machine._queued_bytes == 4 * 30_005
 
 
-def test_a_stream_that_sends_on_regardless_is_reset() -> None:
+def test_stream_that_ignores_backpressure_is_reset() -> None:
     server = Server(WireLimits(queued_bytes_max=100_000))
     server.feed(settings((4, 0)))
     server.feed(frame(HEADERS, 4, 1, server.block("/test.Echo/Chat")))
@@ -360,7 +360,7 @@ def test_remembered_blocks_and_closed_streams_are_bounded() -> None:
     assert len(machine._closed_locally) <= 2000
 
 
-def test_a_client_that_takes_nothing_is_dropped_and_one_that_takes_little_is_not() -> None:
+def test_stalled_client_is_dropped_but_a_slow_one_is_not() -> None:
     server = Server(WireLimits(high_water_bytes=1000, stall_seconds=60))
     server.feed(settings((4, 0)))
     server.feed(server.request(1, "/test.Echo/Hold"))

@@ -73,13 +73,13 @@ def test_binary_metadata_survives(value: bytes) -> None:
     assert decode_binary(encoded + b"=" * (-len(encoded) % 4)) == value
 
 
-def test_damaged_binary_metadata_is_named() -> None:
+def test_malformed_binary_metadata_raises_value_error() -> None:
     with pytest.raises(ValueError, match="malformed binary metadata"):
         decode_binary(b"!!!")
 
 
 @given(st.lists(st.binary(max_size=40), max_size=6), st.data())
-def test_messages_are_the_same_however_they_are_cut(bodies: list[bytes], data: st.DataObject) -> None:
+def test_assembled_messages_are_independent_of_chunking(bodies: list[bytes], data: st.DataObject) -> None:
     stream = b"".join(map(frame_message, bodies))
     assembler = MessageAssembler(100)
     out: list[bytes] = []

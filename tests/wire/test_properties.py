@@ -164,7 +164,7 @@ def _plain_block(path: str) -> bytes:
 
 @settings(max_examples=200, deadline=None)
 @given(st.lists(_valid_step, max_size=12), st.data())
-def test_cuts_do_not_matter(steps: list[tuple[object, ...]], data: st.DataObject) -> None:
+def test_output_is_independent_of_how_input_is_split(steps: list[tuple[object, ...]], data: st.DataObject) -> None:
     script = _script(steps)
     limits = WireLimits(ping_strikes_max=1000)
     whole = Server(limits, greet=False)

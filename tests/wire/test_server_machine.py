@@ -64,7 +64,7 @@ def test_first_frame_must_be_settings() -> None:
 # -- unary -------------------------------------------------------------------------------------------------------------
 
 
-def test_a_unary_call_is_answered_with_headers_data_trailers() -> None:
+def test_unary_response_is_headers_data_trailers() -> None:
     server = Server()
     out = server.feed(server.request(1, body=b"hello"))
     assert [(item.kind, item.flags, item.stream_id) for item in out] == [(HEADERS, 4, 1), (DATA, 0, 1), (HEADERS, 5, 1)]
@@ -74,7 +74,7 @@ def test_a_unary_call_is_answered_with_headers_data_trailers() -> None:
     assert server.machine.stream_count == 0
 
 
-def test_answers_of_all_lengths_are_whole() -> None:
+def test_responses_of_any_length_arrive_whole() -> None:
     server = Server()
     server.feed(frame(WINDOW, 0, 0, pack(">I", 1 << 20)))
     for number, size in enumerate((0, 1, 1023, 1024, 1025, 16379, 16380, 40000, 0, 1024)):
@@ -174,7 +174,7 @@ def test_client_trailers_end_the_request() -> None:
     assert answer(out, 1)[0] == message(b"x")
 
 
-def test_answers_may_come_later_and_in_any_order() -> None:
+def test_responses_may_be_deferred_and_reordered() -> None:
     server = Server()
     server.feed(server.request(1, "/test.Echo/Hold") + server.request(3, "/test.Echo/Hold"))
     (conn, first, _, _), (_, second, _, _) = server.calls
@@ -185,7 +185,7 @@ def test_answers_may_come_later_and_in_any_order() -> None:
     assert answer(out, 1)[1]["grpc-status"] == "9"
 
 
-def test_answers_of_gone_streams_do_nothing() -> None:
+def test_responses_to_closed_streams_are_ignored() -> None:
     server = Server()
     server.feed(server.request(1, "/test.Echo/Hold"))
     server.feed(frame(RST, 0, 1, pack(">I", 8)))
@@ -196,7 +196,7 @@ def test_answers_of_gone_streams_do_nothing() -> None:
     assert server.out() == []
 
 
-def test_a_call_is_answered_once() -> None:
+def test_only_the_first_response_to_a_call_is_sent() -> None:
     server = Server()
     server.feed(settings((4, 3)) + server.request(1, "/test.Echo/Hold"))
     conn, stream_id, _, _ = server.calls[0]
@@ -257,14 +257,14 @@ def test_a_handler_may_raise_protocol_errors() -> None:
         ("/test.Echo/Echo/", "unknown service test.Echo/Echo"),
     ],
 )
-def test_unknown_paths_are_refused_in_grpc_gos_words(path: str, text: str) -> None:
+def test_unknown_paths_get_the_grpc_go_error(path: str, text: str) -> None:
     server = Server()
     headers = answer(server.feed(server.request(1, path)), 1)[1]
     assert headers["grpc-status"] == "12"
     assert headers["grpc-message"] == text
 
 
-def test_an_answer_before_the_requests_end_resets_with_no_error_and_ignores_the_rest() -> None:
+def test_early_response_resets_with_no_error_and_ignores_the_remaining_request() -> None:
     server = Server()
     out = server.feed(frame(HEADERS, 4, 1, server.block("/test.Echo/Nope")))
     assert out[-1].kind == RST
@@ -373,7 +373,7 @@ def test_wrong_numbers_of_messages_fail_a_unary_call(data: list[bytes], text: st
     assert server.machine._partial_bytes == 0
 
 
-def test_large_messages_are_refused_in_grpc_gos_words_before_they_are_here() -> None:
+def test_oversized_message_gets_the_grpc_go_error_before_it_fully_arrives() -> None:
     server = Server(WireLimits(message_bytes_max=1000))
     out = server.feed(frame(HEADERS, 4, 1, server.block()) + frame(DATA, 0, 1, message(bytes(2000))[:50]))
     headers = answer(out, 1)[1]
@@ -570,7 +570,7 @@ def test_respond_is_not_for_streams() -> None:
         server.machine.respond(1, b"x")
 
 
-def test_a_bad_message_ends_the_stream_and_tells_the_handler() -> None:
+def test_bad_message_ends_the_stream_and_notifies_the_handler() -> None:
     server = Server()
     _open_chat(server)
     out = server.feed(frame(DATA, 0, 1, message(b"fine") + b"\x01\0\0\0\0"))
@@ -581,7 +581,7 @@ def test_a_bad_message_ends_the_stream_and_tells_the_handler() -> None:
 # -- flow control ------------------------------------------------------------------------------------------------------
 
 
-def test_answers_wait_for_the_streams_window() -> None:
+def test_responses_wait_for_the_stream_window() -> None:
     server = Server()
     server.feed(settings((4, 10)))
     out = server.feed(server.request(1, body=b"x" * 30))
@@ -594,7 +594,7 @@ def test_answers_wait_for_the_streams_window() -> None:
     assert out[-1].headers == {"grpc-status": "0"}
 
 
-def test_answers_wait_for_the_connections_window_and_share_it() -> None:
+def test_responses_wait_for_and_share_the_connection_window() -> None:
     server = Server()
     server.feed(settings((4, 1 << 20)))
     bodies = {stream_id: bytes([stream_id]) * 60000 for stream_id in (1, 3)}
@@ -611,7 +611,7 @@ def test_answers_wait_for_the_connections_window_and_share_it() -> None:
     assert max(len(item.payload) for item in of(out, DATA)) == 16384
 
 
-def test_small_answers_pass_streams_that_wait_for_their_own_window() -> None:
+def test_small_responses_overtake_streams_blocked_by_their_own_window() -> None:
     server = Server()
     server.feed(settings((4, 100)))
     server.feed(server.request(1, body=bytes(1000)))
@@ -631,7 +631,7 @@ def test_initial_window_changes_apply_to_open_streams_and_may_go_below_zero() ->
     assert out[-2].kind == HEADERS or out[-1].kind == HEADERS
 
 
-def test_a_window_update_before_the_answer_counts() -> None:
+def test_window_update_before_the_response_counts() -> None:
     server = Server()
     server.feed(settings((4, 10)) + server.request(1, "/test.Echo/Hold"))
     server.feed(frame(WINDOW, 0, 1, pack(">I", 90)))
@@ -655,7 +655,7 @@ def test_a_larger_peer_frame_size_is_used() -> None:
     assert [len(item.payload) for item in of(out, DATA)] == [49005]
 
 
-def test_received_data_is_given_back_in_large_steps() -> None:
+def test_window_updates_are_batched() -> None:
     server = Server(WireLimits(connection_window_bytes=100_000, stream_window_bytes=50_000, message_bytes_max=1 << 20))
     body = message(bytes(300_000))
     server.feed(frame(HEADERS, 4, 1, server.block()))
@@ -708,7 +708,7 @@ def test_a_small_message_does_not_overtake_a_large_one_that_waits() -> None:
     assert answer(out, 1)[0] == b"".join(map(message, sent))
 
 
-def test_streams_report_what_waits_and_when_it_drained() -> None:
+def test_streams_report_buffered_bytes_and_drained() -> None:
     server = Server(WireLimits(high_water_bytes=1000, low_water_bytes=100))
     server.feed(settings((4, 10)))
     _open_chat(server)
@@ -744,7 +744,7 @@ def test_a_paused_transport_keeps_data_in_the_streams() -> None:
     assert server.chats[0].events == ["drained"]
 
 
-def test_finish_comes_after_what_waits() -> None:
+def test_trailers_follow_queued_data() -> None:
     server = Server()
     server.feed(settings((4, 10)))
     _open_chat(server)
@@ -756,7 +756,7 @@ def test_finish_comes_after_what_waits() -> None:
     assert out[1].headers["grpc-status"] == "3"
 
 
-def test_reset_drops_what_waits() -> None:
+def test_reset_drops_queued_data() -> None:
     server = Server()
     server.feed(settings((4, 0)))
     _open_chat(server)
@@ -771,13 +771,13 @@ def test_reset_drops_what_waits() -> None:
 # -- connection --------------------------------------------------------------------------------------------------------
 
 
-def test_pings_are_answered() -> None:
+def test_pings_are_acknowledged() -> None:
     server = Server()
     out = server.feed(frame(PING, 0, 0, b"12345678"))
     assert [(item.kind, item.flags, item.payload) for item in out] == [(PING, 1, b"12345678")]
 
 
-def test_draining_says_goaway_twice_and_serves_what_is_under_way() -> None:
+def test_drain_sends_goaway_twice_and_completes_in_flight_calls() -> None:
     server = Server()
     server.feed(server.request(1, "/test.Echo/Hold"))
     server.machine.drain()
@@ -797,7 +797,7 @@ def test_draining_says_goaway_twice_and_serves_what_is_under_way() -> None:
     assert server.machine.drained
 
 
-def test_draining_ends_endless_calls_at_once_and_lets_others_end() -> None:
+def test_drain_ends_endless_calls_immediately_and_lets_others_finish() -> None:
     server = Server()
     for stream_id, path in ((1, "/test.Echo/Watch"), (3, "/test.Echo/Chat")):
         server.feed(frame(HEADERS, 4, stream_id, server.block(path)))
@@ -815,7 +815,7 @@ def test_draining_ends_endless_calls_at_once_and_lets_others_end() -> None:
     assert server.machine.drained
 
 
-def test_calls_that_are_given_up_fail_as_unavailable() -> None:
+def test_stop_calls_fails_open_calls_as_unavailable() -> None:
     server = Server()
     server.feed(server.request(1, "/test.Echo/Hold") + frame(HEADERS, 4, 3, server.block("/test.Echo/Chat")))
     server.feed(frame(HEADERS, 4, 5, server.block("/test.Echo/Hold")))

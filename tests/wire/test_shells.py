@@ -121,7 +121,7 @@ async def test_a_burst_of_calls_is_written_before_the_loop_iteration_ends() -> N
 
 
 @both_loops
-async def test_calls_and_counters() -> None:
+async def test_counters_track_concurrent_calls() -> None:
     async with serving() as service, connected(service) as client:
         answers = await asyncio.gather(*[client.unary(b"/test.Echo/Echo", b"%d" % number) for number in range(3000)])
         assert answers == [b"%d" % number for number in range(3000)]
@@ -144,7 +144,7 @@ async def test_calls_and_counters() -> None:
 
 
 @both_loops
-async def test_answers_given_later_leave_in_one_write_a_connection() -> None:
+async def test_deferred_responses_are_sent_in_one_write_per_connection() -> None:
     async with serving() as service, connected(service) as client:
         futures = [client.unary(b"/test.Echo/Hold", b"") for _ in range(500)]
         await eventually(lambda: len(service.held) == 500)
@@ -165,7 +165,7 @@ async def test_answers_given_later_leave_in_one_write_a_connection() -> None:
 
 
 @both_loops
-async def test_sockets_that_are_handed_over_do_not_wait_for_full_packets() -> None:
+async def test_handed_over_sockets_have_tcp_nodelay() -> None:
     loop = asyncio.get_running_loop()
     server = GrpcServer({})
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -181,7 +181,7 @@ async def test_sockets_that_are_handed_over_do_not_wait_for_full_packets() -> No
 
 
 @both_loops
-async def test_large_messages() -> None:
+async def test_large_message_is_echoed() -> None:
     limits = WireLimits(message_bytes_max=1 << 26)
     async with serving(limits) as service, connected(service) as client:
         body = bytes(range(256)) * (1 << 17)  # 32 MiB
@@ -189,7 +189,7 @@ async def test_large_messages() -> None:
 
 
 @both_loops
-async def test_streams() -> None:
+async def test_bidirectional_stream_echoes_and_ends() -> None:
     async with serving() as service, connected(service) as client:
         stream = client.stream(b"/test.Echo/Chat", metadata=[(b"x", b"1")])
         stream.send(b"echo 1")
@@ -218,7 +218,7 @@ async def test_cancel_reaches_the_server() -> None:
 
 
 @both_loops
-async def test_deadlines() -> None:
+async def test_deadlines_expire_unary_and_streaming_calls() -> None:
     async with serving() as service, connected(service) as client:
         slow = client.unary(b"/test.Echo/Hold", b"", timeout_seconds=600)
         stream = client.stream(b"/test.Echo/Chat", timeout_seconds=0.03)
@@ -235,7 +235,7 @@ async def test_deadlines() -> None:
 
 
 @both_loops
-async def test_a_reader_that_stops_is_felt_by_the_producer_and_felt_again_when_it_resumes() -> None:
+async def test_backpressure_reaches_the_producer_and_lifts_when_reading_resumes() -> None:
     """Both a full stream window and, with many streams, a full socket."""
     async with serving() as service, connected(service) as client:
         streams: list[ClientStream] = [client.stream(b"/test.Echo/Chat") for _ in range(3)]
@@ -253,7 +253,7 @@ async def test_a_reader_that_stops_is_felt_by_the_producer_and_felt_again_when_i
 
 
 @both_loops
-async def test_a_client_that_never_reads_is_bounded_and_others_go_on() -> None:
+async def test_client_that_never_reads_is_bounded_and_does_not_block_others() -> None:
     limits = WireLimits(queued_bytes_max=1 << 20, message_bytes_max=1 << 22)
     async with serving(limits) as service, connected(service) as other:
         sock = socket.create_connection(("127.0.0.1", service.port))
@@ -279,7 +279,7 @@ async def test_a_client_that_never_reads_is_bounded_and_others_go_on() -> None:
 
 
 @both_loops
-async def test_shutdown_lets_calls_end_and_turns_new_ones_away() -> None:
+async def test_shutdown_completes_open_calls_and_rejects_new_ones() -> None:
     async with serving() as service:
         client = await GrpcConnection.connect("127.0.0.1", service.port)
         held = client.unary(b"/test.Echo/Hold", b"")
@@ -298,7 +298,7 @@ async def test_shutdown_lets_calls_end_and_turns_new_ones_away() -> None:
 
 
 @both_loops
-async def test_shutdown_ends_what_does_not_end() -> None:
+async def test_shutdown_aborts_calls_after_the_grace_period() -> None:
     async with serving() as service:
         client = await GrpcConnection.connect("127.0.0.1", service.port)
         held = client.unary(b"/test.Echo/Hold", b"")
@@ -347,7 +347,7 @@ async def test_silent_connections_are_dropped() -> None:
 
 
 @both_loops
-async def test_a_peer_at_fault_reads_why(caplog: pytest.LogCaptureFixture) -> None:
+async def test_misbehaving_peer_receives_the_protocol_error(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "kvserver.wire")
     async with serving() as service:
         reader, writer = await asyncio.open_connection("127.0.0.1", service.port)
@@ -387,7 +387,9 @@ async def test_closing_fails_open_calls() -> None:
         await eventually(lambda: service.closed == 1)
 
 
-def test_a_connection_lost_while_connecting_is_given_up_is_no_unseen_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_lost_during_a_connect_timeout_leaves_no_unretrieved_exception(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     reported: list[dict[str, object]] = []
 
     async def connect() -> None:

@@ -61,11 +61,11 @@ def write(history: History, activity: str, *subjects_and_tokens: tuple[str, int]
 
 
 @pytest.mark.parametrize("published", [["handoff-async"], ["handoff-async", *["handoff-blocking"] * 2]])
-def test_a_missing_or_repeated_event(history: History, published: list[str]) -> None:
+def test_missing_or_duplicate_event_fails_the_hand_off_check(history: History, published: list[str]) -> None:
     assert failed_checks(replace(history, published=published)) == {"hand-off"}
 
 
-def test_a_finding_of_an_interrupted_worker(history: History) -> None:
+def test_interrupted_workers_finding_fails_its_check(history: History) -> None:
     assert failed_checks(replace(history, findings=["order: a write was overtaken"])) == {"order"}
 
 
@@ -73,12 +73,12 @@ def test_a_finding_of_an_interrupted_worker(history: History) -> None:
     ("kinds", "check"),
     [(["began", "allowed"] * 4, "limit"), (["began", "rejected"], "limit"), (["won", "won"], "if_absent")],
 )
-def test_too_many_or_too_few_calls_of_a_key(history: History, kinds: list[str], check: str) -> None:
+def test_wrong_call_count_per_key_fails_the_limit_check(history: History, kinds: list[str], check: str) -> None:
     history.limit_events += [(kind, "2") for kind in kinds]
     assert failed_checks(history) == {check}
 
 
-def test_a_style_without_interrupts(history: History) -> None:
+def test_worker_style_without_interrupts_fails_as_too_little_work(history: History) -> None:
     assert failed_checks(replace(history, interrupts=["threads/write"])) == {"too little work"}
 
 
@@ -110,12 +110,14 @@ def test_a_clean_history_passes(history: History) -> None:
         (REVIVED, [("-", 101)], {"leftover"}),
     ],
 )
-def test_writes(history: History, activity: str, writes: list[tuple[str, int]], failed: set[str]) -> None:
+def test_write_checkers_detect_bad_histories(
+    history: History, activity: str, writes: list[tuple[str, int]], failed: set[str]
+) -> None:
     write(history, activity, *writes)
     assert failed_checks(history) == failed
 
 
-def test_an_acknowledgement_applied_twice(history: History) -> None:
+def test_duplicate_write_fails_the_exactly_once_check(history: History) -> None:
     history.writes[-1] = replace(history.writes[-1], times=2)
     assert failed_checks(history) == {"exactly once"}
 
@@ -130,7 +132,9 @@ def test_an_acknowledgement_applied_twice(history: History) -> None:
         (DeadLetter(ORDERS, "order-1", 1000), 0, {"healthy dead letter"}),
     ],
 )
-def test_healthy_dead_letters(history: History, letter: DeadLetter, crashes: int, failed: set[str]) -> None:
+def test_dead_letters_are_checked_against_crashes(
+    history: History, letter: DeadLetter, crashes: int, failed: set[str]
+) -> None:
     history.dead_letters.append(letter)
     history.crashes += [[letter.item]] * crashes
     assert failed_checks(history) == failed
@@ -146,7 +150,7 @@ def test_healthy_dead_letters(history: History, letter: DeadLetter, crashes: int
         ("errors", "a worker exited", "error"),
     ],
 )
-def test_other_evidence(history: History, evidence: str, value: str, check: str) -> None:
+def test_recorded_evidence_fails_its_check(history: History, evidence: str, value: str, check: str) -> None:
     getattr(history, evidence).append(value)
     assert failed_checks(history) == {check}
 

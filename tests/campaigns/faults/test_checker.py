@@ -224,7 +224,7 @@ def test_a_broken_history_is_refused(breaker: Callable[[History], None], seed: i
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_search_without_the_log_finds_an_order_too(seed: int) -> None:
+def test_search_linearizes_a_correct_history(seed: int) -> None:
     _, calls = correct_history(seed, 40)
     order = find_order(calls)
     assert [call for call in calls if call.answer is not None and call not in order] == []
@@ -241,7 +241,7 @@ def test_a_search_finds_no_order_where_there_is_none(breaker: Callable[[History]
         find_order(history[1])
 
 
-def test_an_old_state_may_answer_a_serializable_read_but_not_a_wrong_one() -> None:
+def test_serializable_read_may_be_stale_but_not_wrong() -> None:
     log, calls = correct_history()
     reads = [call for call in calls if call.answer and isinstance(call.request.success[0], Get)]
     reads[-1].request, reads[-1].answer = reads[0].request, reads[0].answer

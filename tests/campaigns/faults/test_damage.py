@@ -179,7 +179,7 @@ def test_a_damaged_newest_snapshot_is_set_aside_and_the_older_one_serves(node: N
     assert f"restored the state at index {int(older.stem.split('-')[1], 16)}" in log
 
 
-def test_a_directory_in_use_is_refused_and_its_owner_goes_on(node: NodeProcess) -> None:
+def test_directory_in_use_is_refused_without_disturbing_its_owner(node: NodeProcess) -> None:
     node.start()
     put(node, (b"a", b"1"))
     second = NodeProcess(data_dir=node.data_dir)
@@ -225,7 +225,7 @@ def test_a_port_in_use_is_refused_by_name(node: NodeProcess) -> None:
     assert "address already in use" in reason
 
 
-def test_a_log_that_is_none_is_refused(node: NodeProcess) -> None:
+def test_file_that_is_not_a_wal_is_refused(node: NodeProcess) -> None:
     node.start()
     node.kill()
     path = log_file(node)

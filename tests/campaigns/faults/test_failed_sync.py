@@ -63,7 +63,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.asyncio
-async def test_nobody_sees_a_write_that_did_not_become_durable(tmp_path: Path) -> None:
+async def test_write_is_invisible_when_its_sync_fails(tmp_path: Path) -> None:
     disk = Disk()
     server = Server(Config(data_dir=str(tmp_path), listen_client_urls=("http://127.0.0.1:0",)), fs=disk)
     await server.start()
@@ -101,7 +101,7 @@ async def test_nobody_sees_a_write_that_did_not_become_durable(tmp_path: Path) -
 
 
 @pytest.mark.asyncio
-async def test_nobody_sees_it_either_when_the_disk_fails_while_the_server_stops(tmp_path: Path) -> None:
+async def test_write_is_invisible_when_its_sync_fails_during_shutdown(tmp_path: Path) -> None:
     disk = Disk()
     server = Server(Config(data_dir=str(tmp_path), listen_client_urls=("http://127.0.0.1:0",)), fs=disk)
     await server.start()
@@ -135,7 +135,7 @@ async def test_nobody_sees_it_either_when_the_disk_fails_while_the_server_stops(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("beside", ["a compaction", "a change of rights"])
-async def test_entries_that_clients_notice_at_once_wait_for_the_disk(tmp_path: Path, beside: str) -> None:
+async def test_immediately_visible_entries_wait_for_the_sync(tmp_path: Path, beside: str) -> None:
     disk, sink, noticed = Disk(), Sink(), []
     server = Server(Config(data_dir=str(tmp_path), listen_client_urls=("http://127.0.0.1:0",)), fs=disk)
     await server.start()

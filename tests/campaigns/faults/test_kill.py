@@ -35,7 +35,7 @@ def test_kill_9_under_writers_loses_nothing_acknowledged() -> None:
         assert all(watcher.resumptions >= 3 for watcher in campaign.watchers)
 
 
-def test_a_node_that_dies_at_any_crash_point_comes_back_with_everything_acknowledged() -> None:
+def test_acknowledged_writes_survive_every_crash_point() -> None:
     with Campaign(ArmedNode(args=["--snapshot-count=50"]), seed=2) as campaign:
         names = sorted(NAMES, key=lambda name: "snapshot" not in name)
         campaign.crash_rounds([f"{name}:{1 if 'snapshot' in name else 20 + at}" for at, name in enumerate(names)])
@@ -54,7 +54,7 @@ def test_an_unknown_crash_point_is_refused() -> None:
         CrashPoints("after_lunch")
 
 
-def test_a_lease_survives_kill_9_gets_its_time_again_and_then_ends_with_its_key() -> None:
+def test_lease_gets_its_full_ttl_after_kill_9_and_then_expires_with_its_key() -> None:
     node = NodeProcess()
     watcher = None
     try:

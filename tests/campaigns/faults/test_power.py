@@ -40,7 +40,7 @@ def test_two_runs_of_one_seed_are_the_same_operation_by_operation() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", Bug)
-def test_a_member_that_makes_a_known_mistake_is_found_out(bug: Bug) -> None:
+def test_planted_bugs_are_detected(bug: Bug) -> None:
     with pytest.raises((AssertionError, StartupError)):
         for seed in range(4):
             try_crash_points(seed, steps=60, sample=SAMPLE, bug=bug)
@@ -79,7 +79,7 @@ def test_the_nth_operation_of_the_disk_fails_for_many_n(
 
 @pytest.mark.parametrize("loss", Loss)
 @pytest.mark.slow
-def test_one_disk_lives_through_many_power_losses_also_while_it_recovers(loss: Loss) -> None:
+def test_repeated_power_loss_during_recovery_loses_nothing(loss: Loss) -> None:
     for seed in range(6):
         rng = Random(seed)
         fs = SimFileSystem()
@@ -154,7 +154,7 @@ def check_fallback(fs: SimFileSystem, book: Book) -> None:
     assert f"{newest}.broken" in fs.listdir(directory)
 
 
-def test_a_state_that_never_counted_does_not_push_out_the_snapshot_to_fall_back_on() -> None:
+def test_unused_received_snapshot_does_not_evict_the_fallback_snapshot() -> None:
     """Another member's state may arrive when the log has come past it; its file then lies there for nothing."""
     fs = SimFileSystem()
     book = Book()
@@ -165,7 +165,7 @@ def test_a_state_that_never_counted_does_not_push_out_the_snapshot_to_fall_back_
     check_fallback(fs, book)
 
 
-def test_a_snapshot_saved_again_leaves_the_log_that_the_one_before_needs() -> None:
+def test_repeated_snapshot_keeps_the_log_that_the_fallback_snapshot_needs() -> None:
     """As a defragmentation does every night, also when nothing was written since the last."""
     fs = SimFileSystem()
     book = Book()
@@ -197,7 +197,7 @@ def test_a_recovered_member_has_the_hash_of_one_that_never_stopped(seed: int) ->
     assert twin.hash() == recovered.hash()
 
 
-def test_a_compaction_that_a_restart_interrupted_is_finished_by_the_restarted_member(
+def test_interrupted_compaction_finishes_after_a_restart(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(compaction, "SLICE_RECORDS", 1)

@@ -11,7 +11,7 @@ from tests.campaigns.sim.options import Options
 
 
 @pytest.mark.parametrize("way", ["in time", "by a shorter pause", "early"])
-def test_what_a_pause_holds_up_happens_before_what_comes_after_it(way: str) -> None:
+def test_callbacks_delayed_by_a_pause_keep_their_order(way: str) -> None:
     cluster = Cluster(0, Options(members=1, clients=0, watchers=0, holders=0))
     world, host = cluster.world, cluster.hosts[0]
     host.start()

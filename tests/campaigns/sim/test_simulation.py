@@ -45,7 +45,7 @@ def runs() -> list[Run]:
 
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("group", range(GROUPS))
-def test_a_cluster_keeps_its_promises_in_a_storm_and_recovers_after_it(group: int, runs: list[Run]) -> None:
+def test_cluster_keeps_its_invariants_under_faults_and_recovers(group: int, runs: list[Run]) -> None:
     for seed in range(FIRST + group, FIRST + COUNT, GROUPS):
         run = run_seed(seed)
         runs.append(run)
@@ -53,7 +53,7 @@ def test_a_cluster_keeps_its_promises_in_a_storm_and_recovers_after_it(group: in
             raise run.violation
 
 
-def test_the_storms_were_storms(runs: list[Run]) -> None:
+def test_runs_exercise_every_fault_kind(runs: list[Run]) -> None:
     """A storm in which nothing happens proves nothing."""
     if len(runs) < 14:
         pytest.skip("too few runs to tell")
@@ -64,7 +64,7 @@ def test_the_storms_were_storms(runs: list[Run]) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_a_search_without_the_log_agrees_with_the_judge() -> None:
+def test_linearizability_search_agrees_with_the_checker() -> None:
     options = Options(seconds=5, clients=4, watchers=0, holders=0, transfers=20, think_seconds=0.4)
     for seed in range(3):
         cluster = Cluster(seed, options)
@@ -96,7 +96,7 @@ class _FailsAtInstalls(SimDriver):
 
 
 @pytest.mark.timeout(600)
-def test_a_member_whose_disk_fails_while_it_installs_a_state_goes_on_from_what_got_there() -> None:
+def test_member_recovers_from_a_disk_failure_during_snapshot_install() -> None:
     trace: list[str] = []
     missing = {"lost", "cached", "durable"}
     for seed in range(20):
@@ -108,7 +108,7 @@ def test_a_member_whose_disk_fails_while_it_installs_a_state_goes_on_from_what_g
 
 
 @pytest.mark.timeout(600)
-def test_one_seed_is_one_run_whatever_the_hash_seed() -> None:
+def test_run_is_independent_of_the_hash_seed() -> None:
     program = (
         "import logging; logging.disable(logging.CRITICAL)\n"
         "from tests.campaigns.sim.campaign import run_seed\n"

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from tests.campaigns.sim.world import World
 
 
-def test_what_is_due_at_one_time_happens_in_the_order_it_was_asked_for() -> None:
+def test_simultaneous_events_run_in_scheduling_order() -> None:
     world = World(0)
     due = 0.4044868023703469
     happened: list[int] = []

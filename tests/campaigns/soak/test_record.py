@@ -87,7 +87,7 @@ def test_each_broken_promise_is_found(harm: Callable[[Record], None], verdict: s
     assert verdict in found
 
 
-def test_times_are_not_missed_while_the_servers_are_away() -> None:
+def test_scheduled_times_during_an_outage_do_not_count_as_missed() -> None:
     record = good_soak()
     miss_a_time(record)
     record.outages.append((1011.5, 1013.0))

@@ -14,7 +14,7 @@ SECONDS = 40.0
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_service_and_its_workers_live_through_faults_with_nothing_lost_or_done_twice() -> None:
+def test_service_survives_faults_without_loss_or_duplicates() -> None:
     with Campaign(seed=1) as campaign:
         asyncio.run(campaign.run(SECONDS))
     assert len(campaign.record.outages) >= 3, "a leader was killed, and the cluster restarted twice"

@@ -90,7 +90,7 @@ def test_secure_then_back_up_then_revoke_then_restore(reader: Reader) -> None:
 
 
 @long
-def test_ten_failures_lead_to_their_sections(reader: Reader) -> None:
+def test_ten_failures_are_repaired_by_following_troubleshooting(reader: Reader) -> None:
     secure_cluster(reader)
     for failure in FAILURES:
         failure(reader)
@@ -247,7 +247,7 @@ def test_members_are_replaced_added_and_moved(reader: Reader) -> None:
 
 @long
 @pytest.mark.parametrize("forced", [False, True])
-def test_a_cluster_comes_back_from_its_last_member(reader: Reader, forced: bool) -> None:
+def test_cluster_recovers_from_its_last_member(reader: Reader, forced: bool) -> None:
     secure_cluster(reader)
     add_users(reader)
     check_greeting(reader)

@@ -23,7 +23,7 @@ def trace(seed: int) -> list[object]:
     return lines
 
 
-def test_no_rule_is_broken_while_everything_happens() -> None:
+def test_invariants_hold_while_every_event_kind_occurs() -> None:
     counts: Counter[str] = Counter()
     for seed in range(300):
         story = Story(seed)
@@ -36,7 +36,7 @@ def test_no_rule_is_broken_while_everything_happens() -> None:
     assert not EVENTS - counts.keys()
 
 
-def test_the_seed_decides_everything() -> None:
+def test_run_is_deterministic_for_a_seed() -> None:
     assert trace(7) == trace(7) != trace(9)
 
 
