@@ -15,7 +15,7 @@ from kvserver.node.start.data_dir import open_data_dir
 from kvserver.storage import OsFileSystem
 from recipes import Client
 from recipes.ctl.cli import main
-from tests.bbolt.pictures import add_users, check_alice, live, picture_of, restored_etcd, root
+from tests.bbolt.visible_state import add_users, check_alice, live, picture_of, restored_etcd, root
 from tests.support.clusters import ClusterProcesses
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess

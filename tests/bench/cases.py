@@ -5,13 +5,13 @@ from __future__ import annotations
 import base64
 
 from kvserver.proto import rpc_pb2
+from tests.bench.background_work import BesideTransfer, beside_work
 from tests.bench.case import KEY, PUT, RANGE, TXN, VALUE_BYTES, Case, Settings, fill, put_body
 from tests.bench.fixed import FixedLoad
 from tests.bench.servers import PLAIN, TLS, TLS_ALONE, BenchServer
 from tests.bench.size import Keys, Leases, Values, Watchers
 from tests.bench.streams import KeepAlive, WatchFanOut
 from tests.bench.unary import Connects, EveryMember, H2Load, Wrk
-from tests.bench.works import BesideTransfer, beside_work
 
 PARTS = {
     "calls": "single calls, watches, lease renewals: 7 minutes; with --members 3: 5",

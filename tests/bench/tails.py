@@ -2,7 +2,7 @@
 
 Reads and writes of one small key go out every two milliseconds, whether or not earlier ones are answered. What counts
 is how long those took that were due while the work went on, and for a second at least. The kinds of work are in
-:mod:`tests.bench.works`.
+:mod:`tests.bench.background_work`.
 """
 
 from __future__ import annotations

@@ -82,7 +82,7 @@ def queries() -> list[str]:
 
 def test_metrics_of_our_alerts_and_panels_exist(labels: dict[str, set[str]]) -> None:
     labels = labels | {f"recipes_{name}": {"name", "state"} for name in GAUGES}
-    with_token = {"kvserver_cluster_waiting", "kvserver_cluster_voters"}  # see tests/cluster/test_healing.py
+    with_token = {"kvserver_cluster_waiting", "kvserver_cluster_voters"}  # see tests/cluster/test_autopilot.py
     known = {*labels, "up", *with_token}
     for query in queries():
         # Names are what stands before braces; within them, and after by, on and without, there are labels.

@@ -12,8 +12,8 @@ from kvserver.mvcc import Store, WatchableStore, WatchStream, events
 from kvserver.mvcc import watch as watch_module
 from kvserver.mvcc.ranges import run
 from kvserver.proto.kv_pb2 import Event
+from tests.mvcc.reference_model import ReferenceModel, holds
 from tests.mvcc.sinks import Sink
-from tests.mvcc.twin import Twin, holds
 
 KEYS = [b"a", b"aa", b"b", b"c", b"d"]
 
@@ -48,7 +48,7 @@ class World:
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
-        self.twin = Twin()
+        self.twin = ReferenceModel()
         self.store = Store()
         self.other = Store()
         self.watchable = WatchableStore(self.store)

@@ -48,8 +48,8 @@ from kvserver.proto.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from tests.mvcc.reference_model import ReferenceModel, holds
 from tests.mvcc.sinks import Sink
-from tests.mvcc.twin import Twin, holds
 
 Request = PutRequest | DeleteRangeRequest | RangeRequest
 LEASES = (7, 8)
@@ -125,7 +125,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.twin = Twin()
+        self.twin = ReferenceModel()
         self.a = Store(lessor())
         self.b = Store(lessor())
         self.watchable = WatchableStore(self.a)

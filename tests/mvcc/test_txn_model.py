@@ -20,7 +20,7 @@ from kvserver.mvcc.txn import Txn, check_txn
 from kvserver.node.core.transport import whole
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.proto.kv_pb2 import KeyValue
-from tests.mvcc.twin import Twin, holds
+from tests.mvcc.reference_model import ReferenceModel, holds
 
 KEYS = [bytes([letter]) for letter in b"abcdefghijkl"]
 LEASE, MISSING_LEASE = 2**62 + 7, 8
@@ -94,7 +94,7 @@ def has_duplicates(txn: pb.TxnRequest) -> bool:
     return False
 
 
-class Model(Twin):
+class Model(ReferenceModel):
     """Runs txns on the twin, and rolls back those that fail."""
 
     def txn(self, txn: pb.TxnRequest) -> pb.TxnResponse:

@@ -15,7 +15,7 @@ from kvserver.proto import rpc_pb2 as pb
 from kvserver.storage import WalOptions
 from tests.node.cluster import Cluster, running
 from tests.node.shell import Shell, Ticket, put
-from tests.node.test_space import AUTO, MIB, QUIET_TICKS, alarms, delete_items, member, submit
+from tests.node.test_quota import AUTO, MIB, QUIET_TICKS, alarms, delete_items, member, submit
 from tests.support import member as member_support
 
 FORMAT_5 = {**AUTO, "cluster_version": "3.7.0+5", "quota_bytes": 1 << 30}

@@ -9,7 +9,7 @@ import pytest
 from kvserver import limits
 from kvserver.proto import rpc_pb2 as pb
 from tests.node.shell import Shell, put, txn
-from tests.node.test_space import QUOTA, accepts, delete_op, member, put_op
+from tests.node.test_quota import QUOTA, accepts, delete_op, member, put_op
 
 pytestmark = pytest.mark.slow
 

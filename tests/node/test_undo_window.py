@@ -11,7 +11,7 @@ from kvserver.mvcc.revision_log import RevisionLog
 from kvserver.proto import rpc_pb2 as pb
 from tests.node.cluster import running
 from tests.node.shell import Shell, put, txn
-from tests.node.test_space import AUTO, QUOTA, SMALL_MEMORY, VALUE, accepts, delete_items, fill, member, put_op
+from tests.node.test_quota import AUTO, QUOTA, SMALL_MEMORY, VALUE, accepts, delete_items, fill, member, put_op
 
 
 def filled_to(share: float) -> Shell:

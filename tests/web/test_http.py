@@ -40,7 +40,7 @@ async def test_gateway_serves_every_api_prefix(prefix: str) -> None:
 
 
 @pytest.mark.asyncio
-async def test_requests_of_one_connection_are_answered_in_order_even_when_pipelined() -> None:
+async def test_pipelined_requests_get_responses_in_order() -> None:
     async with serving() as served:
         client = await served.connect()
         bodies = [b'{"key":"%b"}' % key for key in (b"AAAA", b"BBBB", b"CCCC")]
@@ -71,7 +71,7 @@ async def test_half_closed_client_gets_its_response() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("pause", [False, True])
-async def test_many_pipelined_requests_are_answered_in_order(pause: bool) -> None:
+async def test_many_pipelined_requests_get_responses_in_order(pause: bool) -> None:
     async with serving() as served:
         client = await served.connect()
         requests = []

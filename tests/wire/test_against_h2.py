@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvserver.wire.client_connection import ClientConnection
 from kvserver.wire.limits import WireLimits
 from tests.wire.raw import FakeClock, Server, message
-from tests.wire.test_client_machine import Outcome, Recorder
+from tests.wire.test_client_connection import Outcome, Recorder
 
 HEADERS = [
     (":method", "POST"),

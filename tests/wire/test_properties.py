@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from kvserver.wire.limits import WireLimits
 from tests.wire.raw import DATA, HEADERS, PREFACE, Server, frame, message
 from tests.wire.raw import settings as settings_frame
-from tests.wire.test_client_machine import Client, Recorder
+from tests.wire.test_client_connection import Client, Recorder
 
 _LIMITS = WireLimits(
     message_bytes_max=2_000,

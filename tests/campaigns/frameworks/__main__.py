@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.campaigns.frameworks import servers, web
 from tests.campaigns.frameworks.beat import beat
 from tests.campaigns.frameworks.django_commands import django
-from tests.campaigns.frameworks.stage import staged
+from tests.campaigns.frameworks.harness import running_harness
 
 SCENARIOS = {
     "beat": beat,
@@ -48,8 +48,8 @@ def main() -> int:
     for name in [name for pattern in patterns for name in fnmatch.filter(SCENARIOS, pattern)]:
         directory = Path(tempfile.mkdtemp(prefix=f"frameworks-{name.replace('/', '-')}-"))
         try:
-            with staged(directory) as stage:
-                print(f"{name}: {SCENARIOS[name](stage)}", flush=True)
+            with running_harness(directory) as harness:
+                print(f"{name}: {SCENARIOS[name](harness)}", flush=True)
         except Exception:
             traceback.print_exc()
             print(f"{name}: FAILED; the logs are in {directory}", flush=True)

@@ -9,51 +9,51 @@ from collections import Counter
 from itertools import cycle
 
 from tests.campaigns.frameworks.apps.celery_app import INTERVAL
-from tests.campaigns.frameworks.stage import APPS, Stage
+from tests.campaigns.frameworks.harness import APPS, Harness
 from tests.support.waiting import until
 
 
-def beat(stage: Stage, rounds: int = 6, *, skew: bool = True) -> str:
+def beat(harness: Harness, rounds: int = 6, *, skew: bool = True) -> str:
     """No scheduled time is sent twice, and sending continues. With ``skew``, one process's clock is a day ahead."""
     began = time.monotonic()
     faketime = ["faketime", "-f", "+1d"] if skew and shutil.which("faketime") else []
 
     def start(place: int) -> subprocess.Popen[bytes]:
         prefix = faketime if place == 1 else []
-        return stage.run("celery", f"--app={APPS}.celery_app", "beat", "--loglevel=info", prefix=prefix)
+        return harness.run("celery", f"--app={APPS}.celery_app", "beat", "--loglevel=info", prefix=prefix)
 
     def wait_until_started() -> None:
-        until(lambda: len(stage.entries("started")) == len(stage.programs), "a beat process did not start")
+        until(lambda: len(harness.entries("started")) == len(harness.programs), "a beat process did not start")
 
     def has_noticed_outage() -> bool:
-        return "until the cluster accepts" in (stage.directory / f"{len(stage.programs) - 1}.log").read_text()
+        return "until the cluster accepts" in (harness.directory / f"{len(harness.programs) - 1}.log").read_text()
 
     def replace_next() -> None:
         place = next(places)
-        stage.kill(running[place])
+        harness.kill(running[place])
         running[place] = start(place)
         wait_until_started()
 
     running, places = [start(place) for place in range(3)], cycle(range(3))
-    stage.node.start()
+    harness.node.start()
     wait_until_started()
     for _ in range(rounds):
-        stage.wait_for_more("sent", 4)
+        harness.wait_for_more("sent", 4)
         replace_next()
-        stage.node.kill()
+        harness.node.kill()
         replace_next()
         until(has_noticed_outage, "the outage was not logged")
-        stage.node.start()
-        stage.wait_for_more("sent", 4)
+        harness.node.start()
+        harness.wait_for_more("sent", 4)
         replace_next()
     assert all(program.poll() is None for program in running), "a beat process exited"
     for program in running[:2]:
-        stage.kill(program)
-    stage.wait_for_more("sent", 4)
+        harness.kill(program)
+    harness.wait_for_more("sent", 4)
     running[2].terminate()
     assert running[2].wait(60) == 0, "SIGTERM did not stop beat cleanly"
 
-    sent = stage.entries("sent")
+    sent = harness.entries("sent")
     times = Counter(tuple(entry.value) for entry in sent)
     intervals = times.pop(("interval", None), 0)
     assert max(times.values()) == 1, f"sent twice: {[each for each, count in times.items() if count > 1]}"

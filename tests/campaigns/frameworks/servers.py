@@ -16,7 +16,7 @@ from typing import NamedTuple
 from recipes.discovery.keys import SERVICES
 from recipes.service.keys import PROCESSES
 from recipes.sync import Client, Queue
-from tests.campaigns.frameworks.stage import APPS, Stage
+from tests.campaigns.frameworks.harness import APPS, Harness
 from tests.support.processes import free_port
 from tests.support.waiting import SECONDS_MAX, until
 
@@ -93,13 +93,13 @@ WITHOUT_LIFESPAN = {
 }
 
 
-def terminate(stage: Stage, server: Server, *, timed: bool = True) -> str:
+def terminate(harness: Harness, server: Server, *, timed: bool = True) -> str:
     """SIGTERM during a task: the task finishes once, no other is taken, and every process exits.
 
     Args:
         timed: Whether to let the task outlast the server's own patience, and to observe the drain delay.
     """
-    with _running(stage, server, DRAIN_DELAY_SECONDS if timed else 0) as site:
+    with _running(harness, server, DRAIN_DELAY_SECONDS if timed else 0) as site:
         until(lambda: len(site.workers()) == server.processes, site.log)
         if server.drains_first is not None:
             until(lambda: site.version() and site.status() == "up", site.log)
@@ -130,9 +130,9 @@ def terminate(stage: Stage, server: Server, *, timed: bool = True) -> str:
         return f"the task finished once; exit status {site.program.returncode}; served while draining: {drains_first}"
 
 
-def reload(stage: Stage, server: Server) -> str:
+def reload(harness: Harness, server: Server) -> str:
     """A file changes during a task: the task finishes once, and only the new code runs later calls."""
-    with _running(stage, server, 0) as site:
+    with _running(harness, server, 0) as site:
         until(site.version, site.log)
         until(lambda: site.workers() and site.program.pid not in site.workers(), site.log)
         site.queue.put({"number": 0})
@@ -153,9 +153,9 @@ def reload(stage: Stage, server: Server) -> str:
         return "the running task finished once; the new code ran 10 of 10 later calls"
 
 
-def skip_lifespan(stage: Stage, server: Server) -> str:
+def skip_lifespan(harness: Harness, server: Server) -> str:
     """Nothing starts the service: it says so once, although nothing calls it."""
-    with _running(stage, server, 0) as site:
+    with _running(harness, server, 0) as site:
         until(lambda: NOT_STARTED in site.log(), site.log)
         assert site.version() == "old"
         assert site.log().count(NOT_STARTED) == 1, site.log()
@@ -163,22 +163,22 @@ def skip_lifespan(stage: Stage, server: Server) -> str:
 
 
 @contextmanager
-def _running(stage: Stage, server: Server, drain_delay: float) -> Iterator[_Site]:
-    stage.node.start()
-    with Client(stage.node.endpoint, timeout=SECONDS_MAX) as kv:
-        yield _Site(stage, kv, server, drain_delay)
+def _running(harness: Harness, server: Server, drain_delay: float) -> Iterator[_Site]:
+    harness.node.start()
+    with Client(harness.node.endpoint, timeout=SECONDS_MAX) as kv:
+        yield _Site(harness, kv, server, drain_delay)
 
 
 class _Site:
     """One server with its application, seen from outside."""
 
-    def __init__(self, stage: Stage, kv: Client, server: Server, drain_delay: float) -> None:
-        self._stage = stage
+    def __init__(self, harness: Harness, kv: Client, server: Server, drain_delay: float) -> None:
+        self._stage = harness
         self._kv = kv
         self._port = free_port()
         self.queue = Queue(kv, "shop.work")
         self.write_version("old")
-        self.program = stage.run(
+        self.program = harness.run(
             *server.command.format(port=self._port).split(),
             PORT=str(self._port),
             DRAIN_DELAY=str(drain_delay),

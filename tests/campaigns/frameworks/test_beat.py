@@ -9,11 +9,11 @@ import pytest
 pytest.importorskip("celery")
 
 from tests.campaigns.frameworks.beat import beat
-from tests.campaigns.frameworks.stage import staged
+from tests.campaigns.frameworks.harness import running_harness
 
 
 @pytest.mark.slow
 @pytest.mark.processes
 def test_three_beats_killed_in_turn_across_an_outage_send_nothing_twice(tmp_path: Path) -> None:
-    with staged(tmp_path) as stage:
-        beat(stage, rounds=1, skew=False)
+    with running_harness(tmp_path) as harness:
+        beat(harness, rounds=1, skew=False)

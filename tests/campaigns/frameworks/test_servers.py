@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns.frameworks import servers
-from tests.campaigns.frameworks.stage import staged
+from tests.campaigns.frameworks.harness import running_harness
 from tests.support.platforms import needs_signals
 
 for package in ("fastapi", "flask", "gunicorn", "uvicorn"):
@@ -18,16 +18,16 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, needs_signals]
 
 @pytest.mark.parametrize("name", ["uvicorn", "gunicorn-gthread", "flask"])
 def test_sigterm_lets_a_running_task_finish_once(tmp_path: Path, name: str) -> None:
-    with staged(tmp_path) as stage:
-        servers.terminate(stage, servers.SERVERS[name], timed=False)
+    with running_harness(tmp_path) as harness:
+        servers.terminate(harness, servers.SERVERS[name], timed=False)
 
 
 @pytest.mark.parametrize("name", ["flask", "uvicorn-run"])
 def test_a_reload_finishes_the_running_task_and_leaves_no_old_handlers(tmp_path: Path, name: str) -> None:
-    with staged(tmp_path) as stage:
-        servers.reload(stage, servers.RELOADERS[name])
+    with running_harness(tmp_path) as harness:
+        servers.reload(harness, servers.RELOADERS[name])
 
 
 def test_a_mounted_application_warns_that_its_service_was_not_started(tmp_path: Path) -> None:
-    with staged(tmp_path) as stage:
-        servers.skip_lifespan(stage, servers.WITHOUT_LIFESPAN["uvicorn"])
+    with running_harness(tmp_path) as harness:
+        servers.skip_lifespan(harness, servers.WITHOUT_LIFESPAN["uvicorn"])

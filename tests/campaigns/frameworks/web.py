@@ -16,7 +16,7 @@ from recipes.discovery.keys import SERVICES, WORKERS
 from recipes.errors import ClientError, is_transient
 from recipes.sync import Client
 from tests.campaigns.frameworks.apps import TTL
-from tests.campaigns.frameworks.stage import APPS, ROOT, Stage
+from tests.campaigns.frameworks.harness import APPS, ROOT, Harness
 from tests.support.processes import free_port
 from tests.support.waiting import until
 
@@ -27,43 +27,43 @@ EXPIRY_SECONDS = 1.0
 """Allowed beyond the TTL, for the server to notice the expiry and the successor to report."""
 
 
-def uvicorn(stage: Stage) -> str:
+def uvicorn(harness: Harness) -> str:
     """FastAPI, with the service as its lifespan."""
     command = ["uvicorn", f"{APPS}.asgi:app", f"--limit-max-requests={MAX_REQUESTS}", "--timeout-worker-healthcheck=20"]
-    return _run(stage, 4, lambda port: [*command, f"--port={port}"], one_at_a_time=True)
+    return _run(harness, 4, lambda port: [*command, f"--port={port}"], one_at_a_time=True)
 
 
-def gunicorn(stage: Stage, workers: int = 4) -> str:
+def gunicorn(harness: Harness, workers: int = 4) -> str:
     """Flask, with the service started while each worker loads the application."""
     command = ["gunicorn", f"{APPS}.wsgi:started_app()", f"--max-requests={MAX_REQUESTS}"]
-    return _run(stage, workers, lambda port: [*command, f"--bind=127.0.0.1:{port}"])
+    return _run(harness, workers, lambda port: [*command, f"--bind=127.0.0.1:{port}"])
 
 
-def preload(stage: Stage) -> str:
+def preload(harness: Harness) -> str:
     """Flask under ``gunicorn --preload``, with the guide's configuration file."""
-    (stage.directory / "shop.py").write_text(f"from {APPS}.wsgi import app, svc\n")
+    (harness.directory / "shop.py").write_text(f"from {APPS}.wsgi import app, svc\n")
     config = ROOT / "examples" / "frameworks" / "gunicorn.conf.py"
     command = ["gunicorn", "shop:app", "--preload", f"--config={config}", f"--max-requests={MAX_REQUESTS}"]
-    return _run(stage, 4, lambda port: [*command, f"--bind=127.0.0.1:{port}"])
+    return _run(harness, 4, lambda port: [*command, f"--bind=127.0.0.1:{port}"])
 
 
-def _run(stage: Stage, workers: int, command: Callable[[int], list[str]], *, one_at_a_time: bool = False) -> str:
-    with Client(stage.node.endpoint, timeout=30) as kv:
-        servers = _Servers(stage, kv, workers, command)
+def _run(harness: Harness, workers: int, command: Callable[[int], list[str]], *, one_at_a_time: bool = False) -> str:
+    with Client(harness.node.endpoint, timeout=30) as kv:
+        servers = _Servers(harness, kv, workers, command)
         servers.start_without_cluster()
-        first_cron_time = stage.entries("cron")[-1].value
+        first_cron_time = harness.entries("cron")[-1].value
         failovers = [servers.kill_leader() for _ in range(3)]
-        last_cron_time = stage.entries("cron")[-1].value  # later, all workers restart together
+        last_cron_time = harness.entries("cron")[-1].value  # later, all workers restart together
         servers.reload()
         servers.recycle_workers(one_at_a_time)
         servers.survive_outage()
         servers.terminate()
 
-    runs = Counter(entry.value for entry in stage.entries("cron"))
+    runs = Counter(entry.value for entry in harness.entries("cron"))
     assert max(runs.values()) == 1, f"cron times ran twice: {[each for each, count in runs.items() if count > 1]}"
     missed = {first_cron_time + second for second in range(int(last_cron_time - first_cron_time))} - runs.keys()
     assert not missed, f"cron times did not run although workers were up: {sorted(missed)}"
-    tokens = [entry.value for entry in stage.entries("leading")]
+    tokens = [entry.value for entry in harness.entries("leading")]
     assert all(earlier <= later for earlier, later in pairwise(tokens)), "a leader ran after its successor had begun"
     assert max(failovers) <= TTL + EXPIRY_SECONDS, f"a failover took {max(failovers):.1f} s"
     return (
@@ -75,12 +75,12 @@ def _run(stage: Stage, workers: int, command: Callable[[int], list[str]], *, one
 class _Servers:
     """The steps of the scenario. Each begins and ends with every worker registered."""
 
-    def __init__(self, stage: Stage, kv: Client, workers: int, command: Callable[[int], list[str]]) -> None:
-        self._stage = stage
+    def __init__(self, harness: Harness, kv: Client, workers: int, command: Callable[[int], list[str]]) -> None:
+        self._stage = harness
         self._kv = kv
         self._workers = workers
         self._masters = {
-            port: stage.run(*command(port), f"--workers={workers}", PORT=str(port))
+            port: harness.run(*command(port), f"--workers={workers}", PORT=str(port))
             for port in (free_port(), free_port())
         }
 

@@ -23,17 +23,17 @@ from kvserver.node.start.bootstrap import ClusterView
 from kvserver.raft import ConfState, RawNode
 from tests.campaigns.faults.checker import Call, Event, HistoryError, Put, Request, check
 from tests.campaigns.faults.translation import key_value
+from tests.campaigns.sim.admin_operations import Operator
+from tests.campaigns.sim.auth_load import Citizen, Governor, Registry, check_rights
 from tests.campaigns.sim.clients import ALL, Client, History, Lines
 from tests.campaigns.sim.copies import Copies
-from tests.campaigns.sim.filling import STORE_SHARE, Filler, draw_budget
-from tests.campaigns.sim.governing import Citizen, Governor, Registry, check_rights
+from tests.campaigns.sim.fault_injection import FaultInjector
 from tests.campaigns.sim.host import Host, SimDriver
-from tests.campaigns.sim.leasing import GRACE_SECONDS, Holder, Lease, check_leases
+from tests.campaigns.sim.lease_holders import GRACE_SECONDS, Holder, Lease, check_leases
 from tests.campaigns.sim.network import Network, Port
-from tests.campaigns.sim.operating import Operator
 from tests.campaigns.sim.options import NetworkOptions, Options
-from tests.campaigns.sim.storm import Storm
-from tests.campaigns.sim.watching import Watcher
+from tests.campaigns.sim.quota_load import STORE_SHARE, Filler, draw_budget
+from tests.campaigns.sim.watchers import Watcher
 from tests.campaigns.sim.world import World
 from tests.raft.invariants import Invariants
 
@@ -105,7 +105,7 @@ class Cluster:
         self.citizens = [Citizen(name, self.history) for name in names]
         self.governors = [Governor(self.history, names)] if names else []
         self.copies = Copies(self)
-        self.storm = Storm(self)
+        self.storm = FaultInjector(self)
 
     # -- members --------------------------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ import time
 from collections import Counter
 
 from tests.campaigns.sim.forming.mutants import BUGS
-from tests.campaigns.sim.forming.story import Story
+from tests.campaigns.sim.forming.simulation import Simulation
 
 
 def campaign(seeds: range) -> int:
@@ -22,14 +22,14 @@ def campaign(seeds: range) -> int:
     runs: Counter[str] = Counter()
     failed = 0
     for done, seed in enumerate(seeds, 1):
-        story = Story(seed)
+        simulation = Simulation(seed)
         try:
-            story.run()
+            simulation.run()
         except Exception as error:
             failed += 1
             print(f"seed {seed}: {error!r}", flush=True)
-        times.update(story.counts)
-        runs.update(story.counts.keys())
+        times.update(simulation.counts)
+        runs.update(simulation.counts.keys())
         if done % 5000 == 0:
             print(f"{done} seeds done", flush=True)
     print(f"{'times':>9} {'seeds':>7}")
@@ -60,7 +60,7 @@ def main() -> int:
     parser.add_argument("--mutants", action="store_true", help="look for deliberate bugs instead")
     options = parser.parse_args()
     if options.seed is not None:
-        Story(options.seed, print).run()
+        Simulation(options.seed, print).run()
         return 0
     return min(1, (hunt if options.mutants else campaign)(range(options.first, options.first + options.seeds)))
 

@@ -13,8 +13,8 @@ from kvserver.cluster.autopilot.failure_detector import FailureDetector
 from kvserver.cluster.autopilot.policy import HealingPolicy
 from kvserver.cluster.bootstrap.formation import Formation
 from kvserver.raft.core import Raft
-from tests.campaigns.sim.forming.judge import RuleBrokenError
-from tests.campaigns.sim.forming.story import Story
+from tests.campaigns.sim.forming.checker import RuleBrokenError
+from tests.campaigns.sim.forming.simulation import Simulation
 
 
 class Bug(NamedTuple):
@@ -37,7 +37,7 @@ class Bug(NamedTuple):
         with mock.patch.object(names[owner], name, names[name]):
             for seed in seeds:
                 try:
-                    Story(seed).run()
+                    Simulation(seed).run()
                 except RuleBrokenError as error:
                     if self.found_as in str(error):
                         return seed

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.campaigns.sim.forming.mutants import BUGS, Bug
-from tests.campaigns.sim.forming.story import Story
+from tests.campaigns.sim.forming.simulation import Simulation
 
 EVENTS = {
     *("promise void", "wipe right after a step", "relist", "wrong URL", "message repeated", "cut", "snapshot"),
@@ -19,20 +19,20 @@ EVENTS = {
 
 def trace(seed: int) -> list[object]:
     lines: list[object] = []
-    Story(seed, lambda *line: lines.append(line)).run()
+    Simulation(seed, lambda *line: lines.append(line)).run()
     return lines
 
 
 def test_invariants_hold_while_every_event_kind_occurs() -> None:
     counts: Counter[str] = Counter()
     for seed in range(300):
-        story = Story(seed)
+        simulation = Simulation(seed)
         try:
-            story.run()
+            simulation.run()
         except Exception as error:
             error.add_note(f"repeat it: python -m tests.campaigns.sim.forming --seed {seed}")
             raise
-        counts += story.counts
+        counts += simulation.counts
     assert not EVENTS - counts.keys()
 
 

@@ -18,11 +18,11 @@ from recipes import Client
 from tests.campaigns.storage_soak.cluster import PATIENCE_SECONDS, Cluster, check_running, until
 from tests.campaigns.storage_soak.record import Record
 from tests.campaigns.storage_soak.recovery import disk_phases, store_phases
-from tests.campaigns.storage_soak.recovery.scene import Scene
+from tests.campaigns.storage_soak.recovery.harness import Harness
 from tests.campaigns.storage_soak.recovery.volumes import volume
 from tests.cluster.machines import Machines, context_of
 
-Phase = Callable[[Scene], Awaitable[None]]
+Phase = Callable[[Harness], Awaitable[None]]
 
 STORE_PHASES: dict[str, Phase] = {
     "plain-keys": store_phases.plain_keys,
@@ -87,23 +87,23 @@ class Recovery:
             Client(endpoints, tls=tls, timeout=CALL_SECONDS) as kv,
             Client(endpoints, tls=tls, timeout=PATIENCE_SECONDS) as patient,
         ):
-            scene = Scene(Cluster(self._machines, patient, self._record), kv, self._record, self._seed)
+            harness = Harness(Cluster(self._machines, patient, self._record), kv, self._record, self._seed)
             for name in phases:
                 began = time.monotonic()
                 before = self._record.counts.copy()
                 try:
-                    await (STORE_PHASES | DISK_PHASES)[name](scene)
-                    await _check_recovered(scene, name)
+                    await (STORE_PHASES | DISK_PHASES)[name](harness)
+                    await _check_recovered(harness, name)
                 finally:
                     counts = ", ".join(f"{what} {count}" for what, count in (self._record.counts - before).items())
                     self._report(f"{name} on {self._members}, {time.monotonic() - began:.0f} s: {counts}")
 
 
-async def _check_recovered(scene: Scene, name: str) -> None:
-    for machine in scene.cluster.machines:
+async def _check_recovered(harness: Harness, name: str) -> None:
+    for machine in harness.cluster.machines:
         check_running(machine)
-    await scene.cluster.wait_for_no_alarm()
+    await harness.cluster.wait_for_no_alarm()
     # A new key of this size is never admitted to the reserve.
-    await until(lambda: scene.put(f"after/{name}", 10_000), "the store does not grow again")
-    await scene.check_keys()
-    await scene.cluster.compare_hashes()
+    await until(lambda: harness.put(f"after/{name}", 10_000), "the store does not grow again")
+    await harness.check_keys()
+    await harness.cluster.compare_hashes()

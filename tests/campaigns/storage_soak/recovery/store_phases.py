@@ -9,7 +9,7 @@ from itertools import count
 from recipes import Job, Message, Queue, Topic
 from tests.campaigns.storage_soak.cluster import running, until
 from tests.campaigns.storage_soak.load import TTL, checksum
-from tests.campaigns.storage_soak.recovery.scene import Scene
+from tests.campaigns.storage_soak.recovery.harness import Harness
 
 VALUE_BYTES = (200, 3000)
 BATCH = 8
@@ -25,11 +25,11 @@ ERROR_TEXT = "Max retries exceeded with url: /v3/send (Connection refused). " * 
 class _Stream:
     """The values of one queue or topic. Those that were acknowledged but not handled are in the record."""
 
-    def __init__(self, scene: Scene, name: str) -> None:
-        self._scene = scene
+    def __init__(self, harness: Harness, name: str) -> None:
+        self._scene = harness
         self._name = name
         self._handled: set[bytes] = set()
-        self.unread = scene.record.unread.setdefault(name, set())
+        self.unread = harness.record.unread.setdefault(name, set())
         self.is_failing = True
         self.failures = 0
 
@@ -61,27 +61,27 @@ class _Stream:
         await until(lambda: not self.unread, f"{self._name} was not drained", self.unread.__len__)
 
 
-async def plain_keys(scene: Scene) -> None:
+async def plain_keys(harness: Harness) -> None:
     """A program writes keys until the store is full, and a member is killed. Then it deletes most of its keys."""
     numbers = count()
 
     async def put() -> bool | None:
         number = next(numbers)
-        return await scene.put(f"{'plain' if number % 20 else 'kept'}/{number}", scene.rng.randint(100, 10_000))
+        return await harness.put(f"{'plain' if number % 20 else 'kept'}/{number}", harness.rng.randint(100, 10_000))
 
-    async with scene.coordinating():
-        await scene.fill(put)
-        victim = scene.rng.choice(list(scene.cluster.machines))
-        await scene.cluster.restart(victim, victim.kill, "kills")
-        await scene.check_coordination()
-        await scene.check_keys()
-        await scene.delete("plain/")
+    async with harness.coordinating():
+        await harness.fill(put)
+        victim = harness.rng.choice(list(harness.cluster.machines))
+        await harness.cluster.restart(victim, victim.kill, "kills")
+        await harness.check_coordination()
+        await harness.check_keys()
+        await harness.delete("plain/")
 
 
-async def failing_jobs(scene: Scene) -> None:
+async def failing_jobs(harness: Harness) -> None:
     """A queue fills the store, and its items fail and wait for a retry. Then the mail server is back."""
-    queue = Queue(scene.kv, "mail", max_tries=1000)
-    stream = _Stream(scene, queue.name)
+    queue = Queue(harness.kv, "mail", max_tries=1000)
+    stream = _Stream(harness, queue.name)
 
     async def send(job: Job) -> None:
         try:
@@ -89,54 +89,54 @@ async def failing_jobs(scene: Scene) -> None:
         except ConnectionError as error:
             await job.nack(str(error), delay=RETRY_SECONDS)
 
-    async with scene.coordinating():
-        await scene.fill(partial(stream.send, queue.put_many))
+    async with harness.coordinating():
+        await harness.fill(partial(stream.send, queue.put_many))
         async with running(queue.run(send, concurrency=WORKERS, ttl=TTL)):
             await stream.wait_for_failures(len(stream.unread))
-            await scene.check_coordination()
+            await harness.check_coordination()
             stream.is_failing = False
             await stream.wait_until_handled()
 
 
-async def dead_letters(scene: Scene) -> None:
+async def dead_letters(harness: Harness) -> None:
     """Every item fails permanently, until dead letters fill the store. Then a fixed worker requeues them."""
-    queue = Queue(scene.kv, "invoices", max_tries=1)
-    stream = _Stream(scene, queue.name)
+    queue = Queue(harness.kv, "invoices", max_tries=1)
+    stream = _Stream(harness, queue.name)
 
     async def requeue() -> bool:
-        await scene.load.attempt("requeues", queue.retry())
+        await harness.load.attempt("requeues", queue.retry())
         return not stream.unread
 
-    async with scene.coordinating(), running(queue.run(stream.handle, concurrency=WORKERS, ttl=TTL)):
-        await scene.fill(partial(stream.send, queue.put_many))
+    async with harness.coordinating(), running(queue.run(stream.handle, concurrency=WORKERS, ttl=TTL)):
+        await harness.fill(partial(stream.send, queue.put_many))
         await stream.wait_for_failures(len(stream.unread))
-        await scene.check_coordination()
+        await harness.check_coordination()
         stream.is_failing = False
         await until(requeue, "the dead letters were not handled", stream.unread.__len__)
 
 
-async def topic_messages(scene: Scene) -> None:
+async def topic_messages(harness: Harness) -> None:
     """A topic without limits fills the store while its group is down. The group catches up, and a limit is set."""
-    topic = Topic(scene.kv, "events", keep_messages=None)
-    stream = _Stream(scene, topic.name)
+    topic = Topic(harness.kv, "events", keep_messages=None)
+    stream = _Stream(harness, topic.name)
     consume = partial(topic.consume, "billing", shards=2, max_tries=1000, retry_delay=0.2, ttl=TTL)
-    async with scene.coordinating():
+    async with harness.coordinating():
         # The group has to exist: a full store admits no new one.
         stream.is_failing = False
         async with running(consume().run(stream.handle, concurrency=WORKERS)):
             await until(partial(stream.send, topic.publish_many), "publishing fails")
             await stream.wait_until_handled()
-        await scene.fill(partial(stream.send, topic.publish_many))
+        await harness.fill(partial(stream.send, topic.publish_many))
         stream.is_failing = True
         async with running(consume().run(stream.handle, concurrency=WORKERS)):
             await stream.wait_for_failures(min(100, len(stream.unread)))
-            await scene.check_coordination()
+            await harness.check_coordination()
             stream.is_failing = False
             await stream.wait_until_handled()
-        limited = Topic(scene.kv, topic.name, keep_bytes=scene.record.budget // 10)
+        limited = Topic(harness.kv, topic.name, keep_bytes=harness.record.budget // 10)
 
         async def is_trimmed() -> bool:
-            await scene.load.attempt("publishes", limited.publish(bytes(5000)))
-            return len(await topic.messages()) * VALUE_BYTES[1] < scene.record.budget // 2
+            await harness.load.attempt("publishes", limited.publish(bytes(5000)))
+            return len(await topic.messages()) * VALUE_BYTES[1] < harness.record.budget // 2
 
         await until(is_trimmed, "the topic's limit was not applied")

@@ -28,7 +28,7 @@ class Entry(NamedTuple):
     time: float
 
 
-class Stage:
+class Harness:
     """The processes of one scenario. The cluster is down until ``node.start()``."""
 
     def __init__(self, directory: Path) -> None:
@@ -78,12 +78,12 @@ class Stage:
 
 
 @contextmanager
-def staged(directory: Path) -> Iterator[Stage]:
-    """Yield a stage, and kill what still runs on it afterwards."""
-    stage = Stage(directory)
+def running_harness(directory: Path) -> Iterator[Harness]:
+    """Yield a harness, and kill what still runs in it afterwards."""
+    harness = Harness(directory)
     try:
-        yield stage
+        yield harness
     finally:
-        for program in stage.programs:
-            stage.kill(program)
-        stage.node.close()
+        for program in harness.programs:
+            harness.kill(program)
+        harness.node.close()

@@ -18,7 +18,7 @@ from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse, ResizeRequ
 from kvserver.proto.rpc_pb2 import DeleteRangeRequest, Member
 from tests.node.cluster import running
 from tests.node.shell import Shell, Ticket
-from tests.node.test_guarded import Client, do, guard, told
+from tests.node.test_authorization import Client, do, guard, told
 
 REPLACE_AFTER_SECONDS = 15
 

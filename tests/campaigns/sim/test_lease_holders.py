@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.campaigns.faults.checker import Event, HistoryError, KeyValue
-from tests.campaigns.sim.leasing import Lease, check_leases
+from tests.campaigns.sim.lease_holders import Lease, check_leases
 
 LOG = [Event(b"lock", 2, KeyValue(b"lock", b"h", 2, 2, 1, 7)), Event(b"lock", 3, None)]
 

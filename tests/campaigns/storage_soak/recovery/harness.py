@@ -12,7 +12,7 @@ from tests.campaigns.storage_soak.load import Load, checksum
 from tests.campaigns.storage_soak.record import Record
 
 
-class Scene:
+class Harness:
     """The state that lasts across the phases on one cluster.
 
     Attributes:

@@ -16,7 +16,7 @@ from kvserver.node.core.membership import Member, addition, promotion, removal
 from kvserver.proto import rpc_pb2 as pb
 from tests.node.cluster import Cluster, request, running
 from tests.node.shell import MEMBER, Shell, Ticket, put, txn
-from tests.node.test_guarded import DENIED, Client, do, guarded, told
+from tests.node.test_authorization import DENIED, Client, do, guarded, told
 
 QUOTA = 200_000
 AUTO = {"cluster_version": "3.7.0+4", "space_policy": "auto", "compacts_under_pressure": True, "quota_bytes": QUOTA}

@@ -24,7 +24,7 @@ class Version:
         return Event(type=Event.PUT, kv=self.kv, prev_kv=previous if self.kv.version > 1 else None)
 
 
-class Twin:
+class ReferenceModel:
     """All versions of all keys, never forgotten."""
 
     def __init__(self) -> None:

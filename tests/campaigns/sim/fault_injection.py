@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from tests.campaigns.sim.host import Host
 
 
-class Storm:
+class FaultInjector:
     """The faults of one run."""
 
     def __init__(self, cluster: Cluster) -> None:

@@ -39,7 +39,7 @@ from kvserver.raft import (
 )
 
 if TYPE_CHECKING:
-    from tests.campaigns.sim.forming.story import Story
+    from tests.campaigns.sim.forming.simulation import Simulation
 
 ELECTION_TICKS = 3
 
@@ -71,16 +71,16 @@ def apply_entry(membership: Membership, entry: Entry) -> ConfChange | None:
     return None
 
 
-class Box:
+class Host:
     """A machine with its flags, clock and disk. Others list it as ``address``; it advertises ``url``."""
 
-    def __init__(self, story: Story, address: str, addresses: list[str]) -> None:
-        self.story = story
+    def __init__(self, simulation: Simulation, address: str, addresses: list[str]) -> None:
+        self.simulation = simulation
         self.address = self.name = address
         self.url = f"https://{address}"
         self.addresses = addresses
-        self.clock_rate = story.rng.uniform(0.75, 1)
-        self.clock_offset = story.rng.uniform(0, 1e6)
+        self.clock_rate = simulation.rng.uniform(0.75, 1)
+        self.clock_offset = simulation.rng.uniform(0, 1e6)
         self.token_ends_at = 1 << 30
         self.wakes_at = 0
         """Until this tick it is off, or stands still."""
@@ -91,9 +91,9 @@ class Box:
     def wipe(self, *, was_member: bool = False) -> None:
         """End the process, and give the machine an empty data directory."""
         self.crash()
-        self.volume = Volume(Applicant(self.story.rng.getrandbits(48) + 1, self.name, (self.url,)), was_member)
+        self.volume = Volume(Applicant(self.simulation.rng.getrandbits(48) + 1, self.name, (self.url,)), was_member)
         self.id = self.volume.machine.id
-        self.story.owners[self.id] = self
+        self.simulation.owners[self.id] = self
 
     def image(self) -> Volume:
         """Return a copy of its disk."""
@@ -121,7 +121,7 @@ class Box:
         volume = self.volume
         if self.raft:
             members = (one.member_id for one in self.membership.members())
-            served = tuple(one for one in members if one in self.story.judge.served)
+            served = tuple(one for one in members if one in self.simulation.checker.served)
             return MachineStatus(volume.machine, promise=volume.promise, cluster_id=volume.cluster_id, served=served)
         return self.formation.standing() if self.formation else None
 
@@ -135,7 +135,7 @@ class Box:
             self.turn()
         elif self.volume.cluster_id:
             self._start_raft()
-            self.meet(self.story.witnesses(self))
+            self.meet(self.simulation.witnesses(self))
         else:
             self._go_round()
 
@@ -144,74 +144,74 @@ class Box:
     def _go_round(self) -> None:
         """Go on with a round, whose questions and answers may each take ticks."""
         if self.formation is None and not Formation.may_keep_id(self.volume.machine, self.volume.promise):
-            self.story.judge.renews_at_start(self)
+            self.simulation.checker.renews_at_start(self)
             self.wipe(was_member=self.volume.was_member)
-        story, volume = self.story, self.volume
+        simulation, volume = self.simulation, self.volume
         if self.formation is None:
-            self.formation = Formation(volume.machine, len(self.addresses), story.rng, promise=volume.promise)
+            self.formation = Formation(volume.machine, len(self.addresses), simulation.rng, promise=volume.promise)
         if self._answers is None:
             self._answers, self._unasked = {}, list(self.formation.addresses_to_poll(self.addresses))
-            self.round_began_at = story.now
+            self.round_began_at = simulation.now
         unasked, self._unasked = self._unasked, []
         for address in unasked:
-            if story.chance(story.lateness):
+            if simulation.chance(simulation.lateness):
                 self._unasked.append(address)
             else:
-                other = story.reach(self, address)
+                other = simulation.reach(self, address)
                 self._answers[address] = other.standing() if other else None
-        if self._unasked or story.chance(2 * story.lateness):
+        if self._unasked or simulation.chance(2 * simulation.lateness):
             return
         answers, self._answers = self._answers, None
-        blocker = BootstrapBlocker.OLD_TOKEN if story.now >= self.token_ends_at else BootstrapBlocker.NONE
+        blocker = BootstrapBlocker.OLD_TOKEN if simulation.now >= self.token_ends_at else BootstrapBlocker.NONE
         step = self.formation.decide(
             self.addresses, answers, BootstrapBlocker.FORMER_MEMBER if volume.was_member else blocker
         )
         match step:
             case Promise(proposal):
-                story.judge.promises(self, proposal)
+                simulation.checker.promises(self, proposal)
                 volume.promise = proposal
                 if proposal:
-                    story.owners[self.id] = self  # it may have the only remaining copy of another machine's disk
+                    simulation.owners[self.id] = self  # it may have the only remaining copy of another machine's disk
                 self.formation.promised(proposal)
-                story.stepped(self)
+                simulation.stepped(self)
             case Bootstrap(proposal):
-                story.judge.founds(self, proposal)
+                simulation.checker.founds(self, proposal)
                 self._enter(proposal.cluster_id, proposal)
             case RenewId():
-                story.count("id renewed", self.address)
+                simulation.count("id renewed", self.address)
                 self.wipe(was_member=volume.was_member)
             case Join(cluster_id, via):
-                self._apply(cluster_id, story.rng.choice(via))
+                self._apply(cluster_id, simulation.rng.choice(via))
             case _:
-                story.say(self.address, step)
+                simulation.say(self.address, step)
 
     def _apply(self, cluster_id: int, address: str) -> None:
         """Ask for admission, at the leader of the member at an address."""
-        story, machine = self.story, self.volume.machine
-        member = story.reach(self, address)
+        simulation, machine = self.simulation, self.volume.machine
+        member = simulation.reach(self, address)
         if not (member and member.raft and member.raft.leader_id):
             return
-        leader = story.reach(member, story.owners[member.raft.leader_id].address)
+        leader = simulation.reach(member, simulation.owners[member.raft.leader_id].address)
         if leader is None:
             return
-        if story.chance(story.lateness):
-            story.later(lambda: leader.admit(cluster_id, machine))
+        if simulation.chance(simulation.lateness):
+            simulation.later(lambda: leader.admit(cluster_id, machine))
         answer = leader.admit(cluster_id, machine)
         if self.volume.machine is not machine:
             return
         if isinstance(answer, MemberNotFoundError):
             self.wipe(was_member=self.volume.was_member)
         elif answer is True:
-            story.count("joined", self.address)
+            simulation.count("joined", self.address)
             self._enter(cluster_id, None)
 
     def _enter(self, cluster_id: int, proposal: BootstrapProposal | None) -> None:
-        self.story.judge.enters(self)
-        self.story.owners[self.id] = self
-        self.volume.cluster_id, self.volume.promise, self.volume.started_at = cluster_id, proposal, self.story.now
-        self.story.cluster_of[self.id] = cluster_id
+        self.simulation.checker.enters(self)
+        self.simulation.owners[self.id] = self
+        self.volume.cluster_id, self.volume.promise, self.volume.started_at = cluster_id, proposal, self.simulation.now
+        self.simulation.cluster_of[self.id] = cluster_id
         self._start_raft()
-        self.story.stepped(self)
+        self.simulation.stepped(self)
 
     # -- as a member ----------------------------------------------------------------------------------------------
 
@@ -219,10 +219,10 @@ class Box:
         volume = self.volume
         self.formation = None
         self.raft = RawNode(
-            Config(self.id, self.story.rng, ELECTION_TICKS),
+            Config(self.id, self.simulation.rng, ELECTION_TICKS),
             InitialState(volume.hard_state, volume.snapshot, list(volume.entries)),
         )
-        self.policy = HealingPolicy(self.raft, self.story.times)
+        self.policy = HealingPolicy(self.raft, self.simulation.times)
         self.heard_at: dict[int, int] = {}
         self.acknowledged_at: dict[int, int] = {}
         self._load(volume.snapshot)
@@ -232,7 +232,7 @@ class Box:
             )
         self.turn()
 
-    def meet(self, witnesses: list[Box]) -> None:
+    def meet(self, witnesses: list[Host]) -> None:
         """Take what running members have witnessed of this one, as when their connections open."""
         assert self.raft
         try:
@@ -240,16 +240,16 @@ class Box:
                 assert witness.raft
                 self.raft.check_acknowledged(witness.id, witness.raft.acknowledged_by(self.id))
         except RolledBackError as error:
-            self.story.judge.fences(self, error)
+            self.simulation.checker.fences(self, error)
             self.wipe(was_member=True)
 
     def _load(self, snapshot: Snapshot) -> None:
         self.membership = Membership(settings={"token": "one"})
-        for entry in self.story.judge.records[self.volume.cluster_id].log[: snapshot.index]:
+        for entry in self.simulation.checker.records[self.volume.cluster_id].log[: snapshot.index]:
             apply_entry(self.membership, entry)
 
     def _observe(self) -> None:
-        self.policy.observe(self.membership, self.clock_offset + self.story.now * self.clock_rate)
+        self.policy.observe(self.membership, self.clock_offset + self.simulation.now * self.clock_rate)
 
     def admit(self, cluster_id: int, applicant: Applicant) -> bool | KvError:
         """Return whether a machine is a member, or why it is refused."""
@@ -260,7 +260,7 @@ class Box:
             decision = self.policy.admit(applicant)
         except KvError as error:
             if error.code == Code.ALREADY_EXISTS:
-                self.story.count("name refused", applicant)
+                self.simulation.count("name refused", applicant)
             return error
         self.propose(decision)
         return decision is None
@@ -268,7 +268,7 @@ class Box:
     @property
     def is_awake(self) -> bool:
         """Whether it runs now."""
-        return self.wakes_at <= self.story.now
+        return self.wakes_at <= self.simulation.now
 
     def propose(self, decision: Decision | None) -> None:
         """Propose what was decided."""
@@ -276,7 +276,7 @@ class Box:
         if decision is None:
             return
         if isinstance(decision, HandoverDecision):
-            self.story.count("handover", self.address, decision.words)
+            self.simulation.count("handover", self.address, decision.words)
             self.raft.transfer_leader(decision.target)
             self.turn()
             return
@@ -286,27 +286,27 @@ class Box:
                     log_records.SETTINGS + log_records.encode_settings(decision.values, decision.expected)
                 )
             else:
-                self.story.judge.decides(self, decision)
+                self.simulation.checker.decides(self, decision)
                 self.raft.propose_conf_change(decision.change)
         except ProposalDroppedError:
             return
         self.policy.proposed()
         self.turn()
         if isinstance(decision, MemberDecision):
-            self.story.stepped(self)
+            self.simulation.stepped(self)
 
     def turn(self) -> None:
         """Write, send and apply what the Raft core has."""
-        raft, volume, story = self.raft, self.volume, self.story
+        raft, volume, simulation = self.raft, self.volume, self.simulation
         while raft and (ready := raft.ready()):
-            story.messages += ready.messages
+            simulation.messages += ready.messages
             if ready.needs_persist:
                 if ready.snapshot:
                     volume.snapshot, volume.entries = ready.snapshot, []
                 volume.hard_state = ready.hard_state or volume.hard_state
                 if ready.entries:
                     volume.entries[ready.entries[0].index - volume.snapshot.index - 1 :] = ready.entries
-                story.messages += ready.messages_after_persist
+                simulation.messages += ready.messages_after_persist
                 raft.persisted(ready)
                 if ready.snapshot:
                     self._load(ready.snapshot)
@@ -315,7 +315,7 @@ class Box:
                 return
             for entry in ready.committed_entries:
                 change = apply_entry(self.membership, entry)
-                story.judge.applies(self, entry)
+                simulation.checker.applies(self, entry)
                 raft.applied_to(entry.index)
                 if change:
                     raft.apply_conf_change(change)
