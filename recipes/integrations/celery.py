@@ -177,15 +177,15 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         )
 
     def _reaches_broker(self) -> bool:
-        """Return whether the broker accepts a new connection. An idle one does not notice that it is broken."""
-        with self.app.connection_for_write() as connection:
-            try:
-                connection.ensure_connection(max_retries=0)
-            except OperationalError as error:
-                if not self._is_broker_down:
-                    logger.warning("beat cannot reach its broker, and leaves due runs to other processes: %s", error)
-                self._is_broker_down = True
-                return False
+        """Return whether a broker accepts a new connection. An idle one does not notice that it is broken."""
+        try:
+            with self.app.connection_for_write() as connection:
+                _connect_to_any(connection)
+        except OperationalError as error:
+            if not self._is_broker_down:
+                logger.warning("beat cannot reach its broker, and leaves due runs to other processes: %s", error)
+            self._is_broker_down = True
+            return False
         self._is_broker_down = False
         return True
 
@@ -216,6 +216,16 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def info(self) -> str:
         """The scheduler's line in beat's startup banner."""
         return f"    . keys -> {self._client.namespace.decode(errors='replace')}{self._prefix}"
+
+
+def _connect_to_any(connection: Any) -> None:
+    """Try each failover URL once. Kombu's own retries sleep, and skip URLs with the ``shuffle`` strategy."""
+    for alternate in connection.alt[1:]:
+        with suppress(OperationalError):
+            connection.ensure_connection(max_retries=0)
+            return
+        connection.switch(alternate)
+    connection.ensure_connection(max_retries=0)
 
 
 def _may_have_changed(schedule: schedules.BaseSchedule, record: _Record) -> bool:

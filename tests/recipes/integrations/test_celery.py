@@ -211,6 +211,16 @@ def test_a_process_without_its_broker_leaves_the_run_to_another(fleet: Fleet, ca
     assert fleet.advance(60, cut_off) == ["poll"]
 
 
+@pytest.mark.parametrize("strategy", ["round-robin", "shuffle"])
+def test_any_of_the_failover_brokers_is_enough(fleet: Fleet, strategy: str) -> None:
+    scheduler = fleet.start({"poll": 60}, broker_failover_strategy=strategy)
+    down = f"amqp://127.0.0.1:{refusing_port()}"
+    scheduler.app.conf.broker_write_url = f"{down};{down}"
+    assert fleet.advance(60, scheduler) == []
+    scheduler.app.conf.broker_write_url = f"{down};{down};memory://"
+    assert fleet.advance(1, scheduler) == ["poll"]
+
+
 def test_a_restart_catches_up_once_and_does_not_delay_an_interval(fleet: Fleet) -> None:
     entries = {"report": crontab(0, 13), "weekly": 7 * 24 * HOUR}
     fleet.start(entries)
