@@ -14,8 +14,9 @@ from recipes._base.instance import Instance
 from recipes._base.instruments import tracer
 from recipes._core.telemetry import inject_context
 from recipes.client.lease_clock import now
+from recipes.routing.aiohttp_internals import has_expired, has_free_connection, timer_of
 from recipes.routing.extras import requires_extra
-from recipes.routing.failures import Failure
+from recipes.routing.failures import Failure, causes
 from recipes.routing.http_call import (
     FAILURE_STATUSES,
     IDEMPOTENT_METHODS,
@@ -30,7 +31,6 @@ from recipes.routing.upstream import Upstream
 
 with requires_extra("aiohttp"):
     import aiohttp
-    from aiohttp.helpers import BaseTimerContext
     from aiohttp.http import HttpProcessingError
     from multidict import CIMultiDict
 
@@ -51,7 +51,7 @@ class Middleware:
 
     def __init__(self, client: AnyClient, *, services: Iterable[Listed] = ()) -> None:
         self._resolver = Resolver(client, services)
-        self._failed: dict[BaseTimerContext, tuple[aiohttp.ClientRequest, Exception]] = {}
+        self._failed: dict[object, tuple[aiohttp.ClientRequest, Exception]] = {}  # by timer
 
     async def __call__(
         self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
@@ -80,9 +80,10 @@ class Middleware:
             raise
 
     def _expect_repeat(self, request: aiohttp.ClientRequest, error: Exception) -> None:
-        timer = _timer_of(request)
-        self._failed[timer] = (request, error)
-        asyncio.get_running_loop().call_later(REPEAT_SECONDS_MAX, self._failed.pop, timer, None)
+        timer = timer_of(request)
+        if timer is not None:
+            self._failed[timer] = (request, error)
+            asyncio.get_running_loop().call_later(REPEAT_SECONDS_MAX, self._failed.pop, timer, None)
 
     def _reject_repeat(self, request: aiohttp.ClientRequest) -> None:
         """Fail aiohttp's own retry with the error that caused it.
@@ -90,7 +91,7 @@ class Middleware:
         That retry cannot be turned off. It would double the attempts, and before 3.14.5 it sends what is left of a
         consumed upload. It builds a new request, whereas outer middleware that retries passes the same one again.
         """
-        timer = _timer_of(request)
+        timer = timer_of(request)
         if timer in self._failed:
             failed_request, error = self._failed[timer]
             if request is not failed_request:
@@ -108,7 +109,9 @@ class _AiohttpCall(HttpCall):
     def __init__(self, upstream: Upstream, request: aiohttp.ClientRequest, began: float) -> None:
         self._request = request
         self._began = began
-        self._contacted: float | None = None  # since when this attempt waits for the instance, and not for the pool
+        self._admitted: float | None = None  # when this attempt began, unless the pool was full
+        self._sent: float | None = None
+        self._upload: asyncio.Task[None] | None = None
         self._is_in_memory = isinstance(request.body, bytes | aiohttp.BytesPayload)
         super().__init__(upstream, self._is_in_memory and request.method in IDEMPOTENT_METHODS)
 
@@ -117,16 +120,18 @@ class _AiohttpCall(HttpCall):
             return Failure.UPLOAD_FAILED
         if self._request.session.closed:
             return Failure.CANCELLED
-        if isinstance(error, TimeoutError) and _has_expired(self._request):
-            return self._deadline_failure()
+        if isinstance(error, TimeoutError) and has_expired(self._request):
+            return self._deadline_failure(error)
         if isinstance(error, aiohttp.ConnectionTimeoutError):
             # `connect` includes the wait for the pool, and `sock_connect` does not.
-            is_sock_connect = raised_in(error.__cause__, "._create_connection")
-            return Failure.CONNECT_FAILED if is_sock_connect or self._contacted is not None else Failure.POOL_FULL
+            is_sock_connect = _was_connecting(error.__cause__)
+            return (
+                Failure.CONNECT_FAILED if is_sock_connect or self._contacted(error) is not None else Failure.POOL_FULL
+            )
         if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ServerFingerprintMismatch):
             return connect_failure(error)
-        if isinstance(error, TimeoutError):  # `sock_read`, or a timeout of inner middleware
-            return Failure.POOL_FULL if self._contacted is None else Failure.NO_RESPONSE
+        if isinstance(error, TimeoutError) and not isinstance(error, aiohttp.SocketTimeoutError):  # of inner middleware
+            return Failure.DEADLINE_SPENT if self._contacted(error) is None else Failure.NO_RESPONSE
         is_malformed = isinstance(error.__cause__, HttpProcessingError)
         if is_malformed or isinstance(error, aiohttp.ClientConnectionError | aiohttp.ClientPayloadError):
             return Failure.NO_RESPONSE
@@ -134,13 +139,22 @@ class _AiohttpCall(HttpCall):
             return Failure.ERROR_STATUS  # raised by inner middleware
         return Failure.INVALID_REQUEST if isinstance(error, ValueError) else Failure.OTHER
 
-    def _deadline_failure(self) -> Failure:
+    def _deadline_failure(self, error: Exception) -> Failure:
         # A slow generator cannot be told from an instance that stopped reading, so neither counts.
-        if not self._is_in_memory and _is_uploading(self._request):
+        is_uploading = self._upload is not None and (self._upload.cancelled() or not self._upload.done())
+        if is_uploading and not self._is_in_memory:
             return Failure.DEADLINE_SPENT
-        if self._contacted is None or self._contacted - self._began > now() - self._contacted:
+        contacted = self._contacted(error)
+        if contacted is None or contacted - self._began > now() - contacted:
             return Failure.DEADLINE_SPENT
         return Failure.DEADLINE_EXCEEDED
+
+    def _contacted(self, timeout: Exception) -> float | None:
+        """Return since when the attempt had waited for the instance, and not for the pool or inner middleware."""
+        if self._sent is not None:
+            return self._sent
+        cancellation = next((each for each in causes(timeout) if isinstance(each, asyncio.CancelledError)), None)
+        return self._admitted if _was_connecting(cancellation) else None
 
     def unavailable(self, message: str) -> Exception:
         return _unavailable(self._request, message)
@@ -149,15 +163,19 @@ class _AiohttpCall(HttpCall):
         """Send the request to an instance. Leave it unchanged: outer middleware may send it again, to any host."""
         request = self._request
         original = (request.url, request.headers, request.server_hostname, request.response_class)
-        self._contacted = None
+        self._sent = None
         try:
-            _timer_of(request).assert_timeout()
+            if has_expired(request):
+                raise TimeoutError
             self._address(instance)
-            self._note_contact()
+            self._observe()
+            request.update_expect_continue()  # an earlier attempt has used up the future for `100 Continue`
             return await self._receive(await handler(request))
-        except asyncio.CancelledError:
-            if _has_expired(request):  # the session turns this cancellation into a TimeoutError
-                self.end(TimeoutError())
+        except asyncio.CancelledError as cancellation:
+            if has_expired(request):  # the session turns this cancellation into a TimeoutError
+                timeout = TimeoutError()
+                timeout.__cause__ = cancellation
+                self.end(timeout)
             raise
         finally:
             request.url, request.headers, request.server_hostname, request.response_class = original
@@ -174,16 +192,15 @@ class _AiohttpCall(HttpCall):
             request.headers = request.headers.copy()
             inject_context(request.headers)
 
-    def _note_contact(self) -> None:
-        """Record when the wait for the instance begins: now, or after a wait for the pool, when the request is sent."""
+    def _observe(self) -> None:
+        """Record the attempt's progress. aiohttp creates the response when it has a connection and starts to send."""
         request = self._request
-        if not _is_pool_full(request):
-            self._contacted = now()
-            return
+        self._admitted = now() if has_free_connection(request) else None
         response_class = request.response_class
 
         def create_response(*args: Any, **options: Any) -> aiohttp.ClientResponse:
-            self._contacted = now()
+            self._sent = now()
+            self._upload = options.get("writer")
             return response_class(*args, **options)
 
         request.response_class = create_response  # type: ignore[assignment]
@@ -210,30 +227,12 @@ class _AiohttpCall(HttpCall):
         # The body does not record `total`. Its error has a cause only if it ended a wait, and not a slow consumer.
         error = sys.exception()
         has_ended_wait = isinstance(error, TimeoutError) and isinstance(error.__cause__, asyncio.CancelledError)
-        return error if has_ended_wait and _has_expired(self._request) else None
+        return error if has_ended_wait and has_expired(self._request) else None
 
 
-def _timer_of(request: aiohttp.ClientRequest) -> BaseTimerContext:
-    """Return the timer of ``total``, which has no public accessor. It is also all that a call's requests share."""
-    return request._timer
-
-
-def _has_expired(request: aiohttp.ClientRequest) -> bool:
-    try:
-        _timer_of(request).assert_timeout()
-    except TimeoutError:
-        return True
-    return False
-
-
-def _is_pool_full(request: aiohttp.ClientRequest) -> bool:
-    """aiohttp publishes this only to a ``TraceConfig``, which middleware cannot add."""
-    connector = request.session.connector
-    return connector is not None and connector._available_connections(request.connection_key) <= 0
-
-
-def _is_uploading(request: aiohttp.ClientRequest) -> bool:
-    return request._writer is not None
+def _was_connecting(error: BaseException | None) -> bool:
+    """Return whether an error passed through the method that aiohttp documents for connectors to override."""
+    return raised_in(error, "._create_connection")
 
 
 def _is_upload_error(error: BaseException | None) -> bool:

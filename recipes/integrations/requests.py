@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import weakref
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
@@ -10,6 +11,7 @@ from urllib.parse import urlsplit
 
 from recipes._base.instance import Instance
 from recipes._core.telemetry import inject_context
+from recipes.client.background import background_loop
 from recipes.client.forking import keep, register_after_fork
 from recipes.discovery.own_address import join_host_port
 from recipes.routing.extras import requires_extra
@@ -81,7 +83,7 @@ class Adapter(HTTPAdapter):
                 response = super().send(call.addressed(instance), stream, timeout, verify, cert, {})
                 response.url, response.request = str(request.url), request
                 call.failed = response.status_code in FAILURE_STATUSES
-                if stream:
+                if stream or response.is_redirect:  # the session follows a redirect even if its body is unreadable
                     _end_on_release(response.raw, call)
                 else:
                     _ = response.content  # read within the attempt, so that a truncated body can be retried
@@ -118,7 +120,10 @@ class _RequestsCall(HttpCall):
         if not isinstance(error, _TRANSPORT_ERRORS):
             return Failure.INVALID_REQUEST if isinstance(error, ValueError) else Failure.OTHER
         # A failed handshake raises SSLError, ReadTimeout or ConnectionError, just like a failure after sending.
-        was_connecting = any(raised_in(each, "Connection.connect") for each in wrapped)
+        # Without that evidence the request counts as sent, so it is repeated only if that is safe.
+        was_connecting = any(
+            isinstance(each, _CONNECT_ERRORS) or raised_in(each, "Connection.connect") for each in wrapped
+        )
         return connect_failure(error) if was_connecting and not self._has_own_retries else Failure.NO_RESPONSE
 
     def unavailable(self, message: str) -> Exception:
@@ -140,6 +145,8 @@ class _RequestsCall(HttpCall):
         prepared: requests.PreparedRequest = routed
         return prepared
 
+
+_CONNECT_ERRORS = (urllib3.exceptions.NewConnectionError, urllib3.exceptions.ConnectTimeoutError)
 
 _TRANSPORT_ERRORS = (
     requests.ConnectionError,
@@ -203,14 +210,18 @@ class _ObservedFile(_ObservedIterable):
 
 
 def _end_on_release(raw: Any, call: HttpCall) -> None:
-    """End the call when the response has been read or closed, or when a read fails."""
+    """End the call when the response has been read, closed or garbage-collected, or when a read fails."""
     release = raw.release_conn
     handled_by_caller = sys.exception()
+    # On the loop, because the collector may interrupt a thread that is updating the view.
+    when_abandoned = weakref.finalize(raw, background_loop().call_soon_threadsafe, call.end)
+    when_abandoned.atexit = False
 
     def end_and_release() -> None:
         # urllib3 releases the connection while the error of a read propagates, before any wrapper could see it.
         error = sys.exception()
         has_read_failed = error is not handled_by_caller and isinstance(error, urllib3.exceptions.HTTPError)
+        when_abandoned.detach()
         call.end(error if has_read_failed else None)
         release()
 

@@ -60,6 +60,12 @@ class _Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
     server: Backend
 
+    def handle_expect_100(self) -> bool:
+        if self.server.behavior != "drop":
+            return super().handle_expect_100()
+        self.close_connection = True
+        return False
+
     def respond(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.received.append((self.command, self.headers["Host"], self.path, body))
@@ -78,6 +84,8 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_header("Location", self.server.location)
             if behavior == "close":
                 self.send_header("Connection", "close")
+            if self.path.startswith("/not-gzip"):
+                self.send_header("Content-Encoding", "gzip")
             if self.path == "/endless":
                 self.send_header("Transfer-Encoding", "chunked")
                 text = b"1\r\nx\r\n"

@@ -15,6 +15,7 @@ from recipes.integrations.aiohttp import Middleware
 from recipes.routing.upstream import ATTEMPTS_MAX
 from tests.recipes.integrations.backends import Backend, calling
 from tests.recipes.integrations.conftest import register
+from tests.support.processes import refusing_port
 from tests.support.waiting import eventually
 
 Start = Callable[..., Backend]
@@ -94,6 +95,62 @@ async def test_total_counts_for_a_stalled_body_but_not_for_a_slow_consumer(
                     response._timer.timeout()
                 await response.read()
     assert ("ejecting" in caplog.text) == is_reading
+
+
+def test_a_retry_waits_for_its_own_100_continue(cluster: sync.Client, backend: Start) -> None:
+    good = backend()
+    register(cluster, backend("drop").address, good.address)
+    with calling("aiohttp", cluster) as caller:
+        assert caller.send("PUT", "http://payments/", b"body", expect100=True)[:2] == (200, good.address)
+    assert [body for *_, body in good.received] == [b"body"]
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("limit", ["connect", "total"])
+async def test_a_pool_that_fills_during_inner_middleware_does_not_count(
+    cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, limit: str
+) -> None:
+    monkeypatch.setattr("recipes.integrations.aiohttp.now", lambda: 0.0)
+    other = backend()
+
+    async def fill_pool(request: Any, handler: Any) -> Any:
+        async with request.session.get(f"http://{other.address}/endless", middlewares=()):
+            if limit == "total":
+                asyncio.get_running_loop().call_soon(request._timer.timeout)
+            return await handler(request)
+
+    timeout = aiohttp.ClientTimeout(connect=0.02) if limit == "connect" else aiohttp.ClientTimeout(total=600)
+    async with watched(cluster, backend(), fill_pool) as session:
+        with pytest.raises(TimeoutError):
+            await session.get("http://payments/", timeout=timeout)
+    assert "ejecting" not in caplog.text
+
+
+@pytest.mark.asyncio
+async def test_a_timeout_of_inner_middleware_before_sending_does_not_count(
+    cluster: sync.Client, backend: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def fetch_token(request: Any, handler: Any) -> Any:
+        raise TimeoutError
+
+    async with watched(cluster, backend(), fetch_token) as session:
+        with pytest.raises(TimeoutError):
+            await session.get("http://payments/")
+    assert "ejecting" not in caplog.text
+
+
+def test_calls_fail_over_without_the_internals_of_aiohttp(
+    cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recipes.routing.aiohttp_internals.TIMER", "renamed")
+    monkeypatch.setattr("recipes.routing.aiohttp_internals.FREE_CONNECTIONS", "renamed")
+    good = backend()
+    register(cluster, f"127.0.0.1:{refusing_port()}", backend("drop").address, good.address)
+    with calling("aiohttp", cluster) as caller:
+        assert caller.send("PUT", "http://payments/", b"body")[:2] == (200, good.address)
+        good.behavior = "drop"
+        with pytest.raises(aiohttp.ClientConnectionError):
+            caller.send("GET", "http://payments/")
 
 
 @asynccontextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import io
 from collections.abc import Callable, Iterator
 
@@ -14,6 +15,7 @@ from recipes.integrations.requests import Adapter
 from tests.recipes.integrations.backends import Backend
 from tests.recipes.integrations.conftest import register
 from tests.support.processes import refusing_port
+from tests.support.waiting import until
 
 URL = "http://payments/"
 Open = Callable[..., requests.Session]
@@ -78,3 +80,30 @@ def test_exhausted_status_retries_of_urllib3_are_not_repeated(session_for: Open,
     with pytest.raises(requests.exceptions.RetryError):
         session.get(URL)
     assert len(failing.received) == 2
+
+
+def test_a_redirect_is_followed_although_its_body_is_unreadable(session_for: Open, backend: Start) -> None:
+    instance = backend()
+    session = session_for(instance.address)
+    for base in (f"http://{instance.address}/", URL):
+        assert session.get(f"{base}not-gzip/moved").url == f"{base}target"
+
+
+def test_an_abandoned_stream_stops_counting_as_outstanding(cluster: sync.Client, backend: Start) -> None:
+    register(cluster, backend().address)
+    with sync.Registry(cluster).discover("payments") as view, requests.Session() as session:
+        session.mount("http://", Adapter(cluster, services=[view]))
+        response = session.get(URL, stream=True)
+        assert view._inner._outstanding == {"0": 1}
+        connection = response.raw.connection
+        del response
+        gc.collect()
+        connection.close()
+        until(lambda: view._inner._outstanding == {})
+
+
+def test_a_refused_post_moves_on_without_the_traceback(
+    session_for: Open, backend: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recipes.integrations.requests.raised_in", lambda *_: False)
+    assert session_for(f"127.0.0.1:{refusing_port()}", backend().address).post(URL).ok
