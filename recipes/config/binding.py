@@ -50,6 +50,7 @@ from recipes.config.schema import (
     without_values,
 )
 from recipes.config.secret_fields import ALIASES_MARK, secret_paths
+from recipes.config.string_formats import FORMAT_MARK, SCHEMES_MARK
 from recipes.config.syntax import json_mistake
 from recipes.errors import ConfigInvalidError
 
@@ -368,7 +369,7 @@ class Binding(Generic[Model]):
         """Return the schema to store for editors. No field is required if the environment can supply values."""
         omitted = ("default", "examples", *(["required"] if self._reads_environment else []))
         shared = without_values(self._schema, omitted)
-        if not self._survey.met_parser and "'format':" in repr(shared):
+        if not self._survey.met_parser and any(f"{rule!r}:" in repr(shared) for rule in ("format", FORMAT_MARK)):
             shared[STANDARD_FORMATS_MARK] = True
         return shared
 
@@ -456,6 +457,23 @@ class _LenientSchemaGenerator(GenerateJsonSchema):
         self.met_settings |= is_settings(schema["cls"])
         return super().model_schema(schema)
 
+    def decimal_schema(self, schema: core_schema.DecimalSchema) -> JsonSchemaValue:
+        rules = super().decimal_schema(schema)
+        for choice in rules.get("anyOf", [rules]):
+            if choice.get("type") == "string":
+                choice[FORMAT_MARK] = "decimal"
+        return rules
+
+    def datetime_schema(self, schema: core_schema.DatetimeSchema) -> JsonSchemaValue:
+        rules = super().datetime_schema(schema)
+        return {**rules, FORMAT_MARK: "aware-date-time"} if schema.get("tz_constraint") == "aware" else rules
+
+    def url_schema(self, schema: core_schema.UrlSchema) -> JsonSchemaValue:
+        return _with_schemes(super().url_schema(schema), schema.get("allowed_schemes"))
+
+    def multi_host_url_schema(self, schema: core_schema.MultiHostUrlSchema) -> JsonSchemaValue:
+        return _with_schemes(super().multi_host_url_schema(schema), schema.get("allowed_schemes"))
+
     def model_fields_schema(self, schema: core_schema.ModelFieldsSchema) -> JsonSchemaValue:
         return _with_aliases(super().model_fields_schema(schema), schema["fields"])
 
@@ -474,6 +492,10 @@ class _LenientSchemaGenerator(GenerateJsonSchema):
 
     def handle_invalid_for_json_schema(self, schema: CoreSchema, error_info: str) -> JsonSchemaValue:
         return {}
+
+
+def _with_schemes(rules: JsonSchemaValue, schemes: list[str] | None) -> JsonSchemaValue:
+    return {**rules, SCHEMES_MARK: list(schemes)} if schemes else rules
 
 
 def _with_aliases(group: JsonSchemaValue, fields: Mapping[str, Mapping[str, Any]]) -> JsonSchemaValue:

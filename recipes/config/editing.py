@@ -123,8 +123,11 @@ def parse_value(text: str, rules: list[Schema], stored: Json) -> Json:
     is_seconds = any(one.get("format") == "duration" for one in rules) and re.fullmatch(r"-?\d+(\.\d+)?", text)
     if is_string and not is_seconds and not (text == "null" and "null" in kinds):
         return text
+    # In a list of strings, such as versions or IDs, 1.10 must not become 1.1.
+    members = [one.get("items", one.get("additionalProperties")) for one in rules if one.get("type") != "null"]
+    holds_text = bool(members) and all(one == {"type": "string"} for one in members)
     try:
-        parsed = cast(Json, json.loads(text, parse_constant=str))
+        parsed = cast(Json, json.loads(text, parse_constant=str, parse_float=str if holds_text else float))
     except ValueError:
         return text
     # A Decimal or an ID takes both numbers and text, and a float would lose digits of it.

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import PurePosixPath
 from random import Random
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 from uuid import UUID
 
 import pydantic
@@ -18,8 +18,9 @@ import yaml
 from recipes import Client, ConfigInvalidError, ConfigStore, Flag, HotConfig
 from recipes.config.binding import Binding, raw_of, to_plain
 from recipes.config.document import format_of, write_document
+from recipes.config.editing import parse_value
 from recipes.config.field_names import path_of
-from recipes.config.schema import problems
+from recipes.config.schema import problems, rules_at
 from tests.recipes.ctl.test_admin import SECONDS, Kvctl, kvctl
 from tests.recipes.ctl.test_config import schema_of
 
@@ -134,6 +135,33 @@ def test_a_malformed_string_is_rejected_without_the_application(fields: dict[str
     assert problem.startswith(f"{next(iter(fields))}: should be a")
 
 
+@pytest.mark.parametrize(
+    ("kind", "wrong", "right"),
+    [
+        (int, "1e3", "1_000"),
+        (Decimal, "1,5", "1.5"),
+        (Decimal | None, "$5", 5),
+        (pydantic.HttpUrl, "localhost:8080", "HTTP://localhost:8080"),
+        (pydantic.PostgresDsn, "mysql://db/shop", "postgresql://a:1,b:2/shop"),
+        (pydantic.AwareDatetime, "2030-01-31T09:30", "2030-01-31T09:30+01:00"),
+        (datetime, 20300131, 1896082200),
+        (datetime, "2030", 0),
+        (date, 20300131, "2030-01-31"),
+        (timedelta, 10**20, 30),
+        (UUID, 7, str(USER)),
+        (IPv4Network, "10.0.0.1/8", "10.0.0.0/8"),
+        (pydantic.IPvAnyAddress, "localhost", "::1"),
+    ],
+)
+def test_a_typical_slip_is_rejected_without_the_application(kind: Any, wrong: Any, right: Any) -> None:
+    model = pydantic.create_model("Model", field=(kind, ...))
+    schema = Binding("c", model, "json").shared_schema()
+    (problem,) = problems({"field": wrong}, schema)
+    assert problem.startswith("field: should be a")
+    assert problems({"field": right}, schema) == []
+    model.model_validate({"field": right})
+
+
 def test_strings_are_not_checked_for_a_model_with_its_own_parser() -> None:
     class Own(pydantic.BaseModel):
         timeout: Annotated[timedelta, pydantic.BeforeValidator(lambda text: 60 * int(text.removesuffix("m")))]
@@ -152,6 +180,12 @@ def test_unquoted_ids_in_yaml_keep_their_spelling(user: str) -> None:
     assert yaml.safe_load(flag)["deny"] != [user]
     flags = Binding("c", Flags, "yaml").read(raw_of(f"beta: {flag}\nnamed: {{x: {flag}}}", "yaml"))
     assert flags.beta.deny == flags.named["x"].deny == (user,)
+
+
+def test_a_typed_list_of_strings_keeps_its_trailing_zeros() -> None:
+    rules = rules_at(Binding("c", Flags, "yaml").shared_schema(), ("beta", "allow"))
+    assert parse_value("[1.10]", rules, None) == ["1.10"]
+    assert parse_value("[1.10]", [{"type": "array", "items": {"type": "number"}}], None) == [1.1]
 
 
 @pytest.mark.parametrize("listed", [str(USER), str(USER).upper(), USER.hex, f"{{{USER}}}", USER.urn])
