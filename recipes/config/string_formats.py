@@ -8,7 +8,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
-from typing import Annotated
+from typing import Annotated, Any
 from uuid import UUID
 
 import pydantic
@@ -24,7 +24,7 @@ SCHEMES_MARK = "x-schemes"
 _YEAR_OR_DAY = re.compile(r"(19|20|21)\d\d(\d{4})?")
 """Numbers such as 2030 and 20300131, which pydantic would read as seconds since 1970."""
 
-_FORMATS: dict[str, tuple[object, str]] = {
+_FORMATS: dict[str, tuple[Any, str]] = {
     "duration": (timedelta, 'an unquoted number of seconds, or a duration such as "PT1M30S" or "00:01:30"'),
     "date": (date, "a date such as 2030-01-31"),
     "time": (time, "a time such as 09:30"),

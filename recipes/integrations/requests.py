@@ -214,7 +214,8 @@ def _end_on_release(raw: Any, call: HttpCall) -> None:
     release = raw.release_conn
     handled_by_caller = sys.exception()
     # On the loop, because the collector may interrupt a thread that is updating the view.
-    when_abandoned = weakref.finalize(raw, background_loop().call_soon_threadsafe, call.end)
+    loop = background_loop()
+    when_abandoned = weakref.finalize(raw, lambda: loop.call_soon_threadsafe(call.end))
     when_abandoned.atexit = False
 
     def end_and_release() -> None:
