@@ -13,7 +13,6 @@ import weakref
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from concurrent import futures
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any, Self, cast
 
 from recipes.client.lease_clock import now
@@ -156,17 +155,15 @@ class BackgroundCall(BlockingCall):
 
     def _continue_on_thread(self, route: Coroutine[Any, Any, Any]) -> None:
         try:
-            self._snapshot_arguments()
+            self._snapshot_request()
         except BaseException:
             route.close()
             raise
         context = contextvars.copy_context()  # for the current span
         threading.Thread(target=context.run, args=(self._run, route), name="recipes-grpc-connect", daemon=True).start()
 
-    def _snapshot_arguments(self) -> None:
-        """Copy the metadata and serialize a single request before the caller can reuse them, as grpcio does."""
-        if self._options.metadata is not None:
-            self._options = replace(self._options, metadata=tuple(self._options.metadata))
+    def _snapshot_request(self) -> None:
+        """Serialize a single request before the caller can reuse it, as grpcio does."""
         serializer = self._serializer
         original = self._request
         if serializer is None or self._method.streams_requests:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Generic
 
 from google.protobuf import descriptor_pool
@@ -105,7 +105,8 @@ class GrpcCall(ABC, Generic[C]):
         )
         self._destination = destination
         self._method = method
-        self._options = options
+        # Attempts start later, when the caller or an interceptor may have changed or consumed the original.
+        self._options = options if options.metadata is None else replace(options, metadata=tuple(options.metadata))
 
     @abstractmethod
     async def _resolve(self) -> Upstream:

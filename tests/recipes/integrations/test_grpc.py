@@ -87,6 +87,32 @@ def test_unavailable_is_retried_only_if_idempotent(unary: Unary, cluster: sync.C
     assert (bad.received, good.received) == ([b"1", b"2", b"3"], [b"1", b"2"])
 
 
+def test_a_retry_has_the_metadata_of_an_iterator(cluster: sync.Client, server: Start) -> None:
+    register(cluster, server(Code.UNAVAILABLE).address, server().address)
+    with Channel(cluster, "payments", idempotent=["Get"]) as channel:
+        _, call = channel.unary_unary("/t.Stock/Get").with_call(b"1", metadata=iter([("x-user", "ada")]))
+    assert dict(call.trailing_metadata()) == {"x-user": "ada"}
+
+
+@pytest.mark.asyncio
+async def test_each_async_attempt_starts_from_the_metadata_as_it_was_passed(
+    cluster: sync.Client, server: Start
+) -> None:
+    class AddToken(grpc.aio.UnaryUnaryClientInterceptor):
+        async def intercept_unary_unary(self, continuation: Any, details: Any, request: Any) -> Any:
+            details.metadata.add("x-token", "t")
+            return await continuation(details, request)
+
+    register(cluster, server(Code.UNAVAILABLE).address, server().address)
+    async with AsyncChannel(cluster, "payments", idempotent=["Get"], interceptors=[AddToken()]) as channel:
+        for metadata in ([("x-user", "ada")], grpc.aio.Metadata(("x-user", "ada"))):
+            call = channel.unary_unary("/t.Stock/Get")(b"1", metadata=metadata)
+            if isinstance(metadata, list):
+                metadata[0] = ("x-user", "the next caller")
+            assert await call == b"1"
+            assert sorted(await call.trailing_metadata()) == [("x-token", "t"), ("x-user", "ada")]
+
+
 def test_other_statuses_are_not_retried(unary: Unary, cluster: sync.Client, server: Start) -> None:
     register(cluster, server(grpc.StatusCode.INTERNAL).address, server().address)
     with pytest.raises(grpc.RpcError) as info:
