@@ -125,9 +125,8 @@ class _AiohttpCall(HttpCall):
         if isinstance(error, aiohttp.ConnectionTimeoutError):
             # `connect` includes the wait for the pool, and `sock_connect` does not.
             is_sock_connect = _was_connecting(error.__cause__)
-            return (
-                Failure.CONNECT_FAILED if is_sock_connect or self._contacted(error) is not None else Failure.POOL_FULL
-            )
+            has_contacted = is_sock_connect or self._contacted(error) is not None
+            return Failure.CONNECT_FAILED if has_contacted else Failure.POOL_FULL
         if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ServerFingerprintMismatch):
             return connect_failure(error)
         if isinstance(error, TimeoutError) and not isinstance(error, aiohttp.SocketTimeoutError):  # of inner middleware
