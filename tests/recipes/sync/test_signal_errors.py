@@ -12,7 +12,8 @@ import pytest
 from recipes._core import telemetry
 from recipes.client import direct
 from recipes.client.keepalive import KeepaliveHub
-from recipes.routing.upstream import Call
+from recipes.routing.failures import Failure
+from recipes.routing.upstream import Attempts
 from tests.support.platforms import needs_signals
 
 pytestmark = needs_signals
@@ -59,9 +60,16 @@ def test_a_call_to_a_service_is_not_retried_even_if_its_library_wraps_it() -> No
         except TimeoutError as error:
             raise ConnectionError("connect timed out") from error
 
+    class Call(Attempts):
+        def classify(self, error: Exception) -> Failure:
+            return Failure.CONNECT_FAILED
+
+        def unavailable(self, message: str) -> Exception:
+            return ConnectionError(message)
+
     upstream = Mock(error=None)
     upstream.view._acquire.return_value = (Mock(address="127.0.0.1:1"), {})
-    with pytest.raises(ConnectionError), Call(upstream, True, lambda _: True, ConnectionError):
+    with pytest.raises(ConnectionError), Call(upstream, True):
         send()
 
 
