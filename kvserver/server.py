@@ -144,6 +144,9 @@ class Server:
 
     async def _start_member(self, *, was_removed: bool) -> None:
         try:
+            # Before opening it: that would create an empty member beside a backup that awaits its cluster.
+            if self._is_standalone and (self.config.data_path / CLUSTER_FOLDER).exists():
+                raise _cluster_member_error(self.config)
             if self.config.backup_dir:
                 from kvserver.node.scheduled_backups import check_directory
 
@@ -182,7 +185,8 @@ class Server:
             engine.background_tasks.compactor.restore(self._clock.monotonic(), revision_times.ages())
             methods = build_methods(service) | time_methods(service, revision_times)
             if self._is_standalone:
-                _check_standalone(config, len(engine.machine.membership.members()))
+                if len(engine.machine.membership.members()) > 1:
+                    raise _cluster_member_error(config)
                 methods |= standalone_methods(service)
             metrics = Metrics()
             if config.metrics == "extensive":
@@ -467,11 +471,10 @@ class Server:
             self._closed.set_result(None)
 
 
-def _check_standalone(config: Config, member_count: int) -> None:
-    if member_count > 1 or (config.data_path / CLUSTER_FOLDER).exists():
-        raise StartupError(
-            f"{config.data_path} belongs to a member of a cluster: start it with kvserver, and connect to its address"
-        )
+def _cluster_member_error(config: Config) -> StartupError:
+    return StartupError(
+        f"{config.data_path} belongs to a member of a cluster: start it with kvserver, and connect to its address"
+    )
 
 
 async def _report_waiting(config: Config) -> None:

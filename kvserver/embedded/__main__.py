@@ -7,6 +7,7 @@ gets the cause of a failed start, even if the disk is full, and otherwise nothin
 from __future__ import annotations
 
 import os
+import signal
 import sys
 from contextlib import suppress
 
@@ -29,6 +30,9 @@ def _detach() -> None:
     if sys.platform == "win32":
         return  # the flags of CreateProcess have done both
     os.setsid()
+    # The client has blocked SIGINT. Ignoring it for a moment discards a Ctrl-C that was meant for the client.
+    signal.signal(signal.SIGINT, signal.signal(signal.SIGINT, signal.SIG_IGN))
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
     os.umask(0o077)
     try:
         inherited = [int(name) for name in os.listdir("/proc/self/fd")]

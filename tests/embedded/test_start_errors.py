@@ -14,7 +14,7 @@ import pytest
 from kvserver.storage import OsFileSystem
 from kvserver.system.embedded_files import EmbeddedFiles
 from kvserver.system.file_lock import try_lock
-from recipes._base.embedded import user
+from recipes._base.embedded import launch, user
 from recipes._base.embedded.user import EmbeddedUser, StartError
 from recipes.ctl.cli import main
 from recipes.errors import ClientError, UnavailableError, is_transient
@@ -177,3 +177,26 @@ def test_start_needs_no_working_directory(data_dir: Path, tmp_path: Path, monkey
         patch.chdir(release)
         release.rmdir()
         assert kv.get("key") is None
+
+
+@not_on_windows("has no signal masks")
+def test_ctrl_c_during_the_start_does_not_reach_the_server(
+    data_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    python = tmp_path / "python"
+    python.write_text(
+        f"#!{os.path.realpath(sys.executable)} -S\n"
+        "import os, signal, sys\n"
+        "os.kill(os.getpid(), signal.SIGINT)\n"
+        "os.execv(sys.executable, [sys.executable, *sys.argv[1:]])\n"
+    )
+    python.chmod(0o755)
+    monkeypatch.setattr(launch, "_interpreter", lambda: str(python))
+    with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv:
+        assert kv.get("key") is None
+
+
+def test_directory_that_awaits_a_cluster_restore_gets_no_empty_member(data_dir: Path) -> None:
+    (data_dir / "member" / "cluster" / "restore").mkdir(parents=True)
+    assert "belongs to a member of a cluster" in error_of(data_dir)
+    assert os.listdir(data_dir / "member") == ["cluster"]

@@ -94,7 +94,7 @@ def _spawn(command: list[str], environment: dict[str, str], lock: int, output: i
         command,
         environment,
         file_actions=streams,
-        setsigmask=(),
+        setsigmask=(signal.SIGINT,),  # until it has left the terminal's process group
         setsigdef=(signal.SIGTERM, signal.SIGINT),
     )
     return lambda: posix.waitpid(pid, 0)
