@@ -164,8 +164,12 @@ def test_read_only_and_full_disks_are_reported(options: str, cause: str, tmp_pat
 
 def test_output_of_the_interpreter_is_not_a_failure(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONWARNINGS", "no-such-action")  # Python complains, and continues
-    with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv:
-        assert kv.get("key") is None
+    files = EmbeddedFiles(str(data_dir))
+    os.makedirs(files.folder)
+    with try_lock(files.server_lock, shared=False) as lock:
+        started = launch.Launch(files.data_dir, lock.fileno())
+    until(lambda: started.report is not None)
+    assert started.report == ""
 
 
 @not_on_windows("cannot delete a working directory")
