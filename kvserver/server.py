@@ -409,7 +409,7 @@ class Server:
 
     @property
     def engine(self) -> Engine:
-        """The node's state."""
+        """Internal: the node's state, which may change in any release."""
         if self._assembly is None:
             raise RuntimeError("the server is not running")
         return self._assembly.engine

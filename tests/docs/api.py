@@ -22,7 +22,7 @@ SIGNATURE_WIDTH = 80
 LISTED_MEMBERS_MIN = 5
 CONSTRUCTED = {"AsyncChannel", "AsyncTransport", "CreateRevision", "Lease", "ModRevision", "Value", "Version"}
 """Classes that programs construct, although their docstrings list no arguments."""
-HIDDEN = {"after_fork"}
+HIDDEN = {"after_fork", "engine"}
 ALIASED_METHODS = {"Delivery.done", "Delivery.failed"}
 ALIASED_PARAMETERS = {"tries": "max_tries", "reason": "error"}
 """Released names that still work. The reference shows only the preferred ones."""
