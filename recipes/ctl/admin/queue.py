@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import shlex
+
+from kvserver.system.textfile import readable
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.ctl.admin.deletion import run_delete
@@ -12,7 +15,7 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.queue_workers import read_without_worker
 from recipes.inventory.queues import queue_names, read_queues
-from recipes.jobs.queue.queue import Queue
+from recipes.jobs.queue.queue import DEAD_ITEMS_MAX, Queue
 
 Record = dict[str, Json]
 
@@ -21,11 +24,27 @@ def run(invocation: Invocation) -> None:
     """Print all queues, or one queue's dead letters."""
     name = one_name(invocation, "queue")
     if name is None:
-        counts = ("ready", "delayed", "claimed", "dead", "waiting")
-        show(invocation, listed(invocation, RecipeKind.QUEUE, _queues), ("queue", *counts, "state"))
+        _print_queues(invocation)
     else:
-        columns = ("id", "priority", "tries", "error", "value", "headers")
-        show(invocation, listed(invocation, RecipeKind.QUEUE, lambda client: _dead(client, name), name), columns)
+        _print_dead_letters(invocation, name)
+
+
+def _print_queues(invocation: Invocation) -> None:
+    records = listed(invocation, RecipeKind.QUEUE, _queues)
+    if invocation.printer().name != "json":
+        # The table counts each item once, like the console. Scripts rely on the overlapping counts of QueueStats.
+        records = [record | {"ready": record["due"], "delayed": record["not_due"]} for record in records]
+    show(invocation, records, ("queue", "ready", "delayed", "claimed", "dead", "waiting", "state"))
+
+
+def _print_dead_letters(invocation: Invocation, name: str) -> None:
+    records = listed(invocation, RecipeKind.QUEUE, lambda client: _dead(client, name), name)
+    show(invocation, records, ("id", "priority", "tries", "error", "value", "headers"))
+    if len(records) == DEAD_ITEMS_MAX:
+        command = f"kvctl queue jobs {shlex.quote(name)} --state dead"
+        invocation.eprint(
+            readable(f"These are the first {DEAD_ITEMS_MAX} dead letters. To page through all: {command}")
+        )
 
 
 def retry(invocation: Invocation) -> None:
@@ -61,6 +80,8 @@ async def _queues(client: Client) -> list[Record]:
                 "claimed": stats.claimed,
                 "dead": stats.dead,
                 "waiting": stats.waiting,
+                "due": counts.waiting,
+                "not_due": counts.later,
                 "state": ", ".join(states) or "ok",
                 "no_worker": name in unattended,
                 "paused": pause is not None,

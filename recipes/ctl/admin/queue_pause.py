@@ -6,7 +6,7 @@ from kvserver.system.textfile import readable
 from recipes._base.arguments import author, plain_name
 from recipes.client.client import Client
 from recipes.ctl.admin.namespaces import listed
-from recipes.ctl.core.application import connected
+from recipes.ctl.core.application import connected, print_json
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory import queue_pause
@@ -20,7 +20,8 @@ def pause(invocation: Invocation) -> None:
 
     async def write(client: Client) -> None:
         earlier = await queue_pause.pause(client, name, client._core.config.user or author())
-        invocation.line(readable(f"{name}: paused" if earlier is None else f"{name}: already {earlier.description}"))
+        text = "paused" if earlier is None else f"already {earlier.description}"
+        _report(invocation, name, text, is_paused=True, has_changed=earlier is None)
         if old := await queue_pause.old_consumers(client, name):
             invocation.eprint(readable(f"warning: consumers before 0.5.0 ignore the pause; stop or upgrade {old}"))
 
@@ -33,11 +34,17 @@ def pause(invocation: Invocation) -> None:
 def resume(invocation: Invocation) -> None:
     """Let a queue's consumers claim items again."""
     name = _queue_name(invocation)
-    if connected(invocation, lambda client: queue_pause.resume(client, name)):
-        invocation.line(readable(f"{name}: resumed"))
-    else:
+    was_paused = connected(invocation, lambda client: queue_pause.resume(client, name))
+    if not was_paused:
         _is_known(invocation, name)
-        invocation.line(readable(f"{name}: was not paused"))
+    _report(invocation, name, "resumed" if was_paused else "was not paused", is_paused=False, has_changed=was_paused)
+
+
+def _report(invocation: Invocation, name: str, text: str, *, is_paused: bool, has_changed: bool) -> None:
+    if invocation.printer().name == "json":
+        print_json(invocation, {"queue": name, "paused": is_paused, "changed": has_changed})
+    else:
+        invocation.line(readable(f"{name}: {text}"))
 
 
 def _queue_name(invocation: Invocation) -> str:

@@ -50,7 +50,10 @@ _LOCKS_LONG = """Shows holders and waiters of locks and of anything with the sam
 
 _QUEUE_LONG = """Lists work queues, or a queue's dead letters. WAITING counts idle consumers, not items. STATE
 shows since when a queue is paused, and "no worker" if it has ready items but no worker, idle
-or busy."""
+or busy.
+
+The table counts each item once. In JSON, READY and DELAYED are "due" and "not_due", while "ready"
+and "delayed" count items by how they were enqueued, and include the claimed ones."""
 
 _PAUSE_LONG = """Running jobs finish, prefetched ones are released, and producers can still add items. The pause
 is stored in the cluster, so it outlasts restarts. Consumers of releases before 0.5.0 ignore

@@ -21,6 +21,7 @@ from recipes import (
     HotConfig,
     Lock,
     Once,
+    Put,
     Queue,
     Registry,
     Service,
@@ -31,6 +32,8 @@ from recipes import (
 from recipes._base.arguments import default_owner
 from recipes.ctl.cli import main
 from recipes.inventory import services
+from recipes.jobs.queue.keys import DEAD
+from recipes.jobs.queue.queue import DEAD_ITEMS_MAX
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from tests.support.processes import refusing_port
 from tests.support.waiting import eventually
@@ -235,6 +238,35 @@ async def test_queue_shows_counts_and_dead_letters(kv: Client, kvctl: Kvctl) -> 
     assert (dead["value"], dead["tries"], dead["error"]) == ("broken", 1, "by the test")
     assert dead["headers"] == {"tenant": "\x1b[2Jacme"}
     assert "tenant=\\x1b[2Jacme" in await kvctl("queue", "dead", "mail-out")
+
+
+async def test_queue_table_counts_each_item_once(kv: Client, kvctl: Kvctl) -> None:
+    queue = Queue(kv, "mail", retry_delay=0)
+    await queue.put("running")
+    await queue.put("due", delay=0.001, priority=200)
+    await queue.put("later", delay=3600)
+    async with queue.consumer(ttl=600) as consumer, await consumer.claim(timeout=SECONDS):
+        await queue.put("queued")
+        await queue.put("queued too")
+        assert (await kvctl("queue")).splitlines()[1].split()[:4] == ["mail", "3", "1", "1"]
+        (record,) = json.loads(await kvctl("queue", "-w", "json"))
+        assert (record["due"], record["not_due"], record["ready"], record["delayed"]) == (3, 1, 3, 2)
+
+
+async def test_pause_and_resume_print_json(kvctl: Kvctl) -> None:
+    for command, paused, changed in (("pause", True, True), ("pause", True, False), ("resume", False, True)):
+        printed = json.loads(await kvctl("queue", command, "mail", "-w", "json"))
+        assert printed == {"queue": "mail", "paused": paused, "changed": changed}
+
+
+async def test_a_cut_list_of_dead_letters_says_how_to_see_the_rest(kv: Client, endpoint: str, namespace: str) -> None:
+    keys = [f"queues/mail/{DEAD}100/{number}" for number in range(DEAD_ITEMS_MAX + 1)]
+    await kv.txn(then=[Put(key, "letter") for key in keys])
+    out, err = io.BytesIO(), io.BytesIO()
+    command = ["queue", "mail", "--endpoints", endpoint, "--namespace", namespace, "--command-timeout", f"{SECONDS}s"]
+    assert await asyncio.to_thread(main, command, io.BytesIO(), out, err, {}) == 0
+    assert out.getvalue().count(b"letter") == DEAD_ITEMS_MAX
+    assert b"kvctl queue jobs mail --state dead" in err.getvalue()
 
 
 async def test_config_publishes_stages_and_rolls_back(kv: Client, kvctl: Kvctl, tmp_path: Path) -> None:
