@@ -20,7 +20,7 @@ from recipes.inventory.access import if_permitted, scan_permitted
 from recipes.inventory.cron_state import ACTIVE, INVALID, NO_WORKER, OVERDUE, JobState, job_state
 from recipes.inventory.names import names_below
 from recipes.inventory.stored_schedules import ScheduleView, read_schedules, schedule_names, tasks_without_worker
-from recipes.jobs.cron.active_runs import GIVEN_UP, parse_open_run
+from recipes.jobs.cron.active_runs import GIVEN_UP, SKIPPED, parse_open_run
 from recipes.jobs.cron.keys import CRON_WORKERS, LAST_RUN, OPEN_RUNS, RUN_CLAIMS, RUNS, SCHEDULES, declarations_prefix
 from recipes.jobs.cron.missed_runs import MISSED
 from recipes.jobs.cron.run_report import RunError, RunReport
@@ -47,7 +47,8 @@ class CronJob:
         schedule: A cron expression or an interval in seconds, if it is known.
         zone: The expression's time zone.
         next: The next scheduled time, or None if it is unknown or nothing would run.
-        outcome: The :attr:`CronRun.state` of the latest run, or "".
+        outcome: The :attr:`CronRun.state` of the latest run that was not skipped, or "". It is ``missed`` once
+            a job without a worker is overdue.
     """
 
     job: str
@@ -160,8 +161,15 @@ async def _read_job(client: Client, job: str) -> CronJob:
         schedule=None if declaration is None else declaration.schedule,
         zone=None if declaration is None else declaration.zone,
         next=None if state.next_time is None else time_text(state.next_time),
-        outcome=recent[0].state if recent else "",
+        # Only a worker records a missed run, so without one there is no record yet.
+        outcome=_last_outcome(recent) if state.overdue_since is None else MISSED,
     )
+
+
+def _last_outcome(recent: Sequence[CronRun]) -> str:
+    """A skipped run is newer than the run that it overlapped, and must not hide that run's failure."""
+    states = [run.state for run in recent]
+    return next((state for state in states if state != SKIPPED), SKIPPED if states else "")
 
 
 def _last_claimed(seen: TxnResult) -> str | None:

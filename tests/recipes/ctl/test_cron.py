@@ -133,6 +133,25 @@ async def test_a_failed_manual_run_has_a_traceback_and_alerts_while_declared(
     assert await kv.get("fires.last/report") is None
 
 
+async def test_a_skipped_run_does_not_hide_the_outcome_of_the_run_that_it_overlapped(make, kv: Client, kvctl: Kvctl):
+    may_fail = asyncio.Event()
+
+    async def report() -> None:
+        await may_fail.wait()
+        raise OSError("no data")
+
+    async with make(report):
+        try:
+            await declared(kv)
+            await kvctl("cron", "trigger", "report")
+            await kvctl("cron", "trigger", "report", code=1)
+            assert (await listed(kvctl))[0]["outcome"] == "running"
+        finally:
+            may_fail.set()
+        await reach(kv, "skipped", "failed")
+        assert (await listed(kvctl))[0]["outcome"] == "failed"
+
+
 async def test_an_abandoned_run_keeps_its_last_error(kv: Client):
     async def report(fire: Fire) -> None:
         raise OSError(f"attempt {fire.tries}")
@@ -206,12 +225,13 @@ async def test_a_request_that_no_worker_takes_is_withdrawn(kv: Client):
     assert not await kv.range("fires.schedule/", prefix=True)
 
 
-async def test_a_job_whose_workers_are_gone_alerts_once_a_run_is_overdue(kv: Client, endpoint, namespace):
+async def test_a_job_whose_workers_are_gone_alerts_once_a_run_is_overdue(kv: Client, kvctl: Kvctl, endpoint, namespace):
     declaration = {"schedule": 60, "zone": "UTC", "late": 60, "overlap": "skip", "since": time.time() - 600}
     await kv.put("fires.schedule/report/declared/a", declaration)
     async with exporting(endpoint, namespace) as exported:
         assert exported.values("timetable_overdue_seconds")[0] > 500
         assert exported.concerns() == [f"Cron job report of {namespace} has no worker"]
+    assert [(one["state"], one["outcome"]) for one in await listed(kvctl)] == [("no worker", "missed")]
 
 
 async def test_stored_schedules_are_listed_triggered_and_deleted(kv: Client, kvctl: Kvctl, endpoint, namespace):
