@@ -24,7 +24,7 @@ PATH = "/queues/jobs"
 async def show(ctx: RequestContext) -> Page:
     """Show the jobs of a queue, or one of them."""
     queue = ctx.query.text("queue")
-    job_id = ctx.query.text("id").strip()
+    job_id = ctx.query.text("id")
     with _valid_arguments():
         return await (_show_job(ctx, queue, job_id) if job_id else _show_jobs(ctx, queue))
 
@@ -61,6 +61,8 @@ async def _show_jobs(ctx: RequestContext, queue: str) -> Page:
 
 async def _show_job(ctx: RequestContext, queue: str, job_id: str) -> Page:
     job = await read_job(ctx.recipes, queue, job_id)
+    if job is None and job_id.strip() not in ("", job_id):  # pasted with spaces, which an id may also have
+        return await _show_job(ctx, queue, job_id.strip())
     details = {
         "queue": queue,
         "id": job_id,

@@ -75,6 +75,15 @@ async def test_job_shows_its_traceback_as_text_and_is_cancelled_after_a_confirma
     revoke_all(endpoint)  # the receipt would outlast the test
 
 
+async def test_a_job_id_may_have_spaces_or_be_pasted_with_them(kv: Client, ann: FormClient, namespace: str) -> None:
+    queue = Queue(kv, "mail")
+    await queue.put("the padded letter", id="7 ")
+    await queue.put("the plain letter", id="7")
+    for job_id, value in (("7%20", "the padded letter"), ("%207", "the plain letter")):
+        await ann.get(f"/queues/jobs?in={namespace}&queue=mail&id={job_id}")
+        assert value in ann.text
+
+
 async def test_topic_shows_tracebacks_as_text(kv: Client, ann: FormClient, namespace: str) -> None:
     topic = Topic(kv, "orders")
     await topic.publish("bad")
