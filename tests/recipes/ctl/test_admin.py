@@ -32,7 +32,7 @@ from recipes import (
 from recipes._base.arguments import default_owner
 from recipes.ctl.cli import main
 from recipes.inventory import services
-from recipes.jobs.queue.keys import DEAD
+from recipes.jobs.queue.keys import DEAD, DELAYED
 from recipes.jobs.queue.queue import DEAD_ITEMS_MAX
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from tests.support.processes import refusing_port
@@ -241,11 +241,11 @@ async def test_queue_shows_counts_and_dead_letters(kv: Client, kvctl: Kvctl) -> 
 
 
 async def test_queue_table_counts_each_item_once(kv: Client, kvctl: Kvctl) -> None:
-    queue = Queue(kv, "mail", retry_delay=0)
+    queue = Queue(kv, "mail")
     await queue.put("running")
-    await queue.put("due", delay=0.001, priority=200)
-    await queue.put("later", delay=3600)
     async with queue.consumer(ttl=600) as consumer, await consumer.claim(timeout=SECONDS):
+        await kv.put(f"queues/mail/{DELAYED}{1:014d}/100/long-due", "due")
+        await queue.put("later", delay=3600)
         await queue.put("queued")
         await queue.put("queued too")
         assert (await kvctl("queue")).splitlines()[1].split()[:4] == ["mail", "3", "1", "1"]
