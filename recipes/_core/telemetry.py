@@ -2,8 +2,9 @@
 
 A ``send`` span puts its context into the headers, and each attempt's ``process`` span is its child, so a request, the
 work that it causes and all retries form one trace. Headers that have a context already keep it, and the span links to
-it. Without a provider (:mod:`recipes._base.instruments`) nothing is imported and no header is added. Propagators,
-samplers and span processors are the application's code: their errors are logged, and never fail an operation.
+it, unless a handler forwards its own message's. Without a provider (:mod:`recipes._base.instruments`) nothing is
+imported and no header is added. Propagators, samplers and span processors are the application's code: their errors are
+logged, and never fail an operation.
 """
 
 from __future__ import annotations
@@ -24,6 +25,9 @@ from recipes._core.trace_headers import additions, by_lowercase_name
 if TYPE_CHECKING:
     from opentelemetry.context import Context
     from opentelemetry.trace import Link, Span, Tracer
+
+_HANDLED = "recipes.handled_span_id"
+"""The context key for the span that sent the message which is being handled."""
 
 logger = get_logger(__name__)
 
@@ -68,6 +72,10 @@ class Sending:
             # Headers of another type are rejected by the operation itself.
             headers = self.headers if isinstance(self.headers, Mapping) else {}
             own = _own_span(headers)
+            if own is not None and _is_forwarded(own):
+                superseded = _carrier(own).keys() - {"baggage"}
+                self.headers = {name: value for name, value in headers.items() if name not in superseded}
+                own = None
             links = [] if own is None else [trace.Link(own.get_span_context())]
             name = f"send {self._destination}"
             self._span = _start(active, name, kind=trace.SpanKind.PRODUCER, attributes=attributes, links=links)
@@ -139,7 +147,7 @@ class Attempt:
             attributes["messaging.message.id"] = fields.get("job_id") or fields["message_id"]
             parent = _extract(self._message.headers)
         self._span = _start(active, name, context=parent, kind=kind, attributes=attributes, links=_ambient())
-        self._context: Context = trace.set_span_in_context(self._span, parent)
+        self._context: Context = trace.set_span_in_context(self._span, _handling(parent, parent))
         self._task = asyncio.current_task()
         self._tokens = [context.attach(self._context)]
 
@@ -229,9 +237,12 @@ def continuing(name: str, message: HasHeaders) -> Iterator[None]:
     if (active := tracer()) is None:
         yield
         return
-    from opentelemetry import trace
+    from opentelemetry import context, trace
 
-    span, cause = _start(active, name, context=_extract(message.headers), links=_ambient()), None
+    parent = _extract(message.headers)
+    span = _start(active, name, context=parent, links=_ambient())
+    cause = None
+    token = context.attach(_handling(parent, context.get_current()))
     try:
         with trace.use_span(span, record_exception=False, set_status_on_exception=False):
             yield
@@ -239,6 +250,7 @@ def continuing(name: str, message: HasHeaders) -> Iterator[None]:
         cause = error
         raise
     finally:
+        context.detach(token)
         _end(span, cause)
 
 
@@ -293,6 +305,20 @@ def _own_span(headers: Mapping[str, str]) -> Span | None:
         return None
     span = trace.get_current_span(_extract(others))
     return span if span.get_span_context().is_valid else None
+
+
+def _handling(message: Context, base: Context) -> Context:
+    """Return ``base``, extended by a note that the message with this context is being handled."""
+    from opentelemetry import context, trace
+
+    return context.set_value(_HANDLED, trace.get_current_span(message).get_span_context().span_id, base)
+
+
+def _is_forwarded(span: Span) -> bool:
+    """Return whether a handler passes on its own message's context, of which the current span is a descendant."""
+    from opentelemetry import context
+
+    return context.get_value(_HANDLED) == span.get_span_context().span_id
 
 
 def _ambient() -> list[Link]:

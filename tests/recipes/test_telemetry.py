@@ -318,6 +318,17 @@ async def test_tracing_keeps_the_callers_headers_and_never_exceeds_their_limit(k
 
 
 @pytest.mark.asyncio
+async def test_forwarded_headers_get_the_context_of_the_new_send(kv: Client, spans: Spans) -> None:
+    orders, invoices = Queue(kv, "orders"), Queue(kv, "invoices")
+    await orders.put("order", headers={"tenant": "a"})
+    async with orders.consumer() as jobs, await anext(jobs) as job:
+        await invoices.put("invoice", headers=job.headers)
+    headers = (await invoices.pop()).headers
+    assert headers["tenant"] == "a"
+    assert f"{spans.one('send invoices').context.span_id:016x}" in headers["traceparent"]
+
+
+@pytest.mark.asyncio
 @pytest.mark.parametrize("spell", [str.lower, str.title])
 async def test_a_stored_trace_context_is_kept_and_linked(kv: Client, spans: Spans, spell: Callable[[str], str]) -> None:
     stored = {"traceparent": f"00-{7:032x}-{8:016x}-01", "tracestate": "vendor=1", "baggage": "order=7"}
