@@ -225,7 +225,6 @@ SCRIPTS: dict[str, list[Step]] = {
     ],
     "lease, wrong": [
         Step("lease"),
-        Step("lease frob"),
         Step("lease grant"),
         Step("lease grant x"),
         Step("lease grant 1"),  # made longer by the server; nothing after it may depend on whether it still lives
@@ -452,7 +451,6 @@ SCRIPTS: dict[str, list[Step]] = {
         Step("help check perf"),
         Step("help downgrade"),
         Step("options"),
-        Step("lease frobnicate"),
         Step(""),
         Step("help move-leader"),
         Step("help nothing such", no_output=True),

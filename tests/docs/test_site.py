@@ -81,7 +81,7 @@ def test_the_right_page_is_among_the_first_three_hits(browser: Browser, site: st
     ("old", "new"),
     [
         ("how-to/undo-a-mistake.html", "how-to/recover-deleted-keys.html"),
-        ("how-to/work-through-a-queue.html#handle-items", "how-to/job-queues.html#handle-items"),
+        ("how-to/work-through-a-queue.html#graceful-shutdown", "how-to/job-queues.html#graceful-shutdown"),
         ("trust.html#what-nobody-has-tried", "trust.html#not-tested"),
         ("how-to/deploy-a-cluster.html#what---join-does", "how-to/deploy-a-cluster.html#bootstrap-with---join"),
         ("operations.html#what-the-exit-codes-mean", "reference/server.html#exit-codes"),

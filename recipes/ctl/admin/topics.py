@@ -45,7 +45,9 @@ def dead(invocation: Invocation) -> None:
 
 def _print_tracebacks(invocation: Invocation, failures: Iterable[Json]) -> None:
     """Print the tracebacks below a table, if they were asked for. JSON always has them."""
-    if not invocation.flags.on("tracebacks") or invocation.printer().name == "json":
+    # A topic that is named like a subcommand is listed with that subcommand's flags.
+    is_wanted = "tracebacks" in invocation.flags.given and invocation.flags.on("tracebacks")
+    if not is_wanted or invocation.printer().name == "json":
         return
     for failure in failures:
         if isinstance(failure, dict):

@@ -25,6 +25,10 @@ long = pytest.mark.skipif(not os.environ.get("GUIDES_ALL"), reason="make test-gu
 NOT_RUN = {
     "run-on-kubernetes",  # it pushes the image to a registry
     "upgrade-a-cluster#roles-that-are-too-wide",  # tests/released/test_roles.py runs it on a role of 0.4.0
+    # These need the reader's application. The tests of kvctl run the same commands on their own.
+    "authentication#give-a-service-its-own-role",
+    "background-tasks#workers-pools-and-concurrency",
+    "use-with-django#workers-without-a-management-command",
 }
 
 
@@ -33,6 +37,8 @@ def test_no_commands_are_left_out() -> None:
     # Blocks with a prompt and output are all run by tests/docs/test_tutorials.py.
     names = [name for page in guides for name in sections(page)]
     printed = {name for name in names if any(not code.startswith("$ ") for code in blocks(name))}
+    # Its commands need a broken application; tests/recipes/ctl runs each with real workers.
+    printed -= sections(DOCS / "how-to" / "on-call.md").keys()
     files = [*Path(__file__).parent.glob("*.py"), *DOCS.parent.glob("tests/foreign/*/steps.py")]
     source = "".join(file.read_text() for file in files)
     assert printed - set(re.findall(r'follow\("(.*?)"', source)) == {INSTALL, *NOT_RUN}
