@@ -53,6 +53,7 @@ def browser() -> Iterator[Browser]:
         ("pub/sub", "tutorials/publish-subscribe.html"),
         ("background task", "how-to/background-tasks.html"),
         ("Celery", "how-to/migrate-from-celery.html"),
+        ("embedded", "how-to/run-without-a-server.html"),
         ("retry", "how-to/job-queues.html"),
         ("dead-letter queue", "how-to/job-queues.html"),
         ("pause a queue", "how-to/on-call.html"),
