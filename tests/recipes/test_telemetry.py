@@ -10,6 +10,7 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
+from importlib.metadata import version
 from itertools import pairwise
 
 import pytest
@@ -20,6 +21,7 @@ from opentelemetry.sdk.trace import ReadableSpan, Span, Tracer, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
+from packaging.version import Version
 from prometheus_client import start_http_server
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -418,6 +420,10 @@ class Settings:
     size: int = 0
 
 
+@pytest.mark.skipif(
+    Version(version("opentelemetry-exporter-prometheus")) < Version("0.61b0"),
+    reason="this exporter mislabels a metric whose series have different attributes",
+)
 @pytest.mark.asyncio
 async def test_a_prometheus_scrape_shows_the_metrics(kv: Client, endpoint: str, namespace: str, scrape: Scrape) -> None:
     def values(name: str, **labels: str) -> list[float]:
