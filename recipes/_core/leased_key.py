@@ -12,6 +12,7 @@ from kvserver.proto import kv_pb2, rpc_pb2
 from recipes._base.lifecycle import start_detached
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import fence
+from recipes.client.internals import watch_hub
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import Attempts, Session
@@ -100,7 +101,7 @@ class LeasedKey:
             self._timer = asyncio.get_running_loop().call_later(seconds, self._watch, revision, context=Context())
 
     def _watch(self, revision: int) -> None:
-        watches = self._client._core.watches
+        watches = watch_hub(self._client)
         if not watches.closed and not self.deleted:
             watches.saw_listing(revision, None)
             spec = WatchSpec(self._full_key, puts=False)

@@ -27,6 +27,7 @@ from recipes._base.loggers import get_logger
 from recipes._core.file_cache import Snapshot, State
 from recipes.client.client import Client
 from recipes.client.forking import keep, notice_fork, register_after_fork
+from recipes.client.internals import core_of, watch_hub
 from recipes.client.key_ranges import to_text
 from recipes.client.lease_clock import now
 from recipes.client.pagination import list_range
@@ -128,7 +129,7 @@ class Mirror(WatchSink):
             self.on_interrupted()
             self._unreported = frozenset(self._unreported)
             if self._resumes:
-                self._client._core.resume_in_child(self._resume)
+                core_of(self._client).resume_in_child(self._resume)
 
     def _resume(self) -> None:
         if not self._closed and self._relisting is None:
@@ -138,7 +139,7 @@ class Mirror(WatchSink):
         """Resume watching if this is a forked child that has not done so yet. Called before reads."""
         notice_fork()
         if self._stale_since is not None:
-            self._client._core.wake()
+            core_of(self._client).wake()
 
     @property
     def stale_seconds(self) -> float:
@@ -252,7 +253,7 @@ class Mirror(WatchSink):
         self._listed_at = now()
         if self._subscription is not None:
             self._subscription.close()
-        watches = self._client._core.watches
+        watches = watch_hub(self._client)
         watches.saw_listing(revision, max(state.values(), key=_written, default=None))
         spec = WatchSpec(self._key, self._end, progress=True)
         self._subscription = watches.add(spec, self, start_revision=revision + 1)
@@ -336,7 +337,7 @@ class Mirror(WatchSink):
     @property
     def end_level(self) -> int:
         """The log level for a stopped mirror: DEBUG if the client was closed, since that is intentional."""
-        return logging.DEBUG if self._client._core.watches.closed else logging.ERROR
+        return logging.DEBUG if watch_hub(self._client).closed else logging.ERROR
 
     async def _relist(self, delay: float) -> None:
         await asyncio.sleep(delay)

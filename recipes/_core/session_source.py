@@ -23,6 +23,7 @@ from recipes._base.loggers import get_logger
 from recipes._core.session_share import SessionShare, write_leased
 from recipes.client.cancellation import closing
 from recipes.client.client import Client
+from recipes.client.internals import is_client_closed
 from recipes.client.lease_clock import SessionState, now
 from recipes.client.session import Attempts, Session
 from recipes.errors import ClientError, LeaseNotFoundError
@@ -148,7 +149,7 @@ class SharedSession(PrivateSession):
         except ClientError as error:
             await self._replace(lease, error)
         except RuntimeError:
-            if not self.client._core.channel.closed:  # otherwise the keys expire with the lease
+            if not is_client_closed(self.client):  # otherwise the keys expire with the lease
                 raise
         finally:
             self._shares.discard(share)

@@ -78,6 +78,10 @@ class Core:
             self._loop_keepalives = KeepaliveHub(Channel(self.config))
         return self._loop_keepalives
 
+    def keepalive_hubs(self) -> list[KeepaliveHub]:
+        """Return the keep-alive hubs that have been created so far."""
+        return [hub for hub in (self._loop_keepalives, self._thread_keepalives) if hub is not None]
+
     def spare_leases(self) -> SpareLeases:
         """Return the pool of leases kept for reuse by later locks."""
         if self._spare_leases is None:
@@ -126,7 +130,7 @@ class Core:
         """Close everything. If the loop is shutting down, each cancellation skips one wait."""
         if self._spare_leases is not None:
             self._spare_leases.close()
-        hubs = [hub for hub in (self._loop_keepalives, self._thread_keepalives) if hub is not None]
+        hubs = self.keepalive_hubs()
         try:
             await asyncio.gather(self.unfinished.close(), *(hub.close() for hub in hubs))
         finally:
@@ -154,7 +158,7 @@ class Core:
                 stacklevel=1,
                 source=self,
             )
-        hubs = [hub for hub in (self._loop_keepalives, self._thread_keepalives) if hub is not None]
+        hubs = self.keepalive_hubs()
         _close_on(loop, [*hubs, self.watches, channel])
 
 

@@ -20,6 +20,7 @@ from recipes._base.loggers import get_logger
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import register_after_fork
 from recipes.client.http_date import DateReading, NoDateError, read_date
+from recipes.client.internals import core_of
 from recipes.client.lease_clock import now
 from recipes.client.settings import ChannelConfig
 
@@ -63,7 +64,7 @@ async def servers_now(client: Client) -> float:
 
 def clock_of(client: Client) -> ServersClock:
     """Return a client's cluster clock, which its namespaced views share."""
-    core = client._core
+    core = core_of(client)
     clock = _clocks.get(core)
     if clock is None:
         clock = _clocks[core] = ServersClock(core.config)

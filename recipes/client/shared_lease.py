@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Protocol
 from weakref import WeakKeyDictionary
 
 from kvserver.errors import Code, LeaseExistsError
+from recipes.client.internals import HasCore, core_of
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.types import LeaseLike
@@ -41,11 +42,8 @@ CACHED_LEASES = 1024
 """Size of each client's lease cache. A miss costs one request."""
 
 
-class LeaseClient(Protocol):
+class LeaseClient(HasCore, Protocol):
     """The part of a client that is needed here. The client itself builds on this module."""
-
-    @property
-    def _core(self) -> Core: ...
 
     @property
     def namespace(self) -> bytes: ...
@@ -82,10 +80,10 @@ class SharedLease:
         self._client = client
         self._seconds = math.ceil(seconds)
         self._slot_seconds = math.ceil(seconds / SLOTS)
-        self._scope = repr((client.namespace, client._core.config.user, scope, self._seconds))
+        self._scope = repr((client.namespace, core_of(client).config.user, scope, self._seconds))
 
     def _cached(self) -> _CachedLease:
-        cache = _caches.setdefault(self._client._core, {})
+        cache = _caches.setdefault(core_of(self._client), {})
         cached = cache.get(self._scope)
         if cached is None or cached.loop is not asyncio.get_running_loop():  # a forked child has another loop
             if len(cache) >= CACHED_LEASES:

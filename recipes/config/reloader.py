@@ -38,6 +38,7 @@ from recipes.client.background import call_user_code
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
 from recipes.client.idempotent_writes import shielded
+from recipes.client.internals import core_of
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, ModRevision
@@ -150,7 +151,7 @@ class Reloader(Openable, Generic[Model]):
         is_open = bool(self._tasks)
         self._tasks, self._timer, self._burst_since, self._catching_up = [], None, None, None
         if is_open:
-            self._client._core.resume_in_child(self._resume)
+            core_of(self._client).resume_in_child(self._resume)
 
     def _resume(self) -> None:
         self._start_tasks()

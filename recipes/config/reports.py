@@ -20,6 +20,7 @@ import orjson
 from recipes._base.lifecycle import Condition
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
+from recipes.client.internals import is_client_closed
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, Delete, Get, ModRevision, Put
@@ -149,7 +150,7 @@ class Reports:
         except ClientError as error:
             logger.info("configuration %s: cannot store the schema or rejection report: %s", self._key, error)
         except RuntimeError:
-            if not self._client._core.channel.closed:  # a closed channel means the process is exiting
+            if not is_client_closed(self._client):  # a closed channel means the process is exiting
                 raise
 
     async def _store_schema(self, own: dict[str, Json], fits: Callable[[Mapping[str, Json]], bool]) -> None:

@@ -38,6 +38,7 @@ from recipes._base.loggers import get_logger
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.forking import Origin, keep, register_after_fork
+from recipes.client.internals import is_client_closed, watch_hub
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.retry import Retry
@@ -242,7 +243,7 @@ class Registration(Openable):
             except (ClientError, OSError) as error:
                 await retry.backoff(error)
             except Exception:  # a closed client or a bug: waiters must not block forever
-                if self._client._core.channel.closed:
+                if is_client_closed(self._client):
                     logger.warning(
                         "registration of %s stopped because its client was closed: close it first", self._instance
                     )
@@ -279,7 +280,7 @@ class Registration(Openable):
         self.registrations += 1
         if self._subscription is None or self._subscription.closed:
             spec = WatchSpec(self._client.namespace + self._key)
-            self._subscription = self._client._core.watches.add(spec, _Sink(self), start_revision=revision + 1)
+            self._subscription = watch_hub(self._client).add(spec, _Sink(self), start_revision=revision + 1)
         self._stored = instance
         self._condition.notify_all()
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from kvserver.proto import kv_pb2, rpc_pb2
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
+from recipes.client.internals import watch_hub
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.retry import Retry
 from recipes.client.types import KeyValue
@@ -124,7 +125,7 @@ class LiveCatalog(WatchSink):
         await self._count(self.catalog.stale(time.time()))
         self._error = None
         with ExitStack() as stack:
-            watches = self._client._core.watches
+            watches = watch_hub(self._client)
             for span, revision in zip(self._ranges, revisions, strict=True):
                 watches.saw_listing(revision, None)
                 stack.callback(watches.add(WatchSpec(*span, progress=True), self, start_revision=revision + 1).close)

@@ -19,6 +19,7 @@ from recipes._core.owner import current_caller, is_running
 from recipes._core.telemetry import LockWait
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
+from recipes.client.internals import core_of
 from recipes.client.key_ranges import to_text
 from recipes.client.session import Session, check_ttl
 from recipes.client.types import KeyValue
@@ -274,7 +275,7 @@ class Acquirable(Generic[H]):
             self._holdings.remove(mine)
             mine.held._dismiss()
             ending = start_detached(mine.acquisition.leave(), name="recipes-closing a lost one")
-            self._client._core.unfinished.adopt(ending)
+            core_of(self._client).unfinished.adopt(ending)
             mine = None
         in_use = f"this {type(self).__name__} object for {self._what} is in use"
         if mine is not None:

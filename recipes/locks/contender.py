@@ -41,6 +41,7 @@ from recipes._core.session_share import lease_of
 from recipes._core.wait_until import POLL_SECONDS
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
+from recipes.client.internals import core_of, watch_hub
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.lease_clock import SessionState, now
 from recipes.client.retry import is_outage, is_transient
@@ -447,7 +448,7 @@ class Contender(LeasedKey):
             poll = asyncio.get_running_loop().call_later(POLL_SECONDS * random.uniform(0.5, 1), self._poll_is_due)
         start = revision if poll is None else revision + 1
         for spec in specs:
-            watches.callback(self._client._core.watches.add(spec, WakeSink(self._woken), start).close)
+            watches.callback(watch_hub(self._client).add(spec, WakeSink(self._woken), start).close)
         try:
             await self._sleep()
         finally:
@@ -562,7 +563,7 @@ class Contender(LeasedKey):
             else:
                 if self._unknown:
                     late = start_detached(self._remove_late(result.revision))
-                    self._client._core.unfinished.adopt(late, idle=True)
+                    core_of(self._client).unfinished.adopt(late, idle=True)
                 return existed or result.succeeded
         return existed
 

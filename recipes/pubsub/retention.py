@@ -36,6 +36,7 @@ from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.redelivery import fits
 from recipes.client.client import Client
+from recipes.client.internals import is_client_closed
 from recipes.client.lease_clock import now
 from recipes.client.shared_lease import SharedLease
 from recipes.client.txn import Delete, Get, ModRevision, Put, Version
@@ -265,7 +266,7 @@ class Retention:
 
         def start() -> None:
             is_running = self._backlog_check is not None and not self._backlog_check.done()
-            if not is_running and not self._client._core.channel.closed:
+            if not is_running and not is_client_closed(self._client):
                 check = self._trim_backlog(seconds, limit)
                 self._backlog_check = start_detached(check, name=f"recipes-trim {self._keys.name}")
 

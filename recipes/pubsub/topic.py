@@ -40,6 +40,7 @@ from recipes._core.redelivery import is_store_full
 from recipes._core.telemetry import Sending
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import commit_once
+from recipes.client.internals import default_timeout
 from recipes.client.lease_clock import now
 from recipes.client.txn import CreateRevision, Delete, Operation, Put
 from recipes.errors import ClientError, LeaseNotFoundError, OutcomeUnknownError
@@ -201,7 +202,7 @@ class Topic:
             lease_id = await self._retention.bucket(timeout)
             puts = self._puts(batch, lease_id)
             since = await recent_revision(self._client, batch.marker, timeout)
-            seconds = self._client._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
+            seconds = default_timeout(self._client) if timeout is None else in_seconds(timeout)
             verify = partial(published_at, self._client, self._keys, batch.marker, since, now() + seconds)
             try:
                 offset = await commit_once(

@@ -17,6 +17,7 @@ from recipes.client.background import background_loop, is_process_exiting, on_ba
 from recipes.client.client import Client
 from recipes.client.cross_thread import run_blocking, run_on_loop
 from recipes.client.forking import keep, notice_fork, register_after_fork
+from recipes.client.internals import core_of
 from recipes.client.lease_clock import now
 from recipes.discovery.discovery import Discovery
 from recipes.discovery.load_balancing import Ejection
@@ -143,7 +144,7 @@ class Resolver:
             error = rejection
             if host not in self._opened:
                 logger.warning("service %s: cannot read its instances: %s", view.service, error)
-        self._core = self._client._core
+        self._core = core_of(self._client)
         upstream = self._opened[host] = Upstream(view, is_listed=host in self._names, error=error)
         unknown = [name for name, each in self._opened.items() if not each.is_service]
         for dropped in [self._opened.pop(name) for name in unknown[:-UNKNOWN_HOSTS_MAX]]:

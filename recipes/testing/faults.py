@@ -12,6 +12,7 @@ from typing import overload
 
 from kvserver.proto import rpc_pb2
 from recipes.client.client import Client
+from recipes.client.internals import core_of
 from recipes.client.session import Session
 from recipes.client.types import unnamed_leases
 from recipes.errors import LeaseNotFoundError
@@ -82,11 +83,11 @@ def drop_connection(client: Client | BlockingClient, *, sessions: bool = True) -
     if isinstance(client, BlockingClient):
         bridge.call(drop_connection, bridge.inner_client(client), sessions=sessions)
         return
-    client._core.channel.drop()
+    core = core_of(client)
+    core.channel.drop()
     if sessions:
-        for hub in (client._core._loop_keepalives, client._core._thread_keepalives):
-            if hub is not None:
-                hub.drop()
+        for hub in core.keepalive_hubs():
+            hub.drop()
 
 
 @overload

@@ -5,6 +5,7 @@ from __future__ import annotations
 from kvserver.system.textfile import readable
 from recipes._base.arguments import author, plain_name
 from recipes.client.client import Client
+from recipes.client.internals import core_of
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, print_json
 from recipes.ctl.core.exit_codes import bad_args
@@ -19,7 +20,7 @@ def pause(invocation: Invocation) -> None:
     name = _queue_name(invocation)
 
     async def write(client: Client) -> None:
-        earlier = await queue_pause.pause(client, name, client._core.config.user or author())
+        earlier = await queue_pause.pause(client, name, core_of(client).config.user or author())
         text = "paused" if earlier is None else f"already {earlier.description}"
         _report(invocation, name, text, is_paused=True, has_changed=earlier is None)
         if old := await queue_pause.old_consumers(client, name):

@@ -20,6 +20,7 @@ from operator import attrgetter
 from recipes._base.loggers import get_logger
 from recipes.client.background import lease_loop
 from recipes.client.client import Client
+from recipes.client.internals import core_of
 from recipes.client.keepalive import KeepaliveHub
 from recipes.client.lease_clock import now
 from recipes.client.session import Session
@@ -69,7 +70,7 @@ class PrefetchBuffer:
         """Record that a claim is in flight, until the next :meth:`extend`."""
         self._in_flight = (txn, now())
         if self._hold_seconds is not None:
-            hub = self._client._core.keepalives(own_thread=True)
+            hub = core_of(self._client).keepalives(own_thread=True)
             lease_loop().call_soon_threadsafe(self._watch, hub, self._hold_seconds, context=Context())
             self._loop.call_later(self._hold_seconds / 2, self._still_expect, txn, context=Context())
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from kvserver.proto import kv_pb2
+from recipes.client.internals import watch_hub
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import Session
@@ -72,7 +73,7 @@ class QueueWatcher(WatchSink):
         """Start watching at ``revision``, unless the watch is already running."""
         if self._subscription is None or self._subscription.closed:
             spec = WatchSpec(self._base + CLAIMS.encode(), self._base + segment_end(READY).encode(), progress=True)
-            self._subscription = self._client._core.watches.add(spec, self, start_revision=revision)
+            self._subscription = watch_hub(self._client).add(spec, self, start_revision=revision)
 
     def _session_changed(self, state: SessionState) -> None:
         if state is SessionState.LOST:

@@ -30,6 +30,7 @@ from recipes._core.leased_key import WakeSink
 from recipes._core.threads import HandlerStopwatch
 from recipes.client.cancellation import closing, opening
 from recipes.client.idempotent_writes import Shield, shielded
+from recipes.client.internals import watch_hub
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import Session
@@ -336,7 +337,7 @@ class WorkerLoop:
         if source.pause_watch is None or source.pause_watch.closed:
             spec = WatchSpec(self._client.namespace + to_bytes(source.claimer.store.pause_key), deletes=False)
             since = source.claimer.candidates.revision + 1
-            source.pause_watch = self._client._core.watches.add(spec, WakeSink(paused), since)
+            source.pause_watch = watch_hub(self._client).add(spec, WakeSink(paused), since)
 
     async def _release_buffer(self) -> None:
         await self._buffer.release()

@@ -16,6 +16,7 @@ from recipes._core.store_quota import store_quota
 from recipes.client.calling_thread import to_loop
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import seconds_until
+from recipes.client.internals import core_of
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.retry import Retry
@@ -118,7 +119,7 @@ class Limit:
                 in time.
         """
         digest = self._digest(key)
-        config = self._client._core.config
+        config = core_of(self._client).config
         known = self._known
         if known.config is not config:
             known = _Known(config)

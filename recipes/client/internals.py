@@ -1,0 +1,40 @@
+"""The internal API of a client: what other packages of ``recipes`` need, and applications do not.
+
+These are functions rather than methods, so that ``Client`` shows only its public API. Call them at each use instead of
+keeping a result: a service's client has a separate core for each event loop.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from recipes.client.core import Core
+    from recipes.client.watch import WatchHub
+
+
+class HasCore(Protocol):
+    """A client. Modules that ``Client`` itself imports use these functions too, so this one cannot import it."""
+
+    @property
+    def _core(self) -> Core: ...
+
+
+def core_of(client: HasCore) -> Core:
+    """Return the state that a client shares with its namespaced views. Also the key of per-connection caches."""
+    return client._core
+
+
+def default_timeout(client: HasCore) -> float:
+    """Return the timeout of a call that specifies none, in seconds."""
+    return client._core.config.timeout_seconds
+
+
+def is_client_closed(client: HasCore) -> bool:
+    """Return whether the client was closed. Background work then stops, and its failures are not worth logging."""
+    return client._core.channel.closed
+
+
+def watch_hub(client: HasCore) -> WatchHub:
+    """Return the hub that multiplexes the client's watches. It takes raw keys, and delivers events to a sink."""
+    return client._core.watches
