@@ -49,6 +49,10 @@ subtrees:
     entries:
       - file: how-to/on-call
       - file: troubleshooting
+        subtrees:
+          - entries:
+              - file: troubleshooting-applications
+              - file: troubleshooting-clusters
       - file: sizing
       - file: how-to/run-without-a-server
       - file: how-to/deploy-a-cluster
@@ -89,6 +93,7 @@ subtrees:
               - file: reference/integrations
               - file: reference/testing
               - file: reference/errors
+              - file: reference/messages
               - file: reference/permissions
               - file: reference/server
               - file: reference/flags

@@ -10,7 +10,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import ClassVar
 
-TROUBLESHOOTING = "docs/troubleshooting.md"
+TROUBLESHOOTING = "docs/reference/messages.md"
 """The page that explains each message. Mention it next to a message, never inside one that clients compare."""
 
 SEE_TROUBLESHOOTING = f"For what to do, search kvserver's {TROUBLESHOOTING} for this message."

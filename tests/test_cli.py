@@ -240,7 +240,7 @@ def test_formatters_write_extra_fields_and_tracebacks() -> None:
         )
     written = json.loads(JsonFormatter().format(record))
     assert (written["level"], written["msg"], written["peer"], written["caller"]) == ("warn", "said so", "p", "a.b:5")
-    assert written["help"] == "docs/troubleshooting.md"
+    assert written["help"] == "docs/reference/messages.md"
     assert "ValueError: why" in written["stacktrace"]
     text = ConsoleFormatter().format(record)
     assert "WARNING\ta.b:5\tsaid so\t" in text

@@ -1,10 +1,11 @@
-"""The warnings and errors of the server, the library and ``kvctl``, read from their source.
+"""The index of messages: the warnings and errors of the server, the library and ``kvctl``, each with its fix.
 
-The troubleshooting page must quote every log line of level warning or above, every protocol error, every exception
-class of the library, and every text passed to an exception that users see. Usage errors are exempt, because they state
-their own fix. So are texts built outside the call, although the page may quote those too.
+The texts are read from the source. The fixes are in ``docs/reference/_fixes.yml``, which names a message by its first
+words. ``make pages`` joins the two into ``docs/reference/messages.md``.
 
-A quotation is a whole message, with a ``<placeholder>`` for each part that varies. Placeholder names are free.
+A fix is required for every log line of level warning or above, every protocol error, every exception class of the
+library, and every text passed to an exception that users see. Usage errors are exempt, because they state their own
+fix. So are texts built outside the call, although they may have a fix too.
 """
 
 from __future__ import annotations
@@ -13,11 +14,18 @@ import ast
 import re
 from collections.abc import Iterator
 from functools import cache
+from pathlib import Path
+from typing import Any
+
+import yaml
 
 from kvserver.security.handshake_errors import _DESCRIPTIONS
 from recipes import errors
-from tests.docs.pages import ROOT
 
+ROOT = Path(__file__).resolve().parents[2]
+FIXES = ROOT / "docs" / "reference" / "_fixes.yml"
+PLACEHOLDER = "…"
+"""Stands for each part of a message that varies."""
 EXCEPTIONS = [
     name for name, value in vars(errors).items() if isinstance(value, type) and issubclass(value, errors.RecipeError)
 ]
@@ -28,10 +36,10 @@ SHOWN = re.compile(
     r"(errors\.)?((Kv|Grpc|Startup|Listen|MemberRemoved|DataDir|Database|Wal|Snapshot|StorageFailed|Refused"
     rf"|CertificateRejected|Unreachable|Command|Call)Error|{'|'.join(EXCEPTIONS)})"
 )
-COMPOSED = {"self._log_change": "member <id> {}", "call_listener": "{} failed"}
+COMPOSED = {"self._log_change": "member … {}", "call_listener": "{} failed"}
 """Functions that log their first argument as part of a longer message."""
 EXEMPT_ARGUMENTS = {"EXIT_BAD_ARGS", "EXIT_BAD_FEATURE", "EXIT_INVALID_INPUT", "logging.INFO", "logging.DEBUG"}
-INFORMATIONAL = ("restored <", "mirrored <", "Unknown help", "Invalid command", "Warning: Keys between", '{"level"')
+INFORMATIONAL = ("restored …", "mirrored …", "Unknown help", "Invalid command", "Warning: Keys between", '{"level"')
 """What ``kvctl`` writes to stderr although nothing has failed."""
 FIXED_WORDS_MIN = 2
 """A text with fewer words only wraps another message."""
@@ -41,17 +49,17 @@ def text_of(node: ast.expr) -> str:
     """Return the text of an expression, with a placeholder for each part that varies."""
     match node:
         case ast.Constant(value=str(text)):
-            return re.sub(r"%[\d.]*[a-z]", "<value>", text)
+            return re.sub(r"%[\d.]*[a-z]", PLACEHOLDER, text)
         case ast.JoinedStr(values=parts):
             return "".join(map(text_of, parts))
         case ast.BinOp(left=left, op=ast.Add(), right=right):
             return text_of(left) + text_of(right)
-    return "<value>"
+    return PLACEHOLDER
 
 
 def normalized(text: str) -> str:
-    """Return a message on one line and without the names of its placeholders, for comparison."""
-    return " ".join(re.sub(r"(<[\w -]+>)+", "<>", text).split())
+    """Return a message on one line and with adjacent placeholders merged."""
+    return " ".join(re.sub(f"{PLACEHOLDER}+", PLACEHOLDER, text).split())
 
 
 def _reported(node: ast.AST) -> Iterator[str]:
@@ -89,31 +97,77 @@ def _modules() -> dict[str, ast.Module]:
 
 @cache
 def messages() -> dict[str, str]:
-    """Return each message that the page must quote, with the place where it is made."""
+    """Return each message that needs a fix, with the place where it is made."""
     found = dict.fromkeys(_DESCRIPTIONS.values(), "kvserver/security/handshake_errors.py")
     found |= dict.fromkeys(EXCEPTIONS, "recipes/errors.py")
     for file, module in _modules().items():
         for node in ast.walk(module):
-            for text in _reported(node):
-                words = re.findall(r"[A-Za-z]{2,}", normalized(text))
+            for text in map(normalized, _reported(node)):
+                words = re.findall(r"[A-Za-z]{2,}", text)
                 if len(words) >= FIXED_WORDS_MIN and not text.startswith(INFORMATIONAL):
                     found[text] = f"{file}:{node.lineno}"
     return found
 
 
-def quotations() -> list[str]:
-    """Return the messages on the page: the lines of a list item that consist of one code span."""
-    return re.findall(r"^[- ] `([^`]+)`\\?$", (ROOT / "docs/troubleshooting.md").read_text(), re.MULTILINE)
+@cache
+def _strings() -> set[str]:
+    """Return every string of the source, which includes the messages that are built outside a call."""
+    return {normalized(text) for module in _modules().values() for text in _whole_texts(module)}
+
+
+@cache
+def starting_with(start: str) -> list[str]:
+    """Return the messages that ``start`` names. An exact match wins, so a message may be the start of another."""
+    for texts in (messages(), _strings()):
+        if start in texts:
+            return [start]
+        if found := sorted(text for text in texts if text.startswith(start)):
+            return found
+    return []
+
+
+@cache
+def _sections() -> list[dict[str, Any]]:
+    return yaml.safe_load(FIXES.read_text())
+
+
+def _starts() -> list[str]:
+    """Return the first words of every message that has a fix."""
+    starts = []
+    for section in _sections():
+        for entry in section.get("fixes", []):
+            starts += entry["messages"]
+        starts += section.get("self_explanatory", [])
+    return starts
 
 
 def unexplained() -> list[str]:
-    """Return the messages that the page does not quote in full."""
-    quoted = set(map(normalized, quotations()))
-    return [f"{place}: {text}" for text, place in messages().items() if normalized(text) not in quoted]
+    """Return the messages that have no fix."""
+    explained = {text for start in _starts() for text in starting_with(start)}
+    return [f"{place}: {text}" for text, place in messages().items() if text not in explained]
 
 
-def outdated() -> list[str]:
-    """Return the quotations that are not a whole message of the source."""
-    source = {normalized(text) for module in _modules().values() for text in _whole_texts(module)}
-    source |= set(map(normalized, messages()))
-    return [text for text in quotations() if normalized(text) not in source]
+def mismatched() -> dict[str, list[str]]:
+    """Return the first words that name no message, or several: a new message must not inherit another's fix."""
+    return {start: starting_with(start) for start in _starts() if len(starting_with(start)) != 1}
+
+
+def _quoted(starts: list[str]) -> list[str]:
+    return [f"`{text}`" for start in starts for text in starting_with(start)]
+
+
+def _list_item(entry: dict[str, Any]) -> str:
+    """Return the messages of an entry, one on each line, and their fix below them."""
+    text = "\\\n".join([*_quoted(entry["messages"]), entry["fix"].strip()])
+    return "- " + text.replace("\n", "\n  ")
+
+
+def index() -> Iterator[str]:
+    """Yield the paragraphs of the index of messages."""
+    for section in _sections():
+        yield section["heading"]
+        yield section.get("introduction", "").strip()
+        yield from map(_list_item, section.get("fixes", []))
+        if "self_explanatory" in section:
+            yield "Messages that state their own fix:"
+            yield "\n".join(f"- {text}" for text in _quoted(section["self_explanatory"]))

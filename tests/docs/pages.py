@@ -19,7 +19,7 @@ from functools import cache
 from itertools import groupby
 from pathlib import Path
 
-from tests.docs import api, tables
+from tests.docs import api, messages, tables
 
 ROOT = Path(__file__).resolve().parents[2]
 REFERENCE = ROOT / "docs" / "reference"
@@ -32,7 +32,7 @@ CODE = re.compile(r"^```([^`\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 TAKEN = re.compile(r"^(<!-- (\S+) -->\n+```\w*\n)(.*?)(^```$)", re.MULTILINE | re.DOTALL)
 """A block of code below the name of the file that it comes from."""
 GENERATED = re.compile(r"^(<!-- generated (\w+)([^>]*)-->\n).*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
-"""A part of the reference: ``flags``, ``commands``, ``summary``, ``index``, or ``api`` with dotted names."""
+"""Generated text: ``flags``, ``commands``, ``summary``, ``index``, ``messages``, or ``api`` with dotted names."""
 CONSTANT = re.compile(r"(<!--=([\w.]+)-->).*?(<!---->)")
 """A number in the text, after the dotted name of the constant that it comes from."""
 
@@ -91,6 +91,8 @@ def _generate(match: re.Match[str]) -> str:
         values = [value for page in sorted(REFERENCE.glob("*.md")) for value in _entries(page.read_text())]
         names = sorted((api.link_to(value, links) for value in values), key=str.lower)
         parts = [",\n".join(group) for _, group in groupby(names, lambda name: name.lstrip("[`")[0].lower())]
+    elif match[2] == "messages":
+        parts = list(messages.index())
     else:
         parts = list(getattr(tables, match[2])())
     return "\n\n".join([match[1].rstrip(), *filter(None, parts), "<!-- end -->"])

@@ -8,7 +8,8 @@ import pkgutil
 import pytest
 
 import examples
-from tests.docs.messages import outdated, unexplained
+from kvserver.errors import TROUBLESHOOTING
+from tests.docs.messages import mismatched, unexplained
 from tests.docs.pages import described
 from tests.docs.test_tutorials import DOCS
 
@@ -22,14 +23,23 @@ def test_the_reference_has_every_public_name(package: str) -> None:
 
 
 @pytest.mark.slow
-def test_troubleshooting_explains_every_message() -> None:
+def test_every_message_has_a_fix() -> None:
     missing = unexplained()
-    assert not missing, "quote them in full in docs/troubleshooting.md:\n" + "\n".join(missing)
+    assert not missing, "add them to docs/reference/_fixes.yml, and run 'make pages':\n" + "\n".join(missing)
 
 
 @pytest.mark.slow
-def test_troubleshooting_quotes_only_whole_messages() -> None:
-    assert not outdated()
+def test_every_fix_names_exactly_one_message_per_line() -> None:
+    assert not mismatched(), "correct or lengthen these lines of docs/reference/_fixes.yml"
+
+
+@pytest.mark.parametrize("text", ["etcdserver: no leader", "SessionLostError", "cannot write the write-ahead log"])
+def test_errors_name_the_page_that_lists_them(text: str) -> None:
+    assert text in (DOCS.parent / TROUBLESHOOTING).read_text()
+
+
+def test_the_page_that_released_versions_name_links_to_the_messages() -> None:
+    assert f"]({TROUBLESHOOTING.removeprefix('docs/')})" in (DOCS / "troubleshooting.md").read_text()
 
 
 def test_the_examples_page_has_every_example() -> None:

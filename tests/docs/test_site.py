@@ -66,6 +66,9 @@ def browser() -> Iterator[Browser]:
         ("graceful shutdown", "how-to/shut-down-and-deploy.html"),
         ("Kubernetes", "how-to/run-on-kubernetes.html"),
         ("python-etcd3", "etcd-client.html"),
+        ("troubleshooting", "troubleshooting.html"),
+        ("required revision has been compacted", "reference/messages.html"),
+        ("lease not found", "reference/messages.html"),
         ("Lock.acquire", "reference/locks.html#lock-acquire"),
         ("HotConfig", "reference/config.html#hotconfig"),
         ("put_many", "reference/jobs.html#queue-put-many"),
@@ -86,6 +89,8 @@ def test_the_right_page_is_among_the_first_three_hits(browser: Browser, site: st
         ("trust.html#what-nobody-has-tried", "trust.html#not-tested"),
         ("how-to/deploy-a-cluster.html#what---join-does", "how-to/deploy-a-cluster.html#bootstrap-with---join"),
         ("operations.html#what-the-exit-codes-mean", "reference/server.html#exit-codes"),
+        ("troubleshooting.html#quota-full", "troubleshooting-clusters.html#quota-full"),
+        ("troubleshooting.html#tls-handshake-fails", "reference/messages.html#tls-handshake-fails"),
         ("explanation/comparison.html#how-fast", "explanation/speed.html"),
         ("reference/recipes.html", "reference/index.html"),
         ("reference/recipes.html#numbers", "reference/primitives.html#counters-and-sequences"),
@@ -102,7 +107,9 @@ def test_released_urls_lead_to_the_present_section(browser: Browser, site: str, 
     assert browser.driver.execute_script("return !location.hash || !!document.querySelector(':target')")
 
 
-@pytest.mark.parametrize("page", ["index", "tutorials/locks", "reference/locks", "reference/limits"])
+@pytest.mark.parametrize(
+    "page", ["index", "tutorials/locks", "reference/locks", "reference/limits", "reference/messages"]
+)
 def test_pages_fit_a_phone(browser: Browser, site: str, page: str) -> None:
     browser.open(f"{site}{page}.html", width=PHONE)
     assert browser.width == PHONE

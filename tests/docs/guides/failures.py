@@ -21,8 +21,8 @@ def look_up(screen: str, words: str, section: str) -> None:
     """Check that the screen shows the words and names the page, and that a search there finds that section alone."""
     assert words in screen, screen
     assert TROUBLESHOOTING in screen, screen
-    found = [name for name, text in sections(DOCS / "troubleshooting.md").items() if words in text]
-    assert found == [f"troubleshooting#{section}"]
+    found = [name for name, text in sections(DOCS.parent / TROUBLESHOOTING).items() if words in text]
+    assert found == [f"messages#{section}"]
 
 
 def on_terminal(reader: Reader, command: str) -> str:
@@ -42,9 +42,9 @@ def full_quota(reader: Reader) -> None:
     reader.type("# on every member\nsystemctl restart kvserver")
     fill = "for n in 1 2 3; do head -c 600000 /dev/zero | kvctl put big/$n || exit; done"
     look_up(on_terminal(reader, fill), "database space exceeded", "quota-full")
-    reader.follow("troubleshooting#quota-full")
+    reader.follow("troubleshooting-clusters#quota-full")
     look_up(on_terminal(reader, fill), "database space exceeded", "quota-full")  # all data is live
-    reader.follow("troubleshooting#raise-the-quota")
+    reader.follow("troubleshooting-clusters#raise-the-quota")
     reader.desk.run(f"{fill}; kvctl del --prefix big/")
 
 
@@ -122,7 +122,7 @@ def revoked_client(reader: Reader) -> None:
 
 def compacted_revision(reader: Reader) -> None:
     reader.desk.run("kvctl put a b")
-    reader.follow("troubleshooting#quota-full")
+    reader.follow("troubleshooting-clusters#quota-full")
     look_up(on_terminal(reader, "kvctl get a --rev=1"), "required revision has been compacted", "revision-compacted")
 
 

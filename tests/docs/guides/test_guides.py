@@ -33,7 +33,7 @@ NOT_RUN = {
 
 
 def test_no_commands_are_left_out() -> None:
-    guides = [*(DOCS / "how-to").glob("*.md"), DOCS / "troubleshooting.md"]
+    guides = [*(DOCS / "how-to").glob("*.md"), DOCS / "troubleshooting-clusters.md"]
     # Blocks with a prompt and output are all run by tests/docs/test_tutorials.py.
     names = [name for page in guides for name in sections(page)]
     printed = {name for name in names if any(not code.startswith("$ ") for code in blocks(name))}
