@@ -1,4 +1,7 @@
-"""Compaction by retention: ``--auto-compaction-mode`` and ``--auto-compaction-retention``."""
+"""Compaction by retention: ``--auto-compaction-mode`` and ``--auto-compaction-retention``.
+
+Compaction of a store that is getting full is in ``quota.pressure_compaction``.
+"""
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 Under ``etcd``, a member raises NOSPACE when the store exceeds its quota, and the alarm stays until it is disarmed.
 
 Under ``auto``, every member publishes its limits, and ``budgets`` combines them. The leader compacts the oldest history
-when space runs low, except for ``undo_window``. A member that rejects a write raises an informational alarm in the name
+when space runs low (``pressure_compaction``). A member that rejects a write raises an informational alarm in the name
 of the member whose limit was reached, and the leader clears it once there is space again. ``admission`` and ``reserve``
 decide which writes are rejected.
 """
@@ -20,16 +20,13 @@ from kvserver.node.core.cluster_version import knows_format_4, knows_format_5
 from kvserver.node.core.quota import accounting
 from kvserver.node.core.quota.accounting import Budget, Usage
 from kvserver.node.core.quota.budgets import ClusterBudget, Limit, LimitKind, StoreState
+from kvserver.node.core.quota.pressure_compaction import PressureCompactor
 from kvserver.node.core.quota.undo_window import UndoWindow
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.transport import Done, Propose, Result
 from kvserver.proto.rpc_pb2 import NOSPACE, AlarmRequest, CompactionRequest
 
 log = logging.getLogger(__name__)
-
-
-_STEP_MIN = 0.1
-"""The minimum fraction of retained revisions dropped per compaction, so that a few compactions relieve the pressure."""
 
 
 class ReplicatedState(StoreState, Protocol):
@@ -80,12 +77,11 @@ class SpaceManager:
         self.budgets = ClusterBudget(machine, member_id, self._own, compacts=self._compacts)
         self.is_disk_full = False
         self._undo_window = UndoWindow(machine.store)
+        self._compactor = PressureCompactor(machine.store, self._undo_window)
         self._obstacle = ""
         """Why this member, a learner, cannot be promoted, as last logged."""
         self._in_flight: set[bytes] = set()
         """The entry kinds with a proposal in flight."""
-        self._is_relieving = False
-        """Whether compaction under pressure has started and not yet reached its target."""
         self._rejections_seen = 0
         self._rejected_at = 0.0
         self.rejections = 0
@@ -183,7 +179,7 @@ class SpaceManager:
             self.relieve(urgent=False)
             self._update_alarm()
         else:
-            self._is_relieving = False
+            self._compactor.stop()
 
     def note_rejection(self, size: int) -> None:
         """Count a write that was rejected for lack of space, and raise the alarm."""
@@ -195,10 +191,7 @@ class SpaceManager:
             self._raise_alarm()
 
     def relieve(self, *, urgent: bool) -> None:
-        """Compact the oldest history if space is low.
-
-        The size of each revision is unknown, so a compaction assumes that all are equal. Another one follows if it
-        freed too little.
+        """Propose a compaction if ``pressure_compaction`` finds one due.
 
         Args:
             urgent: whether a write is waiting for space, in which case any member may propose the compaction.
@@ -206,21 +199,8 @@ class SpaceManager:
         if log_records.COMPACT in self._in_flight or self.is_removing or self._machine.corrupt:
             return
         usages = self.usages()
-        part = max(map(accounting.excess, usages))
-        begins = not self._is_relieving and (urgent or any(map(accounting.is_under_pressure, usages)))
-        self._is_relieving = (self._is_relieving or begins) and self.can_shrink and (urgent or part > 0)
-        if not self._is_relieving:
-            return
-        store = self._machine.store
-        oldest = max(store.compact_revision, 1)
-        revision = store.log.revision_after(oldest, max(part, _STEP_MIN))
-        if revision == oldest:  # only a gap is left
-            revision = store.revision
-        kept_after = self._undo_window.revision
-        if kept_after > oldest:
-            revision = min(revision, kept_after)
-        elif kept_after == oldest and not urgent:
-            self._is_relieving = False
+        revision = self._compactor.maybe_next_revision(usages, can_shrink=self.can_shrink, urgent=urgent)
+        if revision is None:
             return
         used = max(usage.total for usage in usages)
 
