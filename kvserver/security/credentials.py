@@ -2,8 +2,7 @@
 
 The files are checked on every new connection and reloaded if changed, so a new certificate, CA or revocation list
 applies from the next connection. If the files are inconsistent (a half-finished rotation), the previous ones stay
-active and an error is logged. The revocation list is also polled, and open connections with a revoked certificate are
-closed. It is loaded on a thread because it may be large.
+active and an error is logged. ``revocation`` enforces the revocation list.
 
 OpenSSL verifies the chain, the dates and, on outgoing connections, the server name. etcd's additional checks run here
 after the handshake: allowed names, revocation by serial number, and a peer's source address. OpenSSL verifies nothing
@@ -13,9 +12,7 @@ expiry are cached from the full handshake and checked again.
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import os
 import ssl
 import time
 from collections.abc import Sequence
@@ -24,18 +21,16 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from socket import socket
 from typing import NamedTuple
-from weakref import WeakKeyDictionary
 
-from kvserver import limits
 from kvserver.errors import StartupError
-from kvserver.limits import INPUT_FILE_BYTES_MAX, INPUT_LARGE_FILE_BYTES_MAX
+from kvserver.limits import INPUT_FILE_BYTES_MAX
 from kvserver.security import hostnames
-from kvserver.security.revocation import lineage_of, revoked_serials
+from kvserver.security.revocation import RevocationChecker
 from kvserver.security.secure_socket import SecureSocket
 from kvserver.security.settings import CIPHERS, VERSIONS, TlsSettings
 from kvserver.security.tls_connection import TlsConnection
 from kvserver.system.bounded_input import read_file
-from kvserver.system.input_files import bounded_path
+from kvserver.system.input_files import bounded_path, file_stamp
 
 log = logging.getLogger(__name__)
 
@@ -103,11 +98,7 @@ class Credentials:
         self._renew()
         self._stamp = self._stamp_of_files()
         self._loaded = self._load()
-        self._revoked: frozenset[int] = frozenset()
-        self._revoked_stamp = _stamp(settings.crl_file)
-        self._revoked = self._load_revoked()
-        self._reading_revoked = asyncio.Lock()
-        self._connections: WeakKeyDictionary[TlsConnection, tuple[int, ...]] = WeakKeyDictionary()
+        self._revocations = RevocationChecker(settings)
         self._resumable: dict[object, _Chain] = {}
         """Chains by issuer and serial number of the peer's certificate, kept until they expire."""
 
@@ -146,10 +137,9 @@ class Credentials:
         serials = self._resumable_serials(machine) if certificate and machine.is_resumable else None
         if settings.crl_file:
             serials = serials or _serials_of(machine)
-            await self._refresh_revoked()
-            if (serial := self._find_revoked(serials)) is not None:
+            serial = await self._revocations.check(machine, serials)
+            if serial is not None:
                 raise CertificateRejectedError(f"presents a certificate that was revoked (serial {serial:x})")
-            self._connections[machine] = serials
         name = hostnames.common_name_of(certificate)
         if settings.allowed_common_names and name not in settings.allowed_common_names:
             raise CertificateRejectedError(
@@ -180,36 +170,9 @@ class Credentials:
             raise CertificateRejectedError("resumes the TLS session of a certificate that has expired")
         return chain.serials
 
-    # -- revocation -----------------------------------------------------------------------------------------------
-
     async def watch_revocations(self) -> None:
         """Close the connections of certificates that get revoked, until cancelled."""
-        while self.settings.crl_file:
-            await asyncio.sleep(limits.TLS_REVOCATION_POLL_SECONDS)
-            await self._refresh_revoked()
-
-    def _find_revoked(self, serials: Sequence[int]) -> int | None:
-        return next((serial for serial in serials if lineage_of(serial) in self._revoked), None)
-
-    async def _refresh_revoked(self) -> None:
-        """Reload the revocation list if it has changed, and enforce it. New connections wait meanwhile."""
-        path = self.settings.crl_file
-        async with self._reading_revoked:
-            stamp = _stamp(path)
-            if stamp == self._revoked_stamp:
-                return
-            try:
-                self._revoked = await asyncio.to_thread(self._load_revoked)
-                log.info("reloaded the revocation list", extra={"file": path, "revoked": len(self._revoked)})
-            except StartupError as error:
-                log.error("cannot reload the revocation list; keeping the previous one", extra={"error": str(error)})
-            self._revoked_stamp = stamp
-        for machine, serials in list(self._connections.items()):
-            if (serial := self._find_revoked(serials)) is not None:
-                del self._connections[machine]
-                if abort := machine.abort and machine.abort():
-                    log.info("closing a connection whose certificate was revoked (serial %x)", serial)
-                    abort()
+        await self._revocations.watch()
 
     # -- files ----------------------------------------------------------------------------------------------------
 
@@ -218,7 +181,7 @@ class Credentials:
         return self._current().certificates
 
     def _stamp_of_files(self) -> _Stamp:
-        return tuple(_stamp(name) for name in self.settings.files if name != self.settings.crl_file)
+        return tuple(file_stamp(name) for name in self.settings.files if name != self.settings.crl_file)
 
     def _renew(self) -> None:
         """Create or renew the node's self-signed certificate when due."""
@@ -335,19 +298,9 @@ class Credentials:
                 f"({error.reason or error})",
             ) from error
 
-    def _load_revoked(self) -> frozenset[int]:
-        path = self.settings.crl_file
-        if not path or (self.settings.crl_may_be_missing and not os.path.exists(path)):
-            return self._revoked  # revocations persist even if the file is lost
-        flag = "crl-file" if self.settings.flags else "client-crl-file"
+    def _read(self, flag: str, path: str) -> bytes:
         try:
-            return frozenset(map(lineage_of, revoked_serials(self._read(flag, path, INPUT_LARGE_FILE_BYTES_MAX))))
-        except ValueError as error:
-            raise self._error(flag, path, f"not a PEM or DER revocation list ({error})") from error
-
-    def _read(self, flag: str, path: str, bytes_max: int = INPUT_FILE_BYTES_MAX) -> bytes:
-        try:
-            return read_file(path, bytes_max)
+            return read_file(path, INPUT_FILE_BYTES_MAX)
         except OSError as error:
             raise self._error(flag, path, (error.strerror or str(error)).lower()) from error
 
@@ -365,12 +318,3 @@ def _serials_of(machine: TlsConnection) -> tuple[int, ...]:
 
 def _no_password() -> str:
     raise _EncryptedKeyError
-
-
-def _stamp(path: str) -> tuple[int, int, int] | None:
-    """Return a file's inode, mtime and size for change detection, or None if it is missing."""
-    try:
-        status = os.stat(path)
-    except OSError:
-        return None
-    return status.st_ino, status.st_mtime_ns, status.st_size

@@ -36,3 +36,12 @@ def anonymous_file(data: bytes) -> Iterator[BinaryIO]:
         file.flush()
         file.seek(0)
         yield file
+
+
+def file_stamp(path: str) -> tuple[int, int, int] | None:
+    """Return a file's inode, mtime and size for change detection, or None if it is missing."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return None
+    return status.st_ino, status.st_mtime_ns, status.st_size
