@@ -46,7 +46,7 @@ REQUEST_BYTES_CONFIGURABLE_MAX = 32 * 1024 * 1024
 
 WAL_COMPRESS_BYTES_MIN = 512
 """Smaller records are stored uncompressed, since compressing them saves no disk block. Must not exceed one sector
-(512): a raw payload must never contain a full sector of zeros. See ``kvserver.storage.segment``."""
+(512): a raw payload must never contain a full sector of zeros. See ``kvserver.storage.wal_verification``."""
 
 WAL_READ_BYTES = 1024 * 1024
 """Read size when scanning the WAL."""

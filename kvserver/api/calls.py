@@ -27,7 +27,7 @@ from kvserver import errors
 from kvserver.errors import Code, KvError
 from kvserver.node.authorization import Authorizer, Caller, current_caller
 from kvserver.node.core.transport import Done, Result
-from kvserver.node.request_times import RECENT_MAX, RequestTimes, SlowRequest
+from kvserver.node.request_latency import RECENT_MAX, RequestTimes, SlowRequest
 from kvserver.proto.health_pb2 import HealthCheckRequest
 from kvserver.proto.rpc_pb2 import RangeRequest, StatusRequest
 from kvserver.wire.server import RequestHead, Responder, UnaryHandler

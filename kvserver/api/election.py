@@ -8,7 +8,8 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from kvserver.api.contention import (
+from kvserver.api.streams import TaskCall, checked
+from kvserver.api.wait_queue import (
     ClientCall,
     Events,
     as_client_errors,
@@ -22,7 +23,6 @@ from kvserver.api.contention import (
     wait_turn,
     withdraw,
 )
-from kvserver.api.streams import TaskCall, checked
 from kvserver.errors import Code, KvError
 from kvserver.node.service import NodeService
 from kvserver.proto.conventions import prefix_end

@@ -10,7 +10,8 @@ import asyncio
 from functools import partial
 
 from kvserver import errors
-from kvserver.api.contention import (
+from kvserver.api.streams import TaskCall, checked
+from kvserver.api.wait_queue import (
     ClientCall,
     as_client_errors,
     clean_up,
@@ -23,7 +24,6 @@ from kvserver.api.contention import (
     run_txn,
     wait_turn,
 )
-from kvserver.api.streams import TaskCall, checked
 from kvserver.errors import Code, KvError
 from kvserver.node.service import NodeService
 from kvserver.proto.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse

@@ -21,7 +21,7 @@ from kvserver.config.flag_parsing import (
     parse_words,
 )
 from kvserver.config.join_flags import CLIENT_PORT, listen_defaults
-from kvserver.config.misconfiguration import with_places_in_use
+from kvserver.config.misparsed_paths import with_places_in_use
 from kvserver.config.options import DEFAULT_CLIENT_URL, FLAGS, Options
 from kvserver.errors import ConfigError
 

@@ -55,7 +55,7 @@ def main() -> int:
     from kvserver.system.runtime import tune_interpreter
 
     tune_interpreter()
-    from kvserver.embedded.program import run
+    from kvserver.embedded.lifecycle import run
 
     return run(EmbeddedFiles(sys.argv[1]))
 

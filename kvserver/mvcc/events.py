@@ -3,7 +3,7 @@
 An event with ``prev_kv`` needs a historical read, and one revision can change 100,000 keys. Encoding is therefore
 incremental, and each step is limited by a :class:`Budget`.
 
-Watcher lookup belongs in ``watchers`` and delivery state in ``watch``.
+Watcher lookup belongs in ``watcher_index`` and delivery state in ``watch``.
 """
 
 from __future__ import annotations

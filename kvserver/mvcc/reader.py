@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator, Sequence
 
 from kvserver import errors
-from kvserver.mvcc.ordered import OrderedKeys, sorted_slices
+from kvserver.mvcc.ordered_keys import OrderedKeys, sorted_slices
 from kvserver.mvcc.records import decode, is_tombstone, key_of
 from kvserver.mvcc.versions import Versions
 

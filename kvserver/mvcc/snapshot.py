@@ -31,7 +31,7 @@ from kvserver.limits import MVCC_SNAPSHOT_BLOCK_BYTES as BLOCK_BYTES
 from kvserver.limits import SNAPSHOT_CHUNK_BYTES_MAX as CHUNK_BYTES_MAX
 from kvserver.mvcc.elements import Records, StructFormats, records_of
 from kvserver.mvcc.history import extended
-from kvserver.mvcc.ordered import OrderedKeys
+from kvserver.mvcc.ordered_keys import OrderedKeys
 from kvserver.mvcc.records import TOMBSTONE, decode, key_of, mod_revision
 from kvserver.mvcc.revision_log import Chunk, Entry, RevisionLog
 from kvserver.mvcc.versions import Versions

@@ -1,6 +1,6 @@
 """Txn parsing and static validation, which needs no access to the store.
 
-Validation covers both branches regardless of the compares: list sizes, keys, and duplicate writes. ``execution``
+Validation covers both branches regardless of the compares: list sizes, keys, and duplicate writes. ``txn_execution``
 performs the remaining checks and runs the txn.
 """
 

@@ -28,7 +28,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from kvserver.mvcc.history import History, has_once, last_at, members
-from kvserver.mvcc.ordered import OrderedKeys
+from kvserver.mvcc.ordered_keys import OrderedKeys
 from kvserver.mvcc.records import is_tombstone, mod_revision
 from kvserver.mvcc.revision_log import Entry, RevisionLog
 

@@ -58,7 +58,7 @@ from kvserver.mvcc.events import (
 )
 from kvserver.mvcc.records import KEY_OFFSET_MAX, key_of
 from kvserver.mvcc.store import Store
-from kvserver.mvcc.watchers import Group, WatcherIndex
+from kvserver.mvcc.watcher_index import Group, WatcherIndex
 from kvserver.proto.conventions import INVALID_WATCH_ID
 from kvserver.proto.rpc_pb2 import WatchCreateRequest
 

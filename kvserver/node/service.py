@@ -24,10 +24,10 @@ from kvserver.config.flag_parsing import parse_url
 from kvserver.errors import KvError
 from kvserver.limits import RESPONSE_SMALL_BYTES
 from kvserver.mvcc import WatchSink, WatchStream
-from kvserver.mvcc.execution import touches_more
 from kvserver.mvcc.requests import SerializedResponse, options_of
 from kvserver.mvcc.response_size import may_return_many
 from kvserver.mvcc.txn import Txn
+from kvserver.mvcc.txn_execution import touches_more
 from kvserver.node.authorization import AuthEnabledDuringCallError, Authorizer, Caller, SignedTokens, current_caller
 from kvserver.node.core import leader_calls, log_records
 from kvserver.node.core.backup_stream import DatabaseStream
@@ -39,8 +39,8 @@ from kvserver.node.core.quota.reserve import Tier
 from kvserver.node.core.response_headers import renewal_fields
 from kvserver.node.core.transport import Done, Result, whole
 from kvserver.node.large_responses import LargeResponses, Start
-from kvserver.node.leases import Leases
-from kvserver.node.request_times import RECENT_MAX, RequestTimes
+from kvserver.node.lease_renewal import Leases
+from kvserver.node.request_latency import RECENT_MAX, RequestTimes
 from kvserver.proto.healing_pb2 import ReportRequest, ResizeRequest
 from kvserver.proto.rpc_pb2 import (
     NOSPACE,

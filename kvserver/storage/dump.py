@@ -16,12 +16,12 @@ import zstandard
 
 from kvserver.errors import DataDirError
 from kvserver.storage import OsFileSystem
-from kvserver.storage.frame import FLAG_LIST, FLAG_ZSTD, unpack_records
 from kvserver.storage.fs import FileSystem, join
-from kvserver.storage.segment import SegmentReader, raw_payload
 from kvserver.storage.snapshot import BROKEN_SUFFIX, Snapshotter
 from kvserver.storage.snapshot import SUFFIX as SNAPSHOT_SUFFIX
 from kvserver.storage.wal import SEGMENT_SUFFIX
+from kvserver.storage.wal_format import FLAG_LIST, FLAG_ZSTD, unpack_records
+from kvserver.storage.wal_verification import SegmentReader, raw_payload
 
 
 def dump(fs: FileSystem, directory: str, out: TextIO, *, records: bool = True) -> int:

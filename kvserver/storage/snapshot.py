@@ -32,8 +32,8 @@ import zstandard
 
 from kvserver import limits
 from kvserver.storage.errors import CorruptionError, SnapshotError, StorageFailedError
-from kvserver.storage.frame import crc32c_extend
 from kvserver.storage.fs import File, FileSystem, Volume, join, write_all
+from kvserver.storage.wal_format import crc32c_extend
 
 log = logging.getLogger(__name__)
 

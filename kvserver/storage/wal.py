@@ -20,8 +20,8 @@ batch first. Records are opaque, with caller-defined types in 1..255.
 
 Segments are preallocated files named ``<sequence, 16 hex digits>.wal``. The next one is prepared as ``next.tmp`` when
 the current one is half full. It is renamed only after its header and first batch are durable, so a named segment always
-has a valid start. Segments are smaller on a disk with little free space. See ``frame`` for the frame layout and
-``segment`` for torn tail detection.
+has a valid start. Segments are smaller on a disk with little free space. See ``wal_format`` for the frame layout
+and ``wal_verification`` for checksums and torn tail detection.
 
 This module must not interpret records, decide which are obsolete, manage threads or retry.
 """
@@ -41,7 +41,8 @@ import zstandard
 
 from kvserver import limits
 from kvserver.storage.errors import CorruptionError, DiskFullError, StorageFailedError, WalError
-from kvserver.storage.frame import (
+from kvserver.storage.fs import File, FileSystem, Volume, join
+from kvserver.storage.wal_format import (
     FLAG_LIST,
     FLAG_ZSTD,
     FRAME_ALIGN,
@@ -54,8 +55,7 @@ from kvserver.storage.frame import (
     pack_records,
     unpack_records,
 )
-from kvserver.storage.fs import File, FileSystem, Volume, join
-from kvserver.storage.segment import SegmentHeader, SegmentReader, raw_payload
+from kvserver.storage.wal_verification import SegmentHeader, SegmentReader, raw_payload
 
 log = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ from kvserver import limits
 from kvserver.web.exchange import ParsedHeaders, StreamingExchange, date_line
 from kvserver.web.routing import Site, error_target
 from kvserver.wire.handlers import HttpFactory, HttpStream
-from kvserver.wire.headers import Field
+from kvserver.wire.hpack_decoder import Field
 from kvserver.wire.response_encoding import content_length_field, http_block
 
 _CONTINUE = http_block(100, ())

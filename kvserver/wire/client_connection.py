@@ -25,7 +25,7 @@ from kvserver.limits import WIRE_HEADER_BLOCK_CACHED_BYTES_MAX, WIRE_HEADER_BLOC
 from kvserver.wire import frames
 from kvserver.wire.errors import GrpcError, PeerFaultError, StreamFaultError, UsageError
 from kvserver.wire.frames import END_STREAM, PREFACE, STREAM_ID_MAX, WINDOW_DEFAULT, ErrorCode
-from kvserver.wire.headers import Field, HeaderDecoder
+from kvserver.wire.hpack_decoder import Field, HeaderDecoder
 from kvserver.wire.http2_connection import Http2Connection, OutStream
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.messages import (

@@ -14,7 +14,7 @@ from kvserver.errors import Code
 from kvserver.limits import WIRE_HEADER_BLOCK_CACHED_BYTES_MAX, WIRE_HEADER_BLOCKS_CACHED
 from kvserver.wire.frames import ErrorCode
 from kvserver.wire.handlers import HttpFactory, HttpRouter, UnaryHandler
-from kvserver.wire.headers import TIMEOUT, Field, HeaderDecoder
+from kvserver.wire.hpack_decoder import TIMEOUT, Field, HeaderDecoder
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.messages import decode_binary, parse_timeout
 from kvserver.wire.routes import Route, Routes

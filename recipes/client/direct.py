@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, cast
 
 from kvserver.system.tcp import configure_tcp
 from kvserver.wire.client import GrpcConnection, UnaryFuture
-from kvserver.wire.headers import Field
+from kvserver.wire.hpack_decoder import Field
 from recipes._base.callables import comes_from_signal
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger

@@ -11,7 +11,7 @@ from kvserver.errors import KvError
 from kvserver.mvcc import Store, WatchableStore, WatchSink, WatchStream
 from kvserver.node.core.response_headers import HeaderEncoder
 from kvserver.node.core.transport import Done
-from kvserver.node.request_times import RequestTimes
+from kvserver.node.request_latency import RequestTimes
 from kvserver.node.service import NodeService
 from kvserver.proto.rpc_pb2 import LeaseKeepAliveRequest, RangeRequest, ResponseHeader
 from kvserver.response_budget import ResponseBudget

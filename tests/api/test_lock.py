@@ -10,7 +10,7 @@ import pytest
 
 from kvserver import errors
 from kvserver.api import election, lock
-from kvserver.api.contention import Events, contender_key, get_range
+from kvserver.api.wait_queue import Events, contender_key, get_range
 from kvserver.errors import Code, KvError
 from kvserver.node.service import NodeService
 from kvserver.proto import election_pb2, lock_pb2

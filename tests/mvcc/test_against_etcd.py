@@ -19,10 +19,10 @@ from kvserver.errors import KvError
 from kvserver.lease import Lessor
 from kvserver.limits import TXN_OPERATIONS_MAX
 from kvserver.mvcc import Store
-from kvserver.mvcc.execution import execute
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.requests import apply_delete_range, apply_put, apply_range, check_put, check_range
 from kvserver.mvcc.txn import Txn, check_txn
+from kvserver.mvcc.txn_execution import execute
 from kvserver.proto.rpc_pb2 import (
     CompactionRequest,
     Compare,

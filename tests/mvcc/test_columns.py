@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from kvserver.mvcc import Store, records
 from kvserver.mvcc.columns import Columns
-from kvserver.mvcc.execution import execute
 from kvserver.mvcc.ranges import RangeOptions
 from kvserver.mvcc.txn import Txn
+from kvserver.mvcc.txn_execution import execute
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import Compare, RangeRequest, TxnRequest, TxnResponse
 

@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.mvcc import ordered
-from kvserver.mvcc.ordered import OrderedKeys
+from kvserver.mvcc import ordered_keys
+from kvserver.mvcc.ordered_keys import OrderedKeys
 from kvserver.mvcc.ranges import run
 
 
 @pytest.fixture(autouse=True, scope="module")
 def _small_buckets() -> object:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ordered, "LOAD", 8)
+        patch.setattr(ordered_keys, "LOAD", 8)
         yield
 
 
@@ -105,7 +105,7 @@ def test_range_can_be_removed_and_added_back_in_bulk(hole: tuple[int, int]) -> N
     check(keys, set(names) - set(inside))
     keys.add_many(inside)
     check(keys, set(names))
-    assert max(map(len, keys._buckets)) <= 2 * ordered.LOAD
+    assert max(map(len, keys._buckets)) <= 2 * ordered_keys.LOAD
 
 
 def test_building_is_sliced() -> None:

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from kvserver.mvcc import RangeOptions, Store, compaction, ordered, reader, revision_log
+from kvserver.mvcc import RangeOptions, Store, compaction, ordered_keys, reader, revision_log
 from kvserver.mvcc import store as store_module
 from kvserver.mvcc.records import decode
 from kvserver.proto.rpc_pb2 import RangeRequest
@@ -82,7 +82,7 @@ def test_reads_equal_the_plain_walk_beside_sliced_txns_and_compactions(seed, mon
     rng = random.Random(seed)
     monkeypatch.setattr(store_module, "SLICE_KEYS", [2, 5, 64][seed % 3])
     monkeypatch.setattr(reader, "CHANGED_KEYS_MAX", 1000 if seed % 4 else 4)
-    monkeypatch.setattr(ordered, "LOAD", 2)
+    monkeypatch.setattr(ordered_keys, "LOAD", 2)
     monkeypatch.setattr(compaction, "SLICE_RECORDS", 2)
     monkeypatch.setattr(revision_log, "CHUNK_ENTRIES", 8)
     store = Store()

@@ -27,11 +27,11 @@ from kvserver.mvcc import (
 )
 from kvserver.mvcc import store as store_module
 from kvserver.mvcc import watch as watch_module
-from kvserver.mvcc.execution import execute, execute_slices
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.records import decode
 from kvserver.mvcc.requests import SerializedResponse
 from kvserver.mvcc.txn import Txn, check_txn
+from kvserver.mvcc.txn_execution import execute, execute_slices
 from kvserver.node.core.transport import whole
 from kvserver.proto.kv_pb2 import Event, KeyValue
 from kvserver.proto.rpc_pb2 import (

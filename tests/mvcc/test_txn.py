@@ -10,10 +10,10 @@ import pytest
 from kvserver import errors
 from kvserver.lease import Lessor
 from kvserver.mvcc import Store
-from kvserver.mvcc.execution import SLICE_OPERATIONS, execute, execute_slices, touches_more
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.records import body_of
 from kvserver.mvcc.txn import Summary, Txn, check_txn, is_long
+from kvserver.mvcc.txn_execution import SLICE_OPERATIONS, execute, execute_slices, touches_more
 from kvserver.node.core.transport import whole
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import (

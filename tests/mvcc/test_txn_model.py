@@ -13,10 +13,10 @@ import pytest
 from kvserver import errors
 from kvserver.lease import Lessor
 from kvserver.mvcc import Store
-from kvserver.mvcc.execution import execute, execute_slices
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.records import decode
 from kvserver.mvcc.txn import Txn, check_txn
+from kvserver.mvcc.txn_execution import execute, execute_slices
 from kvserver.node.core.transport import whole
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.proto.kv_pb2 import KeyValue
@@ -171,9 +171,9 @@ def new_store() -> tuple[Store, Lessor]:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_txns_agree_with_the_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvserver.mvcc.execution.BATCH_OPERATIONS", 1 + 2 * seed)
+    monkeypatch.setattr("kvserver.mvcc.txn_execution.BATCH_OPERATIONS", 1 + 2 * seed)
     monkeypatch.setattr("kvserver.mvcc.txn._SMALL_TXN_BYTES", 50 * seed)
-    monkeypatch.setattr("kvserver.mvcc.execution._JOINED_BYTES_MAX", 200 * seed)
+    monkeypatch.setattr("kvserver.mvcc.txn_execution._JOINED_BYTES_MAX", 200 * seed)
     rng, model = Random(seed), Model()
     (direct, _), (sliced, _), (silent, _) = replicas = new_store(), new_store(), new_store()
     seen: Counter[object] = Counter()
@@ -214,7 +214,7 @@ def test_txns_agree_with_the_model(seed: int, monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.parametrize("seed", range(3))
 def test_an_incremental_read_ignores_writes_and_compactions(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvserver.mvcc.execution.BATCH_OPERATIONS", 1 + 4 * seed)
+    monkeypatch.setattr("kvserver.mvcc.txn_execution.BATCH_OPERATIONS", 1 + 4 * seed)
     rng, (store, _) = Random(seed), new_store()
     for _ in range(40):
         txn = Txn(random_txn(rng, -10, writes=False))  # reads no earlier revision

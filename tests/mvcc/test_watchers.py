@@ -7,16 +7,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvserver.mvcc import watchers
+from kvserver.mvcc import watcher_index
 from kvserver.mvcc.records import first_version, frame_record, key_of
-from kvserver.mvcc.watchers import WatcherIndex, is_prefix
+from kvserver.mvcc.watcher_index import WatcherIndex, is_prefix
 
 
 @pytest.fixture(autouse=True, scope="module")
 def _small_blocks() -> object:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(watchers, "BLOCK_RANGES", 4)
-        patch.setattr(watchers, "REMEMBERED_KEYS", 8)
+        patch.setattr(watcher_index, "BLOCK_RANGES", 4)
+        patch.setattr(watcher_index, "REMEMBERED_KEYS", 8)
         yield
 
 

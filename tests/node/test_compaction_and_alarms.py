@@ -6,7 +6,7 @@ import pytest
 
 from kvserver import errors
 from kvserver.mvcc.txn import Txn
-from kvserver.node.core.auto_compaction import AutoCompactor
+from kvserver.node.core.retention_compaction import AutoCompactor
 from kvserver.proto import rpc_pb2 as pb
 from tests.node.cluster import running
 from tests.node.shell import MEMBER, PUT_OPERATION, Shell, Ticket, put, txn

@@ -220,8 +220,8 @@ def test_too_many_long_reads_are_refused(monkeypatch: pytest.MonkeyPatch) -> Non
 
 @pytest.mark.parametrize("by_operations", [False, True])
 def test_each_turn_applies_a_bounded_number_of_entries(by_operations: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvserver.node.core.execution.APPLY_ENTRIES_AT_ONCE", 1000 if by_operations else 4)
-    monkeypatch.setattr("kvserver.node.core.execution.APPLY_OPERATIONS_AT_ONCE", 3)
+    monkeypatch.setattr("kvserver.node.core.applier.APPLY_ENTRIES_AT_ONCE", 1000 if by_operations else 4)
+    monkeypatch.setattr("kvserver.node.core.applier.APPLY_OPERATIONS_AT_ONCE", 3)
     monkeypatch.setattr("kvserver.node.core.state_machine.TXN_OPERATIONS_FEW", 0)
     shell = Shell()
     tickets = []

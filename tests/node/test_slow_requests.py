@@ -14,8 +14,8 @@ import pytest
 
 from kvserver.config import Config
 from kvserver.mvcc import Store
-from kvserver.node.core.execution import EntryApplier, JobQueue
-from kvserver.node.request_times import SlowRequest
+from kvserver.node.core.applier import EntryApplier, JobQueue
+from kvserver.node.request_latency import SlowRequest
 from kvserver.node.service import NodeService
 from kvserver.node.shell.slow_requests import LINES_PER_SECOND_MAX
 from kvserver.proto.rpc_pb2 import AuthUserAddRequest, MemberAddRequest, RangeRequest

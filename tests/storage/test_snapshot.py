@@ -193,8 +193,8 @@ def test_a_damaged_snapshot_is_set_aside_and_the_older_one_used(caplog: pytest.L
 
 
 def test_missing_snapshot_and_unknown_format_version_are_reported() -> None:
-    from kvserver.storage.frame import crc32c_extend
     from kvserver.storage.snapshot import _CRC, _HEADER, MAGIC
+    from kvserver.storage.wal_format import crc32c_extend
 
     fs = SimFileSystem()
     info = save(fs, 4)

@@ -20,7 +20,7 @@ from kvserver.storage import (
     WalError,
     WalOptions,
 )
-from kvserver.storage.frame import encode_frame, encode_segment_header
+from kvserver.storage.wal_format import encode_frame, encode_segment_header
 from tests.storage.logs import DIRECTORY, METADATA, TINY, Item, create, flat, read, sample_batches, write
 from tests.support.simfs import Fault, Loss, SimFile, SimFileSystem
 

@@ -7,8 +7,8 @@ from random import Random
 import pytest
 
 from kvserver.storage import CorruptionError, Position, StorageFailedError, Wal, WalError
-from kvserver.storage.frame import MAGIC_BYTES, encode_frame, encode_segment_header
 from kvserver.storage.wal import segment_path
+from kvserver.storage.wal_format import MAGIC_BYTES, encode_frame, encode_segment_header
 from tests.storage.logs import DIRECTORY, METADATA, TINY, Item, create, flat, read, sample_batches, write
 from tests.support.simfs import Image, SimFileSystem
 
@@ -260,7 +260,7 @@ def test_foreign_files_are_distinguished_from_corruption() -> None:
 
 
 def test_unknown_format_version_is_reported() -> None:
-    from kvserver.storage.frame import CRCS, HEAD, crc32c_extend
+    from kvserver.storage.wal_format import CRCS, HEAD, crc32c_extend
 
     header, chain = encode_segment_header(1, 0, METADATA)
     head = bytearray(header[: HEAD.size])

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from kvserver.wire.errors import PeerFaultError
 from kvserver.wire.frames import ErrorCode
-from kvserver.wire.headers import HeaderDecoder, decode_value
+from kvserver.wire.hpack_decoder import HeaderDecoder, decode_value
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.request_headers import HeadReader
 from kvserver.wire.routes import Routes

@@ -16,8 +16,8 @@ from collections.abc import Callable
 from kvserver import errors, limits
 from kvserver.errors import KvError
 from kvserver.node.core import log_records
-from kvserver.node.core.auto_compaction import AutoCompactor
 from kvserver.node.core.cluster_version import ReleaseOf, can_know_users, knows_users, next_version
+from kvserver.node.core.retention_compaction import AutoCompactor
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.state_machine import StateMachine
 from kvserver.node.core.transport import Done, Propose, Result

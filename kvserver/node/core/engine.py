@@ -35,7 +35,7 @@ The engine coordinates these components:
 
 =====================  =================================================================================================
 ``proposals``          pending proposals, and forwarding from followers to the leader
-``execution``          applying committed entries, and long-running jobs
+``applier``            applying committed entries, and long-running jobs
 ``read_index``         linearizable reads
 ``leader_calls``       requests that only the leader can serve
 ``leadership``         leader tracking and leadership transfer
@@ -64,8 +64,8 @@ from kvserver import errors, limits
 from kvserver.errors import Code, KvError
 from kvserver.limits import PENDING_PROPOSALS_MAX
 from kvserver.node.core import leader_calls
+from kvserver.node.core.applier import EntryApplier, JobQueue
 from kvserver.node.core.background_tasks import BackgroundTasks
-from kvserver.node.core.execution import EntryApplier, JobQueue
 from kvserver.node.core.leader_calls import CallHandler, LeaderCalls
 from kvserver.node.core.leadership import LeadershipTransfer, LeaderTracker, disk_is_stuck
 from kvserver.node.core.lease_checkpoints import LeaseCheckpoints
@@ -105,7 +105,7 @@ class Engine:
         leader: the leader tracker.
         is_alone: whether this is the only member, so that only clients can observe it.
         reads_are_local: whether a read of the local state is currently linearizable.
-        leases_renewed: the number of lease renewals; incremented by ``node.leases``.
+        leases_renewed: the number of lease renewals; incremented by ``node.lease_renewal``.
     """
 
     def __init__(

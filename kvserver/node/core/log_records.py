@@ -61,7 +61,7 @@ DISK_LIMIT = b"\x18"
 LAST_RESERVE_TXN = b"\x19"
 OVERDRAFT_PUT = b"\x1a"
 OVERDRAFT_TXN = b"\x1b"
-"""A reserve write that ``net_growth`` must admit too. Since data format 5."""
+"""A reserve write that ``overdraft`` must admit too. Since data format 5."""
 PUT_BY_TIER = (PUT, RESERVE_PUT, RESERVE_PUT, OVERDRAFT_PUT)
 TXN_BY_TIER = (TXN, RESERVE_TXN, LAST_RESERVE_TXN, OVERDRAFT_TXN)
 """The kind of a put and of a txn for each ``reserve.Tier``."""

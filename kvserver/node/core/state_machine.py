@@ -27,8 +27,7 @@ from kvserver.errors import DataDirError, KvError
 from kvserver.lease import LeaseRow, Lessor
 from kvserver.limits import APPLY_KEYS_AT_ONCE, TXN_OPERATIONS_FEW
 from kvserver.mvcc import SnapshotFormatError, Store, WatchableStore
-from kvserver.mvcc.execution import execute, execute_slices, path_slices, touches_more
-from kvserver.mvcc.ordered import sorted_slices
+from kvserver.mvcc.ordered_keys import sorted_slices
 from kvserver.mvcc.range_stream import RangeCursor
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.requests import (
@@ -41,10 +40,11 @@ from kvserver.mvcc.requests import (
     apply_range_slices,
 )
 from kvserver.mvcc.txn import Operation, Txn, is_long
+from kvserver.mvcc.txn_execution import execute, execute_slices, path_slices, touches_more
 from kvserver.node.core import log_records
 from kvserver.node.core.cluster_version import is_too_old, knows_format_4, knows_format_5, knows_users
 from kvserver.node.core.membership import Member, Membership
-from kvserver.node.core.quota import net_growth, reserve
+from kvserver.node.core.quota import overdraft, reserve
 from kvserver.node.core.quota.accounting import Budget, SpaceState, smallest
 from kvserver.node.core.quota.reserve import Tier
 from kvserver.node.core.response_headers import HeaderEncoder
@@ -570,7 +570,7 @@ class StateMachine:
         try:
             yield from reserve.check_slices(self.store, self.lessor, self._reserve_budget(), operations)
             if tier > Tier.RESERVE:
-                yield from net_growth.check_slices(
+                yield from overdraft.check_slices(
                     self.store, self.lessor, txn, operations, is_overdraft=tier is Tier.OVERDRAFT
                 )
         except errors.NoSpaceError:

@@ -17,7 +17,7 @@ from kvserver.errors import KvError
 from kvserver.metrics import Value
 from kvserver.mvcc.txn import Txn
 from kvserver.node.core.engine import Engine
-from kvserver.node.request_times import SlowRequest
+from kvserver.node.request_latency import SlowRequest
 from kvserver.node.shell.monitor import Monitor
 from kvserver.node.shell.stalls import Span, shares, within
 

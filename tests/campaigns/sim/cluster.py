@@ -41,8 +41,8 @@ ELECTION_SECONDS = 1.0
 CALM_ELECTIONS_MAX = 12
 SMALL_SLICES = {
     "kvserver.node.core.state_machine.APPLY_KEYS_AT_ONCE": 0,
-    "kvserver.mvcc.execution.SLICE_OPERATIONS": 1,
-    "kvserver.mvcc.execution.BATCH_OPERATIONS": 1,
+    "kvserver.mvcc.txn_execution.SLICE_OPERATIONS": 1,
+    "kvserver.mvcc.txn_execution.BATCH_OPERATIONS": 1,
     "kvserver.mvcc.txn.SLICE_OPERATIONS": 1,
     "kvserver.mvcc.store.SLICE_KEYS": 2,
     "kvserver.mvcc.store.Store.SLICE_KEYS": 2,

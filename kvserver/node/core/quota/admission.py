@@ -6,7 +6,7 @@ Under ``--space-policy=auto``, the decision depends on the projected budget usag
 live data is above 105 %       rejected; above the budget in a cluster without data format 5
 history fills the rest         waits for compaction, for at most the request timeout
 live data is in the reserve    proposed as a reserve write, which is applied only if ``reserve`` admits it; in the last
-                               part of the reserve and above the budget, ``net_growth`` must admit it too
+                               part of the reserve and above the budget, ``overdraft`` must admit it too
 otherwise                      proposed
 =============================  =====================================================================================
 

@@ -101,7 +101,7 @@ class SpaceManager:
 
     @property
     def has_overdraft(self) -> bool:
-        """Whether the policy is ``auto`` and all members support the rules of ``net_growth``."""
+        """Whether the policy is ``auto`` and all members support the rules of ``overdraft``."""
         return self.is_auto and knows_format_5(self._machine.membership.cluster_version)
 
     @property

@@ -8,7 +8,7 @@ The reserve admits:
 - small updates of existing keys (offsets, a guarded status), and larger ones that do not grow the value;
 - txns that delete something, and add at most a little more than they delete (acknowledgements, trims, dead letters).
 
-In the last part of the reserve, and in the overdraft beyond it, ``net_growth`` applies as well.
+In the last part of the reserve, and in the overdraft beyond it, ``overdraft`` applies as well.
 
 This rule runs on apply. It reads only live keys, leases and published budgets, which are equal on all members. Any
 change to the rule or its limits therefore needs a new entry kind.

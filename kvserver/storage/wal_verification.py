@@ -1,4 +1,4 @@
-"""Reads the frames of one WAL segment and classifies how they end.
+"""Reads one WAL segment, verifies the checksums of its frames, and distinguishes a torn write from corruption.
 
 A segment file is a header frame, data frames, and zeros up to its preallocated size. The reader yields every valid
 frame (header CRC, chain CRC, trailer) and stops at the first invalid one. That position is one of:
@@ -32,7 +32,8 @@ import zstandard
 
 from kvserver import limits
 from kvserver.storage.errors import CorruptionError, WalError
-from kvserver.storage.frame import (
+from kvserver.storage.fs import File
+from kvserver.storage.wal_format import (
     CRCS,
     FLAG_SEGMENT_HEADER,
     FLAG_ZSTD,
@@ -50,7 +51,6 @@ from kvserver.storage.frame import (
     frame_bytes,
     place_seed,
 )
-from kvserver.storage.fs import File
 
 SECTOR_BYTES = 512
 
@@ -138,9 +138,8 @@ class SegmentReader:
         if len(stored) < SEGMENT_HEAD.size:
             raise CorruptionError(self._path, 0, expected, f"a file of {self._size} bytes")
         sequence, previous_chain = SEGMENT_HEAD.unpack_from(stored)
-        if crc32c_extend(crc32c_extend(previous_chain, start[:HEAD_BYTES]), stored) != chain or rest[
-            stored_bytes:
-        ] != _trailer(stored_bytes):
+        computed_chain = crc32c_extend(crc32c_extend(previous_chain, start[:HEAD_BYTES]), stored)
+        if computed_chain != chain or rest[stored_bytes:] != _trailer(stored_bytes):
             raise CorruptionError(self._path, HEADER_BYTES, f"{expected} (payload CRC)", "other bytes")
         if sequence != self._sequence:
             raise CorruptionError(
@@ -217,12 +216,7 @@ class SegmentReader:
         header_end = offset + HEADER_BYTES
         header = self._file.pread(HEADER_BYTES, offset)
         end = None  # of the bad frame, if its header is valid
-        if (
-            len(header) == HEADER_BYTES
-            and header[:4] == MAGIC_BYTES
-            and crc32c_extend(place_seed(self._sequence, offset), header[:HEAD_BYTES])
-            == CRCS.unpack_from(header, 16)[0]
-        ):
+        if self._belongs(header, offset):
             end = offset + frame_bytes(HEAD.unpack_from(header)[5])
         what = "a valid frame or zeros to the end of the file"
         found = "a frame with a checksum mismatch" if end is not None else f"bytes {header.hex()}"

@@ -36,7 +36,7 @@ from kvserver.proto.rpc_pb2 import (
     WatchResponse,
 )
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("kvserver.api.contention")
 
 SESSION_TTL_SECONDS = 60
 """TTL of the lease granted to a caller that supplies none. As in etcd, the server does not renew it. The caller can,

@@ -1,4 +1,4 @@
-"""The WAL frame format, which stores one batch of records. Layout and checksums only, no file I/O.
+"""The WAL frame format. A frame stores one batch of records; ``wal_verification`` checks it when it is read.
 
 ::
 
