@@ -21,7 +21,7 @@ from kvserver.node.service import outcome
 from kvserver.proto.rpc_pb2 import MemberRemoveRequest
 from kvserver.server import Server
 from tests.cluster.machines import Machines
-from tests.cluster.test_copied_disks import starting as starting_all
+from tests.cluster.test_clone_detection import starting as starting_all
 from tests.cluster.test_manager import serving
 from tests.support.waiting import eventually
 

@@ -9,7 +9,7 @@ import pytest
 
 from kvserver.proto import auth_pb2 as ab
 from kvserver.proto import rpc_pb2 as pb
-from tests.api.test_signed_tokens import keys
+from tests.api.test_jwt_tokens import keys
 from tests.differential.calls import unary
 from tests.differential.harness import Outcome, Pair, Scenario, Side, Step, cases, ctl
 from tests.differential.test_gateway import b64, post

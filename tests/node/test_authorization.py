@@ -21,7 +21,7 @@ from kvserver.wire.server import StreamMethod, UnaryMethod
 from tests.api.fakes import FakeConnection, FakeHead, FakeStream
 from tests.node.cluster import Cluster, running
 from tests.node.shell import Shell, Ticket
-from tests.node.test_users import USERS, change
+from tests.node.test_auth_replication import USERS, change
 
 A, B = (b"a/", b"a0"), (b"b/", b"b0")
 DENIED = errors.PermissionDeniedError

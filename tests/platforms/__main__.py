@@ -21,13 +21,13 @@ _PARALLEL = ["-n", "3", "--dist", "loadfile"]
 _PROTOBUF = [
     *("-m", "not (slow or hypothesis)", "-k", "not etcd"),
     "tests/platforms/test_daily_use.py",
-    "tests/web/test_json.py",
-    "tests/web/test_recorded.py",
+    "tests/web/test_jsonpb.py",
+    "tests/web/test_recorded_responses.py",
     "tests/wire/test_foreign_clients.py",
 ]
 """gRPC, the JSON gateway and the recipes."""
 
-_NEEDS_NEW_PROTOBUF = ["tests/test_proto.py", "tests/differential/test_clients.py", "tests/examples"]
+_NEEDS_NEW_PROTOBUF = ["tests/test_proto_generate.py", "tests/differential/test_clients.py", "tests/examples"]
 """These run the code generator, or code of others that it generated."""
 
 WHOLE = {
@@ -63,8 +63,8 @@ _LONG = [
     "recipes/test_full_store.py",
     "recipes/test_worker_loop.py",
     "recipes/test_through_proxy.py",
-    "storage/test_wal_faults.py",
-    "storage/test_wal_power.py",
+    "storage/test_wal_io_errors.py",
+    "storage/test_wal_power_loss.py",
     "wire/test_foreign_clients.py",
 ]
 
@@ -76,7 +76,7 @@ SHORT = {
         "tests/recipes/config/test_update.py",
         "tests/recipes/integrations",
         "tests/recipes/test_telemetry.py",
-        "tests/wire/test_headers.py",
+        "tests/wire/test_hpack_decoder.py",
     ],
     "protobuf5": _PROTOBUF,
     "protobuf-newest": _PROTOBUF,

@@ -15,7 +15,7 @@ from kvserver.proto.rpc_pb2 import DeleteRangeResponse, RangeResponse, TxnRespon
 from kvserver.web.json_streaming import has_few_values, json_slices
 from kvserver.web.jsonpb import Codec, codec_of
 from tests.web.support import serving
-from tests.web.test_json import RESPONSES
+from tests.web.test_jsonpb import RESPONSES
 
 KVS = [{"key": b"%d" % number, "value": bytes(number % 200), "version": 1} for number in range(5000)]
 EVENTS = WatchResponse(watch_id=1, events=[{"kv": kv} for kv in KVS])

@@ -1,4 +1,4 @@
-"""What members do by themselves: automatic compaction, and the alarms that refuse what they must."""
+"""The NOSPACE and CORRUPT alarms, and the requests that they reject."""
 
 from __future__ import annotations
 
@@ -6,43 +6,8 @@ import pytest
 
 from kvserver import errors
 from kvserver.mvcc.txn import Txn
-from kvserver.node.core.retention_compaction import AutoCompactor
 from kvserver.proto import rpc_pb2 as pb
-from tests.node.cluster import running
-from tests.node.shell import MEMBER, PUT_OPERATION, Shell, Ticket, put, txn
-
-
-def test_only_physical_compaction_waits_for_the_removal() -> None:
-    shell = Shell()
-    for number in range(20_000):
-        shell.put(b"k", b"%d" % number)
-    shell.settle()
-    at_once = shell.propose(pb.CompactionRequest(revision=5000))
-    physical = shell.propose(pb.CompactionRequest(revision=15_000, physical=True))
-    shell.turns()
-    shell.written()
-    shell.turns()
-    assert isinstance(at_once.result, bytes)
-    assert not physical.done
-    assert shell.engine.has_work
-    slices = 0
-    while not physical.done:
-        assert shell.engine.work() or physical.done
-        slices += 1
-    assert slices > 1
-    assert isinstance(physical.result, bytes)
-    assert shell.machine.store.removed_revision == 15_000
-
-
-def test_history_is_compacted_automatically_by_the_leader() -> None:
-    shell = Shell(auto_compaction_revisions=10)
-    for number in range(50):
-        shell.do(put(b"k", b"%d" % number))
-    shell.now = 1000.0
-    shell.ticks()
-    shell.now = 1301.0
-    shell.ticks()
-    assert shell.machine.store.compact_revision == shell.machine.store.revision - 10
+from tests.node.shell import MEMBER, PUT_OPERATION, Shell, put, txn
 
 
 def disarm(shell: Shell, alarm: pb.AlarmType.ValueType) -> None:
@@ -147,61 +112,3 @@ def test_alarms_survive_a_restart_and_can_be_disarmed_after_it() -> None:
     assert not restarted.engine.reads_are_local
     disarm(restarted, pb.CORRUPT)
     assert isinstance(restarted.do(put(b"k")), bytes)
-
-
-def test_periodic_mode_keeps_one_period_and_at_most_one_more_sample() -> None:
-    compactor = AutoCompactor(period_seconds=100.0)
-    revision_at = {}
-    compacted = []
-    for second in range(1000):
-        revision_at[second] = second * 7 + 2
-        target = compactor.due(float(second), revision_at[second])
-        if target:
-            compacted.append((second, target))
-    assert compacted
-    for second, target in compacted:
-        assert revision_at[max(0, second - 111)] <= target <= revision_at[second - 100]
-
-
-def test_periodic_mode_is_not_due_before_one_period() -> None:
-    compactor = AutoCompactor(period_seconds=60.0)
-    assert [compactor.due(float(second), 50 + second) for second in range(60)] == [0] * 60
-
-
-def test_periodic_mode_resumes_from_restored_samples_once_the_member_leads() -> None:
-    compactor = AutoCompactor(period_seconds=100.0)
-    compactor.restore(0.0, [(300.0, 5), (120.0, 6), (70.0, 7), (0.0, 8)])
-    assert compactor.due(0.0, 8, leads=False) == 0
-    targets = [(second, compactor.due(float(second), 8)) for second in range(1, 100)]
-    assert [(second, target) for second, target in targets if target] == [(1, 6), (30, 7)]
-
-
-def test_revision_mode_runs_every_five_minutes_and_keeps_the_last_n() -> None:
-    compactor = AutoCompactor(revisions=1000)
-    answers = [(second, compactor.due(float(second), 2000 + second)) for second in range(0, 901, 100)]
-    assert [(second, target) for second, target in answers if target] == [(300, 1300), (600, 1600), (900, 1900)]
-
-
-def test_an_idle_store_is_not_compacted_again() -> None:
-    compactor = AutoCompactor(revisions=10)
-    assert [compactor.due(second * 300.0, 500) for second in range(2)] == [0, 490]
-    assert [compactor.due(second * 300.0, 500, compacted=490) for second in range(2, 5)] == [0, 0, 0]
-
-
-def test_disabled_compactor_is_never_due() -> None:
-    compactor = AutoCompactor()
-    assert not compactor.enabled
-    assert [compactor.due(float(second * 1000), second) for second in range(9)] == [0] * 9
-
-
-def test_history_is_compacted_despite_frequent_leader_changes() -> None:
-    cluster, leader = running(auto_compaction_period_seconds=10.0)
-    for _ in range(5):
-        cluster.see_through(leader.put(b"k"))
-        cluster.tick(30)  # three seconds
-        moved = Ticket(leader)
-        leader.engine.transfer_leadership(cluster.followers()[0].member_id, moved)
-        cluster.see_through(moved)
-        leader = cluster.elect()
-    assert leader.machine.store.compact_revision > 1
-    cluster.check_equal()
