@@ -50,9 +50,7 @@ if TYPE_CHECKING:
     from recipes.config.store import ConfigStore
     from recipes.discovery.discovery import Discovery, InstanceChange
     from recipes.discovery.load_balancing import (
-        Ejection,
         LeastOutstanding,
-        Outliers,
         Rendezvous,
         RoundRobin,
         Strategy,
@@ -60,6 +58,7 @@ if TYPE_CHECKING:
         WeightedRandom,
         ZoneFirst,
     )
+    from recipes.discovery.outlier_ejection import Ejection, Outliers
     from recipes.discovery.registration import Registration, RegistrationState
     from recipes.discovery.registry import Registry
     from recipes.errors import (
@@ -300,7 +299,7 @@ _MODULES = {
     "Delivery": "recipes.pubsub.consumer_group.group_subscriber",
     "Discovery": "recipes.discovery.discovery",
     "DoubleBarrier": "recipes.primitives.double_barrier",
-    "Ejection": "recipes.discovery.load_balancing",
+    "Ejection": "recipes.discovery.outlier_ejection",
     "Election": "recipes.locks.election",
     "Fire": "recipes.jobs.cron.cron",
     "ForkedError": "recipes.errors",
@@ -348,7 +347,7 @@ _MODULES = {
     "Openable": "recipes._base.lifecycle",
     "Operation": "recipes.client.txn",
     "OutcomeUnknownError": "recipes.errors",
-    "Outliers": "recipes.discovery.load_balancing",
+    "Outliers": "recipes.discovery.outlier_ejection",
     "Participation": "recipes.primitives.double_barrier",
     "Partition": "recipes.primitives.partitioner.partitioner",
     "Partitioner": "recipes.primitives.partitioner.partitioner",

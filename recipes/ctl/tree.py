@@ -294,7 +294,7 @@ def _cluster() -> Command:
             Command(
                 "resize <voters>",
                 "Sets the number of voting members",
-                "recipes.ctl.etcdctl.healing:resize",
+                "recipes.ctl.etcdctl.cluster:resize",
                 long="Spares are promoted two at a time; surplus voters become spares. 'member list' shows progress.",
             ),
         ),

@@ -26,7 +26,8 @@ from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
 from recipes.client.forking import register_after_fork
 from recipes.client.key_ranges import to_bytes, to_text
-from recipes.discovery.load_balancing import Ejection, Outliers, RoundRobin, Strategy
+from recipes.discovery.load_balancing import RoundRobin, Strategy
+from recipes.discovery.outlier_ejection import Ejection, Outliers
 from recipes.errors import ClientError, NoInstanceError
 from recipes.formats import Format, Native, NoInstanceRecordError
 

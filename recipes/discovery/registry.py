@@ -19,7 +19,8 @@ from recipes.client.client import Client
 from recipes.client.session import check_ttl
 from recipes.discovery.discovery import Discovery
 from recipes.discovery.health_check import CHECK_FAILURES, Check, check_of
-from recipes.discovery.load_balancing import Ejection, Strategy
+from recipes.discovery.load_balancing import Strategy
+from recipes.discovery.outlier_ejection import Ejection
 from recipes.discovery.registration import ID_BYTES, Registration
 from recipes.formats import Format, FormatName, SkyDns, format_of
 

@@ -27,7 +27,7 @@ from recipes.routing.http_call import (
     raised_in,
 )
 from recipes.routing.resolver import AnyClient, Listed, Resolver
-from recipes.routing.upstream import Upstream
+from recipes.routing.retry_policy import Upstream
 
 with requires_extra("aiohttp"):
     import aiohttp

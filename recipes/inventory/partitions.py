@@ -9,7 +9,7 @@ from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.primitives.keys import ASSIGNMENT, COUNT, LEADER, MEMBERS, PARTITION_CLAIMS, partitioner_base
-from recipes.primitives.partitioner.assignor import Assignment
+from recipes.primitives.partitioner.rebalancing import Assignment
 
 logger = get_logger(__name__)
 

@@ -2,7 +2,7 @@
 
 held.fencing_token   # 42, the revision at which its key was created; the next holder's is higher
 held.guard()         # for a txn: "the key of revision 42 is still there"
-held.lost            # set when the session ends or another client deletes the key
+held.lost            # set when the session ends or another client deletes the key: see recipes.locks.lock_loss
 """
 
 from __future__ import annotations
@@ -14,36 +14,22 @@ from recipes._base.lifecycle import any_thread
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import fence
 from recipes.client.key_ranges import to_bytes, to_text
-from recipes.client.lease_clock import SessionState
 from recipes.client.session import LostEvent, Session
 from recipes.client.txn import Compare
 from recipes.errors import SessionLostError
+from recipes.locks.lock_loss import LossDetector, WatchedKey
 
 
-class HeldKey(Protocol):
+class HeldKey(WatchedKey, Protocol):
     """A leased key that exists while a resource is held: a contender's key or a claim."""
-
-    @property
-    def key(self) -> bytes:
-        """The key, relative to the client's namespace."""
-        ...
 
     @property
     def token(self) -> int:
         """The key's create revision."""
         ...
 
-    @property
-    def deleted(self) -> bool:
-        """Whether the key is known to have been deleted."""
-        ...
-
     def guard(self) -> Compare:
         """Return the txn condition that the key still exists."""
-        ...
-
-    def on_deleted(self, callback: Callable[[], None]) -> None:
-        """Call ``callback()`` once when the key's deletion is detected."""
         ...
 
 
@@ -81,24 +67,16 @@ class Held:
         self._what = what
         self._given_up = False
         self._why_ended = "it was released"
+        self._detector = LossDetector(contender, session)
         self.session = session
-        self.lost = LostEvent(self._is_lost)
-        session._listeners.append(self._session_changed)
-        contender.on_deleted(self.lost.set)
-
-    def _is_lost(self) -> bool:
-        return self._contender.deleted or self._session_is_lost()
-
-    def _session_changed(self, state: SessionState) -> None:
-        if state is SessionState.LOST:
-            self.lost.set()
+        self.lost: LostEvent = self._detector.lost
 
     def _dismiss(self) -> None:
         """Mark this as released on purpose, so that no loss is reported."""
         if not self._given_up and self.lost.is_set():
-            self._why_ended = self._loss()
+            self._why_ended = self._detector.reason()
         self._given_up = True
-        self.session.remove_listener(self._session_changed)
+        self._detector.close()
 
     @property
     @any_thread
@@ -135,15 +113,8 @@ class Held:
     @any_thread
     def lost_error(self) -> SessionLostError:
         """Return an exception describing what was lost and why."""
-        why = self._why_ended if self._given_up else self._loss()
+        why = self._why_ended if self._given_up else self._detector.reason()
         return SessionLostError(f"{self._what} is no longer held: {why}")
-
-    def _loss(self) -> str:
-        """Return the reason for the loss."""
-        return self.session.loss if self._session_is_lost() else f"another client deleted its key {self.key!r}"
-
-    def _session_is_lost(self) -> bool:
-        return self.session.state is SessionState.LOST
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._what}, fencing_token={self.fencing_token}, lost={self.lost.is_set()})"

@@ -1,4 +1,7 @@
-"""Cancels the ``async with`` body when its lock, or another held resource, is lost. ::
+"""How the holder of a lock, or of another resource, learns that it has lost it.
+
+:class:`LossDetector` sets ``lost`` when the session ends or the key is deleted. :class:`LossScope` then cancels the
+``async with`` body. ::
 
 async with Lock(kv, "report"):   # a LossScope ties this task to the lock
     await render()               # the lease ends: CancelledError is raised here,
@@ -8,9 +11,12 @@ async with Lock(kv, "report"):   # a LossScope ties this task to the lock
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Literal, Protocol, TypeAlias
 
-from recipes.client.session import LostEvent
+from recipes.client.key_ranges import to_text
+from recipes.client.lease_clock import SessionState
+from recipes.client.session import LostEvent, Session
 from recipes.errors import SessionLostError
 
 OnLost: TypeAlias = Literal["cancel", "event"]
@@ -26,6 +32,57 @@ def check_on_lost(on_lost: OnLost) -> OnLost:
     if on_lost not in ("cancel", "event"):
         raise ValueError(f'on_lost={on_lost!r}: expected "cancel" or "event"')
     return on_lost
+
+
+class WatchedKey(Protocol):
+    """A key whose deletion is detected."""
+
+    @property
+    def key(self) -> bytes:
+        """The key, relative to the client's namespace."""
+        ...
+
+    @property
+    def deleted(self) -> bool:
+        """Whether the key is known to have been deleted."""
+        ...
+
+    def on_deleted(self, callback: Callable[[], None]) -> None:
+        """Call ``callback()`` once when the key's deletion is detected."""
+        ...
+
+
+class LossDetector:
+    """Detects that a session has ended, or that a key on its lease was deleted.
+
+    Attributes:
+        lost: Set at the loss. Reading it also checks the clock, so a process that was paused sees the loss immediately.
+    """
+
+    def __init__(self, key: WatchedKey, session: Session) -> None:
+        self._key = key
+        self._session = session
+        self.lost = LostEvent(self.is_lost)
+        session._listeners.append(self._session_changed)
+        key.on_deleted(self.lost.set)
+
+    def is_lost(self) -> bool:
+        """Return whether the key is gone or the session has ended."""
+        return self._key.deleted or self._session.state is SessionState.LOST
+
+    def reason(self) -> str:
+        """Return the reason for the loss."""
+        if self._session.state is SessionState.LOST:
+            return self._session.loss
+        return f"another client deleted its key {to_text(self._key.key)!r}"
+
+    def close(self) -> None:
+        """Stop listening to the session."""
+        self._session.remove_listener(self._session_changed)
+
+    def _session_changed(self, state: SessionState) -> None:
+        if state is SessionState.LOST:
+            self.lost.set()
 
 
 class HeldObject(Protocol):

@@ -1,6 +1,6 @@
 """The table of failures: whose fault each is, and what follows from it.
 
-An adapter only maps its library's exceptions to a row. :class:`recipes.routing.upstream.Attempts` acts on the row.
+An adapter only maps its library's exceptions to a row. :class:`recipes.routing.retry_policy.Attempts` acts on the row.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from recipes.routing.failures import Failure
 from recipes.routing.grpc_blocking_connection import BlockingConnection
 from recipes.routing.grpc_call import CallOptions, Destination, GrpcCall, Method
 from recipes.routing.grpc_failures import CancelledUnsentError, Code, GrpcAttempts, Progress, UnsentError
-from recipes.routing.upstream import Upstream
+from recipes.routing.retry_policy import Upstream
 
 with requires_extra("grpc"):
     import grpc

@@ -22,7 +22,7 @@ from recipes.routing.failures import Failure
 from recipes.routing.grpc_failures import Code, GrpcAttempts, Progress, UnsentError
 from recipes.routing.grpc_pool import C, Pool, State, UnusableAddressError
 from recipes.routing.resolver import Resolver
-from recipes.routing.upstream import Upstream
+from recipes.routing.retry_policy import Upstream
 
 CONNECT_SECONDS_MAX = 5.0
 """How long an attempt waits for a connection. It also gets at most half of the time until the call's deadline."""

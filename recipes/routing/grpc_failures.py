@@ -10,7 +10,7 @@ from recipes.client.lease_clock import now
 from recipes.discovery.call_failures import GRPC_FAILURES
 from recipes.routing.extras import requires_extra
 from recipes.routing.failures import Failure
-from recipes.routing.upstream import Attempts, Upstream
+from recipes.routing.retry_policy import Attempts, Upstream
 
 with requires_extra("grpc"):
     import grpc

@@ -13,7 +13,7 @@ from recipes.client.forking import keep, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.routing.extras import requires_extra
 from recipes.routing.http_call import find_target
-from recipes.routing.upstream import Upstream
+from recipes.routing.retry_policy import Upstream
 
 with requires_extra("grpc"):
     import grpc

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from recipes._base.instance import Instance
 from recipes.routing.failures import Failure, causes
-from recipes.routing.upstream import Attempts
+from recipes.routing.retry_policy import Attempts
 
 BUFFERED_BYTES_MAX = 1024 * 1024
 """A response that declares at most this length is read within the attempt, so a truncated body can be retried."""

@@ -26,7 +26,7 @@ from recipes.routing.http_call import (
     is_unknown_host,
 )
 from recipes.routing.resolver import AnyClient, Listed, Resolver
-from recipes.routing.upstream import Upstream
+from recipes.routing.retry_policy import Upstream
 
 CONNECTION_OPTIONS = frozenset({"verify", "cert", "http1", "http2", "limits", "proxy", "trust_env", "transport"})
 """The arguments of an httpx client that configure its connections."""

@@ -20,10 +20,10 @@ from recipes.client.forking import keep, notice_fork, register_after_fork
 from recipes.client.internals import core_of
 from recipes.client.lease_clock import now
 from recipes.discovery.discovery import Discovery
-from recipes.discovery.load_balancing import Ejection
+from recipes.discovery.outlier_ejection import Ejection
 from recipes.errors import ClientError
 from recipes.formats import Native
-from recipes.routing.upstream import Upstream
+from recipes.routing.retry_policy import Upstream
 
 if TYPE_CHECKING:
     from recipes.client.core import Core

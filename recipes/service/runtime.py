@@ -24,7 +24,6 @@ from recipes._core.host import STANDALONE, Host
 from recipes._core.owner import current_caller
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
-from recipes.service.announcer import Announcer, Cause
 from recipes.service.app_resources import AppResource, EnteredResources
 from recipes.service.application_server import has_reloader
 from recipes.service.around_hooks import AroundHooks
@@ -33,6 +32,7 @@ from recipes.service.connection import Connection
 from recipes.service.declaration_record import Declaration, Declarations
 from recipes.service.handler_loops import HandlerLoops
 from recipes.service.health import FailingLoops, Health
+from recipes.service.registration import Announcer, Cause
 from recipes.service.shutdown import coordinator, in_handler
 from recipes.service.startup_report import report_late, report_shutdown_limits
 from recipes.service.workload import Workload

@@ -17,7 +17,8 @@ from recipes.client.cross_thread import run_blocking
 from recipes.config.binding import Model
 from recipes.config.hot_config import HotConfig
 from recipes.discovery.discovery import Discovery
-from recipes.discovery.load_balancing import Ejection, Strategy
+from recipes.discovery.load_balancing import Strategy
+from recipes.discovery.outlier_ejection import Ejection
 from recipes.locks.fencing import Held
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore

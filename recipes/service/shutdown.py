@@ -44,9 +44,9 @@ from recipes.client.background import on_background_thread
 from recipes.client.concurrency import new_wakeups
 from recipes.client.forking import after_fork_in_child, keep, notice_fork
 from recipes.client.lease_clock import now
-from recipes.service.announcer import Cause
 from recipes.service.application_server import is_called_by_server, is_worker_process
 from recipes.service.exit_hooks import add_exit_hooks, has_other_threads, limit_wait_for_pools
+from recipes.service.registration import Cause
 from recipes.service.stop_signals import STOP_SIGNALS, Interception, is_out_of_reach, restore_defaults
 
 logger = get_logger(__name__)

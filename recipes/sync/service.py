@@ -15,7 +15,8 @@ from recipes._core.handoff import Handoff
 from recipes.client.concurrency import in_gevent_hub
 from recipes.client.forking import Origin
 from recipes.config.binding import Model
-from recipes.discovery.load_balancing import Ejection, Strategy
+from recipes.discovery.load_balancing import Strategy
+from recipes.discovery.outlier_ejection import Ejection
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
 from recipes.primitives.rate_limiter.limit import OnOutage

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from recipes.primitives.partitioner.assignor import Assignment
+from recipes.primitives.partitioner.rebalancing import Assignment
 from recipes.sync import Client, Topic
 from recipes.testing import EmbeddedNode
 from tests.released.checkout import FOURTH, ROOT, checkout

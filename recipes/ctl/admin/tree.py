@@ -146,7 +146,7 @@ def grant_recipe() -> Command:
     return Command(
         "grant-recipe <role name> <recipe> <name>",
         "Grants a role the permissions that a recipe needs",
-        "recipes.ctl.etcdctl.grants:grant_recipe",
+        "recipes.ctl.etcdctl.grant_recipe:grant_recipe",
         flags=(_NAMESPACE,),
         long=_GRANT_LONG,
     )

@@ -12,7 +12,7 @@ from recipes.ctl.core.flags import linearizable
 from recipes.ctl.core.gotext import parse_int
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.transport import CallError
-from recipes.ctl.etcdctl.healing import REPORT_TIMEOUT_SECONDS, fetch_report, print_members, print_waiting
+from recipes.ctl.etcdctl.cluster import REPORT_TIMEOUT_SECONDS, fetch_report, print_members, print_waiting
 
 Response = TypeVar("Response", bound=Message)
 

@@ -78,7 +78,7 @@ def sidecar_commands() -> tuple[Command, ...]:
         Command(
             "run <service> -- <program> [argument...]",
             "Runs a program as an instance of a service",
-            "recipes.ctl.sidecar.service:run",
+            "recipes.ctl.sidecar.register:run",
             flags=(
                 *_INSTANCE,
                 Flag("port", 0, "the program's port, passed as $PORT and {port}; 0 picks a free port"),
@@ -103,7 +103,7 @@ def sidecar_commands() -> tuple[Command, ...]:
         Command(
             "register <service>",
             "Keeps an external instance registered until interrupted",
-            "recipes.ctl.sidecar.service:register",
+            "recipes.ctl.sidecar.register:register",
             flags=(*_INSTANCE, Flag("port", 0, "the instance's port"), Flag("drain", 0, _DRAIN, kind=DURATION)),
             group=SIDECARS,
         ),

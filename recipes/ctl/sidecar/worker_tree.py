@@ -61,7 +61,7 @@ def queue_commands() -> tuple[Command, ...]:
         Command(
             "work <queue> -- <program> [argument...]",
             "Runs a program for each item of a work queue",
-            "recipes.ctl.sidecar.workers:work",
+            "recipes.ctl.sidecar.consumers:work",
             flags=_worker_flags(5 * _SECOND),
             long=_WORK_LONG,
             bare_is_name=True,
@@ -89,7 +89,7 @@ def topic_commands() -> tuple[Command, ...]:
         Command(
             "consume <topic> --group <group> -- <program> [argument...]",
             "Runs a program for each message, as a member of a consumer group",
-            "recipes.ctl.sidecar.workers:consume",
+            "recipes.ctl.sidecar.consumers:consume",
             flags=(
                 Flag("group", "", "the consumer group; its members share the messages"),
                 Flag("shards", 8, "number of shards for the group; must be the same for all members"),

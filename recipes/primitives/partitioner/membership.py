@@ -26,8 +26,8 @@ from recipes.client.txn import Compare, Get, Put
 from recipes.errors import ClientError, SessionLostError
 from recipes.locks.wait_rules import agree_on_size
 from recipes.primitives.keys import COUNT, LEADER, MEMBERS, partitioner_base
-from recipes.primitives.partitioner.assignor import Assignor
 from recipes.primitives.partitioner.candidate import Candidate
+from recipes.primitives.partitioner.rebalancing import Assignor
 
 logger = get_logger("recipes.partitioner")
 

@@ -4,8 +4,8 @@ Keys, under ``partitions/<name>/``:
 
 - ``members/<member>``: a live member, leased;
 - ``leader/..``: the leader election (:mod:`recipes.locks.election`); the leader rebalances;
-- ``assignment``: the desired owners and the generation (:mod:`recipes.primitives.partitioner.assignor`), written by the
-  leader, or by one of the next two candidates if the leader is unresponsive;
+- ``assignment``: the desired owners and the generation (:mod:`recipes.primitives.partitioner.rebalancing`), written by
+  the leader, or by one of the next two candidates if the leader is unresponsive;
 - ``claims/<number>/..``: the actual owner, as a lock queue (:mod:`recipes.locks.contender`), leased;
 - ``count``: the agreed number of partitions.
 
@@ -55,8 +55,8 @@ from recipes.locks.contender import Contender
 from recipes.locks.fencing import Held
 from recipes.locks.lock_loss import LossScope
 from recipes.primitives.keys import ASSIGNMENT, PARTITION_CLAIMS, partitioner_base
-from recipes.primitives.partitioner.assignor import Assignment, Assignor
 from recipes.primitives.partitioner.membership import Membership
+from recipes.primitives.partitioner.rebalancing import Assignment, Assignor
 from recipes.primitives.partitioner.tasks import work_on_all
 
 logger = get_logger("recipes.partitioner")
@@ -80,7 +80,7 @@ class Partition(Held):
     def __init__(self, partitioner: Partitioner, number: int, contender: Contender, session: Session) -> None:
         super().__init__(contender, session, what=f"partition {number} of {partitioner.name!r}")
         self.number = number
-        self.revoked = LostEvent(self._is_lost)
+        self.revoked = LostEvent(self._detector.is_lost)
         self.lost.add_callback(self.revoked.set)  # threads cannot be cancelled, so give them one event to check
         self._partitioner = partitioner
         self._claim = contender

@@ -15,15 +15,16 @@ from typing import (
 from recipes._base.arguments import duration, whole_number
 from recipes.discovery.discovery import Discovery
 from recipes.discovery.health_check import Check
-from recipes.discovery.load_balancing import Ejection, Strategy
+from recipes.discovery.load_balancing import Strategy
+from recipes.discovery.outlier_ejection import Ejection
 from recipes.discovery.own_address import LOOPBACK, PORT_MAX, join_host_port
 from recipes.discovery.shared_registration import SharedRegistration
 from recipes.routing.resolver import AnyClient, Listed
-from recipes.service.announcer import Announcer
 from recipes.service.core import ServiceCore
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.http_clients import HttpClients
 from recipes.service.recipe_use import RecipeUse
+from recipes.service.registration import Announcer
 
 
 class DiscoveryDeclarations(ServiceCore):

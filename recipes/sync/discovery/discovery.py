@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 
     from recipes._base.instance import Instance
     from recipes.discovery.discovery import InstanceChange
-    from recipes.discovery.load_balancing import Ejection, Strategy
+    from recipes.discovery.load_balancing import Strategy
+    from recipes.discovery.outlier_ejection import Ejection
     from recipes.formats import Format
     from recipes.sync.client.client import Client
 

@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from datetime import timedelta
     from pathlib import Path
 
-    from recipes.discovery.load_balancing import Ejection, Strategy
+    from recipes.discovery.load_balancing import Strategy
+    from recipes.discovery.outlier_ejection import Ejection
     from recipes.formats import Format, FormatName
     from recipes.sync.client.client import Client
     from recipes.sync.discovery.discovery import Discovery

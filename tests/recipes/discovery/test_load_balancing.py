@@ -1,8 +1,7 @@
-"""Strategies and ejection, without a server."""
+"""Load-balancing strategies, without a server."""
 
 from __future__ import annotations
 
-import asyncio
 import random
 from collections import Counter
 from collections.abc import Callable
@@ -11,19 +10,12 @@ from datetime import timedelta
 import pytest
 
 from recipes import Ejection, Instance, Rendezvous, RoundRobin, TwoChoices, WeightedRandom, ZoneFirst
-from recipes.discovery.load_balancing import Outliers, Strategy
+from recipes.discovery.load_balancing import Strategy
+from recipes.discovery.outlier_ejection import Outliers
 
 SMALL = Instance("s", "1", "a:1", {"zone": "a"}, weight=1)
 LARGE = Instance("s", "2", "b:1", {"zone": "b"}, weight=9)
 THIRD = Instance("s", "3", "c:1", {"zone": "b"}, weight=1)
-
-
-class Clock:
-    def __init__(self) -> None:
-        self.seconds = 0.0
-
-    def __call__(self) -> float:
-        return self.seconds
 
 
 def test_weighted_random_picks_in_proportion_to_weight() -> None:
@@ -63,55 +55,6 @@ def test_zone_first_prefers_the_local_zone_and_falls_back() -> None:
     assert [careful.pick(everybody, {}).id for _ in range(3)] == ["1", "2", "3"]
 
 
-def test_ejection_lasts_longer_each_time_and_ends_with_a_success() -> None:
-    clock = Clock()
-    outliers = Outliers(Ejection(failures=2, seconds=10, seconds_max=30), clock)
-    both = [SMALL, LARGE]
-
-    def fail() -> bool:
-        return outliers.report("1", failed=True)
-
-    assert not fail()
-    assert not outliers.report("1", failed=False)
-    assert not fail()  # only failures in a row count
-    assert fail()
-    assert outliers.keep(both) == [LARGE]
-    assert not fail()  # one that was under way
-    clock.seconds = 10
-    assert outliers.keep(both) == both
-    assert fail()  # on trial: one is enough
-    clock.seconds = 29.9
-    assert outliers.keep(both) == [LARGE]
-    clock.seconds = 30
-    assert fail()
-    clock.seconds = 59.9  # 30, not 40
-    assert outliers.keep(both) == [LARGE]
-    clock.seconds = 60
-    assert not outliers.report("1", failed=False)
-    assert not fail()
-    assert outliers.keep(both) == both
-
-
-def test_ejection_cap_keeps_the_earliest_ejections() -> None:
-    clock = Clock()
-    outliers = Outliers(Ejection(failures=1, seconds=10), clock)
-    for name in "123":
-        outliers.report(name, failed=True)
-        clock.seconds += 1
-    assert outliers.keep([SMALL, LARGE, THIRD]) == [SMALL, LARGE]
-    assert outliers.keep([SMALL]) == [SMALL]
-    outliers.forget("3")
-    assert outliers.keep([SMALL, LARGE, THIRD]) == [SMALL, THIRD]
-
-
-@pytest.mark.parametrize(
-    "wrong", [{"failures": 0}, {"seconds": 0}, {"seconds_max": -1}, {"share_max": 1.5}, {"seconds": float("nan")}]
-)
-def test_invalid_ejection_options_are_rejected(wrong: dict[str, float]) -> None:
-    with pytest.raises(ValueError, match=next(iter(wrong))):
-        Ejection(**wrong)  # type: ignore[arg-type]
-
-
 @pytest.mark.parametrize("count", [100, 1000])
 @pytest.mark.parametrize("make", [RoundRobin, WeightedRandom, TwoChoices, lambda: ZoneFirst("a", WeightedRandom())])
 def test_pick_does_not_scan_all_instances(make: Callable[[], Strategy], count: int) -> None:
@@ -124,26 +67,9 @@ def test_pick_does_not_scan_all_instances(make: Callable[[], Strategy], count: i
             return super().__getattribute__(name)
 
     instances = tuple(Noted("s", f"{number:04}", "a:1", {"zone": "a"}) for number in range(count))
-    strategy, outliers = make(), Outliers(Ejection(failures=1, seconds=timedelta(minutes=1)), Clock())
+    strategy, outliers = make(), Outliers(Ejection(failures=1, seconds=timedelta(minutes=1)), lambda: 0.0)
     outliers.report("0007", failed=True)
     strategy.pick(outliers.keep(instances), {})
     looks = 0
     assert "0007" not in {strategy.pick(outliers.keep(instances), {}).id for _ in range(100)}
     assert looks <= 12 * 100
-
-
-def test_ejections_start_and_expire_for_an_unchanged_instance_list() -> None:
-    clock, instances = Clock(), (SMALL, LARGE, THIRD)
-    outliers = Outliers(Ejection(failures=1, seconds=10, share_max=1), clock)
-    outliers.report(SMALL.id, failed=True)
-    assert outliers.keep(instances) == (LARGE, THIRD)
-    clock.seconds = 5
-    outliers.report(LARGE.id, failed=True)
-    assert outliers.keep(instances) == (THIRD,)
-    clock.seconds = 10
-    assert outliers.keep(instances) == (SMALL, THIRD)
-
-
-def test_async_is_failure_is_rejected() -> None:
-    with pytest.raises(TypeError, match="is_failure=sleep is an async function"):
-        Ejection(is_failure=asyncio.sleep)

@@ -12,7 +12,7 @@ import pytest
 
 from recipes import Ejection, sync
 from recipes.integrations.aiohttp import Middleware
-from recipes.routing.upstream import ATTEMPTS_MAX
+from recipes.routing.retry_policy import ATTEMPTS_MAX
 from tests.recipes.integrations.backends import Backend, calling
 from tests.recipes.integrations.conftest import register
 from tests.support.processes import refusing_port

@@ -18,7 +18,7 @@ from recipes.integrations.httpx import Transport
 from recipes.integrations.requests import Adapter
 from recipes.routing.failures import Failure
 from recipes.routing.resolver import REOPEN_SECONDS, UNKNOWN_HOSTS_MAX, Resolver
-from recipes.routing.upstream import Attempts, RetryBudget
+from recipes.routing.retry_policy import Attempts, RetryBudget
 from recipes.testing import EmbeddedNode
 from tests.recipes.integrations.backends import Backend
 from tests.recipes.integrations.conftest import register

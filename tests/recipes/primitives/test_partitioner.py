@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from recipes import Client, Get, Partition, Partitioner, Put, SessionLostError, SizeConflictError
 from recipes.locks.wait_rules import newest
-from recipes.primitives.partitioner import assignor, candidate
-from recipes.primitives.partitioner.assignor import STANDBYS, Assignment, rebalance
+from recipes.primitives.partitioner import candidate, rebalancing
 from recipes.primitives.partitioner.candidate import Candidate
+from recipes.primitives.partitioner.rebalancing import STANDBYS, Assignment, rebalance
 from recipes.testing import FaultProxy, compact, expire_session
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect
@@ -182,7 +182,7 @@ async def test_member_behind_the_standbys_is_not_involved_in_joins_and_leaves(
 async def test_member_moves_up_to_standby_whichever_predecessors_leave(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(assignor, "FALLBACK_SECONDS", 0.01)
+    monkeypatch.setattr(rebalancing, "FALLBACK_SECONDS", 0.01)
     lease = await kv.grant_lease(600)
     blocked = [f"partitions/{NAME}/leader/{number}" for number in range(STANDBYS + 4)]
     for key in blocked:

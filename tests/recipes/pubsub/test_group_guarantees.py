@@ -11,7 +11,7 @@ from collections.abc import Callable
 import pytest
 
 from recipes import Client, Message, OutcomeUnknownError, Partition, Partitioner, Queue, Topic, sync
-from recipes.primitives.partitioner import assignor
+from recipes.primitives.partitioner import rebalancing
 from recipes.pubsub.consumer_group import group_subscriber as groupsubscriber_module
 from recipes.testing import FaultProxy, compact
 from tests.recipes.conftest import Connect, not_through_proxy
@@ -114,7 +114,7 @@ async def test_a_blocking_handler_that_outlasts_the_drain_period_counts(
 async def test_members_rebalance_without_a_leader_that_does_not_react(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(assignor, "FALLBACK_SECONDS", 0.05)
+    monkeypatch.setattr(rebalancing, "FALLBACK_SECONDS", 0.05)
     lease = await kv.grant_lease(600)
     await kv.put(f"partitions/work/leader/{lease:x}", "blocked", lease=lease)
     async with Partitioner(kv, "work", 2) as first:

@@ -13,7 +13,7 @@ from recipes._core import telemetry
 from recipes.client import direct
 from recipes.client.keepalive import KeepaliveHub
 from recipes.routing.failures import Failure
-from recipes.routing.upstream import Attempts
+from recipes.routing.retry_policy import Attempts
 from tests.support.platforms import needs_signals
 
 pytestmark = needs_signals

@@ -1,0 +1,127 @@
+"""Outlier ejection: an instance whose calls keep failing is not selected for a while."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+
+from recipes._base.arguments import duration, in_seconds, number, whole_number
+from recipes._base.callables import call_inline, check_plain
+from recipes._base.instance import Instance
+from recipes.client.lease_clock import now
+from recipes.discovery.call_failures import instance_failed
+from recipes.discovery.memoized import Memoized
+
+_ERRORS: tuple[type[BaseException], ...] = (OSError, TimeoutError)
+
+
+@dataclass(frozen=True, slots=True)
+class Ejection:
+    """Outlier ejection policy: temporarily stop selecting an instance whose calls fail.
+
+    Attributes:
+        failures: Consecutive failures that trigger an ejection.
+        seconds: Duration of the first ejection. It doubles with each further ejection until a call succeeds.
+        seconds_max: Maximum duration of an ejection.
+        share_max: Maximum fraction of instances ejected at a time. If all fail, the cause lies elsewhere, and ejecting
+            more would overload the rest.
+        errors: Exception types that count as failures when raised in a ``borrow()`` block. The default also covers
+            connection errors, truncated responses and 5xx statuses from httpx, aiohttp, grpcio, requests and urllib.
+        is_failure: A predicate on the exception. Overrides ``errors``.
+    """
+
+    failures: int = 5
+    seconds: float | timedelta = 30.0
+    seconds_max: float | timedelta = 300.0
+    share_max: float = 0.5
+    errors: tuple[type[BaseException], ...] = _ERRORS
+    is_failure: Callable[[BaseException], bool] | None = None
+
+    def __post_init__(self) -> None:
+        whole_number("failures", self.failures)
+        object.__setattr__(self, "seconds", duration("seconds", self.seconds))
+        object.__setattr__(self, "seconds_max", duration("seconds_max", self.seconds_max))
+        if self.is_failure is not None:
+            check_plain("is_failure", self.is_failure)
+        number("share_max", self.share_max, most=1.0, zero=True)
+
+    def counts(self, error: BaseException) -> bool:
+        """Return whether an exception counts as a failure of the instance that was called.
+
+        >>> Ejection().counts(ConnectionResetError())
+        True
+        >>> Ejection(errors=(KeyError,)).counts(ConnectionResetError())
+        False
+        """
+        if self.is_failure is not None:
+            return call_inline(self.is_failure, error)
+        if self.errors == _ERRORS:
+            return instance_failed(error)
+        return isinstance(error, self.errors)
+
+
+class Outliers:
+    """Counts failures per instance ID and tracks which instances are ejected.
+
+    Args:
+        ejection: The ejection policy.
+        clock: Returns the time in seconds.
+    """
+
+    def __init__(self, ejection: Ejection, clock: Callable[[], float] = now) -> None:
+        self._ejection = ejection
+        self._clock = clock
+        self._failures: dict[str, int] = {}
+        self._times: dict[str, int] = {}
+        self._until: dict[str, float] = {}
+        self._kept = Memoized(self._without_ejected)
+        self._valid_until = -math.inf  # when the ejected set next changes
+
+    def report(self, instance_id: str, *, failed: bool) -> bool:
+        """Record the outcome of a call. Return whether it ejected the instance."""
+        if not failed:
+            self._failures.pop(instance_id, None)
+            self._times.pop(instance_id, None)
+            return False
+        count = self._failures.get(instance_id, 0) + 1
+        self._failures[instance_id] = count
+        if count < self._ejection.failures or self._until.get(instance_id, 0.0) > self._clock():
+            return False
+        times = self._times[instance_id] = self._times.get(instance_id, 0) + 1
+        seconds = min(
+            in_seconds(self._ejection.seconds) * 2.0 ** min(times - 1, 60), in_seconds(self._ejection.seconds_max)
+        )
+        self._until[instance_id] = self._clock() + seconds
+        self._valid_until = -math.inf
+        self._failures[instance_id] = self._ejection.failures - 1  # on probation: one more failure ejects it
+        return True
+
+    def keep(self, instances: Sequence[Instance]) -> Sequence[Instance]:
+        """Return the instances that are not ejected, preserving their order."""
+        if not self._until:
+            return instances
+        time = self._clock()
+        if time >= self._valid_until:
+            self._until = {name: until for name, until in self._until.items() if until > time}
+            self._valid_until = min(self._until.values(), default=math.inf)
+            self._kept = Memoized(self._without_ejected)
+        return self._kept.of(instances)
+
+    def _without_ejected(self, instances: Sequence[Instance]) -> Sequence[Instance]:
+        out = sorted((until, name) for name, until in self._until.items())
+        present = {instance.id for instance in instances}
+        ejected = [name for _, name in out if name in present]
+        # Over the limit, keep the ejections that expire last and readmit the other instances.
+        allowed = math.floor(len(instances) * self._ejection.share_max)
+        excluded = set(ejected[len(ejected) - min(len(ejected), allowed) :])
+        kept = [instance for instance in instances if instance.id not in excluded]
+        return tuple(kept) if isinstance(instances, tuple) else kept
+
+    def forget(self, instance_id: str) -> None:
+        """Drop the state of a removed instance, so that a new one with the same ID starts clean."""
+        self._failures.pop(instance_id, None)
+        self._times.pop(instance_id, None)
+        self._until.pop(instance_id, None)
+        self._valid_until = -math.inf
