@@ -133,7 +133,7 @@ class Options:
         STREAMS_UNLIMITED,
         parse_unsigned,
         MEMBER,
-        "Maximum concurrent streams that each client connection can open at a time.",
+        f"Maximum concurrent streams per client connection (the default means {limits.WIRE_STREAMS_MAX}).",
     )
     grpc_keepalive_min_time: float = flag(
         5.0, parse_duration, MEMBER, "Minimum interval a client should wait before pinging the server.", shown="5s"

@@ -45,8 +45,8 @@ class Instance:
         tags: Tags that clients can filter by.
         version: The software version.
         status: ``up``, ``draining`` or ``down``.
-        wish: The status requested by an operator in the console, or None. The instance adopts it unless its own status
-            is more restrictive.
+        wish: The status requested by an operator, in the console or with ``kvctl services drain``, or None. The
+            instance adopts it unless its own status is more restrictive.
     """
 
     service: str

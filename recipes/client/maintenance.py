@@ -45,14 +45,14 @@ class MemberStatus:
         leader_id: The leader's ID as known to this member, or 0 if there is none.
         version: The server version, as an etcd version.
         revision: The store's revision on this member.
-        db_size_bytes: The size of the database on disk.
-        db_size_in_use_bytes: The part of that size in use; defragmenting frees the rest.
+        db_size_bytes: The size of the store with its history; on etcd, that of the database file.
+        db_size_in_use_bytes: The part of that size in use. On etcd, defragmenting frees the rest.
         raft_term: The current Raft term.
         raft_index: The commit index.
         raft_applied_index: The applied index.
         is_learner: Whether the member is a non-voting learner.
         errors: The errors that the member reports.
-        db_size_quota_bytes: The size at which writes are rejected; 0 if not reported, as before etcd 3.6.
+        db_size_quota_bytes: The size limit in effect; 0 if not reported, as before etcd 3.6.
     """
 
     member_id: int
@@ -91,7 +91,7 @@ class KvHash:
 
 @dataclass(frozen=True, slots=True)
 class Alarm:
-    """An alarm raised by a member. ``nospace`` blocks writes; ``corrupt`` blocks all requests.
+    """An alarm raised by a member. ``nospace`` blocks writes that grow the store; ``corrupt`` blocks all requests.
 
     Attributes:
         member_id: The ID of the member that raised it.
@@ -142,7 +142,10 @@ class Maintenance:
         )
 
     async def defragment(self, endpoint: str | None = None, *, timeout: float | timedelta | None = None) -> None:
-        """Release a member's unused database space to the file system. The member may not serve requests meanwhile."""
+        """Release a member's unused disk space.
+
+        kvserver saves a snapshot and shortens its log. etcd rewrites its database, and serves no requests meanwhile.
+        """
         async with self._at(endpoint) as rpc:
             await rpc.maintenance.defragment(rpc_pb2.DefragmentRequest(), timeout=timeout)
 

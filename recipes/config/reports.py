@@ -58,8 +58,8 @@ class ConfigRefusal:
         version: The rejected version.
         reason: The validation error, with field paths but no values.
         when: The time of the rejection by the instance's clock.
-        using: The version in use instead of the active one, or 0 for the default. None for a canary rollout, and for
-            processes of release 0.3.0 or earlier, which also report only once per instance name.
+        using: The version in use instead of the active one, or 0 for the default. None for a canary rollout, or if
+            the process did not report it.
     """
 
     instance: str

@@ -3,8 +3,8 @@
 A subscriber first replays the stored messages, then watches from the next revision. If that revision is compacted, it
 replays again from its last offset. If unread messages were deleted by then, a :class:`Resync` reports the gap.
 
-Offsets are store revisions. After a store reset (data loss, or a restore of an older backup), revisions are lower than
-those that the subscriber has seen. This is also a gap, and delivery restarts from the new store's oldest message.
+Offsets are store revisions. After a store reset (data loss, or a restore without a revision bump), revisions are lower
+than those that the subscriber has seen. This is also a gap, and delivery restarts from the new store's oldest message.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Message(Payload):
     def published_at(self) -> datetime | None:
         """When the message was published, in UTC on the publisher's clock.
 
-        None if it was published by a version before 0.4.0, or with a custom id and without ``headers``.
+        None if no time was stored, as for a message with a custom id and without ``headers``.
         """
         return time_in(self._stamp)
 

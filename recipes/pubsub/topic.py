@@ -4,7 +4,7 @@ Keys, below the client's namespace:
 
 ============================  ==================================================================================
 ``topics/<topic>/<id>``       one per message; the first 8 hexadecimal digits of the id select the shard
-``topics/<topic>/<id>/..``    the same for a message with headers: :mod:`recipes._core.metadata`
+``topics/<topic>/<id>/..``    the same with headers or an ordering key: :mod:`recipes._core.metadata`
 ``topics.floor/<topic>``      the highest offset that was trimmed
 ``topics.buckets/<topic>/``   time buckets, and the retention limits as ``policy/live``
 ``topics.receipts/<topic>/``  leased proofs of publishes in the caller's own txn: :mod:`recipes._core.handoff`
@@ -15,7 +15,7 @@ Keys, below the client's namespace:
 A message's offset is its mod revision, so all subscribers see one total order, and an offset is all that a subscriber
 has to remember. :mod:`recipes.pubsub.subscriber` reads.
 
-A topic is for events, not for bulk: the store keeps everything in memory, and stops all writes when its quota is used
+A topic is for events, not for bulk: the store keeps everything in memory, and rejects growth when its quota is used
 up. So a message has a size limit, and the oldest messages are deleted when the topic exceeds a count, a size or an age
 (:mod:`recipes.pubsub.retention`). Subscribers that had not read them are notified.
 """

@@ -167,7 +167,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
     async def workers(self) -> list[WorkerInfo]:
         """Return the live processes that run this service's handlers. It takes one request and needs no start.
 
-        A process that is killed stays listed for up to ``ttl`` seconds. Those of release 0.4.0 are not listed.
+        A process that is killed stays listed for up to ``ttl`` seconds.
         """
         return await self._read_workers()
 

@@ -6,13 +6,13 @@
         with Lock(kv, "jobs/nightly", ttl=10) as held:
             kv.txn(when=[held.guard()], then=[Put("result", "done")])
 
-One background thread per process does the I/O for all calling threads, and leases stay alive while a caller blocks.
+The recipes run on one background thread per process, and another keeps leases alive while a caller blocks.
 Every object is thread-safe, and clients also work in a forked child (gunicorn, Celery). Ctrl-C interrupts a blocked
 call and leaves no key or lease behind.
 
-There is one difference, because a thread cannot be cancelled: the ``with`` body keeps running if its lock is lost.
+The main difference is that a thread cannot be cancelled: the ``with`` body keeps running if its lock is lost.
 Check ``held.lost`` and protect writes with ``held.guard()``. Leaving the block then raises
-:class:`~recipes.errors.SessionLostError`.
+:class:`~recipes.errors.SessionLostError`, unless ``on_lost="event"``.
 """
 
 from __future__ import annotations

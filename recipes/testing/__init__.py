@@ -1,8 +1,7 @@
 """A test harness for code that uses the recipes: an in-process node, a local cluster and fault injection.
 
 With pytest, ``pytest_plugins = ["recipes.testing.plugin"]`` provides fixtures such as ``kv`` and ``sync_kv``. Injected
-faults are real (a revoked lease, a dropped connection, a killed member) and take effect immediately. This is the only
-package of the recipes that may import the server.
+faults are real (a revoked lease, a dropped connection, a killed member) and take effect immediately.
 """
 
 from recipes.testing.cluster import ClusterMember, EmbeddedCluster

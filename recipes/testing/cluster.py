@@ -119,7 +119,7 @@ class ClusterMember:
             stop_process(self._process, STOP_SECONDS_MAX)
 
     def kill(self) -> None:
-        """Kill the process immediately, as in a power failure. Its data is kept."""
+        """Kill the process immediately, as in a crash. Its data is kept."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()

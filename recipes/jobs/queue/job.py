@@ -109,7 +109,7 @@ class QueueItem(Payload):
     def enqueued_at(self) -> datetime | None:
         """When the item was first enqueued, in UTC on the producer's clock.
 
-        None if it was enqueued by a version before 0.4.0, or with a custom id and without ``headers``.
+        None if no time was stored, as for an item with a custom id and without ``headers``.
         """
         return to_datetime(time_ms) if (time_ms := time_ms_in(self.id)) else time_in(self._metadata)
 

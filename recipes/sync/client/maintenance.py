@@ -25,7 +25,10 @@ class Maintenance(BlockingProxy):
         return run(self._inner.status(endpoint, timeout=timeout))
 
     def defragment(self, endpoint: str | None = None, *, timeout: float | timedelta | None = None) -> None:
-        """Release a member's unused database space to the file system. The member may not serve requests meanwhile."""
+        """Release a member's unused disk space.
+
+        kvserver saves a snapshot and shortens its log. etcd rewrites its database, and serves no requests meanwhile.
+        """
         run(self._inner.defragment(endpoint, timeout=timeout))
 
     def hash_kv(

@@ -101,7 +101,7 @@ class ConfigReader(BlockingProxy):
     def reached(self, *, timeout: float | timedelta | None = None) -> list[str]:
         """Return the names of the instances that have applied the canary rollout since it last changed.
 
-        Instances confirm moments after they apply it, and stay listed if they exit. Processes of release 0.3.0 and
-        those with read-only access apply a rollout without confirming it.
+        Instances confirm moments after they apply it, and stay listed if they exit. Those with read-only access apply a
+        rollout without confirming it.
         """
         return run(self._inner.reached(timeout=timeout))

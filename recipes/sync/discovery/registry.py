@@ -70,8 +70,8 @@ class Registry(BlockingProxy):
             version: The software version.
             status: ``up``, ``draining`` or ``down``.
             ttl: Seconds until the record expires after the process dies.
-            check: ``"tcp"`` (the address accepts connections), a URL that must respond with 2xx, or an ``async``
-                function that returns whether the instance is healthy. The instance is registered only while healthy.
+            check: ``"tcp"`` (the address accepts connections), a URL that must respond with 2xx, or a function, plain
+                or ``async``, that returns whether the instance is healthy. It is registered only while healthy.
                 Startup does not wait for the first success, so the check may call the application's own address.
             check_interval: Seconds between checks; also the timeout of each check. Defaults to a third of ``ttl``.
             check_failures: Consecutive failed checks before the instance is deregistered.
