@@ -23,3 +23,8 @@ class Wrapper:
     def unwrap(value: object) -> object:
         """Return the asynchronous object behind a blocking one. Any other value is returned unchanged."""
         return value._inner if isinstance(value, Wrapper) else value
+
+
+def inner_of(blocking: Blocking[T_co]) -> T_co:
+    """Return the asynchronous object behind one that is known to be blocking."""
+    return blocking._inner

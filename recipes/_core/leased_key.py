@@ -16,6 +16,7 @@ from recipes.client.internals import watch_hub
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import Attempts, Session
+from recipes.client.session_internals import unnamed_lease_id
 from recipes.client.tracked_lease_id import TrackedLeaseId
 from recipes.client.txn import Compare
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
@@ -57,7 +58,7 @@ class LeasedKey:
         self._client = client
         self._session = session
         self._value = to_bytes(value)
-        self._lease_id = session._unnamed_lease_id()
+        self._lease_id = unnamed_lease_id(session)
         self._timer: asyncio.TimerHandle | None = None
         self._own: Subscription | None = None
         self._on_deleted: Callable[[], None] | None = None

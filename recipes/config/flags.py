@@ -107,15 +107,11 @@ class Flag:
         vars(self)["_path"] = name  # defaults are not validated
 
     @classmethod
-    def _from_fields(cls, fields: object) -> Flag:
-        return cls(**vars(_Fields.model_validate(fields)))
-
-    @classmethod
     def __get_pydantic_core_schema__(cls, source: object, handler: pydantic.GetCoreSchemaHandler) -> CoreSchema:
         declared_name = handler.field_name  # before pydantic 2.12, validators are not given the field's name
 
         def validate(value: object, info: core_schema.ValidationInfo) -> Flag:
-            flag = value if isinstance(value, Flag) else cls._from_fields(value)
+            flag = value if isinstance(value, Flag) else flag_from_fields(value, cls)
             return with_flag_paths(flag, info.field_name or declared_name or "")
 
         return core_schema.with_info_plain_validator_function(validate, serialization=core_schema.any_schema())
@@ -165,3 +161,8 @@ def with_flag_paths(value: T, path: str = "") -> T:
         else:
             object.__setattr__(result, str(name), new)  # the model may be frozen
     return result
+
+
+def flag_from_fields(fields: object, kind: type[Flag] = Flag) -> Flag:
+    """Validate a flag's stored fields and return the flag."""
+    return kind(**vars(_Fields.model_validate(fields)))

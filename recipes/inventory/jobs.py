@@ -13,6 +13,7 @@ from typing import NamedTuple
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue, RangeResult
+from recipes.jobs.queue.internals import store_of
 from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, READY, id_in, segment_end
 from recipes.jobs.queue.queue import Queue
 from recipes.jobs.queue.store import QueueStore, Tries
@@ -74,7 +75,7 @@ class _Span(NamedTuple):
 
 async def read_job(client: Client, queue: str, job_id: str) -> ListedJob | None:
     """Return a job, or None if it is finished or unknown."""
-    stored = await find_job(Queue(client, queue)._store, job_id)
+    stored = await find_job(store_of(Queue(client, queue)), job_id)
     return None if stored is None else ListedJob(stored, stored.status(await stored.store.due_ms(0)))
 
 
@@ -84,7 +85,7 @@ async def read_jobs(client: Client, queue: str, *, state: str = "", after: str =
     Raises:
         ValueError: The state or the cursor is invalid.
     """
-    store = Queue(client, queue)._store
+    store = store_of(Queue(client, queue))
     now_ms = await store.due_ms(0)
     jobs: list[ListedJob] = []
     spans = _remaining_spans(now_ms, state, after)

@@ -11,6 +11,7 @@ from recipes.client.txn import Get
 from recipes.inventory.access import if_permitted
 from recipes.inventory.names import PAGE_KEYS, names_below
 from recipes.inventory.queue_pause import Pause
+from recipes.jobs.queue.internals import stored_item
 from recipes.jobs.queue.keys import (
     CLAIMS,
     COUNTED_SEGMENTS,
@@ -152,6 +153,6 @@ async def dead_letters(client: Client, queue: str, after: str = "") -> tuple[lis
     letters, last = [], ""
     for place, item in enumerate(page):
         last, tries = item.key.removeprefix(dead), Tries.decode(records.range(place).first)
-        letter = QueueItem._of(id_in(last), item.value, int(last.partition("/")[0]), tries)
+        letter = stored_item(id_in(last), item.value, int(last.partition("/")[0]), tries)
         letters.append((letter, tries.dead_at))
     return letters, last if page.more else ""

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from types import TracebackType
-from typing import Generic, Literal, TypedDict, TypeVar, overload
+from typing import Any, Generic, Literal, TypedDict, TypeVar, overload
 from weakref import WeakSet
 
 from recipes._base.arguments import TimeLimit, default_owner, duration
@@ -380,3 +380,8 @@ def _owner_of(item: KeyValue) -> str:
     if item.raw_key.rpartition(b"/")[2].partition(b"-")[0] == b"%x" % item.lease_id:
         return item.value.decode(errors="replace")
     return f"the leased key {to_text(item.raw_key)!r}"
+
+
+def with_statement_timeout(lock: Acquirable[Any]) -> float | None:
+    """Return how many seconds ``async with lock`` waits, or None for no limit. Internal API, for services."""
+    return lock._timeout

@@ -17,10 +17,10 @@ from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
 from recipes.client.internals import default_timeout
 from recipes.client.lease_clock import SessionState, now
+from recipes.client.own_session import OwnSession
 from recipes.client.session import ATTEMPT_SECONDS_MIN, Session
 from recipes.errors import SessionLostError
 from recipes.locks.contender import Contender
-from recipes.locks.own_session import OwnSession
 
 logger = get_logger("recipes._parts.acquisition")
 

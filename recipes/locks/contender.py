@@ -46,6 +46,7 @@ from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.lease_clock import SessionState, now
 from recipes.client.retry import is_outage, is_transient
 from recipes.client.session import Attempts, Session, attempt_seconds
+from recipes.client.session_internals import add_unchecked_listener
 from recipes.client.txn import CreateRevision, Delete, Get, Lease, Txn
 from recipes.client.types import KeyValue, RangeResult, unnamed_leases
 from recipes.client.watch import WatchSpec
@@ -299,7 +300,7 @@ class Contender(LeasedKey):
         Raises:
             SessionLostError: the session or the key was lost while waiting.
         """
-        self._session._listeners.append(self._session_changed)
+        add_unchecked_listener(self._session, self._session_changed)
         try:
             with waiting_in(self._client, self._prefix, POLL_SECONDS) as countdown:
                 counted = await self._wait(countdown)

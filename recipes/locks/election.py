@@ -400,3 +400,8 @@ class _Observer:
 
 def _created(raw: kv_pb2.KeyValue) -> int:
     return raw.create_revision
+
+
+async def lead_on_host(election: Election, host: Host, handler: Callable[[Leadership], Awaitable[None] | None]) -> None:
+    """Like :meth:`Election.run`, with the session of ``host``. Internal API, for services."""
+    await election._run_on(host, handler)

@@ -17,6 +17,7 @@ from typing import Literal, Protocol, TypeAlias
 from recipes.client.key_ranges import to_text
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import LostEvent, Session
+from recipes.client.session_internals import add_unchecked_listener
 from recipes.errors import SessionLostError
 
 OnLost: TypeAlias = Literal["cancel", "event"]
@@ -63,7 +64,7 @@ class LossDetector:
         self._key = key
         self._session = session
         self.lost = LostEvent(self.is_lost)
-        session._listeners.append(self._session_changed)
+        add_unchecked_listener(session, self._session_changed)
         key.on_deleted(self.lost.set)
 
     def is_lost(self) -> bool:

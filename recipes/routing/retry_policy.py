@@ -13,6 +13,7 @@ from recipes._base.callables import comes_from_signal
 from recipes._base.instance import Instance
 from recipes.client.lease_clock import now
 from recipes.discovery.discovery import Discovery
+from recipes.discovery.internals import begin_call, counts_as_failure, end_call
 from recipes.errors import ClientError, NoInstanceError
 from recipes.routing.failures import Failure, Fault, Retried, Sent, causes
 
@@ -148,7 +149,7 @@ class Attempts(ABC):
 
     def _pick(self, exclude: list[Instance]) -> bool:
         try:
-            instance, self._counts = self._upstream.view._acquire(exclude)
+            instance, self._counts = begin_call(self._upstream.view, exclude)
         except NoInstanceError:
             return False
         self._tried.append(instance)
@@ -179,7 +180,7 @@ class Attempts(ABC):
         failure = self._failure_of(error)
         counts = None
         if failure.fault is not Fault.CALLER:
-            counts = self._upstream.view._is_failure(error, by_default=failure.counts)
+            counts = counts_as_failure(self._upstream.view, error, by_default=failure.counts)
         self._release(self.failed or counts)
         return failure
 
@@ -219,4 +220,4 @@ class Attempts(ABC):
     def _release(self, failed: bool | None) -> None:
         counts, self._counts = self._counts, None
         if counts is not None:
-            self._upstream.view._release(self._tried[-1], counts, failed if self.is_counted else None)
+            end_call(self._upstream.view, self._tried[-1], counts, failed if self.is_counted else None)

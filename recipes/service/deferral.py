@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 
 from recipes._base.loggers import get_logger
 from recipes.client.lease_clock import now
+from recipes.jobs.queue.internals import defer_job
 from recipes.jobs.queue.job import Job
 
 logger = get_logger(__name__)
@@ -69,4 +70,4 @@ class Deferral:
                 error,
                 extra={"queue": task, "job_id": job.id},
             )
-        await job._defer(error, delay)
+        await defer_job(job, error, delay)

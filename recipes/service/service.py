@@ -19,6 +19,7 @@ from recipes.config.hot_config import HotConfig
 from recipes.discovery.discovery import Discovery
 from recipes.discovery.load_balancing import Strategy
 from recipes.discovery.outlier_ejection import Ejection
+from recipes.locks.acquirable import with_statement_timeout
 from recipes.locks.fencing import Held
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
@@ -283,7 +284,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
             nonlocal acquiring
             acquiring = asyncio.current_task()
             try:
-                return await lock.acquire(timeout=lock._timeout)
+                return await lock.acquire(timeout=with_statement_timeout(lock))
             finally:
                 acquiring = None
 

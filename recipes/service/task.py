@@ -19,6 +19,7 @@ from typing import (
 
 from recipes._base.callables import mark_coroutine_function
 from recipes._core.handoff import Handoff
+from recipes.jobs.queue.internals import set_retry_filter, store_of
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.queue import Queue
 from recipes.jobs.schedules.store import ScheduleStore
@@ -66,7 +67,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         self.function = function
         self._arguments = TaskArguments(signature)
         self._queue = queue
-        self._schedules = lambda: schedules or ScheduleStore(queue()._client, name)
+        self._schedules = lambda: schedules or ScheduleStore(store_of(queue()).client, name)
         self._invoke = invoke
         self._submit = submit
         self._deferral = deferral or Deferral()
@@ -208,7 +209,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         """Run one job. Invalid arguments use no retries, since a retry on this worker cannot succeed."""
         if is_debounced(job.id) and not await take_turn(self._queue(), job):
             return
-        job._is_retryable = self._retry_filter
+        set_retry_filter(job, self._retry_filter)
         try:
             await self._invoke(job, partial(self._arguments.decode, job.value))
         except SignatureMismatchError as error:

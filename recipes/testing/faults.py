@@ -11,10 +11,11 @@ from collections.abc import Coroutine
 from typing import overload
 
 from kvserver.proto import rpc_pb2
+from recipes._base.wrapper import inner_of
 from recipes.client.client import Client
 from recipes.client.internals import core_of
 from recipes.client.session import Session
-from recipes.client.types import unnamed_leases
+from recipes.client.session_internals import pause_keepalive, resume_keepalive
 from recipes.errors import LeaseNotFoundError
 from recipes.sync import bridge
 from recipes.sync.client.client import Client as BlockingClient
@@ -39,7 +40,7 @@ def expire_session(session: Session | BlockingSession) -> Coroutine[object, obje
         session: An open session. Await the result unless the session is from ``recipes.sync``.
     """
     if isinstance(session, BlockingSession):
-        return bridge.run(_expire(session._inner))
+        return bridge.run(_expire(inner_of(session)))
     return _expire(session)
 
 
@@ -59,18 +60,17 @@ def pause_session(session: Session | BlockingSession) -> None:
     The session's local clock keeps running, as it would in a paused process.
     """
     if isinstance(session, BlockingSession):
-        bridge.call(pause_session, session._inner)
-    elif session._keeper is not None:
-        unnamed_leases.discard(session._keeper.lease_id)  # a later lock must not reuse a lease that is not renewed
-        session._hub().remove(session._keeper)
+        bridge.call(pause_session, inner_of(session))
+    else:
+        pause_keepalive(session)
 
 
 def resume_session(session: Session | BlockingSession) -> None:
     """Resume a session that :func:`pause_session` suspended."""
     if isinstance(session, BlockingSession):
-        bridge.call(resume_session, session._inner)
-    elif session._keeper is not None:
-        session._hub().add(session._keeper)
+        bridge.call(resume_session, inner_of(session))
+    else:
+        resume_keepalive(session)
 
 
 def drop_connection(client: Client | BlockingClient, *, sessions: bool = True) -> None:

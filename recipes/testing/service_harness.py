@@ -20,17 +20,20 @@ from recipes._base.lifecycle import first_of
 from recipes.client.settings import ChannelConfig
 from recipes.client.txn import Delete, ModRevision, Put
 from recipes.jobs.cron.cron import Fire
+from recipes.jobs.queue.internals import store_of
 from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.keys import DELAYED, HOOK_QUEUE, QUEUES, READY, id_in, queue_base
 from recipes.jobs.queue.queue import Queue
 from recipes.jobs.schedules.store import ScheduleStore
 from recipes.locks.lock import Lock
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
+from recipes.pubsub.consumer_group.group_subscriber import shard_count
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService
 from recipes.service.calls.status import find_job
+from recipes.service.internals import runtime_of, under_test
 from recipes.service.task import Task
 
 T = TypeVar("T")
@@ -51,7 +54,8 @@ class ServiceHarness:
     """
 
     def __init__(self, service: BaseService[Any], endpoint: str, workers: bool, cleanup: ExitStack) -> None:
-        self._service, self._runtime = service, service._runtime
+        self._service = service
+        self._runtime = runtime_of(service)
         if self._runtime.loop is not None:
             raise RuntimeError(f"{service!r} is already running: start it after kv_service(svc), not at import")
 
@@ -64,12 +68,7 @@ class ServiceHarness:
         # freezegun stops the clock of the application's event loop, and with it every sleep and timeout.
         cleanup.enter_context(patch.object(asyncio.BaseEventLoop, "time", _REAL_MONOTONIC))
         cleanup.enter_context(patch.object(self._runtime, "announcer", None))
-        cleanup.enter_context(patch.object(service, "_workers", workers))
-        every_pool = replace(service._workload, pools=None)  # no other process would run the rest
-        cleanup.enter_context(patch.object(service, "_workload", every_pool))
-        cleanup.enter_context(patch.object(service._deferral, "limit_seconds", 0))  # no newer release will come
-        # With replay, a group also gets what the test published before the group first ran.
-        cleanup.enter_context(patch.object(service, "_group_overrides", {"retry_delay": 0, "replay": True}))
+        cleanup.enter_context(under_test(service, workers=workers))
 
     def run_until_idle(self, *, allow_dead_letters: bool = False, timeout: float | timedelta = 30.0) -> None:
         """Run tasks, subscriptions and dead-letter hooks until none has work left, skipping delays and backoff.
@@ -211,7 +210,7 @@ class ServiceHarness:
         return items
 
     async def _make_due(self, name: str, position: str) -> None:
-        store = Queue(self._client, name)._store
+        store = store_of(Queue(self._client, name))
         job = await find_job(store, id_in(position), DELAYED + position.removesuffix(id_in(position)))
         if job is None or job.claim is not None or not job.due_ms:
             return
@@ -233,7 +232,8 @@ class ServiceHarness:
         return topics
 
     async def _lags(self, topic: str, group: str) -> bool:
-        keys, shards = TopicKeys(topic), Topic(self._client, topic).consume(group)._shards
+        keys = TopicKeys(topic)
+        shards = shard_count(Topic(self._client, topic).consume(group))
         for shard in range(shards):
             record = await self._client.get(keys.shard(group, shard))
             progress = ShardProgress.decode(record.value) if record else ShardProgress(0)

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from recipes._base.arguments import author
 from recipes.config.document import format_of
+from recipes.config.internals import kept_version
 from recipes.config.reports import ConfigRefusal
 from recipes.config.rollout import describe_reach
 from recipes.config.store import ConfigStore
@@ -85,7 +86,7 @@ def _rejections(refusals: Sequence[ConfigRefusal]) -> dict[tuple[int, int | None
 async def _in_use(store: ConfigStore, refusals: Sequence[ConfigRefusal]) -> dict[int, str]:
     """Return the documents that processes use instead of the active one, by version."""
     versions = Counter(one.using for one in refusals if one.using).most_common(IN_USE_MAX)
-    kept = await asyncio.gather(*(store._kept(version) for version, _ in versions))
+    kept = await asyncio.gather(*(kept_version(store, version) for version, _ in versions))
     return {entry.version: pretty_print(store.show(entry)) for entry in kept if entry is not None}
 
 

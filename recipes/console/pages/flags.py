@@ -7,8 +7,9 @@ from contextlib import suppress
 
 from recipes.client.types import Json
 from recipes.config.document import Path
-from recipes.config.flags import Flag
+from recipes.config.flags import Flag, flag_from_fields
 from recipes.config.history import ConfigVersion
+from recipes.config.internals import parse_document, usable_schema
 from recipes.config.schema import FLAG_MARK, Schema, coerce_scalars, field_paths, flag_default, rules_at
 from recipes.config.store import ConfigStore
 from recipes.console.urls import Query, RequestError
@@ -17,9 +18,9 @@ from recipes.errors import ConfigInvalidError
 
 async def read_flags(store: ConfigStore, current: ConfigVersion | None) -> dict[str, Flag]:
     """Return the valid flags of the active version by dotted name. The stored schema says which fields are flags."""
-    schema = await store._usable_schema(None) or {}
+    schema = await usable_schema(store)
     try:
-        plain = {} if current is None else coerce_scalars(store._plain(store.show(current)), schema)
+        plain = {} if current is None else coerce_scalars(parse_document(store, store.show(current)), schema)
     except ConfigInvalidError:
         return {}
     flags: dict[str, Flag] = {}
@@ -28,7 +29,7 @@ async def read_flags(store: ConfigStore, current: ConfigVersion | None) -> dict[
             fields = flag_default(schema, path) or {} if stored is None else stored
             if _is_flag(schema, path) and isinstance(fields, dict):
                 with suppress(ValueError):  # the page shows the rejection of an invalid flag
-                    flags[".".join(path)] = Flag._from_fields(fields)
+                    flags[".".join(path)] = flag_from_fields(fields)
     return flags
 
 

@@ -18,6 +18,7 @@ from recipes.config.document import HIDDEN, DocumentFormat, Path, flatten, forma
 from recipes.config.editing import assignments, describe_changes, is_dropped, parse_value
 from recipes.config.field_names import field_at, path_of
 from recipes.config.history import ConfigVersion
+from recipes.config.internals import document_format, usable_schema
 from recipes.config.keys import schema_key
 from recipes.config.reader import BOM
 from recipes.config.reports import ConfigRefusal
@@ -41,7 +42,7 @@ def get(invocation: Invocation) -> None:
     key, *field = invocation.words
 
     async def read(store: ConfigStore) -> tuple[int, str, Json]:
-        current, schema = await store.current(), await store._usable_schema(None) or {}
+        current, schema = await store.current(), await usable_schema(store)
         if current is None:
             raise LookupError(f"there is no configuration at {_full_key(invocation)}{_namespace_hint(invocation)}")
         text = current.document if invocation.flags.on("show-secrets") else store.show(current)
@@ -60,7 +61,7 @@ def get(invocation: Invocation) -> None:
             except (KeyError, ValueError):
                 raise LookupError(f"{key} does not set {field[0]}: programs use its default, if it has one") from None
             text = shown if isinstance(shown, str) else json.dumps(shown, ensure_ascii=False)
-        lost_comments = not field and store._format in ("yaml", "toml") and _COMMENT.search(current.document)
+        lost_comments = not field and document_format(store) in ("yaml", "toml") and _COMMENT.search(current.document)
         if is_redacted and (HIDDEN in text or lost_comments):
             invocation.eprint("warning: secrets are redacted, so do not publish this output; see --show-secrets")
         return current.version, text, shown
@@ -80,7 +81,7 @@ def set_fields(invocation: Invocation) -> None:
     why, who = _reason(invocation)
 
     async def change(store: ConfigStore) -> int:
-        before, schema = await store.current(), await store._usable_schema(None) or {}
+        before, schema = await store.current(), await usable_schema(store)
 
         plain: Json = None
         with suppress(ValueError):  # update() reports a document that cannot be parsed
@@ -103,7 +104,7 @@ def set_fields(invocation: Invocation) -> None:
         if not schema:
             invocation.eprint("warning: no application has stored a schema, so the fields were not validated")
         for path, value in assignments(changes, schema, plain).items():
-            if is_dropped(value, store._format):
+            if is_dropped(value, document_format(store)):
                 invocation.eprint(
                     f"warning: this format cannot store {json.dumps(value)}, so {'.'.join(path)} now has its default"
                 )
@@ -112,7 +113,7 @@ def set_fields(invocation: Invocation) -> None:
         if (
             before is not None
             and version != before.version
-            and store._format in ("yaml", "toml")
+            and document_format(store) in ("yaml", "toml")
             and _COMMENT.search(before.document)
         ):
             invocation.eprint(f"warning: comments are not preserved; version {before.version} still has them")
@@ -133,7 +134,7 @@ def _covers(paths: list[Path], schema: Schema, group: Path) -> bool:
 
 
 def _plain(store: ConfigStore, document: str) -> Json:
-    return read_document(document.removeprefix(BOM), store._format or "json")
+    return read_document(document.removeprefix(BOM), document_format(store) or "json")
 
 
 def _print_changes(invocation: Invocation, store: ConfigStore, old: ConfigVersion | None, document: str) -> None:
@@ -144,7 +145,7 @@ def _print_changes(invocation: Invocation, store: ConfigStore, old: ConfigVersio
         _plain(store, old.document)  # its rendering would be a notice, which is valid YAML
         before = _plain(store, store.show(old))
         after = _plain(store, store.show(replace(old, document=document), old))
-        if store._format is None:  # a tree stores 8 and "8" alike
+        if document_format(store) is None:  # a tree stores 8 and "8" alike
             before, after = nest(flatten(before)), nest(flatten(after))
         lines = describe_changes(before, after)
     except ValueError:

@@ -30,6 +30,7 @@ from recipes.ctl.process.child import EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, Progr
 from recipes.ctl.process.command import supervised
 from recipes.ctl.process.supervisor import SIGHUP, SIGQUIT, Supervisor
 from recipes.errors import ClientError
+from recipes.jobs.queue.internals import is_suspect
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.queue import Queue
 from recipes.locks.fencing import Held
@@ -180,7 +181,7 @@ class _ProgramWorker:
 
     def _isolation(self, taken: Job | Delivery) -> float:
         """Run an item alone if its last worker died: a program that runs out of memory can kill its container."""
-        if isinstance(taken, Job) and taken._is_suspect:
+        if isinstance(taken, Job) and is_suspect(taken):
             return isolation_seconds(is_last=taken.tries >= self._tries)
         return 0
 

@@ -17,6 +17,7 @@ from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.errors import RecipeError
 from recipes.service.base import BaseService
+from recipes.service.internals import import_included, runtime_of
 from recipes.service.service import Service
 from recipes.service.shutdown import coordinator
 from recipes.service.workload import Workload
@@ -28,19 +29,20 @@ def run(invocation: Invocation) -> None:
     if not module or not name or module.startswith("."):
         raise bad_args("serve takes a module and the Service in it: kvctl serve shop.orders:svc")
     service = load_service(module, name)
-    if not service._runtime.declarations:
+    runtime = runtime_of(service)
+    if not runtime.declarations:
         raise bad_args(f"{module}:{name} has no handlers; list the modules that declare them in include=[...]")
-    if service._runtime.loop is not None:
+    if runtime.loop is not None:
         raise bad_args(f"importing {module} starts the service; name a module that only declares it")
     flags = invocation.flags
     pools = flags.texts("pools") if "pools" in flags.given else None
     concurrency = flags.number("concurrency") if "concurrency" in flags.given else None
     try:  # not around serve(), where a ValueError may be the application's
-        Workload.of(pools, concurrency).check(service.name, service._runtime.declarations, serving=True)
+        Workload.of(pools, concurrency).check(service.name, runtime.declarations, serving=True)
     except ValueError as error:
         raise bad_args(str(error)) from None
     invocation.read_environment(allow_shadowing=True)
-    connection = service._connection
+    connection = runtime.connection
     connection.override(invocation.settings().channel_config(split_endpoints(connection.endpoints or "")))
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     try:
@@ -69,7 +71,7 @@ def load_service(module: str, name: str) -> Any:
         service = _import_service(module, name)
         # Only now: the module may choose the settings, or prepare the environment and set Django up itself.
         _set_up_django()
-        service._import_included()
+        import_included(service)
     return service
 
 

@@ -16,7 +16,7 @@ from typing import NamedTuple, Protocol
 
 from recipes.client.lease_clock import now
 from recipes.client.txn import Get
-from recipes.client.types import RangeResult
+from recipes.client.types import RangeResult, create_revisions
 from recipes.jobs.queue.delayed_items import DelayedItemIndex
 from recipes.jobs.queue.keys import DELAYED, READY, id_in, segment_end
 from recipes.jobs.queue.store import ItemPosition, QueueStore
@@ -94,7 +94,7 @@ class QueueScanner:
             if result.range(-1) and not paused:
                 return QueueScan([], False, None, result.revision, now(), 0, 0, is_paused=True)
             delayed, ready = result.range(1), result.range(2)
-            claims = {id_in(key): revision for key, revision in _keys_of(result.range(0)).items()}
+            claims = {id_in(key): revision for key, revision in create_revisions(result.range(0)).items()}
             claimed = set(claims)
             if bookmark is not None:
                 claimed -= bookmark.newer
@@ -102,7 +102,7 @@ class QueueScanner:
                 if marked + len(claimed) != total:
                     bookmark, limit = None, total + wanted
                     continue
-            keys = _keys_of(ready)
+            keys = create_revisions(ready)
             free, more, due_seconds = await self._collect(delayed, keys, ready.more or bool(horizon), claimed, timeout)
             if more and len(free) <= wanted // 2:
                 if horizon and not ready.more:
@@ -135,7 +135,7 @@ class QueueScanner:
         self, delayed: RangeResult, ready_keys: dict[str, int], more: bool, claimed: set[str], timeout: float | None
     ) -> tuple[list[ItemPosition], bool, float | None]:
         """Return the first fields of a scan. Its items end where an unlisted item could come first."""
-        waiting = self._free(_keys_of(delayed), claimed)
+        waiting = self._free(create_revisions(delayed), claimed)
         time_ms = await self._store.due_ms(0) if waiting or delayed.more else 0
         due = [place for place in waiting if place.position <= time_ms]
         later = (waiting[len(due)].position - time_ms) / 1000 if len(due) < len(waiting) else None
@@ -180,9 +180,3 @@ def _advanced(bookmark: Bookmark | None, keys: list[str], claims: dict[str, int]
     oldest = min((created for item_id, created in claims.items() if item_id not in before), default=0)
     newer = frozenset(item_id for item_id in before if claims.get(item_id, 0) >= oldest)
     return Bookmark(run[-UNMARKED_CLAIMS], oldest, newer)
-
-
-def _keys_of(found: RangeResult) -> dict[str, int]:
-    """Return the keys of a range with their create revisions. Hot path: avoids creating an object per key."""
-    cut = found._cut
-    return {raw.key[cut:].decode("utf-8", "surrogateescape"): raw.create_revision for raw in found._raw.kvs[:]}

@@ -709,3 +709,8 @@ class GroupSubscriber(Openable):
 
     def __repr__(self) -> str:
         return f"GroupSubscriber({self._keys.name!r}, {self.group!r})"
+
+
+def shard_count(subscriber: GroupSubscriber) -> int:
+    """Return the number of shards that a subscriber's group reads. Internal API, for the test harness."""
+    return subscriber._shards

@@ -27,6 +27,7 @@ from recipes.client.idempotent_writes import commit_once
 from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import Operation, Put
 from recipes.errors import ClientError, OutcomeUnknownError
+from recipes.jobs.queue.internals import store_of
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.keys import CANCELLED, RECEIPTS, cancelled_key, queue_base
 from recipes.jobs.queue.queue import Queue
@@ -62,7 +63,7 @@ async def cancel_job(queue: Queue, job_id: str) -> CancelResult:
     Raises:
         OutcomeUnknownError: The job may have been cancelled.
     """
-    store = queue._store
+    store = store_of(queue)
     receipt = f"{store.base}{RECEIPTS}cancel-{secrets.token_hex(ID_BYTES)}"
     has_failed = False
     while True:

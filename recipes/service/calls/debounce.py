@@ -33,6 +33,7 @@ from recipes.client.retry import Retry, is_outage
 from recipes.client.session import Attempts
 from recipes.client.txn import CreateRevision, Delete, ModRevision, Operation, Put, Txn
 from recipes.errors import DeadlineExceededError, OutcomeUnknownError
+from recipes.jobs.queue.internals import capacity_of, defer_job, store_of
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.keys import id_in
 from recipes.jobs.queue.queue import Queue, checked_delay
@@ -94,8 +95,8 @@ class _DebouncedPut:
     def __init__(
         self, queue: Queue, key: str, value: bytes, priority: int, delay: float, headers: Mapping[str, str]
     ) -> None:
-        self._store = queue._store
-        self._capacity = queue._capacity
+        self._store = store_of(queue)
+        self._capacity = capacity_of(queue)
         self._client = self._store.client
         self._timeout = default_timeout(self._client)
         self._key_part = f"{ID_PREFIX}{blake2b(to_bytes(key), digest_size=HASH_BYTES).hexdigest()}-"
@@ -186,7 +187,7 @@ class _DebouncedPut:
 
 async def take_turn(queue: Queue, job: Job) -> bool:
     """Return whether a debounced job runs now. Otherwise it has been deferred, or a newer job supersedes it."""
-    store = queue._store
+    store = store_of(queue)
     attempts = Attempts(job.session, f"queue {store.name!r}", extra={"queue": store.name, "job_id": job.id})
     others = await attempts.call(partial(_clear_predecessors, store, job.id))
     # Not at a first attempt: in a steady stream of calls, a newer job would always exist by then.
@@ -194,7 +195,7 @@ async def take_turn(queue: Queue, job: Job) -> bool:
         return False
     if any(other > job.id for other in others):
         age = timedelta() if job.enqueued_at is None else datetime.now(UTC) - job.enqueued_at
-        await job._defer(job.item.error, deferral.delay_seconds(age.total_seconds(), math.inf) or 0)
+        await defer_job(job, job.item.error, deferral.delay_seconds(age.total_seconds(), math.inf) or 0)
         return False
     return True
 

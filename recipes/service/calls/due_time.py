@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 
 from recipes.client.server_clock import servers_now
+from recipes.jobs.queue.internals import store_of
 from recipes.jobs.queue.job import DELAY_SECONDS_MAX
 from recipes.jobs.queue.queue import Queue
 
@@ -28,7 +29,7 @@ def check_due_time(at: datetime) -> datetime:
 
 async def seconds_until_due(queue: Queue, at: datetime) -> float:
     """Return the delay until ``at`` on the cluster's clock, by which workers decide what is due."""
-    seconds = at.timestamp() - await servers_now(queue._client)
+    seconds = at.timestamp() - await servers_now(store_of(queue).client)
     if seconds > DELAY_SECONDS_MAX:
         raise ValueError(f"at={at.isoformat()}: must be at most ten years from now")
     return max(0.0, seconds)

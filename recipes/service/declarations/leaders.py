@@ -8,7 +8,7 @@ from typing import (
 )
 
 from recipes._base.arguments import plain_name
-from recipes.locks.election import Election
+from recipes.locks.election import Election, lead_on_host
 from recipes.service.core import ServiceCore
 from recipes.service.declaration_record import DEFAULT_POOL, Declaration
 from recipes.service.handler_invocation import without_arguments
@@ -47,7 +47,8 @@ class LeaderDeclarations(ServiceCore):
                 )
 
             def run() -> Awaitable[None]:
-                return Election(self._runtime.client, election, ttl=self._ttl)._run_on(self._runtime.host, handler)
+                candidate = Election(self._runtime.client, election, ttl=self._ttl)
+                return lead_on_host(candidate, self._runtime.host, handler)
 
             self._runtime.declare(
                 Declaration(

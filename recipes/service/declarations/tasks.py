@@ -16,6 +16,7 @@ from typing import (
 
 from recipes._base.arguments import whole_number
 from recipes._base.callables import Handler
+from recipes.jobs.queue.internals import hosted_on
 from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.prefetch_policy import check_prefetch
 from recipes.jobs.queue.queue import Queue
@@ -129,7 +130,7 @@ class TaskDeclarations(ServiceCore, Generic[Enqueued]):
                 return self._submit(self._connection.send(write))
 
             async def run() -> None:
-                hosted = queue()._on(self._runtime.host)
+                hosted = hosted_on(queue(), self._runtime.host)
                 async with CancellationListener(self._connection.client, task_name, task._handle) as listener:
                     await hosted.run(
                         listener.handle,

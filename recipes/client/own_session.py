@@ -2,6 +2,8 @@
 
 To the holder it is an ordinary session that ends on release. The lease is reused only if it certainly has no keys: the
 holder's keys were confirmed deleted, and the program never read the lease ID, which it needs to attach a key.
+
+Only locks use it. It is in this package because it moves a lease into and out of a session's private state.
 """
 
 from __future__ import annotations
@@ -37,7 +39,9 @@ class OwnSession:
             return False
         keeper, self._granted_at, _ = spare
         session._loop = asyncio.get_running_loop()
-        session._lease_id, session._clock, session._keeper = keeper.lease_id, keeper.clock, keeper
+        session._lease_id = keeper.lease_id
+        session._clock = keeper.clock
+        session._keeper = keeper
         keeper.notify = session._notify
         unnamed_leases.add(keeper.lease_id)
         return True
@@ -64,6 +68,7 @@ class OwnSession:
         unnamed_leases.discard(keeper.lease_id)
         closed = LeaseClock(0.0, 0.0)
         closed.lose(CLOSED)
-        session._keeper, session._clock = None, closed
+        session._keeper = None
+        session._clock = closed
         session._changed(SessionState.LOST)
         return True

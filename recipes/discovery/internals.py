@@ -1,0 +1,26 @@
+"""The internal API of a discovery view: the steps of ``borrow()``, for calls that do not fit into one block.
+
+A routed call may be retried on another instance, and a streamed response ends after its request has returned.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from recipes._base.instance import Instance
+from recipes.discovery.discovery import Discovery
+
+
+def begin_call(view: Discovery, exclude: Collection[Instance]) -> tuple[Instance, dict[str, int]]:
+    """Pick an instance and count a call to it as in flight. Pass both results to :func:`end_call`."""
+    return view._acquire(exclude)
+
+
+def end_call(view: Discovery, instance: Instance, counts: dict[str, int], failed: bool | None) -> None:
+    """End a call, and record its outcome for outlier ejection unless ``failed`` is None."""
+    view._release(instance, counts, failed)
+
+
+def counts_as_failure(view: Discovery, error: BaseException, *, by_default: bool | None) -> bool | None:
+    """Return True if an error counts towards outlier ejection, else None. The view's settings override the default."""
+    return view._is_failure(error, by_default=by_default)

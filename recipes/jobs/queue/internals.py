@@ -1,0 +1,46 @@
+"""The internal API of a queue and its jobs: what services and tools need, and applications do not."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from recipes._core.host import Host
+from recipes.jobs.queue.capacity import Capacity
+from recipes.jobs.queue.job import Job, QueueItem
+from recipes.jobs.queue.queue import Queue
+from recipes.jobs.queue.store import QueueStore, Tries
+
+
+def store_of(queue: Queue) -> QueueStore:
+    """Return the queue's client, key layout and settings."""
+    return queue._store
+
+
+def capacity_of(queue: Queue) -> Capacity | None:
+    """Return what enforces ``max_items``, or None if the queue is unbounded."""
+    return queue._capacity
+
+
+def hosted_on(queue: Queue, host: Host) -> Queue:
+    """Return a copy of the queue whose ``run()`` uses the session and the slots of ``host``."""
+    return queue._on(host)
+
+
+def stored_item(item_id: str, value: bytes, priority: int, record: Tries) -> QueueItem:
+    """Return an item with the attempt count, the last error and the headers of its record."""
+    return QueueItem._of(item_id, value, priority, record)
+
+
+def is_suspect(job: Job) -> bool:
+    """Return whether a consumer died during the job's previous attempt."""
+    return job._is_suspect
+
+
+def set_retry_filter(job: Job, is_retryable: Callable[[Exception], bool] | None) -> None:
+    """Dead-letter the job immediately if it fails with an error that ``is_retryable`` rejects."""
+    job._is_retryable = is_retryable
+
+
+async def defer_job(job: Job, error: str, delay: float) -> None:
+    """Return the job for redelivery after ``delay`` seconds, without counting this attempt."""
+    await job._defer(error, delay)

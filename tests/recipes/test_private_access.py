@@ -1,0 +1,84 @@
+"""A package of ``recipes`` uses another through named functions (its ``internals.py``), never private attributes.
+
+The check has no type information. It reports ``other._name`` if no class in the same package defines ``_name``.
+"""
+
+from __future__ import annotations
+
+import ast
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+import pytest
+
+import recipes
+
+ROOT = Path(recipes.__file__).parent
+
+FOREIGN = {"_callbacks", "_exit", "_replace", "_transport"}
+"""Attributes of the standard library and of httpx whose names a class of ours happens to use too."""
+
+
+def is_own(access: ast.Attribute) -> bool:
+    return isinstance(access.value, ast.Name) and access.value.id in ("self", "cls")
+
+
+def is_private(name: str) -> bool:
+    return name.startswith("_") and not name.endswith("__")
+
+
+def class_members(definition: ast.ClassDef) -> Iterator[str]:
+    for statement in definition.body:
+        if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef):
+            yield statement.name
+        elif isinstance(statement, ast.AnnAssign):
+            yield ast.unparse(statement.target)
+        elif isinstance(statement, ast.Assign):
+            yield from map(ast.unparse, statement.targets)
+
+
+def violations(sources: Mapping[str, str]) -> list[str]:
+    """Return the accesses to a private attribute that only other packages define, given the source of each path."""
+    owners: dict[str, set[str]] = defaultdict(set)
+    accesses: list[tuple[str, ast.Attribute]] = []
+    for path, source in sources.items():
+        package = path.partition("/")[0]
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.ClassDef):
+                for name in class_members(node):
+                    owners[name].add(package)
+            elif isinstance(node, ast.Attribute) and is_private(node.attr):
+                if not is_own(node) and node.attr not in FOREIGN:
+                    accesses.append((path, node))
+                elif is_own(node) and isinstance(node.ctx, ast.Store):
+                    owners[node.attr].add(package)
+    owners["_core"] = {"client"}  # other packages have attributes of this name too
+
+    found = []
+    for path, access in accesses:
+        packages = owners[access.attr]  # empty for the standard library and dependencies
+        if packages and path.partition("/")[0] not in packages:
+            found.append(f"{path}:{access.lineno}: {ast.unparse(access)}")
+    return found
+
+
+def test_no_package_accesses_private_attributes_of_another() -> None:
+    sources = {path.relative_to(ROOT).as_posix(): path.read_text("utf-8") for path in ROOT.rglob("*.py")}
+    assert "client/internals.py" in sources
+    assert violations(sources) == []
+
+
+@pytest.mark.parametrize(
+    ("path", "source", "is_reported"),
+    [
+        ("ctl/show.py", "queue._store", True),
+        ("ctl/show.py", "queue._hook()", True),
+        ("routing/resolver.py", "self._core = client._core", True),
+        ("jobs/work.py", "queue._store", False),
+        ("ctl/show.py", "sys._getframe()", False),
+    ],
+)
+def test_only_access_across_packages_is_reported(path: str, source: str, is_reported: bool) -> None:
+    queue = "class Queue:\n    def _hook(self):\n        self._store = None"
+    assert bool(violations({"jobs/queue.py": queue, path: source})) is is_reported
