@@ -33,6 +33,10 @@ var Scorer = {
       if (`.${name}`.endsWith(`.${query.toLowerCase()}`)) return 1000;
     }
 
+    // Several words that all occur in the index of messages are probably an error's text. That page then ranks below
+    // the guides' sections about them, but above mere mentions.
+    if (page === "reference/messages" && !anchor && splitQuery(query).length >= 3) return 30;
+
     // Then pages about the subject, then sections about it, then mentions. Guides come before the reference.
     const weight = isReference ? 0.4 : /^(how-to|tutorials|explanation)\//.test(page) ? 1 : 0.85;
     if (anchor) return weight * (40 + 20 * Scorer.coverage(title.split(" > ").pop(), query));
