@@ -281,7 +281,7 @@ def test_terminal_defaults_to_the_console_log_format(
     assert line.startswith("{") if log_format else "\tWARNING\tx:" in line
 
 
-def test_a_node_loads_no_more_than_it_needs() -> None:
+def test_optional_dependencies_are_not_imported_at_startup() -> None:
     """What few nodes use waits until it is used: each of these takes longer than to found a cluster."""
     later = {"cryptography", "importlib.metadata", "prometheus_client", "pydantic", "yaml"}
     program = "import sys, kvserver.cli, kvserver.commands.console, kvserver.server; print(*sys.modules)"

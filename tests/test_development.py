@@ -121,7 +121,7 @@ def test_every_member_gets_flags_that_it_accepts() -> None:
         assert len(config.initial_members) == 5
 
 
-def test_a_bare_number_is_not_passed_on_to_the_members(capsys: pytest.CaptureFixture[str]) -> None:
+def test_positional_number_is_rejected_with_a_hint_at_size(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["5"])
     assert "'5' is not a flag; set the number of members with --size" in capsys.readouterr().err

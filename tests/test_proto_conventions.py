@@ -25,5 +25,5 @@ def test_zero_is_one_byte() -> None:
     ("prefix", "end"),
     [(b"a", b"b"), (b"a/", b"a0"), (b"a\xff", b"b"), (b"a\xff\xff", b"b"), (b"\xff\xff", b"\0"), (b"", b"\0")],
 )
-def test_a_prefix_range_ends_behind_its_last_key(prefix: bytes, end: bytes) -> None:
+def test_prefix_range_end_follows_the_last_key_of_the_prefix(prefix: bytes, end: bytes) -> None:
     assert prefix_end(prefix) == end

@@ -23,7 +23,7 @@ def added(*flags: str) -> set[str]:
 
 
 @pytest.mark.parametrize("kind", ["backup", "wal", "data"])
-def test_a_folder_is_set_mounted_and_writable(kind: str) -> None:
+def test_directory_flag_adds_environment_mount_and_writable_path(kind: str) -> None:
     variable = f"Environment=ETCD_{kind.upper()}_DIR=/mnt/x"
     assert added(f"--{kind}-dir", "/mnt/x") == {variable, "RequiresMountsFor=/mnt/x", "ReadWritePaths=-/mnt/x"}
 
@@ -44,7 +44,7 @@ def test_sandboxing_is_relaxed_only_for_paths_that_need_it(flag: str, lines: set
     assert {line for line in added(flag) if not line.startswith(("Environment", "Requires"))} == lines
 
 
-def test_the_paths_of_a_configuration_file_count(tmp_path: Path) -> None:
+def test_paths_in_a_config_file_are_made_writable(tmp_path: Path) -> None:
     path = tmp_path / "node.yaml"
     path.write_text("wal-dir: /mnt/log")
     assert added(f"--config-file={path}") >= {f"Environment=ETCD_CONFIG_FILE={path}", "ReadWritePaths=-/mnt/log"}

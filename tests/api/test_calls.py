@@ -102,7 +102,7 @@ def test_hasleader_is_refused_without_a_leader(path: bytes) -> None:
 
 
 @pytest.mark.parametrize("path", [b"KV/Range", b"KV/Put"])
-def test_a_client_version_has_to_be_text(path: bytes) -> None:
+def test_non_utf8_client_api_version_is_rejected(path: bytes) -> None:
     message = PUT if path == b"KV/Put" else GET
     refused = (None, (3, "etcdserver: invalid client api version"))
     assert call(FakeNode(), path, message, {b"client-api-version": b"\xff\xfe"}) == refused
@@ -133,7 +133,7 @@ def test_learner_serves_only_status_and_serializable_reads() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_large_txn_is_checked_as_a_small_one(channel: grpc.aio.Channel) -> None:
+async def test_large_txn_gets_the_same_validation_errors_as_a_small_one(channel: grpc.aio.Channel) -> None:
     txn = channel.unary_unary("/etcdserverpb.KV/Txn")
 
     async def failure(message: bytes) -> tuple[object, str | None]:

@@ -74,7 +74,7 @@ async def test_contender_key_format_matches_etcd() -> None:
     assert contender_key(b"", -5) == b"/-5"
 
 
-async def test_waiters_get_the_lock_in_the_order_they_came(server: Server) -> None:
+async def test_waiters_acquire_the_lock_in_fifo_order(server: Server) -> None:
     node = server.service
     order: list[int] = []
 
@@ -96,7 +96,7 @@ async def test_waiters_get_the_lock_in_the_order_they_came(server: Server) -> No
     assert await keys_below(node, b"m/") == []
 
 
-async def test_the_owner_may_lock_again(server: Server) -> None:
+async def test_lock_is_reentrant_for_the_same_lease(server: Server) -> None:
     node = server.service
     await grant(node, 1)
     first = await lock.lock(node, LockRequest(name=b"m", lease=1))
@@ -104,7 +104,7 @@ async def test_the_owner_may_lock_again(server: Server) -> None:
     assert first.key == second.key == b"m/1"
 
 
-async def test_a_waiter_that_leaves_leaves_no_key_and_the_next_one_gets_its_turn(server: Server) -> None:
+async def test_cancelled_waiter_deletes_its_key_and_the_next_waiter_acquires(server: Server) -> None:
     node = server.service
     for lease_id in (1, 2, 3):
         await grant(node, lease_id)
@@ -135,7 +135,7 @@ async def test_a_waiter_whose_lease_ends_gets_no_lock(server: Server) -> None:
         await asyncio.wait_for(waiter, SECONDS_MAX)
 
 
-async def test_the_end_of_the_owners_lease_frees_the_lock(server: Server) -> None:
+async def test_lock_is_released_when_the_owners_lease_ends(server: Server) -> None:
     node = server.service
     for lease_id in (1, 2):
         await grant(node, lease_id)
@@ -168,7 +168,7 @@ async def test_cancelled_waiter_revokes_its_implicit_lease(server: Server) -> No
     assert await keys_below(node, b"m/") == [b"m/1"]
 
 
-async def test_an_unknown_lease_locks_nothing(server: Server) -> None:
+async def test_lock_with_an_unknown_lease_is_rejected(server: Server) -> None:
     with pytest.raises(errors.LeaseNotFoundError):
         await lock.lock(server.service, LockRequest(name=b"m", lease=5))
     assert await keys_below(server.service, b"m/") == []
@@ -239,7 +239,7 @@ def campaigning(node: NodeService, lease_id: int, value: bytes) -> asyncio.Task[
     return asyncio.ensure_future(election.campaign(node, request))
 
 
-async def test_leadership_passes_on(server: Server) -> None:
+async def test_next_candidate_is_elected_when_the_leader_resigns(server: Server) -> None:
     node = server.service
     for lease_id in (1, 2):
         await grant(node, lease_id)

@@ -13,7 +13,7 @@ from kvserver.api.passwords import LoginThrottle, Passwords
 from kvserver.errors import KvError
 
 
-def test_a_hash_is_one_of_bcrypt_and_only_the_right_password_matches() -> None:
+def test_bcrypt_hash_matches_only_the_right_password() -> None:
     async def main() -> None:
         passwords = Passwords(4)
         hashed = await passwords.hash("p\0w")

@@ -24,7 +24,7 @@ def ours() -> Definitions:
 
 
 @pytest.mark.parametrize("name", sorted(THEIRS.keys() - UNUSED))
-def test_a_definition_is_etcds(name: str, ours: Definitions) -> None:
+def test_proto_definition_matches_etcd(name: str, ours: Definitions) -> None:
     assert ours[name] == THEIRS[name]
 
 

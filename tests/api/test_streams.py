@@ -74,7 +74,7 @@ def test_an_error_ends_a_keepalive_stream() -> None:
     assert stream.ending == (14, "etcdserver: no leader")
 
 
-def test_streams_that_need_a_leader_end_when_there_is_none_for_long() -> None:
+def test_require_leader_streams_end_after_a_long_leader_loss() -> None:
     node = FakeNode()
     keepalive = checked(as_node(node), lambda stream: KeepAliveCall(as_node(node), stream))
     watch = watch_methods(as_node(node))[b"/etcdserverpb.Watch/Watch"].factory
@@ -97,7 +97,7 @@ def test_malformed_keepalives_end_the_stream() -> None:
     assert stream.ending[0] == Code.INTERNAL
 
 
-def test_a_fault_ends_a_keepalive_stream(caplog: pytest.LogCaptureFixture) -> None:
+def test_internal_error_ends_a_keepalive_stream(caplog: pytest.LogCaptureFixture) -> None:
     node, stream = FakeNode(), FakeStream()
     node.result = RuntimeError("inner")
     with caplog.at_level(logging.ERROR):
@@ -149,7 +149,7 @@ async def test_task_call_responds_once() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_task_ends_with_its_caller() -> None:
+async def test_task_is_cancelled_when_its_stream_closes() -> None:
     cleaned = asyncio.Event()
 
     async def method(message: bytes, call: TaskCall) -> bytes:
@@ -170,7 +170,7 @@ async def test_a_task_ends_with_its_caller() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_task_ends_with_its_deadline() -> None:
+async def test_task_is_cancelled_at_its_deadline() -> None:
     async def method(message: bytes, call: TaskCall) -> bytes:
         await asyncio.Event().wait()
         return b""

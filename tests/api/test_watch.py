@@ -60,7 +60,7 @@ def test_created_response_precedes_events() -> None:
     assert [(item.type, item.kv.key, item.kv.value) for item in event.events] == [(Event.PUT, b"a", b"1")]
 
 
-def test_ids_count_up_and_may_be_chosen() -> None:
+def test_watch_ids_are_sequential_unless_the_client_picks_one() -> None:
     watching = Watching()
     watching.create()
     watching.create()
@@ -89,7 +89,7 @@ def test_invalid_watch_is_created_and_cancelled_in_one_response(fields: dict[str
     assert watching.node.watchable.watcher_count == 0
 
 
-def test_a_cancelled_watcher_is_silent() -> None:
+def test_cancelled_watcher_receives_no_more_events() -> None:
     watching = Watching()
     watching.create()
     watching.cancel(0)
@@ -198,7 +198,7 @@ def test_an_empty_request_is_ignored() -> None:
     assert not watching.stream.closed
 
 
-def test_half_closing_leaves_the_watchers() -> None:
+def test_watchers_stay_active_after_a_half_close() -> None:
     watching = Watching()
     watching.create()
     watching.call.on_half_close()
@@ -221,7 +221,7 @@ def test_watchers_of_a_stream_are_bounded(monkeypatch: pytest.MonkeyPatch) -> No
 
 @settings(max_examples=50, deadline=None)
 @given(sizes=st.lists(st.integers(0, 900), min_size=1, max_size=20), bytes_max=st.integers(200, 2000))
-def test_fragments_add_up(sizes: list[int], bytes_max: int) -> None:
+def test_fragments_reassemble_to_the_unfragmented_response(sizes: list[int], bytes_max: int) -> None:
     watching = Watching()
     watching.node.request_bytes_max = bytes_max
     watching.create(b"a", b"b", fragment=True)
@@ -243,7 +243,7 @@ def test_fragments_add_up(sizes: list[int], bytes_max: int) -> None:
         assert answer.header == whole[0].header
 
 
-def test_a_fault_while_events_are_sent_ends_that_stream_alone(caplog: pytest.LogCaptureFixture) -> None:
+def test_internal_error_during_delivery_ends_only_that_stream(caplog: pytest.LogCaptureFixture) -> None:
     node, shared = FakeNode(), SharedEvents()
     broken, other = Watching(node, shared), Watching(node, shared)
     for watching in (broken, other):

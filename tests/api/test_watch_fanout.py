@@ -79,7 +79,7 @@ async def test_historical_watch_delivers_events_without_further_traffic(
     assert [event.kv.value for event in answer.events] == [b"1", b"2"]
 
 
-async def test_a_reader_that_pauses_misses_nothing(server: Server, channel: grpc.aio.Channel) -> None:
+async def test_paused_watch_client_receives_every_event(server: Server, channel: grpc.aio.Channel) -> None:
     watch = Watch(channel)
     await watch.create(key=b"k")
     count = 60

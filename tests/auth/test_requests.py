@@ -80,7 +80,7 @@ def test_operation_needs_the_same_permission_at_any_txn_depth(operation: pb.Requ
         nested = pb.TxnRequest(failure=[pb.RequestOp(request_txn=nested)])
 
 
-def test_leases_count_by_their_keys() -> None:
+def test_lease_access_needs_permission_on_every_attached_key() -> None:
     checks, ann = new_checks()
     assert [permitted(lambda lease=lease: checks.lease_write(ann, lease)) for lease in (1, 2, 3, 4)] == [  # type: ignore[misc]
         *(True, False, True, False)
@@ -106,7 +106,7 @@ def test_missing_user_and_stale_auth_revision_have_their_own_errors() -> None:
 
 
 @pytest.mark.parametrize("is_upgraded", [True, False])
-def test_a_forbidden_key_between_permitted_ones_counts_once_the_cluster_is_upgraded(is_upgraded: bool) -> None:
+def test_lease_write_checks_every_attached_key_once_the_cluster_is_upgraded(is_upgraded: bool) -> None:
     store, lessor = new_checks()[0].store, Lessor()
     store.grant_permission("writes", Permission(permType=WRITE, key=b"m/", range_end=b"m0"))
     lessor.grant(1, 10)

@@ -101,7 +101,7 @@ def test_range_checks_follow_the_users_current_permissions() -> None:
     assert outcome(Identity("ann", store.revision), b"a/1") is denied
 
 
-def test_a_permission_of_a_kind_that_does_not_exist_permits_nothing() -> None:
+def test_unknown_permission_type_grants_nothing() -> None:
     store = new_store()
     store.grant_permission("app", permission(7, b"odd"))
     store.enable()
@@ -128,7 +128,7 @@ def test_permissions_are_sorted_by_key() -> None:
 @pytest.mark.parametrize(
     ("key", "end", "valid"), [(b"", b"", False), (b"b", b"a", False), (b"b", b"b", False), (b"b", EVERY_KEY, True)]
 )
-def test_ranges_of_permissions(key: bytes, end: bytes, valid: bool) -> None:
+def test_grant_permission_validates_the_key_range(key: bytes, end: bytes, valid: bool) -> None:
     store = AuthStore(300)
     store.add_role("r")
     result = refused(lambda: store.grant_permission("r", permission(READ, key, end)))

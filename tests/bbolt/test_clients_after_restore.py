@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 SECONDS = 60
 
 
-async def test_locks_views_and_groups_are_right_after_a_restore(tmp_path: Path) -> None:
+async def test_scans_and_consumer_groups_resume_after_a_restore(tmp_path: Path) -> None:
     snapshot = tmp_path / "backup.db"
     old = NodeProcess()
     handled: set[str] = set()

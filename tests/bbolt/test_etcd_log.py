@@ -41,7 +41,7 @@ def test_possibly_missing_write_is_rejected_with_a_fix(tmp_path: Path, database:
         restore(tmp_path, database=database, log=log)
 
 
-def test_the_last_entry_about_a_lease_counts() -> None:
+def test_missing_write_check_uses_the_last_entry_of_each_lease() -> None:
     grant = Request(lease_grant=LeaseGrantRequest(ID=7, TTL=5).SerializeToString())
     revoke = Request(lease_revoke=LeaseRevokeRequest(ID=7).SerializeToString())
     entries = [Entry(Index=1, Data=grant.SerializeToString()), Entry(Index=2, Data=revoke.SerializeToString())]

@@ -46,7 +46,7 @@ def test_store_round_trips_through_a_database_file(steps: Sequence[Operation]) -
     assert same(store, read_back(file_of(store)))
 
 
-def test_many_leaves_need_branches(leaf_size: str) -> None:
+def test_compacted_store_with_branch_pages_round_trips(leaf_size: str) -> None:
     store = Store()
     for number in range(1000):
         store.put(b"%d" % (number % 300), b"v" * (number % 300))
@@ -152,7 +152,7 @@ def check(data: bytes) -> None:
 
 @settings(max_examples=80)
 @given(st.integers(0, len(WHOLE) * 8 - 1))
-def test_a_flipped_bit_is_found(bit: int) -> None:
+def test_flipped_bit_is_detected(bit: int) -> None:
     data = bytearray(WHOLE)
     data[bit // 8] ^= 1 << bit % 8
     with pytest.raises(DatabaseError, match=r"test\.db: "):
@@ -170,7 +170,7 @@ def test_without_a_checksum_a_damaged_page_is_an_error_or_another_value(page: in
 
 @settings(max_examples=30)
 @given(st.integers(0, len(WHOLE) - 1).filter(lambda size: size != len(WHOLE) - 32))
-def test_a_file_cut_short_is_refused(size: int) -> None:
+def test_truncated_file_is_rejected(size: int) -> None:
     with pytest.raises(DatabaseError, match=r"test\.db: (truncated|corrupt|not an etcd database: )"):
         check(WHOLE[:size])
 

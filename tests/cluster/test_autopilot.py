@@ -125,7 +125,9 @@ def test_wiped_machine_replaces_its_former_member(tended: Tended, caplog: pytest
 
 
 @pytest.mark.parametrize("differs", [{}, {"name": "another"}, {"peer_urls": ("http://127.0.0.1:9",)}], ids=str)
-def test_a_successor_is_not_ready_before_it_votes_and_other_spares_are(tended: Tended, differs: dict[str, Any]) -> None:
+def test_only_the_replacement_of_a_voter_is_a_successor_and_only_until_it_is_promoted(
+    tended: Tended, differs: dict[str, Any]
+) -> None:
     new = replace(tended.namesake(), **differs)
     tended.cluster.isolate(tended.victim.member_id)
     tended.wait(10)
@@ -238,7 +240,7 @@ def test_name_of_a_live_member_is_rejected_with_both_addresses(tended: Tended) -
     assert all(url in text for url in living.peer_urls + second.peer_urls)
 
 
-def test_a_member_that_asks_from_another_address_has_moved(tended: Tended) -> None:
+def test_join_request_from_a_new_address_updates_the_peer_urls(tended: Tended) -> None:
     moved = Applicant(tended.victim.member_id, tended.namesake().name, ("http://127.0.0.1:9",))
     assert tended.apply(moved) == b""
     assert tended.namesake().peer_urls == moved.peer_urls
@@ -302,7 +304,7 @@ def test_spare_that_does_not_start_in_five_minutes_is_removed(tended: Tended) ->
     assert not tended.leader.machine.conf_state.learners
 
 
-def test_a_resize_waits_for_two_spares_and_goes_back(tended: Tended) -> None:
+def test_cluster_grows_only_with_two_spares_and_shrinks_back(tended: Tended) -> None:
     assert "must be odd" in refusal(tended.resize(4), Code.INVALID_ARGUMENT)
     tended.join(spare(4))
     tended.resize(5)

@@ -135,7 +135,7 @@ async def test_bootstrap_forms_one_cluster_despite_crashes_around_every_write(
 
 
 @pytest.mark.asyncio
-async def test_an_id_is_never_used_without_its_log(tmp_path: Path) -> None:
+async def test_member_refuses_a_locked_data_dir_or_a_missing_wal(tmp_path: Path) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
         config = machines["m1"].config()
         async with Server(config):

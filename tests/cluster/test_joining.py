@@ -199,7 +199,7 @@ def test_spare_with_auth_enabled_gets_the_ca_keys_only_on_promotion(tmp_path: Pa
         assert not [machine.name for machine in machines if "Traceback" in machine.log()]
 
 
-def test_a_member_moves_and_a_cluster_is_forced_only_once(tmp_path: Path) -> None:
+def test_member_can_change_address_and_force_new_cluster_applies_only_once(tmp_path: Path) -> None:
     with Machines(tmp_path, 1) as machines:
         m1, spare = machines["m1"], machines.add("spare").start()
         spare.kill()

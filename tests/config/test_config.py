@@ -56,7 +56,7 @@ def test_a_bool_takes_its_value_with_an_equals_sign_only(argv: tuple[str, ...], 
     assert load(*argv).pre_vote is expected
 
 
-def test_values_are_typed() -> None:
+def test_flag_values_are_parsed_into_their_types() -> None:
     config = load(
         "--snapshot-count",
         "0x10",
@@ -231,7 +231,7 @@ def test_inconsistent_configuration_raises_config_error(argv: tuple[str, ...], m
     assert not isinstance(caught.value, UsageError)
 
 
-def test_a_bad_variable_names_itself() -> None:
+def test_invalid_environment_variable_is_named_in_the_error() -> None:
     with pytest.raises(ConfigError, match='invalid value "xx" for ETCD_SNAPSHOT_COUNT') as caught:
         load(ETCD_SNAPSHOT_COUNT="xx")
     assert not isinstance(caught.value, UsageError)

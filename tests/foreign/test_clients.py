@@ -20,7 +20,7 @@ def said(endpoint: str) -> str:
     return done.stdout
 
 
-def test_locks_elections_leasing_ordering_namespaces_mirrors_and_naming() -> None:
+def test_go_client_packages_behave_as_on_etcd() -> None:
     servers: list[ServerProcess] = [GenuineEtcd(release=newest()), NodeProcess()]
     with servers[0], servers[1]:
         theirs, ours = (said(server.endpoint) for server in servers)
@@ -28,6 +28,6 @@ def test_locks_elections_leasing_ordering_namespaces_mirrors_and_naming() -> Non
     assert ours.endswith("streamed 1501 of 1501\n")
 
 
-def test_a_client_that_rejects_old_clusters_refuses_the_release_before() -> None:
+def test_client_that_rejects_old_clusters_refuses_the_previous_release() -> None:
     with ClusterProcesses(server(FIRST), 1) as cluster:
         assert said(cluster["m1"].endpoint) == "refused: etcdclient: old cluster version\n"

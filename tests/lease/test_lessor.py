@@ -54,7 +54,7 @@ def test_revoke_returns_the_attached_keys_sorted() -> None:
     lessor.attach(1, b"a")
 
 
-def test_only_the_leader_lets_leases_run_out() -> None:
+def test_leases_expire_only_on_the_leader() -> None:
     lessor = Lessor()
     lessor.grant(1, 10, now=0.0)
     assert lessor.expired(1e9, 10) == []

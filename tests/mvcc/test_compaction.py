@@ -63,7 +63,7 @@ def test_compaction_rejects_out_of_range_revisions(revision: int, error: type[er
         history().compact(revision)
 
 
-def test_compacting_twice_at_a_revision() -> None:
+def test_compacting_an_already_compacted_revision_is_rejected() -> None:
     store = history()
     store.compact(5)
     with pytest.raises(errors.CompactedError):
@@ -72,7 +72,7 @@ def test_compacting_twice_at_a_revision() -> None:
         store.compact(4)
 
 
-def test_reads_below_fail_before_the_removal() -> None:
+def test_compacted_revision_is_unreadable_before_physical_removal() -> None:
     store = history()
     store.compact(5)
     with pytest.raises(errors.CompactedError):
@@ -138,7 +138,7 @@ def test_histories_are_trimmed_in_bounded_batches(monkeypatch: pytest.MonkeyPatc
     assert store._history == {}
 
 
-def test_two_compactions_share_the_work() -> None:
+def test_overlapping_compactions_both_complete() -> None:
     store = history()
     first = store.compact(4)
     next(first)
@@ -149,7 +149,7 @@ def test_two_compactions_share_the_work() -> None:
     assert revisions(store) == [6, 7]
 
 
-def test_put_and_delete_of_one_key_in_one_txn() -> None:
+def test_key_put_and_deleted_in_one_txn_is_removed_by_the_next_compaction() -> None:
     store = Store()
     with store.txn():
         store.put(b"a", b"1")

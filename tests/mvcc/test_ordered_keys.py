@@ -46,7 +46,7 @@ def test_random_inserts_and_removals_match_a_sorted_set() -> None:
     check(keys, set())
 
 
-def test_removing_what_is_not_there_is_an_error() -> None:
+def test_removing_a_missing_key_raises() -> None:
     keys = OrderedKeys()
     with pytest.raises(KeyError):
         keys.remove(b"a")

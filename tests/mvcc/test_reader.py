@@ -137,14 +137,14 @@ def folders(keys):
     ],
 )
 @pytest.mark.slow
-def test_ten_times_the_keys_take_no_more_work(start, end, options, returned):
+def test_limited_range_cost_is_independent_of_the_key_count(start, end, options, returned):
     small, large = folders(1_000), folders(10_000)
     work = calls_of(lambda: small.range(start, end, options))
     assert calls_of(lambda: large.range(start, end, options)) < 1.2 * work
     assert len(large.range(start, end, options).kvs) == returned
 
 
-def test_a_small_folder_is_walked_however_much_was_written_elsewhere():
+def test_historical_range_cost_is_independent_of_writes_outside_the_range():
     def work(others):
         store = folders(10)
         with store.txn():

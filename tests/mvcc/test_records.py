@@ -17,7 +17,7 @@ texts = st.one_of(st.binary(max_size=8), st.sampled_from([b"k" * 127, b"k" * 128
 
 
 @given(texts.filter(bool), texts, leases, revisions)
-def test_a_first_version_is_what_protobuf_would_write(key: bytes, value: bytes, lease: int, revision: int) -> None:
+def test_first_version_matches_protobuf_serialization(key: bytes, value: bytes, lease: int, revision: int) -> None:
     message = KeyValue(key=key, value=value, lease=lease, create_revision=revision, mod_revision=revision, version=1)
     assert records.first_version(key, value, lease, revision) == message.SerializeToString(deterministic=True)
 
@@ -42,7 +42,7 @@ def test_a_tombstone_holds_key_and_mod_revision(key: bytes, revision: int) -> No
 
 
 @pytest.mark.parametrize("size", [0, 10, 200, 20000])
-def test_without_value_keeps_the_rest(size: int) -> None:
+def test_without_values_keeps_all_other_fields(size: int) -> None:
     record = records.frame_record(records.first_version(b"k", b"v" * size, 7, 300))
     kept = records.decode(records.without_values([record] * 5)[-1])
     assert kept == KeyValue(key=b"k", lease=7, create_revision=300, mod_revision=300, version=1)

@@ -59,7 +59,7 @@ def test_replayed_puts_equal_applied_puts(steps: Sequence[Operation], puts: Sequ
     assert same(replayed, answered)
 
 
-def test_revisions_are_written_right_when_they_take_one_more_byte() -> None:
+def test_replay_encodes_revisions_across_varint_boundaries() -> None:
     replayed, answered = Store(), Store()
     keys = [b"%d" % number for number in range(16_600)]
     for key in keys:

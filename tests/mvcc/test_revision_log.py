@@ -103,7 +103,7 @@ def test_removing_in_any_order_keeps_the_rest(seed: int) -> None:
     assert log.get(202) == record(202)
 
 
-def test_loaded_columns_are_dense_where_they_can_be() -> None:
+def test_loaded_chunks_are_dense_when_revisions_are_consecutive() -> None:
     log = RevisionLog(2)
     log.load(array("q", [4, 9, 12]), [record(4), record(9), record(12)])
     log.load(array("q", [13, 14, 15]), [record(13), record(14), record(15)])

@@ -49,7 +49,7 @@ def same(one: Store, other: Store) -> bool:
     )
 
 
-def test_a_restored_store_is_the_same() -> None:
+def test_store_round_trips_through_a_snapshot() -> None:
     store = lived_in()
     chunks = list(store.snapshot())
     assert len(chunks) > 5

@@ -93,7 +93,7 @@ def test_range_returns_the_keys_in_its_interval(key: bytes, end: bytes, found: l
     assert not result.more
 
 
-def test_the_limit_cuts_and_the_count_ignores_it() -> None:
+def test_limit_truncates_the_kvs_but_not_the_count() -> None:
     store = letters()
     for revision, count in ((0, 5), (4, 3)):
         result = store.range(b"\0", b"\0", RangeOptions(limit=2, revision=revision))

@@ -122,7 +122,7 @@ def test_a_compare_needs_a_key() -> None:
 
 
 @pytest.mark.parametrize("field", ["compare", "success", "failure"])
-def test_a_list_holds_128_operations(field: str) -> None:
+def test_txn_lists_are_limited_to_128_entries(field: str) -> None:
     def request(count: int) -> Txn:
         items = [Compare(key=b"a")] * count if field == "compare" else [get(b"a")] * count
         return Txn(TxnRequest(**{field: items}), 128)

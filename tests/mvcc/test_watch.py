@@ -85,7 +85,7 @@ def test_empty_key_watches_from_the_smallest_key(world: World) -> None:
 # -- delivery ---------------------------------------------------------------------------------------------------------
 
 
-def test_keys_ranges_and_prefixes(world: World) -> None:
+def test_watch_matches_a_single_key_a_range_or_a_prefix(world: World) -> None:
     for key, end in ((b"b", b""), (b"b", b"d"), (b"b", b"\0"), (b"b", b"c")):
         world.stream.watch(key, end)
     world.put(b"a", b"b", b"bb", b"c", b"d")
@@ -222,7 +222,7 @@ def test_a_future_start_delivers_nothing_earlier(world: World) -> None:
     assert world.sink.revisions(0) == [4, 5]
 
 
-def test_nothing_before_the_creation_is_delivered_though_it_was_not_announced_yet(world: World) -> None:
+def test_new_watcher_skips_earlier_unflushed_events(world: World) -> None:
     world.stream.watch(b"a")
     world.put(b"a")
     assert world.stream.watch(b"a") == (1, 3)
@@ -232,7 +232,7 @@ def test_nothing_before_the_creation_is_delivered_though_it_was_not_announced_ye
     assert world.sink.revisions(1) == [3]
 
 
-def test_a_wide_fan_out_is_announced_in_parts(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wide_fan_out_is_delivered_over_several_flushes(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_module, "STEP_COST", 10 * watch_module.DELIVERY_COST)
     for _ in range(35):
         world.stream.watch(b"a")
@@ -254,9 +254,7 @@ def test_a_wide_fan_out_is_announced_in_parts(world: World, monkeypatch: pytest.
 # -- catching up ------------------------------------------------------------------------------------------------------
 
 
-def test_a_start_in_the_past_is_caught_up_without_gap_or_repetition(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_historical_watch_catches_up_without_gaps_or_duplicates(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_module, "SYNC_MATCHES", 10)
     for number in range(50):
         world.put(b"a" if number % 2 else b"b")
@@ -277,7 +275,7 @@ def test_a_start_in_the_past_is_caught_up_without_gap_or_repetition(
     assert world.sink.revisions(1) == list(range(40, last + 1))
 
 
-def test_the_compact_revision_itself_may_be_watched_from(world: World) -> None:
+def test_watch_may_start_at_the_compact_revision(world: World) -> None:
     world.put(b"a", b"a")
     world.store.delete_range(b"a")
     run(world.store.compact(4))

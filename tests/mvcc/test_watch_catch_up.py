@@ -256,7 +256,7 @@ def test_step_range_covers_a_full_catch_up() -> None:
 
 
 @pytest.mark.parametrize("steps", STEPS)
-def test_a_watcher_ends_between_two_steps(steps: int) -> None:
+def test_cancel_between_catch_up_steps_affects_only_that_watcher(steps: int) -> None:
     late = Late(steps)
     got = late.sinks[0].revisions(2)
     late.streams[0].cancel(2)
@@ -337,7 +337,7 @@ def test_watchers_catch_up_while_others_write(monkeypatch: pytest.MonkeyPatch) -
     assert not late.watchable.unsynced_count
 
 
-def test_a_compaction_waits_for_what_is_not_announced_yet() -> None:
+def test_compaction_keeps_history_for_undelivered_events() -> None:
     store = Store()
     watchable = WatchableStore(store)
     sink = Sink()

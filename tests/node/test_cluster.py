@@ -65,7 +65,7 @@ def test_duplicated_proposal_is_applied_once() -> None:
 
 
 @pytest.mark.parametrize("arrived", [False, True])
-def test_a_proposal_outlives_the_connection_it_was_sent_over(arrived: bool) -> None:
+def test_forwarded_proposal_is_applied_once_after_a_connection_loss(arrived: bool) -> None:
     cluster = Cluster()
     leader = cluster.elect()
     follower = cluster.followers()[0]

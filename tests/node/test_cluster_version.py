@@ -21,11 +21,13 @@ from kvserver.node.core.cluster_version import is_too_old, next_version
         ("3.7.0", ["3.5.1"], ""),
     ],
 )
-def test_the_lowest_release_decides_and_the_version_only_grows(agreed: str, releases: list[str], proposed: str) -> None:
+def test_cluster_version_is_the_lowest_member_version_and_never_decreases(
+    agreed: str, releases: list[str], proposed: str
+) -> None:
     assert next_version(agreed, releases) == proposed
 
 
-def test_only_members_older_than_the_agreement_are_refused() -> None:
+def test_only_members_older_than_the_cluster_version_are_rejected() -> None:
     assert is_too_old("3.5.1", "3.7.0")
     assert not is_too_old("3.5.1", "3.5.0")
     assert not is_too_old("3.5.1", "")

@@ -26,7 +26,7 @@ from tests.node.cluster import Cluster
         ({1: (5, 20, 1), 2: (6, 20, 9), 3: (5, 20, 1), 4: (6, 20, 9), 5: (8, 20, 9)}, {5}),
     ],
 )
-def test_the_minority_is_corrupt(hashes: dict[int, Hash], corrupt: set[int]) -> None:
+def test_find_corrupt_reports_members_outside_the_majority_hash(hashes: dict[int, Hash], corrupt: set[int]) -> None:
     assert find_corrupt(hashes) == corrupt
 
 

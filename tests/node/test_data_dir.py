@@ -74,7 +74,7 @@ def test_log_continues_after_an_installed_snapshot(last: int) -> None:
     assert [(entry.index, entry.term) for entry in after.entries] == [(21, 3), (22, 3)]
 
 
-def test_without_that_snapshot_the_log_is_not_whole() -> None:
+def test_start_fails_when_the_snapshot_before_the_log_is_missing() -> None:
     fs = SimFileSystem()
     before = start(fs)
     write(before, *entries(1, 10, 1))

@@ -147,7 +147,7 @@ def test_write_times_out_and_its_late_result_is_dropped() -> None:
     assert isinstance(late.result, bytes)
 
 
-def test_a_write_outlives_the_leadership_it_was_made_under() -> None:
+def test_pending_write_completes_after_leadership_is_lost_and_regained() -> None:
     shell = Shell()
     changes = shell.engine.leader.changes
     waiting = shell.put(b"k")

@@ -91,7 +91,7 @@ def test_all_members_begin_with_the_same_state(tmp_path: Path, snapshot: Initial
     assert len(conf_state.voters) == 3  # type: ignore[attr-defined]
 
 
-def test_other_data_makes_another_cluster(tmp_path: Path, snapshot: InitialSnapshot) -> None:
+def test_cluster_id_depends_on_the_snapshot_and_the_revision_bump(tmp_path: Path, snapshot: InitialSnapshot) -> None:
     other = tmp_path / "other.db"
     other.write_bytes(file_of(store_of([("put", b"a", b"")]), STATE))
     cluster_ids = {
@@ -172,7 +172,7 @@ def test_file_without_a_checksum_needs_an_explicit_opt_in(tmp_path: Path, snapsh
 
 
 @pytest.mark.parametrize("place", ["log", "made/a/log"])
-def test_the_log_may_lie_elsewhere(tmp_path: Path, snapshot: InitialSnapshot, place: str) -> None:
+def test_restore_honours_a_separate_wal_dir(tmp_path: Path, snapshot: InitialSnapshot, place: str) -> None:
     elsewhere = replace(config(tmp_path), wal_dir=str(tmp_path / place))
     make_data_dir(OsFileSystem(), elsewhere, snapshot)
     assert not (Path(elsewhere.data_dir) / "member" / "wal").exists()

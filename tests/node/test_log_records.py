@@ -42,7 +42,7 @@ def test_a_shortened_record_is_refused(batch: list[Entry], data: st.DataObject) 
 
 
 @given(batches())
-def test_the_span_is_that_of_the_entries(batch: list[Entry]) -> None:
+def test_entries_span_returns_the_first_and_last_index(batch: list[Entry]) -> None:
     for payload in log_records.encode_entries(batch):
         decoded = log_records.decode_entries(payload)
         assert log_records.entries_span(payload) == (decoded[0].index, decoded[-1].index)

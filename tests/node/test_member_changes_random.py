@@ -121,7 +121,7 @@ class Campaign:
 
 @pytest.mark.parametrize("seed", range(25))
 @pytest.mark.slow
-def test_members_come_and_go_while_others_fail(seed: int) -> None:
+def test_random_membership_changes_under_faults(seed: int) -> None:
     campaign = Campaign(seed)
     for number in range(STEPS):
         campaign.step(number)

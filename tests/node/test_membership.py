@@ -47,7 +47,7 @@ def test_publishing_a_member_that_was_removed_changes_nothing() -> None:
     assert membership.members() == []
 
 
-def test_members_are_listed_by_id_and_survive_the_protocols_form() -> None:
+def test_members_are_sorted_by_id_and_round_trip_through_protobuf() -> None:
     membership = Membership()
     membership.change(addition(Member(9, (A,))))
     membership.change(addition(Member(3, (B,), is_learner=True)))
@@ -91,7 +91,7 @@ def test_a_removed_member_is_remembered_and_its_urls_are_free_again() -> None:
         (update(1, [B]), errors.PeerUrlExistsError),
     ],
 )
-def test_a_change_that_is_impossible_changes_nothing(change: ConfChange, error: type[KvError]) -> None:
+def test_invalid_change_leaves_the_membership_unchanged(change: ConfChange, error: type[KvError]) -> None:
     membership = cluster()
     with pytest.raises(error):
         membership.change(change)

@@ -42,7 +42,7 @@ def test_a_snapshot_is_due_after_so_many_entries_and_counts_once_it_is_durable()
     assert shell.durable_hard_state().term == shell.raft.term
 
 
-def test_the_marker_goes_along_with_the_next_write_of_a_busy_member() -> None:
+def test_snapshot_marker_is_batched_with_the_next_wal_write() -> None:
     """It must not wait for a pause: until it is durable no log is released and no other snapshot begins."""
     shell = Shell()
     asked = shell.defragment()
@@ -83,7 +83,7 @@ def test_writes_wait_while_a_marker_is_written_alone() -> None:
     assert isinstance(ticket.result, bytes)
 
 
-def test_large_states_are_saved_when_the_log_has_grown_as_much(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_interval_grows_with_the_state_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SNAPSHOT_SMALL_BYTES", 100)
     shell = Shell(snapshot_count=10)
     for number in range(200):

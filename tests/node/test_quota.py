@@ -103,7 +103,7 @@ def test_a_burst_of_overwrites_waits_for_compaction_and_so_does_a_new_key_among_
     assert alarms(shell) == []
 
 
-def test_old_history_goes_although_the_revisions_before_it_are_live() -> None:
+def test_pressure_compaction_frees_history_behind_live_revisions() -> None:
     shell = member()
     for number in range(1000):
         assert accepts(shell, put(b"live/%d" % number))
@@ -187,7 +187,7 @@ GROWS = put_op(b"new", VALUE)
     ],
 )
 @pytest.mark.slow
-def test_a_full_store_admits_what_keeps_applications_alive(message: Message, admitted: bool) -> None:
+def test_full_store_admits_reserve_writes(message: Message, admitted: bool) -> None:
     shell = member()
     assert accepts(shell, pb.LeaseGrantRequest(ID=1, TTL=600))
     assert accepts(shell, put(b"large", bytes(6000)))
@@ -216,7 +216,7 @@ def test_a_rejected_write_is_freed_without_the_garbage_collector(operations: int
         gc.enable()
 
 
-def test_leases_count_and_long_ones_leave_room_for_sessions() -> None:
+def test_leases_count_against_the_quota_and_long_ttls_are_rejected_first() -> None:
     shell = member()
     long = next(n for n in range(1, 10_000) if not accepts(shell, pb.LeaseGrantRequest(ID=n, TTL=86_400)))
     short = next(n for n in range(long, 10_000) if not accepts(shell, pb.LeaseGrantRequest(ID=n, TTL=60)))
@@ -400,7 +400,7 @@ def test_a_new_leader_clears_the_alarm_that_the_old_one_raised() -> None:
     cluster.until(lambda: not alarms(successor))
 
 
-def test_beside_a_member_of_the_release_before_only_entries_that_it_knows_are_written() -> None:
+def test_mixed_version_cluster_writes_only_entry_kinds_of_the_older_release() -> None:
     shell = member(cluster_version="3.7.0")
     for _ in range(500):
         assert accepts(shell, put(b"k", VALUE))

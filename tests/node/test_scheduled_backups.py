@@ -85,7 +85,7 @@ async def test_pruning_keeps_the_newest_backups_and_foreign_files(tmp_path: Path
 
 
 @pytest.mark.asyncio
-async def test_a_failure_costs_no_backup(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_failed_backup_keeps_the_previous_backup(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     node = Node()
     backups = node.backups(tmp_path, keep=1)
     assert await backups.make()

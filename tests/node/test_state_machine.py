@@ -216,7 +216,7 @@ def test_unknown_entry_kind_is_reported_with_its_index() -> None:
         new_machine().apply(Entry(1, 12, EntryType.NORMAL, b"\xfa..."), None)
 
 
-def test_a_membership_change_brings_the_member_along(caplog: pytest.LogCaptureFixture) -> None:
+def test_conf_change_entry_adds_the_member_to_the_membership(caplog: pytest.LogCaptureFixture) -> None:
     machine = new_machine()
     member = Member(MEMBER, ("http://127.0.0.1:2380",))
     change = ConfChange(
@@ -327,7 +327,7 @@ def test_a_snapshot_that_ends_early_is_refused(cut: int) -> None:
         new_machine().restore(iter(chunks[:cut]), "here")
 
 
-def test_a_header_that_is_no_json_is_refused() -> None:
+def test_snapshot_header_with_invalid_json_is_rejected() -> None:
     with pytest.raises(DataDirError, match="here: invalid snapshot header"):
         new_machine().restore(iter([b"\0\1"]), "here")
 

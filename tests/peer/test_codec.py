@@ -97,7 +97,7 @@ def test_identical_entries_are_encoded_once(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @given(messages(), st.data())
-def test_a_damaged_bit_is_found(message: Message, data: st.DataObject) -> None:
+def test_flipped_bit_in_a_frame_is_detected(message: Message, data: st.DataObject) -> None:
     frame = bytearray(MessageEncoder().encode(message))
     bit = data.draw(st.integers(8 * 4, 8 * len(frame) - 1))  # behind the length, which decides how much is awaited
     frame[bit // 8] ^= 1 << bit % 8

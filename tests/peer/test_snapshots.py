@@ -44,7 +44,7 @@ async def test_a_snapshot_arrives_whole_while_messages_pass_it(monkeypatch: pyte
         assert two.installed == [message]
 
 
-async def test_a_snapshot_that_is_not_wanted_is_refused() -> None:
+async def test_unwanted_snapshot_is_rejected() -> None:
     async with cluster() as (one, two):
         two.takes_snapshots = False
         done: list[bool] = []
@@ -81,7 +81,7 @@ async def test_incomplete_snapshot_is_aborted(ending: str) -> None:
         stream.close()
 
 
-async def test_a_snapshot_goes_where_the_member_was_reached() -> None:
+async def test_snapshot_is_sent_to_the_reachable_peer_url() -> None:
     async with cluster() as (one, two):
         with socket.socket() as nobody:
             nobody.bind(("127.0.0.1", 0))  # and does not listen

@@ -53,7 +53,7 @@ def test_one_voter_changes_directly() -> None:
     assert apply_change(state, change((ADD, 2))) == state
 
 
-def test_several_go_through_a_joint_configuration_and_leave_it() -> None:
+def test_multiple_changes_enter_and_leave_a_joint_configuration() -> None:
     state = apply_change(ConfState(voters=(1, 2, 3)), change((ADD, 4), (REMOVE, 2), (LEARNER, 3)))
     assert state == ConfState((1, 4), (), (1, 2, 3), (3,), auto_leave=True)
     with pytest.raises(ConfChangeError, match="joint"):

@@ -100,7 +100,7 @@ def test_nothing_is_committed_before_it_is_durable() -> None:
     assert [entry.data for entry in second.entries] == [b"b"]
 
 
-def test_only_the_ready_that_waits_can_be_reported_durable() -> None:
+def test_persisted_accepts_only_the_outstanding_ready() -> None:
     node = leader()
     node.propose(b"a")
     ready = turn(node)
@@ -126,7 +126,7 @@ def test_restart_resumes_from_hard_state_snapshot_and_entries() -> None:
     assert node.propose(b"x") == 10
 
 
-def test_damage_to_what_is_on_disk_is_refused() -> None:
+def test_inconsistent_persisted_state_is_rejected() -> None:
     with pytest.raises(InvariantError, match="commit index"):
         make(InitialState(HardState(1, 0, 5), Snapshot(3, 1, ConfState(voters=(1,)))))
     with pytest.raises(InvariantError, match="term"):
@@ -218,7 +218,7 @@ def test_compaction_may_not_outrun_the_state() -> None:
         node.compact(12)
 
 
-def test_a_membership_change_is_kept_before_it_takes_effect() -> None:
+def test_conf_change_commit_is_persisted_before_it_is_applied() -> None:
     node = leader()
     node.propose_conf_change(ConfChange((ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, 2),)))
     node.persisted(turn(node))
@@ -279,12 +279,12 @@ def test_invalid_config_is_rejected(settings: dict[str, int]) -> None:
         Config(**{"id": 1, "rng": random.Random(1), **settings})  # type: ignore[arg-type]
 
 
-def test_exports_are_all_there() -> None:
+def test_all_exported_names_exist() -> None:
     for name in kvserver.raft.__all__:
         assert hasattr(kvserver.raft, name)
 
 
-def test_the_core_is_pure() -> None:
+def test_raft_package_has_no_io_imports_and_no_asserts() -> None:
     allowed = {
         "__future__",
         "bisect",

@@ -92,7 +92,7 @@ def test_a_follower_witnesses_only_what_is_on_the_disk_of_its_leader() -> None:
     [(HardState(3, 1), (1,)), (HardState(3), (1, 3)), (HardState(2, 1), (1, 2))],
     ids=["entry", "vote", "term"],
 )
-def test_a_member_notices_what_it_lost_without_a_leader(hard_state: HardState, terms: tuple[int, ...]) -> None:
+def test_check_acknowledged_detects_a_rollback_without_a_leader(hard_state: HardState, terms: tuple[int, ...]) -> None:
     known = elected().acknowledged_by(2)
     for intact in (HardState(3, 1), HardState(4)):
         member(2, intact, 1, 3).check_acknowledged(1, known)

@@ -62,7 +62,9 @@ async def test_certificate_sans_must_match_the_peer_address(
 
 
 @pytest.mark.asyncio
-async def test_all_names_of_an_address_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reverse_lookup_returns_aliases_and_hosts_file_names(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     hosts = tmp_path / "hosts"
     monkeypatch.setattr(hostnames, "HOSTS_FILE", str(hosts))
     monkeypatch.setattr(socket, "gethostbyaddr", lambda address: ("short", ["alias.example.com."], [address]))

@@ -19,7 +19,7 @@ def dumped(fs: SimFileSystem, *, records: bool = True) -> tuple[int, str]:
     return dump(fs, "/data", out, records=records), out.getvalue()
 
 
-def test_a_sound_data_directory_is_printed_and_not_changed() -> None:
+def test_intact_data_directory_is_dumped_without_changes() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     batches = sample_batches(seed=70, count=30)
@@ -58,7 +58,7 @@ def test_damage_is_printed_with_its_place_and_exit_code_1() -> None:
     assert "frames or a whole segment are missing" in text
 
 
-def test_a_torn_tail_is_no_damage() -> None:
+def test_torn_tail_is_not_reported_as_corruption() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     write(wal, (1, b"x" * 100))
@@ -96,6 +96,6 @@ def test_the_command_runs_on_a_directory(tmp_path: Path) -> None:
     assert "type 5           7 bytes  raw   crc ok" in answer.stdout
 
 
-def test_nothing_to_read_is_exit_code_2(tmp_path: Path) -> None:
+def test_missing_data_exits_with_code_2(tmp_path: Path) -> None:
     assert main([str(tmp_path)]) == 2
     assert main([f"{tmp_path}/none"]) == 2

@@ -128,7 +128,7 @@ def test_lock_error_names_the_holding_process(tmp_path: Path) -> None:
 
 
 @not_on_windows("has no pwritev")
-def test_a_system_without_durable_writes_in_one_call_syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_durable_write_falls_back_to_fdatasync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import errno
 
     calls: list[str] = []

@@ -113,7 +113,7 @@ def test_a_crash_comes_before_the_operation_has_an_effect() -> None:
     assert {image.files["/data/f"] for image in fs.disk.power_losses()} == {b"", b"x"}
 
 
-def test_crash_points_carry_the_marks_before_them() -> None:
+def test_crash_points_include_the_preceding_marks() -> None:
     fs = SimFileSystem(record=True)
     fs.open("/data/f", create=True)
     fs.fsync_dir("/data")
@@ -126,7 +126,7 @@ def test_crash_points_carry_the_marks_before_them() -> None:
     assert (("made",), False) not in points
 
 
-def test_a_disk_made_of_an_image_holds_it() -> None:
+def test_disk_is_initialised_from_an_image() -> None:
     image = Image({"/data/a": b"1", "/data/d/b": b"2"}, ("/data", "/data/d"))
     assert Disk(image).seen() == image
     assert Disk(image).power_loss(Loss.ALL, Random(0)) == image

@@ -161,7 +161,7 @@ def test_any_flipped_byte_is_noticed_before_its_chunk_is_used() -> None:
         assert caught.value.path == path_of(info)
 
 
-def test_a_cut_or_lengthened_file_is_noticed() -> None:
+def test_truncated_or_extended_file_is_detected() -> None:
     fs = SimFileSystem()
     info = save(fs, 4)
     content = fs.image().files[path_of(info)]

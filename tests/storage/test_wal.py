@@ -65,7 +65,7 @@ def test_replay_from_a_position_begins_with_that_batch() -> None:
     assert [record.payload for record in reopened.replay(positions[-1])][-1] == b"more"
 
 
-def test_replay_from_what_is_no_position_is_refused() -> None:
+def test_replay_from_an_invalid_position_is_rejected() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     position = write(wal, (1, b"x" * 20))

@@ -31,7 +31,7 @@ linux = pytest.mark.skipif(sys.platform != "linux", reason="cgroups and /proc")
         ("0::/a", {"a/memory.max": "max", "b/memory.max": 100 * MIB}, None),
     ],
 )
-def test_the_lowest_cgroup_limit_counts(tmp_path: Path, membership: str, files: dict, limit: int | None) -> None:
+def test_lowest_cgroup_limit_applies(tmp_path: Path, membership: str, files: dict, limit: int | None) -> None:
     named = {"proc/self/cgroup": membership} | {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
     for name, text in named.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

@@ -60,7 +60,7 @@ NODE = "name: first\nsnapshot-count: 5000\n"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
-def test_the_nodes_configuration_file_in_any_of_them(tmp_path: Path, encoding: str) -> None:
+def test_config_file_is_read_in_every_unicode_encoding(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "node.YAML"
     path.write_bytes(NODE.encode(encoding))
     config = Config.load(["--config-file", str(path)], {})

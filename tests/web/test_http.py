@@ -172,7 +172,7 @@ async def test_malformed_requests_end_their_connection_only(head: bytes) -> None
 
 
 @pytest.mark.asyncio
-async def test_a_head_too_large_ends_the_connection() -> None:
+async def test_oversized_request_headers_close_the_connection() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(b"GET /version HTTP/1.1\r\nHost: x\r\nX: " + b"a" * 70_000)
@@ -221,7 +221,7 @@ async def test_headers_become_metadata() -> None:
 
 
 @pytest.mark.asyncio
-async def test_of_a_repeated_header_the_first_counts() -> None:
+async def test_first_value_of_a_repeated_header_is_used() -> None:
     first = {"Authorization": "a", "Grpc-Metadata-Hasleader": "true", "Grpc-Timeout": "50S"}
     async with serving() as served:
         client = await served.connect()

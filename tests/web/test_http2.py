@@ -168,7 +168,7 @@ async def test_stream_is_full_duplex_and_notices_backpressure_and_reset() -> Non
         assert handler.was_closed.is_set()
 
 
-async def test_a_stream_ends_rightly_after_the_client_gave_up_its_header_table() -> None:
+async def test_stream_ends_cleanly_after_header_table_size_is_set_to_zero() -> None:
     async with serving() as served, connected(served) as client:
         stream = client.begin("POST", "/v3/lease/keepalive")
         client.h2.send_data(stream, b'{"ID":5}')
@@ -181,7 +181,7 @@ async def test_a_stream_ends_rightly_after_the_client_gave_up_its_header_table()
 
 
 @pytest.mark.parametrize("length", ["1", "3", "-2", "two"])
-async def test_a_body_that_is_not_of_its_length_is_not_used(length: str) -> None:
+async def test_body_that_contradicts_content_length_is_rejected(length: str) -> None:
     async with serving() as served, connected(served) as client:
         stream = client.begin("POST", "/v3/kv/put", {"content-length": length})
         client.h2.send_data(stream, b"{}", end_stream=True)

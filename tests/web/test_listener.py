@@ -335,7 +335,7 @@ async def test_accepting_pauses_at_the_connection_limit_and_resumes(
 
 
 @pytest.mark.asyncio
-async def test_no_descriptor_is_lost() -> None:
+async def test_closed_connections_leak_no_file_descriptors() -> None:
     async with serving() as served:
         await put_by_http(served)
         before = len(os.listdir("/proc/self/fd"))

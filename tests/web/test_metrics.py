@@ -131,7 +131,7 @@ async def test_client_port_traffic_is_counted() -> None:
         await connection.close()
 
 
-def test_observations_count_alike_together_and_one_by_one() -> None:
+def test_histogram_take_equals_repeated_observe() -> None:
     values = [8.0, 0.5, 0.0, 2.0, 0.75, 0.5]
     together, singly = Histogram((0.5, 2.0, 4.0)), Histogram((0.5, 2.0, 4.0))
     for value in values:

@@ -37,7 +37,7 @@ def answers(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, object]]
 RECORDED_ANSWERS: list[dict[str, object] | None] = json.loads(RECORDED.read_text())
 
 
-def test_the_recording_belongs_to_the_steps() -> None:
+def test_recording_has_a_response_for_every_step() -> None:
     assert len(RECORDED_ANSWERS) == len(STEPS)
 
 

@@ -231,7 +231,9 @@ async def test_encrypted_requests_may_name_any_host(authority: TestAuthority) ->
 
 
 @pytest.mark.asyncio
-async def test_only_allowed_names_are_let_in(authority: TestAuthority, caplog: pytest.LogCaptureFixture) -> None:
+async def test_only_allowed_certificate_names_are_accepted(
+    authority: TestAuthority, caplog: pytest.LogCaptureFixture
+) -> None:
     trusted = str(authority.file)
     allowed = authority.client("deploy", "deploy.example.com")
     other = authority.client("other", "other.example.com")
@@ -371,7 +373,7 @@ async def test_a_revoked_client_is_refused_by_a_node_that_had_no_list_at_its_sta
 
 
 @pytest.mark.asyncio
-async def test_replaced_files_count_from_the_next_connection_on_and_open_ones_stay(
+async def test_rotated_certificates_apply_to_new_connections_and_open_ones_stay(
     authority: TestAuthority, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)

@@ -148,7 +148,7 @@ def test_response_in_parts_is_one_message(sizes: tuple[int, ...]) -> None:
     assert client.trailers[stream_id]["grpc-status"] == "0"
 
 
-def test_a_client_that_grants_nothing_gets_nothing() -> None:
+def test_zero_flow_control_window_blocks_the_response() -> None:
     client = H2Client(window=0)
     stream_id = client.call("/test.Echo/Echo", bytes(100))
     assert client.data == {}
@@ -316,7 +316,7 @@ def test_our_client_streams_and_cancels() -> None:
     ),
     st.sampled_from([0, 200, 900, 70_000]),
 )
-def test_any_mix_of_calls_ends_well_with_h2(calls: list[tuple[str, int, bool, int]], window: int) -> None:
+def test_random_mix_of_calls_completes_with_h2(calls: list[tuple[str, int, bool, int]], window: int) -> None:
     client = H2Client(WireLimits(stream_window_bytes=9_000, connection_window_bytes=70_000), window=window)
     ids = {}
     for method, size, reset, _pad in calls:

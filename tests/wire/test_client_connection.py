@@ -142,7 +142,7 @@ def test_a_unary_call_goes_out_as_headers_and_data() -> None:
     assert out[1].payload == message(b"body")
 
 
-def test_later_calls_are_short_and_still_read_right() -> None:
+def test_repeated_request_headers_are_hpack_indexed() -> None:
     client = Client()
     sizes = []
     for number in range(5):
@@ -467,7 +467,7 @@ def test_metadata_names_are_checked() -> None:
         (settings() * 101, ErrorCode.ENHANCE_YOUR_CALM),
     ],
 )
-def test_a_server_that_breaks_the_rules_ends_the_connection(data: bytes, code: ErrorCode) -> None:
+def test_server_protocol_violation_closes_the_connection(data: bytes, code: ErrorCode) -> None:
     client = Client()
     call = client.unary()
     client.out()

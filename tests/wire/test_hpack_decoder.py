@@ -28,7 +28,7 @@ def _split(walked: tuple[tuple[tuple[bytes, bytes], ...], bytes | None, bool]) -
 
 @settings(max_examples=300)
 @given(st.lists(st.tuples(st.lists(field, min_size=1, max_size=8), st.booleans()), max_size=20), st.data())
-def test_walking_and_decoding_agree_over_a_connection(
+def test_header_walk_matches_a_full_decode_across_blocks(
     blocks: list[tuple[list[tuple[bytes, bytes, bool]], bool]], data: st.DataObject
 ) -> None:
     encoder = Encoder()
@@ -85,7 +85,7 @@ _calls = st.tuples(
 
 @settings(max_examples=150, deadline=None)
 @given(st.lists(_calls, min_size=1, max_size=60), st.booleans(), st.booleans())
-def test_recalled_results_are_those_of_hpack(
+def test_cached_header_blocks_match_the_reference_decoder(
     calls: list[tuple[bytes, int, bytes, tuple[tuple[bytes, bytes], ...], int]], huffman: bool, indexed: bool
 ) -> None:
     encoder = Encoder()
@@ -118,7 +118,7 @@ def test_recalled_results_are_those_of_hpack(
             assert list(decoder._entries) == list(reference.header_table.dynamic_entries)
 
 
-def test_most_blocks_with_a_changing_timeout_are_recalled() -> None:
+def test_most_blocks_with_a_changing_timeout_hit_the_cache() -> None:
     encoder = Encoder()
     decoder: HeaderDecoder[object] = HeaderDecoder(65536, {})
     recalled = 0
@@ -161,7 +161,7 @@ def test_huffman_state_alone_determines_completeness() -> None:
 
 
 @given(st.binary(max_size=20))
-def test_huffman_values_are_those_of_hpack(data: bytes) -> None:
+def test_huffman_decoding_matches_the_reference_decoder(data: bytes) -> None:
     try:
         expected: bytes | None = decode_huffman(data)
     except HPACKDecodingError:
@@ -203,7 +203,7 @@ def test_lists_above_the_limit_are_refused() -> None:
         decoder.check_size([(b"x", b"v" * 1000)])
 
 
-def test_remembered_results_are_dropped_when_the_table_changes() -> None:
+def test_cache_is_invalidated_when_the_dynamic_table_changes() -> None:
     known: dict[bytes, object] = {b"block": 1}
     decoder = HeaderDecoder(65536, known)
     encoder = Encoder()

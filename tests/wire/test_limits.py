@@ -85,7 +85,7 @@ def test_token_buckets_refill_with_time() -> None:
         (frame(HEADERS, 4, 1, bytes(20000)), ErrorCode.FRAME_SIZE_ERROR),
     ],
 )
-def test_broken_rules_end_the_connection_with_their_code(data: bytes, code: ErrorCode) -> None:
+def test_protocol_violation_closes_the_connection_with_its_error_code(data: bytes, code: ErrorCode) -> None:
     server = Server()
     assert _goaway(server.feed(data))[0] == code
     assert server.machine.closing
@@ -101,7 +101,7 @@ def test_broken_rules_end_the_connection_with_their_code(data: bytes, code: Erro
         (frame(DATA, 0, 1, b"x"), ErrorCode.STREAM_CLOSED),
     ],
 )
-def test_broken_rules_of_a_stream_end_the_stream(data: bytes, code: ErrorCode) -> None:
+def test_stream_error_resets_only_the_stream(data: bytes, code: ErrorCode) -> None:
     server = Server()
     server.feed(server.request(1, "/test.Echo/Hold"))
     out = server.feed(data)
@@ -122,7 +122,7 @@ def test_a_set_reserved_bit_is_ignored() -> None:
     assert [answer(out, stream_id)[1]["grpc-status"] for stream_id in (1, 3)] == ["0", "0"]
 
 
-def test_stream_ids_only_go_up() -> None:
+def test_stream_ids_must_increase() -> None:
     server = Server()
     server.feed(server.request(5))
     assert _goaway(server.feed(server.request(3)))[0] == ErrorCode.STREAM_CLOSED
@@ -196,7 +196,7 @@ def test_rapid_resets_end_the_connection() -> None:
     assert _goaway(out) == (ErrorCode.ENHANCE_YOUR_CALM, b"too many stream resets")
 
 
-def test_making_the_server_reset_is_counted_too() -> None:
+def test_server_resets_provoked_by_the_client_count_towards_the_reset_limit() -> None:
     """CVE-2025-8671: the client lets the server reset, by breaking a rule of each stream."""
     server = Server(WireLimits(reset_burst=50, resets_per_second=10))
     out: list[Frame] = []
@@ -239,7 +239,7 @@ def test_window_updates_of_working_clients_are_not_a_flood() -> None:
     assert not server.machine.closing
 
 
-def test_one_byte_windows_reach_the_bound() -> None:
+def test_one_byte_window_updates_keep_queued_bytes_bounded() -> None:
     server = Server(WireLimits(idle_frames_base=10, idle_frames_per_work=2))
     server.feed(settings((4, 0)))
     server.feed(server.request(1, body=bytes(10000)))
@@ -349,7 +349,7 @@ def test_stream_that_ignores_backpressure_is_reset() -> None:
     assert server.chats[0].events == ["closed"]
 
 
-def test_remembered_blocks_and_closed_streams_are_bounded() -> None:
+def test_header_cache_and_closed_stream_list_are_bounded() -> None:
     server = Server()
     for number in range(3000):
         server.feed(server.request(2 * number + 1, "/test.Echo/Nope", token=f"{number}"))

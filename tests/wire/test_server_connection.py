@@ -91,7 +91,7 @@ def _large(server: Server, stream_id: int, size: int) -> tuple[bytes, dict[str, 
     return answer(server.feed(data), stream_id)
 
 
-def test_heads_are_shared_between_equal_blocks() -> None:
+def test_identical_header_blocks_share_one_request_head() -> None:
     server = Server()
     for stream_id in (1, 3, 5):
         server.feed(server.request(stream_id, "/test.Echo/Hold", x_meta="1"))
@@ -101,7 +101,7 @@ def test_heads_are_shared_between_equal_blocks() -> None:
     assert dict(heads[0].metadata) == {b"x-meta": b"1"}
 
 
-def test_all_headers_first_then_all_data() -> None:
+def test_calls_complete_when_all_headers_precede_all_data_frames() -> None:
     server = Server()
     blocks = [frame(HEADERS, 4, stream_id, server.block()) for stream_id in (7, 9, 11)]
     data = [frame(DATA, 1, stream_id, message(b"%d" % stream_id)) for stream_id in (7, 9, 11)]
@@ -290,7 +290,7 @@ def _packed(body: bytes) -> bytes:
     return pack(">BI", 1, len(body)) + body
 
 
-def test_gzip_requests_are_unpacked_and_may_mix_with_plain_ones() -> None:
+def test_gzip_requests_are_decompressed_and_may_mix_with_plain_ones() -> None:
     server = Server()
     begin = frame(HEADERS, 4, 1, server.block(grpc_encoding="gzip", grpc_timeout="5S"))
     out = server.feed(begin + frame(DATA, 1, 1, _packed(compress(b"v" * 5000))))
@@ -310,7 +310,7 @@ def test_gzip_requests_are_unpacked_and_may_mix_with_plain_ones() -> None:
         (b"plain", "13", "grpc: failed to decompress the received message: "),
     ],
 )
-def test_gzip_requests_that_cannot_be_unpacked_fail(body: bytes, status: str, text: str) -> None:
+def test_invalid_gzip_request_fails(body: bytes, status: str, text: str) -> None:
     server = Server(WireLimits(message_bytes_max=1000))
     begin = frame(HEADERS, 4, 1, server.block(grpc_encoding="gzip"))
     headers = answer(server.feed(begin + frame(DATA, 1, 1, _packed(body))), 1)[1]
@@ -386,7 +386,7 @@ def test_oversized_message_gets_the_grpc_go_error_before_it_fully_arrives() -> N
 # -- heads -------------------------------------------------------------------------------------------------------------
 
 
-def test_timeouts_and_metadata() -> None:
+def test_request_head_has_the_timeout_and_metadata() -> None:
     server = Server()
     server.feed(server.request(1, "/test.Echo/Hold", grpc_timeout="250m", token="t", x_raw_bin="AQI"))
     head = server.calls[0][2]
@@ -407,7 +407,7 @@ def test_changing_timeouts_give_each_call_its_own() -> None:
     )
 
 
-def test_of_repeated_metadata_the_first_value_counts() -> None:
+def test_first_value_of_repeated_metadata_is_used() -> None:
     server = Server()
     fields = [(":method", "POST"), (":scheme", "http"), (":path", "/test.Echo/Hold"), (":authority", "x")]
     fields += [("content-type", "application/grpc"), ("a", "1"), ("a", "2")]
@@ -518,7 +518,7 @@ def test_large_messages_of_a_stream_arrive_whole_and_in_order() -> None:
 
 @pytest.mark.parametrize("end", [b"", b"short", bytes(300), bytes(20_000)])
 @pytest.mark.parametrize("opened", [False, True])
-def test_messages_that_are_alike_arrive_as_if_sent_one_by_one(end: bytes, opened: bool) -> None:
+def test_batched_messages_arrive_as_if_sent_one_by_one(end: bytes, opened: bool) -> None:
     server = Server()
     _open_chat(server)
     stream = server.chats[0].stream
@@ -563,7 +563,7 @@ def test_a_stream_handler_that_raises_ends_its_stream_only() -> None:
     assert answer(server.feed(server.request(3)), 3)[1]["grpc-status"] == "0"
 
 
-def test_respond_is_not_for_streams() -> None:
+def test_respond_on_a_streaming_call_raises_usage_error() -> None:
     server = Server()
     _open_chat(server)
     with pytest.raises(UsageError):
@@ -631,7 +631,7 @@ def test_initial_window_changes_apply_to_open_streams_and_may_go_below_zero() ->
     assert out[-2].kind == HEADERS or out[-1].kind == HEADERS
 
 
-def test_window_update_before_the_response_counts() -> None:
+def test_window_update_before_the_response_is_applied() -> None:
     server = Server()
     server.feed(settings((4, 10)) + server.request(1, "/test.Echo/Hold"))
     server.feed(frame(WINDOW, 0, 1, pack(">I", 90)))
@@ -639,7 +639,7 @@ def test_window_update_before_the_response_counts() -> None:
     assert answer(server.out(), 1)[1]["grpc-status"] == "0"
 
 
-def test_a_window_update_before_the_requests_end_counts() -> None:
+def test_window_update_before_the_request_ends_is_applied() -> None:
     server = Server()
     server.feed(settings((4, 10)) + frame(HEADERS, 4, 1, server.block()))
     server.feed(frame(WINDOW, 0, 1, pack(">I", 90)))
@@ -871,7 +871,7 @@ def test_counters_follow_the_calls() -> None:
     assert counts[b"unknown/unknown"] == (0, {12: 1})
 
 
-def test_output_wakes_the_shell_once() -> None:
+def test_many_responses_schedule_one_flush() -> None:
     server = Server()
     wakes: list[int] = []
     server.machine._schedule = lambda: wakes.append(1)  # type: ignore[method-assign]
