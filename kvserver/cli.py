@@ -187,7 +187,8 @@ def reopen_log_files() -> None:
             try:
                 fresh = open(handler.baseFilename, "a", encoding=handler.encoding, errors=handler.errors)  # noqa: SIM115
                 with handler.lock or nullcontext():  # not setStream, which keeps the old file if its disk is full
-                    old, handler.stream = handler.stream, fresh
+                    old = handler.stream
+                    handler.stream = fresh
                 if old is not None:
                     old.close()
             except OSError as error:

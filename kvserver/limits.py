@@ -488,8 +488,11 @@ PEER_UNKNOWN_MAX = 8
 PEER_REFUSALS_NOTED = 1000
 """Number of rejections remembered, so that each is logged only once."""
 
-WALL_CLOCK_SECONDS_MIN, WALL_CLOCK_SECONDS_MAX = 1_735_689_600, 7_258_118_400
-"""The years 2025 and 2200. A clock outside them is not set, so bootstrapping and restoring wait for it."""
+WALL_CLOCK_SECONDS_MIN = 1_735_689_600
+"""The year 2025. An earlier clock is not set, so bootstrapping and restoring wait for it."""
+
+WALL_CLOCK_SECONDS_MAX = 7_258_118_400
+"""The year 2200. A later clock is not set either."""
 
 RESTORE_REVISIONS_PER_SECOND = 100_000
 """The rate of the clock that a restore bumps the revision to: more than a cluster writes, yet 14 digits until 2056."""
@@ -509,8 +512,11 @@ JOIN_CONNECT_SECONDS = 2.0
 JOIN_REQUEST_SECONDS = 30.0
 """Timeout of a join request or a token or certificate command. Allows for several writes and an election."""
 
-JOIN_PAUSE_SECONDS_MIN, JOIN_PAUSE_SECONDS_MAX = 0.03, 1.0
-"""Backoff between discovery rounds. It grows while nothing changes."""
+JOIN_PAUSE_SECONDS_MIN = 0.03
+"""The first backoff between discovery rounds."""
+
+JOIN_PAUSE_SECONDS_MAX = 1.0
+"""The backoff between discovery rounds grows to this while nothing changes."""
 
 JOIN_CONNECTIONS_MAX = 100
 """Maximum concurrent join connections. Excess connections are closed, and their machines retry."""
@@ -530,8 +536,11 @@ PEER_DIAL_SECONDS = 5.0
 PEER_DIAL_HURRIED_SECONDS = 0.2
 """Remaining timeout of a pending dial once the peer is known to be up: a few round trips."""
 
-PEER_REDIAL_SECONDS_MIN, PEER_REDIAL_SECONDS_MAX = 0.05, 1.0
-"""Exponential redial backoff. A recovered peer is reached within an election timeout, or as soon as it dials in."""
+PEER_REDIAL_SECONDS_MIN = 0.05
+"""The first step of the exponential redial backoff."""
+
+PEER_REDIAL_SECONDS_MAX = 1.0
+"""The longest redial backoff. A recovered peer is reached within an election timeout, or as soon as it dials in."""
 
 PEER_REFUSED_SECONDS = 5.0
 """Backoff after a peer rejects the connection. Only an operator can fix the cause."""

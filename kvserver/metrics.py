@@ -69,7 +69,8 @@ class Histogram:
 
     def buckets(self) -> list[tuple[str, float]]:
         """Return the cumulative count for each upper bound."""
-        cumulated, answer = 0, []
+        cumulated = 0
+        answer = []
         for bound, count in zip((*self.bounds, float("inf")), self.counts, strict=True):
             cumulated += count
             answer.append(("+Inf" if bound == float("inf") else f"{bound:g}", float(cumulated)))

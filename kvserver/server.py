@@ -178,9 +178,10 @@ class Server:
                 responses=responses,
             )
             self._service = service
-            self._revision_times = revision_times = RevisionTimes(
+            revision_times = RevisionTimes(
                 service, config.data_path / "member" / "times", assembly.data_dir.pairing.random_id
             )
+            self._revision_times = revision_times
             revision_times.load()
             engine.background_tasks.compactor.restore(self._clock.monotonic(), revision_times.ages())
             methods = build_methods(service) | time_methods(service, revision_times)
@@ -194,9 +195,10 @@ class Server:
                 methods = times.timed(methods)
                 metrics.add_source(times.samples)
             grpc_server = GrpcServer(methods, limits=_wire_limits(config), budget=responses, caller_header=VERSION)
-            self._web = web = WebServer(
+            web = WebServer(
                 config, service, methods=methods, grpc_server=grpc_server, metrics=metrics, credential=self._credential
             )
+            self._web = web
             web.bind()
             engine.background_tasks.release_of = network.release_of
             engine.background_tasks.client_urls = config.advertised_client_urls(web.client_urls)
@@ -292,7 +294,7 @@ class Server:
         """
         config = self.config
         view = None if identity else await self._fetch_cluster_view(config, credentials)
-        self._network = network = Network(
+        network = Network(
             () if self._is_standalone else config.peer_listen_urls,
             clock=self._clock,
             rng=self._rng,
@@ -300,6 +302,7 @@ class Server:
             reuse_port=config.socket_reuse_port,
             join=self._accept_join,
         )
+        self._network = network
         network.bind()
         if not self._is_standalone:
             config = config.with_bound_peers(network.urls)
@@ -321,7 +324,8 @@ class Server:
     async def stop(self) -> None:
         """Stop serving, cancel background tasks and close the WAL. Idempotent."""
         self._is_serving = False
-        rejoining, self._rejoining = self._rejoining, None
+        rejoining = self._rejoining
+        self._rejoining = None
         try:
             if rejoining is not None:
                 rejoining.cancel()
@@ -331,17 +335,26 @@ class Server:
             self._set_closed()
 
     async def _stop_member(self) -> None:
-        manager, self._cluster_manager = self._cluster_manager, None
+        # Detach every part before the first await, so that a concurrent stop finds nothing to stop again.
+        manager = self._cluster_manager
+        self._cluster_manager = None
         tasks = [
             task
             for task in (self._checking, self._backing_up, self._indexing_times, self._watching)
             if task is not None
         ]
-        self._checking = self._backing_up = self._indexing_times = self._watching = None
-        web, self._web = self._web, None
-        network, self._network = self._network, None
-        runner, self._runner = self._runner, None
-        assembly, self._assembly = self._assembly, None
+        self._checking = None
+        self._backing_up = None
+        self._indexing_times = None
+        self._watching = None
+        web = self._web
+        self._web = None
+        network = self._network
+        self._network = None
+        runner = self._runner
+        self._runner = None
+        assembly = self._assembly
+        self._assembly = None
         async with AsyncExitStack() as stack:  # run every step, even if one fails
             if manager is not None:
                 stack.callback(manager.close)
@@ -424,10 +437,14 @@ class Server:
 
     def _start_manager_if_needed(self, *, is_asked: bool = False) -> None:
         """Without ``--join``, start the cluster manager once the cluster has a token or a local command needs it."""
-        if self._cluster_manager or not (self._assembly and self._network and self._web and self._runner):
+        if self._cluster_manager:
+            return
+        if not (self._assembly and self._network and self._web and self._runner):  # the member is not running
             return
         engine = self._assembly.engine
-        if engine.machine.membership.settings or (is_asked and (self.config.data_path / CLUSTER_FOLDER).exists()):
+        has_token = bool(engine.machine.membership.settings)
+        is_needed = has_token or (is_asked and (self.config.data_path / CLUSTER_FOLDER).exists())
+        if is_needed:
             config = self.config.with_bound_peers(self._network.urls)
             try:
                 self._load_cluster_manager().start(

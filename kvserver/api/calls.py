@@ -127,7 +127,8 @@ def completion_for(times: RequestTimes, name: str) -> Completion:
 
 
 def _timed_completion(times: RequestTimes, name: str) -> Completion:
-    durations, now = times.of(name), times.now
+    durations = times.of(name)
+    now = times.now
     recent = durations.recent
 
     def complete(call: Call, result: Result) -> None:
@@ -233,13 +234,15 @@ def write_call(
         check: raises :class:`KvError` if the request is invalid regardless of the state.
         method: the facade method to call.
     """
-    complete, now = completion_for(node.times, name), node.times.now
+    complete = completion_for(node.times, name)
+    now = node.times.now
 
     def handle(conn: Responder, stream_id: int, head: RequestHead, message: bytes) -> None:
         try:
             metadata = head.metadata
             lacks_leader = HAS_LEADER in metadata and node.is_leaderless
-            if lacks_leader or (VERSION in metadata and not metadata[VERSION].isascii()):
+            has_unusual_version = VERSION in metadata and not metadata[VERSION].isascii()
+            if lacks_leader or has_unusual_version:
                 error = metadata_error(node, metadata)
                 if error is not None:
                     raise error
@@ -265,13 +268,15 @@ def read_call(
     method: Callable[[Request, Done], None],
 ) -> UnaryHandler:
     """Build the handler of a call served from the state. Hot: called once per client read (benchmark ``range``)."""
-    complete, now = completion_for(node.times, name), node.times.now
+    complete = completion_for(node.times, name)
+    now = node.times.now
 
     def handle(conn: Responder, stream_id: int, head: RequestHead, message: bytes) -> None:
         try:
             metadata = head.metadata
             lacks_leader = HAS_LEADER in metadata and node.is_leaderless
-            if lacks_leader or (VERSION in metadata and not metadata[VERSION].isascii()):
+            has_unusual_version = VERSION in metadata and not metadata[VERSION].isascii()
+            if lacks_leader or has_unusual_version:
                 error = metadata_error(node, metadata)
                 if error is not None:
                     raise error

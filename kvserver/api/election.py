@@ -156,7 +156,8 @@ async def observe(node: NodeService, request: LeaderRequest, call: TaskCall) -> 
     while True:
         response = await get_range(node, first_created(request.name))
         if response.kvs:
-            header, kv = response.header, response.kvs[0]
+            header = response.header
+            kv = response.kvs[0]
         else:
             first = await _first_put(node, request.name + b"/", response.header.revision + 1)
             if first is None:

@@ -61,10 +61,13 @@ def _range_call(node: NodeService) -> UnaryHandler:
     """
     general = read_call(node, "Range", RangeRequest.FromString, check_range, node.range)
     plain = read_call(node, "Range", RangeRequest.FromString, unchecked, node.range)  # always valid
-    get, get_as_user, times = node.get, node.get_as_user, node.times
+    get = node.get
+    get_as_user = node.get_as_user
+    times = node.times
 
     def handle(conn: Responder, stream_id: int, head: RequestHead, message: bytes) -> None:
         size = len(message) - 2
+        # Fast path, without parsing: the request is only a short key (tag 0x0A, a one-byte length, the key).
         if (
             0 < size < 0x80
             and message[1] == size

@@ -101,7 +101,8 @@ class LeaderRequiredCalls:
         self._calls.append(call)
 
     def _end_all(self) -> None:
-        calls, self._calls = self._calls, []
+        calls = self._calls
+        self._calls = []
         for call in calls:
             if not call.stream.closed:
                 call.end(NoLeaderError())
@@ -189,7 +190,8 @@ class AuthorizedCall(StreamCall):
         def proceed(caller: Caller | None) -> None:
             self._authorizing = False
             if not self.stream.closed:
-                self._caller, self._request = caller, request
+                self._caller = caller
+                self._request = request
                 self._call.on_message(message)
                 self._process_held()
 
@@ -252,7 +254,8 @@ class TaskCall(StreamCall):
             self._task.cancel()
             self.stream.finish(Code.INTERNAL, "grpc: more than one request message for a method that takes one")
             return
-        task = self._task = asyncio.get_running_loop().create_task(self._run(message))
+        task = asyncio.get_running_loop().create_task(self._run(message))
+        self._task = task
         _tasks.add(task)
         task.add_done_callback(_tasks.discard)
 

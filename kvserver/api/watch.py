@@ -207,7 +207,8 @@ class WatchCall(StreamCall):
         if shared.events is not events or shared.revision != revision:
             shared.fill(self._node.header_bytes(revision), revision, events)
         size = shared.size * len(watch_ids)
-        if (size > RESPONSE_SMALL_BYTES or stream.buffered_bytes or self._room) and not self._take_room(size):
+        needs_budget = size > RESPONSE_SMALL_BYTES or stream.buffered_bytes or self._room
+        if needs_budget and not self._take_room(size):
             return False
         fields = self._id_fields
         if shared.size <= COPIED_BYTES_MAX and not self._fragmenting:
@@ -292,7 +293,8 @@ def _split_events(piece: bytes) -> Iterator[bytes]:
     start = 0
     while start < len(piece):
         end = start + 1
-        length = shift = 0
+        length = 0
+        shift = 0
         more = True
         while more:
             length |= (piece[end] & 0x7F) << shift

@@ -94,7 +94,8 @@ class JoinServer:
         if self._engine.is_leaderless:
             raise KvError("; ".join(self._healer.report().waiting) or "the cluster has no leader", Code.UNAVAILABLE)
         await self._ledger.catch_up()
-        first, proposal = self._home.record.first_token, self._home.record.promise
+        first = self._home.record.first_token
+        proposal = self._home.record.promise
         if first and proposal and not self._ledger.has_begun:
             settings = authority_settings(self._home.read(*SAVED), FORMER_MEMBER)
             settings[TOKEN + Verifier.decode(first).id] = first
@@ -144,7 +145,8 @@ class JoinServer:
     # -- machines -------------------------------------------------------------------------------------------------
 
     def _standing(self, host: str) -> Json:
-        config, engine = self._config, self._engine
+        config = self._config
+        engine = self._engine
         machine = Applicant(engine.member_id, config.name, config.initial_advertise_peer_urls)
         cluster_id = engine.machine.headers.cluster_id
         served = tuple(one.member_id for one in engine.machine.membership.members() if one.client_urls)
@@ -162,7 +164,8 @@ class JoinServer:
     async def _admit(self, machine: Applicant) -> Json | None:
         """Admit a machine. If it is permanently rejected, return the response to send instead."""
         known = self._engine.machine.membership.get(machine.id)
-        if known and (known.client_urls or not known.is_learner):
+        may_have_run = known and (known.client_urls or not known.is_learner)
+        if may_have_run:
             return {"removed": True}  # a joiner has no WAL, so it cannot reuse an ID that may have had one
         try:
             await self._healer.admit(machine)
@@ -231,18 +234,20 @@ class JoinServer:
         return {"files": {**self._ledger.authorities(), ISSUED: self._ledger.issued_text()}}
 
     async def _restore_authorities(self, request: Json) -> Json:
-        files, config = only(request["files"], SAVED), self._config
+        files = only(request["files"], SAVED)
+        config = self._config
         present = self._ledger.authorities()
         Authorities(files | present)
         if self._engine.member_id not in self._engine.machine.conf_state.voters:
             raise KvError("a spare does not keep the CA keys; run the command on a voter")
-        if not present and not (
-            not are_plain(config.initial_advertise_peer_urls)
-            and _is_among(files[MEMBERS_CA], config.peer_trusted_ca_file)
-            and _is_among(files[CLIENTS_CA], config.trusted_ca_file)
-        ):
-            raise KvError("this member does not use these CAs; pass the directory that issued its --cert-dir")
         if not present:
+            uses_these_cas = (
+                not are_plain(config.initial_advertise_peer_urls)
+                and _is_among(files[MEMBERS_CA], config.peer_trusted_ca_file)
+                and _is_among(files[CLIENTS_CA], config.trusted_ca_file)
+            )
+            if not uses_these_cas:
+                raise KvError("this member does not use these CAs; pass the directory that issued its --cert-dir")
             await self._ledger.change(authority_settings(files), {AUTHORITY + MEMBERS_CA: None})
         self._home.write(only(files, KEYS))
         log.info("received the CA keys from a local command")

@@ -67,7 +67,9 @@ class ClusterManager:
         Raises:
             StartupError: The flags or the data directory are unusable.
         """
-        given, home, fs = self._given, self._home, OsFileSystem()
+        given = self._given
+        home = self._home
+        fs = OsFileSystem()
         self._lock = home.lock()
         home.load()
         is_forced = given.force_new_cluster and not (home.path / FORCED).exists()
@@ -173,7 +175,8 @@ class ClusterManager:
         healer = Healer(engine, self._clock, replace_after_seconds=config.replace_after)
         healer.on_promoted = signer.share_keys
         metrics.add_source(healer.samples)
-        self._join_server = join_server = JoinServer(config, engine, home, ledger, signer, healer)
+        join_server = JoinServer(config, engine, home, ledger, signer, healer)
+        self._join_server = join_server
         renewer = CertRenewer(self._given, config, engine, home, ledger, signer, healer, on_removed, network.try_also)
         renewer.offer_admin_env()
         for listener in (renewer.note_first_token, renewer.store_revocations):
@@ -185,7 +188,8 @@ class ClusterManager:
     def watch_for_clones(self, config: Config, engine: Engine, fence: Callable[[str], None]) -> None:
         """Start polling ``--join`` for another process with this member's ID. Call it after :meth:`start`."""
         assert self._join_server is not None
-        own_urls, process_id = config.initial_advertise_peer_urls, self._join_server.process_id
+        own_urls = config.initial_advertise_peer_urls
+        process_id = self._join_server.process_id
         work = watch_for_clones(self._given, own_urls, engine, process_id, fence)
         self._tasks.append(start_background_task(work, "detects clones"))
 
@@ -203,7 +207,8 @@ class ClusterManager:
 
     async def stop(self) -> None:
         """Stop the tasks and connections created by :meth:`start`."""
-        channel, self._channel = self._channel, None
+        channel = self._channel
+        self._channel = None
         for task in self._tasks:
             task.cancel()
         if channel is not None:

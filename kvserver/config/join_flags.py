@@ -9,7 +9,8 @@ from kvserver.config.flag_parsing import address_of, parse_url, parse_words
 from kvserver.config.options import Options
 from kvserver.errors import ConfigError
 
-CLIENT_PORT, PEER_PORT = 2379, 2380
+CLIENT_PORT = 2379
+PEER_PORT = 2380
 
 CLUSTER_FOLDER = "member/cluster"
 """The subdirectory of the data directory used by ``kvserver.cluster``. Exists only if join tokens are used."""

@@ -182,7 +182,8 @@ def _with_port(given: Given) -> Given:
         )
     if "listen-client-urls" in given:
         raise ConfigError(f"{where} and {given['listen-client-urls'][1]} both set the client address: use only one")
-    clients, peers = f"http://localhost:{port}", f"http://localhost:{port + 1}"
+    clients = f"http://localhost:{port}"
+    peers = f"http://localhost:{port + 1}"
     meant = {
         "listen-client-urls": clients,
         "advertise-client-urls": clients,
@@ -237,7 +238,8 @@ def _parse(given: Given, notices: list[str]) -> dict[str, object]:
             raise ConfigError(f"{written[field_name]} and {where} are the same setting with different values")
         if field_name.endswith("_urls") and value == () and field_name != "listen_metrics_urls":
             continue  # an empty list of URLs means the default, as in etcd
-        values[field_name], written[field_name] = value, where
+        values[field_name] = value
+        written[field_name] = where
         if flag.idle and value != Options.__dataclass_fields__[field_name].default:
             notices.append(f"{where} has no effect in this version: {flag.idle}")
     if _joins(given):  # the advertised URLs are determined once the cluster is found

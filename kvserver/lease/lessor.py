@@ -104,7 +104,8 @@ class Lessor:
             LeaseNotFoundError, LeaseTtlTooLargeError, LeaseExistsError: See :meth:`check_grant`.
         """
         self.check_grant(lease_id, ttl)
-        lease = self._leases[lease_id] = Lease(lease_id, max(ttl, self.minimum_ttl))
+        lease = Lease(lease_id, max(ttl, self.minimum_ttl))
+        self._leases[lease_id] = lease
         if self._promoted:
             lease.expiry = now + lease.ttl
             self._queue(lease, lease.expiry)
@@ -187,7 +188,8 @@ class Lessor:
 
     def snapshot_slices(self) -> Iterator[list[LeaseRow]]:
         """Return a point-in-time view of all leases, in batches and in grant order."""
-        leases, checkpoints = self.all(), self.checkpoints.copy()
+        leases = self.all()
+        checkpoints = self.checkpoints.copy()
 
         def row(lease: Lease) -> LeaseRow:
             seconds = checkpoints.get(lease.lease_id)
@@ -243,7 +245,8 @@ class Lessor:
         self._checked_at = -inf
         self._heap.clear()
         for lease in self._leases.values():
-            lease.expiry = lease.queued = now + lease.ttl + extend
+            lease.expiry = now + lease.ttl + extend
+            lease.queued = lease.expiry
             lease.is_inherited = True
             self._heap.append((lease.queued, lease.lease_id))
         heapq.heapify(self._heap)

@@ -130,7 +130,8 @@ class CompactionJob:
         lost = False
         for sub, record in enumerate(entry):
             if sub and sub % SLICE_RECORDS == 0:
-                before, left = left, self._without_own(left, main, dead)
+                before = left
+                left = self._without_own(left, main, dead)
                 lost = lost or left is not before
                 yield from log.remove_slices(dead)
                 released += [record for record in entry[sub - SLICE_RECORDS : sub] if record is not None]
@@ -138,7 +139,8 @@ class CompactionJob:
             gone = record is not None and self._visit(record, main, target, places, dead, entry, sub)
             left.append(None if gone else record)
             lost = lost or gone
-        before, left = left, self._without_own(left, main, dead)
+        before = left
+        left = self._without_own(left, main, dead)
         if lost or left is not before:
             # A snapshot can be taken between any two steps. Removing a tombstone before the version it deleted would
             # resurrect that version.
@@ -202,7 +204,8 @@ class CompactionJob:
         return gone
 
     def _uncount(self, record: bytes) -> None:
-        store, size = self._store, len(record)
+        store = self._store
+        size = len(record)
         store.size_bytes -= size
         store.history_bytes -= size
         store.history_records -= 1

@@ -20,7 +20,8 @@ from kvserver.mvcc.records import is_tombstone, key_of
 from kvserver.mvcc.versions import Versions
 from kvserver.proto.rpc_pb2 import RangeRequest
 
-_CREATE, _DESCEND = RangeRequest.CREATE, RangeRequest.DESCEND
+_CREATE = RangeRequest.CREATE
+_DESCEND = RangeRequest.DESCEND
 
 _KEY_OVERHEAD_BYTES = 120
 """The memory of a cached key beyond its bytes: two objects and a dict slot."""

@@ -16,7 +16,9 @@ from kvserver.mvcc.records import decode, event, event_with_previous, is_tombsto
 from kvserver.mvcc.requests import joined
 from kvserver.mvcc.store import Store
 
-PREVIOUS, NO_PUT, NO_DELETE = 1, 2, 4
+PREVIOUS = 1
+NO_PUT = 2
+NO_DELETE = 4
 """Flags that make up a watcher's event variant: include the previous version, omit puts, omit deletes."""
 
 PREVIOUS_COST = 6
@@ -74,7 +76,8 @@ def append(batches: list[EventBatch], batch: EventBatch) -> None:
     """Append a batch, merging it into the previous batch if both fit in one response."""
     if batches and batches[-1].size + batch.size <= RESPONSE_BYTES_MAX:
         last = batches[-1]
-        revisions, events = last._revisions + batch._revisions, last.events + batch.events
+        revisions = last._revisions + batch._revisions
+        events = last.events + batch.events
         batches[-1] = EventBatch(revisions, events, last.size + batch.size)
     else:
         batches.append(batch)
@@ -144,7 +147,9 @@ class EventEncoder:
         wanted = (not variant & NO_PUT, not variant & NO_DELETE)  # puts, deletes
         numbers: list[int] = []
         events: list[bytes] = []
-        size = whole = whole_size = 0
+        size = 0
+        whole = 0
+        whole_size = 0
         for revision, record in zip(revisions, records, strict=True):
             if budget.left <= 0:
                 yield None
@@ -160,7 +165,8 @@ class EventEncoder:
             else:
                 composed = event(record)
             if numbers and revision != numbers[-1]:
-                whole, whole_size = len(events), size
+                whole = len(events)
+                whole_size = size
             numbers.append(revision)
             events.append(composed)
             size += len(composed)

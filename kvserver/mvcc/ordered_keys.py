@@ -97,7 +97,8 @@ class OrderedKeys:
 
     def add_many(self, keys: list[bytes]) -> None:
         """Insert sorted keys that are not in the set, one bucket at a time."""
-        buckets, largest = self._buckets, self._largest
+        buckets = self._buckets
+        largest = self._largest
         self._length += len(keys)
         done = 0
         position = bisect_left(largest, keys[0]) if keys else 0
@@ -136,7 +137,8 @@ class OrderedKeys:
             if bucket[place] == key:
                 del bucket[place]
                 self._length -= 1
-                if place == len(bucket) or (len(bucket) < LOAD // 4 and len(self._buckets) > 1):
+                is_underfull = len(bucket) < LOAD // 4 and len(self._buckets) > 1
+                if is_underfull or place == len(bucket):  # or its largest key is gone
                     self._shrunk(position)
                 return
         raise KeyError(key)
@@ -147,7 +149,8 @@ class OrderedKeys:
         Raises:
             KeyError: A key is not in the set.
         """
-        buckets, largest = self._buckets, self._largest
+        buckets = self._buckets
+        largest = self._largest
         done = 0
         position = 0
         while done < len(keys):

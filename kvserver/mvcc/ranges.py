@@ -18,7 +18,8 @@ from kvserver.mvcc.records import without_values
 from kvserver.proto.rpc_pb2 import RangeRequest
 
 # Bound once, because looking up an attribute of a protobuf class is slow.
-_DESCEND, _KEY = RangeRequest.DESCEND, RangeRequest.KEY
+_DESCEND = RangeRequest.DESCEND
+_KEY = RangeRequest.KEY
 
 
 class RangeOptions(NamedTuple):

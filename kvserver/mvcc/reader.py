@@ -61,7 +61,8 @@ class Changes:
             some = members[first : first + room]
             records += some
             # Stay positioned in this revision, because an open txn may add to it.
-            self._main, self._sub = main, first + len(some)
+            self._main = main
+            self._sub = first + len(some)
             if self._sub < len(members):
                 done = False
                 break
@@ -69,10 +70,13 @@ class Changes:
         return done
 
     def _note(self, records: Sequence[bytes | None]) -> None:
-        start, end, keys = self._start, self._end, self.keys
+        start = self._start
+        end = self._end
+        keys = self.keys
         for record in filter(None, records):
             key = key_of(record)
-            if key < start or (end is not None and key >= end):
+            is_in_range = key >= start and (end is None or key < end)
+            if not is_in_range:
                 continue
             growth = -1 if is_tombstone(record) else int(decode(record).version == 1)
             self.growth += growth
@@ -125,8 +129,11 @@ class RangeReader:
             wanted: The expected number of records needed. Limits the size of the first slice.
             backwards: Whether to start with the last key.
         """
-        store, changes, revision = self._store, self._changes, self.revision
-        start, end = self.start, self.end
+        store = self._store
+        changes = self._changes
+        revision = self.revision
+        start = self.start
+        end = self.end
         take = OrderedKeys.last if backwards else OrderedKeys.range
         size = min(wanted or self._slice_keys, self._slice_keys)
         log_slice = min(self._log_records_max, self._slice_keys)
@@ -139,7 +146,8 @@ class RangeReader:
             if caught_up and not changes.keys:  # hot path: the 1,000-key range benchmark
                 yield list(map(store._live.__getitem__, keys))
             elif caught_up:
-                live, changed = store._live, changes.keys
+                live = store._live
+                changed = changes.keys
                 found = [store.get_at(key, revision) if key in changed else live[key] for key in keys]
                 yield list(filter(None, found))
             else:
@@ -177,7 +185,8 @@ class RangeReader:
 
     def _looked_up(self, keys: list[bytes]) -> list[bytes]:
         self._check_state()
-        get_at, revision = self._store.get_at, self.revision
+        get_at = self._store.get_at
+        revision = self.revision
         return [record for key in keys if (record := get_at(key, revision)) is not None]
 
     def _check_state(self) -> None:

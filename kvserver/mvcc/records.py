@@ -126,7 +126,8 @@ def tombstones(keys: Iterable[bytes], revision: bytes) -> list[bytes]:
         beginning = beginnings.get(length)
         if beginning is None:
             field = b"\x0a" + varint(length)
-            beginning = beginnings[length] = b"\x13" + varint(len(field) + length + len(end)) + field
+            beginning = b"\x13" + varint(len(field) + length + len(end)) + field
+            beginnings[length] = beginning
         records.append(beginning + key + end)
     return records
 

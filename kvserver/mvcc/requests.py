@@ -31,7 +31,8 @@ ChargePart = Callable[[int], None]
 ONE_DELETED = b"\x10\x01"
 """The fields after the header of a DeleteRangeResponse for one key without ``prev_kv``."""
 
-_ORDER_MAX, _TARGET_MAX = RangeRequest.DESCEND, RangeRequest.VALUE
+_ORDER_MAX = RangeRequest.DESCEND
+_TARGET_MAX = RangeRequest.VALUE
 
 
 def check_range(request: RangeRequest) -> None:

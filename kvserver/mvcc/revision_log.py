@@ -153,7 +153,9 @@ class RevisionLog:
             return None
         chunk = self.chunks[position]
         place = chunk.place(revision)
-        if place >= len(chunk.entries) or (chunk.mains is not None and chunk.mains[place] != revision):
+        if place >= len(chunk.entries):
+            return None
+        if chunk.mains is not None and chunk.mains[place] != revision:  # a gap in a sparse chunk
             return None
         return chunk.entries[place]
 
@@ -222,7 +224,9 @@ class RevisionLog:
             position = bisect_right(self.firsts, dead[-1][0]) - 1
             end = self.firsts[position + 1]
             theirs: list[tuple[int, bytes]] = []
-            while dead and dead[-1][0] < end and (len(theirs) < CHUNK_ENTRIES or dead[-1][0] == theirs[-1][0]):
+            while dead and dead[-1][0] < end:
+                if len(theirs) >= CHUNK_ENTRIES and dead[-1][0] != theirs[-1][0]:
+                    break  # the step is full, and ends between two revisions
                 theirs.append(dead.pop())
             self._rewrite(position, theirs)
             yield

@@ -310,7 +310,8 @@ def _add_entries(log: RevisionLog, block: Records, *, is_first: bool) -> None:
 
 def add_version(store: Versions, key: bytes, record: bytes, revision: int) -> None:
     """Add a record as a key's newest version. The record may already be in the live index."""
-    live, histories = store._live, store._history
+    live = store._live
+    histories = store._history
     replaced = live.pop(key, record) if record[0] == TOMBSTONE else live.get(key, record)
     had_history = key in histories
     if replaced is not record:

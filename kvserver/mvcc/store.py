@@ -445,10 +445,12 @@ class Store(Versions):
             except KvError:
                 self.end()
                 raise
-            self._suspended, self._open = self._open, None
+            self._suspended = self._open
+            self._open = None
             self.get = partial(self.get_at, revision=self.revision)
             yield
-            self._suspended, self._open = None, self._suspended
+            self._open = self._suspended
+            self._suspended = None
             self.get = self._live.get
 
     def delete_slices(self, keys: list[bytes]) -> Generator[None, None, None]:

@@ -76,12 +76,17 @@ class Txn:
                 entries need no limit, because they were checked before being proposed.
             summary: The parent's summary, for a nested txn.
         """
-        compares, success, failure = request.compare, request.success, request.failure
-        count, successes, failures = len(compares), len(success), len(failure)
+        compares = request.compare
+        success = request.success
+        failure = request.failure
+        count = len(compares)
+        successes = len(success)
+        failures = len(failure)
         longest = successes if successes > failures else failures
         self.length = count + longest
         left = operations_max - (count if count > longest else longest)
-        self.summary = summary = summary or Summary()
+        summary = summary or Summary()
+        self.summary = summary
         summary.room -= count + successes + failures + 2  # unpacking the txn itself counts, too
         if summary.room < 0:
             raise _NoRoomError
@@ -90,7 +95,9 @@ class Txn:
         self.is_too_long = left < 0
         if left < 0:
             summary.is_plain = False
-            count = successes = failures = 0
+            count = 0
+            successes = 0
+            failures = 0
         # Slicing returns a list. Iterating over the field itself is three times slower.
         self.compares = self._compares(compares[:]) if count else []
         self.success = self._requests(success[:], left) if successes else []
@@ -254,7 +261,8 @@ def check_txn(txn: Txn) -> None:
     summary = txn.summary
     if not summary.is_plain:
         _check_lists(txn)
-    puts, deletes = summary.put_keys, summary.deletes
+    puts = summary.put_keys
+    deletes = summary.deletes
     if puts and len(puts) + len(deletes) > 1 and _overlap(puts, deletes):
         _written(txn.success)
         _written(txn.failure)
@@ -311,7 +319,8 @@ class _Intervals:
     def add(self, start: bytes, end: bytes) -> None:
         if end <= start:
             return
-        starts, ends = self._starts, self._ends
+        starts = self._starts
+        ends = self._ends
         low = bisect_left(starts, start)
         if low and ends[low - 1] >= start:
             low -= 1

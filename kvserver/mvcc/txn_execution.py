@@ -404,19 +404,21 @@ def _batches(txn: Txn, succeeded: bool) -> Iterator[list[Operation] | _Large]:
     batch: list[Operation] = []
     length = 0
     for request in requests:
-        if (type(request) is Txn and (request.has_ranges or request.length > BATCH_OPERATIONS)) or (
-            (type(request) is RangeRequest or type(request) is DeleteRangeRequest) and request.range_end
-        ):
+        is_long_txn = type(request) is Txn and (request.has_ranges or request.length > BATCH_OPERATIONS)
+        is_range = (type(request) is RangeRequest or type(request) is DeleteRangeRequest) and request.range_end
+        if is_long_txn or is_range:
             if batch:
                 yield batch
-                batch, length = [], 0
+                batch = []
+                length = 0
             yield request
             continue
         batch.append(request)
         length += 1 + request.length if type(request) is Txn else 1
         if length >= BATCH_OPERATIONS:
             yield batch
-            batch, length = [], 0
+            batch = []
+            length = 0
     if batch:
         yield batch
 

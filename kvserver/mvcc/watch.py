@@ -65,8 +65,11 @@ from kvserver.proto.rpc_pb2 import WatchCreateRequest
 LONG = 10_000
 """Record lists longer than this are freed incrementally."""
 
-GROUP_COST, WATCHER_COST, DELIVERY_COST, CONTROL_COST = 4, 2, 2, 20
-"""The ``Budget`` costs of visiting a group, indexing a watcher, delivering events, and sending a control message."""
+# What each kind of work takes from a step's ``Budget``.
+GROUP_COST = 4  # visiting a group
+WATCHER_COST = 2  # indexing a watcher
+DELIVERY_COST = 2  # delivering events
+CONTROL_COST = 20  # sending a control message
 
 
 class WatchError(errors.KvError):
@@ -249,7 +252,8 @@ class WatchStream:
 
     def close(self) -> None:
         """Cancel all watchers of the stream."""
-        watchers, self.watchers = self.watchers, {}
+        watchers = self.watchers
+        self.watchers = {}
         self.blocked = True  # stop all deliveries
         self._watchable.closed(self, watchers)
 
@@ -371,7 +375,8 @@ class WatchableStore:
 
     def _start_task(self, task: Generator[None, None, None]) -> None:
         """Run the first step of a task, which usually completes it. :meth:`sync_unsynced` runs any further steps."""
-        left, self._budget.left = self._budget.left, STEP_COST // 4
+        left = self._budget.left
+        self._budget.left = STEP_COST // 4
         if next(task, _DONE) is not _DONE:
             self._tasks.append(task)
         self._budget.left = left  # a sink may close its stream during a step
@@ -381,7 +386,8 @@ class WatchableStore:
         self._round = None
         self._pin = None  # discarded with the old state
         self._encoder.pinned_revision = None
-        delivered, self.dispatched = self.dispatched, self.store.revision
+        delivered = self.dispatched
+        self.dispatched = self.store.revision
         self._dispatched_before = delivered
         self._dispatching = self._unsync_all(self._dispatching, delivered)
         self.flush()
@@ -509,8 +515,10 @@ class WatchableStore:
         """
         budget = self._budget
         for group in touched:
-            revisions, records = group.revisions, group.records
-            group.revisions, group.records = [], []
+            revisions = group.revisions
+            records = group.records
+            group.revisions = []
+            group.records = []
             for variant, members in list(group.watchers.items()):
                 budget.left -= GROUP_COST
                 watchers: list[StoreWatcher] = []
@@ -652,7 +660,8 @@ class WatchableStore:
                         if scan.reached < self.dispatched:
                             yield from self._continue_scan(scan)
                         if composed < len(group.records):
-                            revisions, records = group.revisions[composed:], group.records[composed:]
+                            revisions = group.revisions[composed:]
+                            records = group.records[composed:]
                             composed += len(records)
                             for batch in self._encoder.batches(revisions, records, variant):
                                 if batch is None:
@@ -669,7 +678,8 @@ class WatchableStore:
         budget = self._budget
         find = scan.index.find
         lookup_cost = scan.index.lookup_cost
-        prefix, prefix_end = scan.prefix, KEY_OFFSET_MAX + len(scan.prefix)
+        prefix = scan.prefix
+        prefix_end = KEY_OFFSET_MAX + len(scan.prefix)
         store = self.store
         while scan.reached < self.dispatched and scan.room > 0 and store.compact_revision <= scan.reached + 1:
             until = self.dispatched
@@ -793,7 +803,8 @@ class WatchableStore:
             if not watcher.progress or stream.watchers.get(watcher.watch_id) is not watcher:
                 continue
             # During a dispatch it is unknown which watchers are up to date, so wait for the next interval.
-            if watcher.idle and watcher.synced and self.settled and watcher.next_revision <= self.dispatched + 1:
+            is_up_to_date = watcher.synced and self.settled and watcher.next_revision <= self.dispatched + 1
+            if watcher.idle and is_up_to_date:
                 self._budget.left -= CONTROL_COST
                 watcher.stream.sink.progress(watcher.watch_id, self.dispatched)
             watcher.idle = True

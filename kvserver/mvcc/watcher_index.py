@@ -206,12 +206,14 @@ class WatcherIndex(Generic[WatcherT]):
         if watcher.end == b"":
             group = self._keys.get(watcher.key)
             if group is None:
-                group = self._keys[watcher.key] = Group(watcher.key, b"")
+                group = Group(watcher.key, b"")
+                self._keys[watcher.key] = group
         else:
             span = (watcher.key, watcher.end)
             group = self._spans.get(span)
             if group is None:
-                group = self._spans[span] = Group(watcher.key, watcher.end)
+                group = Group(watcher.key, watcher.end)
+                self._spans[span] = group
                 if is_prefix(watcher.key, watcher.end):
                     length = len(watcher.key)
                     self._prefixes[watcher.key] = group
@@ -256,7 +258,8 @@ class WatcherIndex(Generic[WatcherT]):
     def common_prefix(self) -> bytes:
         """Return a prefix that the bounds of all groups share, and so all watched keys. Requires a watcher."""
         bounds = [*self._keys, *(bound or b"" for span in self._spans for bound in span)]
-        low, high = min(bounds)[:PREFIX_BYTES_MAX], max(bounds)
+        low = min(bounds)[:PREFIX_BYTES_MAX]
+        high = max(bounds)
         return bytes(byte for byte, _ in takewhile(lambda pair: pair[0] == pair[1], zip(low, high, strict=False)))
 
     def share(self, records: list[bytes]) -> dict[Group[WatcherT], list[bytes]]:
@@ -275,7 +278,8 @@ class WatcherIndex(Generic[WatcherT]):
             for key, record in zip(keys, records, strict=True):
                 if key in self._keys:
                     shares.setdefault(self._keys[key], []).append(record)
-        first, last = min(keys), max(keys)
+        first = min(keys)
+        last = max(keys)
         for (start, end), group in self._spans.items():
             if start <= first and (end is None or last < end):
                 shares[group] = records

@@ -241,7 +241,8 @@ class NodeService:
             self._engine.read(lambda error: done(error) if error is not None else self._range_now(request, done))
 
     def _range_now(self, request: RangeRequest, done: Done) -> None:
-        store, times = self._store, self.times
+        store = self._store
+        times = self.times
         now = times.now
         started = now()
         try:
@@ -255,7 +256,8 @@ class NodeService:
         except KvError as error:
             self._range_ended(started, done, error)
             return
-        if (type(answer) is not bytes or len(answer) > RESPONSE_SMALL_BYTES) and not self._has_room(answer):
+        is_large = type(answer) is not bytes or len(answer) > RESPONSE_SMALL_BYTES
+        if is_large and not self._has_room(answer):
             self._large.range_when_admitted(request, partial(self._range_ended, started, done))
             return
         recent = times.ranges.recent
@@ -364,7 +366,8 @@ class NodeService:
             except KvError as error:
                 done(error)
                 return
-            if (type(response) is bytes and len(response) <= RESPONSE_SMALL_BYTES) or self._has_room(response):
+            is_small = type(response) is bytes and len(response) <= RESPONSE_SMALL_BYTES
+            if is_small or self._has_room(response):
                 done(response)
                 return
         self._large.admit(txn, partial(self._read_txn_in_slices, caller, txn), done, in_slices=is_long)
@@ -779,12 +782,9 @@ class NodeService:
             return
 
         def answered(result: Result) -> None:
-            if (
-                type(result) is errors.AuthOldRevisionError
-                and self.users.enabled
-                and not caller.is_signed
-                and self.users.is_known(caller)
-            ):
+            is_stale = type(result) is errors.AuthOldRevisionError and self.users.enabled
+            # A signed token carries its auth revision, so a retry would fail in the same way.
+            if is_stale and not caller.is_signed and self.users.is_known(caller):
                 self._propose_named(kind, raw, request, done, caller)
             elif done is not None:
                 done(result)

@@ -104,7 +104,8 @@ class Connection:
         self._posted.append(data)
 
     def _flush_posted(self) -> None:
-        posted, self._posted = self._posted, []
+        posted = self._posted
+        self._posted = []
         if posted and self.is_open and not self.write(b"".join(posted)):
             self.close("the peer is not reading")
 

@@ -67,7 +67,8 @@ class RaftLog:
             term = entry.term
         self.commit = max(initial.hard_state.commit, snapshot.index)
         check(self.commit <= expected, "the initial commit index is beyond the last entry: entries are missing")
-        self.applied = self.handed_committed = max(snapshot.index, initial.applied)
+        self.applied = max(snapshot.index, initial.applied)
+        self.handed_committed = self.applied
         check(self.applied <= self.commit, "the initial applied index is beyond the commit index")
         self.stable = expected
         self.handed_stable = expected
@@ -292,7 +293,11 @@ class RaftLog:
         """Replace the log with a snapshot that has yet to be persisted and loaded."""
         check(snapshot.index > self.commit, "a snapshot would undo committed entries")
         self.entries.clear()
-        self.offset = self.commit = self.handed_committed = self.stable = self.handed_stable = snapshot.index
+        self.offset = snapshot.index
+        self.commit = snapshot.index
+        self.handed_committed = snapshot.index
+        self.stable = snapshot.index
+        self.handed_stable = snapshot.index
         self.offset_term = snapshot.term
         self.snapshot = snapshot
         self.conf_change_index = 0

@@ -202,7 +202,8 @@ class RawNode(Raft):
             self._read_states = []
         soft_state = self._soft_state
         if soft_state.role is not self.role or soft_state.leader_id != self.leader_id:
-            ready.soft_state = self._soft_state = SoftState(self.leader_id, self.role)
+            ready.soft_state = SoftState(self.leader_id, self.role)
+            self._soft_state = ready.soft_state
         if ready.needs_persist or ready.committed_entries or ready.messages or ready.read_states or ready.soft_state:
             return ready
         return None
@@ -218,9 +219,11 @@ class RawNode(Raft):
             ready.entries = entries
         commit = min(log.commit, log.handed_stable)
         promised = recorded.term != self.term or recorded.vote != self.vote
+        has_new_commit = self._commit_due and recorded.commit != commit
         # Also with a snapshot, because the log before it is deleted and may hold the last hard state.
-        if promised or ready.snapshot is not None or (self._commit_due and recorded.commit != commit):
-            ready.hard_state = self._recorded = HardState(self.term, self.vote, commit)
+        if promised or ready.snapshot is not None or has_new_commit:
+            ready.hard_state = HardState(self.term, self.vote, commit)
+            self._recorded = ready.hard_state
         self._commit_due = False
         if self._after_persist:
             ready.messages_after_persist = self._take_promises()

@@ -158,7 +158,8 @@ class Credentials:
 
     def _resumable_serials(self, machine: TlsConnection) -> tuple[int, ...]:
         """Return the serial numbers of a TLS 1.2 session's original chain; reject the session if it has expired."""
-        certificate, now = machine.certificate, time.time()
+        certificate = machine.certificate
+        now = time.time()
         key = certificate["issuer"], certificate["serialNumber"]
         if not machine.is_resumed:
             if key not in self._resumable:
@@ -185,8 +186,10 @@ class Credentials:
 
     def _renew(self) -> None:
         """Create or renew the node's self-signed certificate when due."""
-        generated, now = self.settings.generated, datetime.now(UTC)
-        if generated is None or (self._renewal is not None and now < self._renewal):
+        generated = self.settings.generated
+        now = datetime.now(UTC)
+        is_due = self._renewal is None or now >= self._renewal
+        if generated is None or not is_due:
             return
         self._renewal = now + _RENEWAL_RETRY
         from kvserver.security.issuing import renew_self_signed  # takes a tenth of a second to load

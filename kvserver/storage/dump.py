@@ -45,7 +45,8 @@ def dump(fs: FileSystem, directory: str, out: TextIO, *, records: bool = True) -
 
 def _dump_tree(fs: FileSystem, directory: str, out: TextIO, *, records: bool) -> tuple[int, int]:
     names = fs.listdir(directory)
-    found = damaged = 0
+    found = 0
+    damaged = 0
     segments = [name for name in names if name.endswith(SEGMENT_SUFFIX)]
     if segments:
         found += len(segments)
@@ -132,7 +133,8 @@ def _dump_snapshots(fs: FileSystem, directory: str, names: list[str], out: TextI
     print(f"snapshots {directory}:", file=out)
     for info in snapshotter.list():
         try:
-            chunks = raw_bytes = 0
+            chunks = 0
+            raw_bytes = 0
             for chunk in snapshotter.open(info):
                 chunks += 1
                 raw_bytes += len(chunk)

@@ -194,7 +194,8 @@ class OsFile:
                     break
                 if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):
                     raise
-                start, offset = offset, size  # the file system does not report holes
+                start = offset  # the file system does not report holes
+                offset = size
             ranges.append((start, offset))
         return ranges
 
@@ -259,7 +260,8 @@ class OsFile:
         return True
 
     def close(self) -> None:
-        fd, self._fd = self._fd, -1
+        fd = self._fd
+        self._fd = -1
         if fd >= 0:
             os.close(fd)
 

@@ -167,7 +167,8 @@ class SnapshotWriter:
 
     def abort(self) -> None:
         """Discard the snapshot and remove its file. Does nothing after a commit, abort or failure."""
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         if file is None:
             return
         file.close()
@@ -386,7 +387,9 @@ def _read_frames(file: File, path: str, info: SnapshotInfo) -> Iterator[tuple[in
     if (index, term) != (info.index, info.term):
         raise CorruptionError(path, 5, f"term {info.term}, index {info.index}", f"term {term}, index {index}", _HINT)
     offset = _HEADER_BYTES
-    chunks = raw_total = stored_total = 0
+    chunks = 0
+    raw_total = 0
+    stored_total = 0
     while True:
         head = file.pread(_FRAME_BYTES, offset)
         if len(head) < _FRAME_BYTES:

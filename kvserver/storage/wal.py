@@ -239,7 +239,8 @@ class Wal:
         for file in (self._file, self._next_file):
             if file is not None:
                 file.close()
-        self._file = self._next_file = None
+        self._file = None
+        self._next_file = None
 
     # -- reading --------------------------------------------------------------------------------------------------
 
@@ -326,7 +327,8 @@ class Wal:
                 if not found and reader.end != begin:
                     raise WalError(f"{path}: no frame begins at byte {begin}; restore this member from a backup")
                 begin = 0
-                chain, ending = reader.chain, (header.sequence, reader.end)
+                chain = reader.chain
+                ending = (header.sequence, reader.end)
                 if last and self._file is None:
                     self._adopt_tail(path, reader)
             except OSError as error:
@@ -363,7 +365,8 @@ class Wal:
         except OSError as error:
             raise self._fail(error) from error
         self._file = file
-        self._offset, self._chain = reader.end, reader.chain
+        self._offset = reader.end
+        self._chain = reader.chain
         self._zeroed_end = reader.end
 
     def _resize_tail(self, file: File, end: int) -> None:
@@ -469,7 +472,8 @@ class Wal:
             record_bytes = RECORD_HEAD_BYTES + len(record[1])
             if part and part_bytes + record_bytes > self._options.frame_bytes_max:
                 yield part
-                part, part_bytes = [], 0
+                part = []
+                part_bytes = 0
             part.append(record)
             part_bytes += record_bytes
         yield part
@@ -647,11 +651,14 @@ class Wal:
         file.fdatasync()  # also syncs the file size
         self._fs.rename(join(self.directory, NEXT_NAME), segment_path(self.directory, sequence))
         self._fs.fsync_dir(self.directory)
-        old, self._file, self._next_file = self._file, file, None
+        old = self._file
+        self._file = file
+        self._next_file = None
         if old is not None:
             old.close()
         self._sequence = sequence
-        self._offset = self._zeroed_end = len(beginning)
+        self._offset = len(beginning)
+        self._zeroed_end = self._offset
         self._segment_size = self._next_size
         self._prepare_after = 0
 

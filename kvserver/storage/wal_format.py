@@ -136,7 +136,8 @@ def unpack_records(payload: bytes) -> Iterator[tuple[int, bytes]]:
     Raises:
         ValueError: A record extends past the end of the payload.
     """
-    offset, end = 0, len(payload)
+    offset = 0
+    end = len(payload)
     while offset < end:
         if offset + RECORD_HEAD.size > end:
             raise ValueError(f"a truncated record header at byte {offset} of {end}")

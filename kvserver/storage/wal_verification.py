@@ -155,14 +155,20 @@ class SegmentReader:
             CorruptionError: The segment is corrupt. See the module docstring.
         """
         header = self.header()
-        offset, chain = header.end, header.chain
-        self.end, self.chain = offset, chain
-        window, base = b"", offset
-        size, sequence = self._size, self._sequence
+        offset = header.end
+        chain = header.chain
+        self.end = offset
+        self.chain = chain
+        window = b""
+        base = offset
+        size = self._size
+        sequence = self._sequence
         while True:
             start = offset - base
             if start + HEADER_BYTES > len(window) and base + len(window) < size:
-                window, base, start = self._file.pread(limits.WAL_READ_BYTES, offset), offset, 0
+                window = self._file.pread(limits.WAL_READ_BYTES, offset)
+                base = offset
+                start = 0
             if start + HEADER_BYTES > len(window):
                 break
             head = window[start : start + HEAD_BYTES]
@@ -178,7 +184,8 @@ class SegmentReader:
                 if end > size:
                     break
                 window = self._file.pread(max(end - offset, limits.WAL_READ_BYTES), offset)
-                base, start = offset, 0
+                base = offset
+                start = 0
             payload_start = start + HEADER_BYTES
             stored = window[payload_start : payload_start + stored_bytes]
             chain = crc32c_extend(crc32c_extend(chain, head), stored)
@@ -187,7 +194,9 @@ class SegmentReader:
             frame = Frame(offset, end, record_type, flags, stored, raw_bytes, chain)
             offset = end
             # Set before yielding, so that a caller that stops early knows how much of the log is valid.
-            self.end, self.chain, self.last_start = offset, chain, frame.offset
+            self.end = offset
+            self.chain = chain
+            self.last_start = frame.offset
             yield frame
         self.torn = self._classify_end(offset)
 

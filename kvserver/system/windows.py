@@ -19,7 +19,9 @@ _GENERIC_WRITE = 0x4000_0000
 _FILE_SHARE_READ = 0x1
 _FILE_SHARE_READ_WRITE_DELETE = 0x7
 _FILE_ATTRIBUTE_NORMAL = 0x80
-_CREATE_NEW, _OPEN_EXISTING, _OPEN_ALWAYS = 1, 3, 4
+_CREATE_NEW = 1
+_OPEN_EXISTING = 3
+_OPEN_ALWAYS = 4
 _INVALID_HANDLE_VALUE = HANDLE(-1).value
 _EVENT_MODIFY_STATE = 0x2
 _PROCESS_SUSPEND_RESUME = 0x800
@@ -40,7 +42,8 @@ _native = ctypes.WinDLL("ntdll")
 
 
 def _declare(function: Any, result: type, *arguments: type) -> Callable[..., int]:
-    function.restype, function.argtypes = result, arguments
+    function.restype = result
+    function.argtypes = arguments
     declared: Callable[..., int] = function
     return declared
 

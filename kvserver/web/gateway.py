@@ -160,7 +160,8 @@ def read_call_head(rpc: Rpc, headers: HTTPHeaders) -> CallHead:
     metadata: dict[bytes, bytes] = {}
     timeout_seconds = None
     for name in headers:
-        lower, value = name.lower(), headers.get_list(name)[0]
+        lower = name.lower()
+        value = headers.get_list(name)[0]
         if lower == "authorization":
             metadata[b"authorization"] = value.encode("latin1")
         elif lower.startswith("grpc-metadata-"):
@@ -294,7 +295,8 @@ class UnaryCall:
             self._exchange.send_json(HTTP_STATUS.get(code, 500), error_body(code, message))
 
     def _take(self) -> bool:
-        was_open, self._open = self._open, False
+        was_open = self._open
+        self._open = False
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -389,7 +391,8 @@ class StreamCall:
         self._half_close()
 
     def _message(self, value: bytes) -> None:
-        if self._half_closed or (not self._rpc.client_streaming and self._handler is not None):
+        has_unary_request = not self._rpc.client_streaming and self._handler is not None
+        if self._half_closed or has_unary_request:
             return  # like Go's decoder, ignore everything after a unary request's first value
         message = self._rpc.request.from_json(value)
         handler = self._open_handler()
@@ -564,7 +567,8 @@ class StreamCall:
             self._exchange.start_stream(200, MESSAGE_TYPE if self.buffered_bytes else JSON_TYPE)
         data = take_write(self._queue)
         if self._end is not None and not self._queue and not self._unconverted:
-            end, self._end = self._end, None
+            end = self._end
+            self._end = None
             self._release()
             self._exchange.end_stream(data + end)
         elif data:

@@ -73,13 +73,12 @@ class HeadCache:
         assert isinstance(headers, ParsedHeaders)
         headers.complete()
         length = headers.get("Content-Length") or "0"
-        if (
-            start_line.version != "HTTP/1.1"
-            or any(name in headers for name in _SLOW_PATH_HEADERS)
-            or (headers.get("Connection") or "keep-alive").lower() != "keep-alive"
-            or not (length.isascii() and length.isdecimal() and len(length) < 10)
-            or int(length) + len(data) > _READ_BYTES
-        ):
+        if start_line.version != "HTTP/1.1" or any(name in headers for name in _SLOW_PATH_HEADERS):
+            return None
+        keeps_alive = (headers.get("Connection") or "keep-alive").lower() == "keep-alive"
+        is_valid_length = length.isascii() and length.isdecimal() and len(length) < 10
+        fits_one_read = is_valid_length and int(length) + len(data) <= _READ_BYTES
+        if not (keeps_alive and fits_one_read):
             return None
         target = self._site.target_of(start_line, headers)
         if target.is_stream or headers.connection == CLOSE:
@@ -230,7 +229,8 @@ class FastPathConnection(Exchange):
 
     def _write_later(self, pieces: Sequence[bytes]) -> None:
         """Write the rest of a response as the socket allows, one write per loop iteration."""
-        unsent = self._unsent = deque(pieces)
+        unsent = deque(pieces)
+        self._unsent = unsent
         self._charge.resize(len(self._partial_write) + sum(map(len, pieces)))
         self._loop.add_writer(self.sock.fileno(), lambda: self._write(self._partial_write or take_write(unsent)))
 
@@ -259,7 +259,8 @@ class FastPathConnection(Exchange):
                 return
             self._stop_writing()
         self.phase = Phase.HEAD
-        kept, self._pipelined = self._pipelined, b""
+        kept = self._pipelined
+        self._pipelined = b""
         if self._ended or self.closes:
             self.close()
         elif kept:

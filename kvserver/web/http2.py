@@ -87,7 +87,8 @@ class Http2Exchange(StreamingExchange):
 
     def on_drained(self) -> None:
         """Handle the flush of all buffered response data."""
-        written, self._written = self._written, None
+        written = self._written
+        self._written = None
         if written is not None:
             written()
 

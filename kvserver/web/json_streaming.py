@@ -27,7 +27,8 @@ from kvserver.web.jsonpb import Codec, codec_of
 Slices = Generator[None, None, list[bytes]]
 """A generator that yields after each slice and returns the JSON in parts."""
 
-_VARINT, _LENGTH_DELIMITED = 0, 2
+_VARINT = 0
+_LENGTH_DELIMITED = 2
 """The only wire types that etcd's messages use."""
 
 
@@ -180,7 +181,8 @@ def _base64(reader: _Reader, size: int) -> Slices:
 def _end_of_whole_fields(data: bytes) -> int:
     """Return the end offset of the last complete field. Hot path: one iteration per key of a large response."""
     size = len(data)
-    start = end = 0
+    start = 0
+    end = 0
     try:
         while end <= size:
             start = end
@@ -210,7 +212,8 @@ def _field_at(data: bytes, position: int) -> tuple[int, int, int]:
 
 def _varint_at(data: bytes, position: int) -> tuple[int, int]:
     """Return a varint's value and end offset."""
-    value = shift = 0
+    value = 0
+    shift = 0
     while (byte := data[position]) >= 0x80:
         value |= (byte & 0x7F) << shift
         shift += 7

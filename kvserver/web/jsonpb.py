@@ -82,10 +82,14 @@ def _list_emitter(emit: Emit) -> Emit:
 
 def _emit_key_value(kv: Any) -> bytes:
     """Encode a KeyValue in one step. Hot path: large responses consist of little else."""
-    key, created, modified, version = kv.key, kv.create_revision, kv.mod_revision, kv.version
+    key = kv.key
+    created = kv.create_revision
+    modified = kv.mod_revision
+    version = kv.version
     if not (key and created and modified and version):
         return codec_of(KeyValue.DESCRIPTOR).emit(kv)
-    value, lease = kv.value, kv.lease
+    value = kv.value
+    lease = kv.lease
     return b'{"key":"%b","create_revision":"%d","mod_revision":"%d","version":"%d"%b%b}' % (
         b2a_base64(key, newline=False),
         created,
@@ -335,12 +339,15 @@ class Codec:
     def _compile(self) -> tuple[tuple[str, bytes, Emit, bool], ...]:
         emitters = []
         for field in self.descriptor.fields:
-            emit, read = _field_emitter(field), _field_reader(field)
+            emit = _field_emitter(field)
+            read = _field_reader(field)
             self._value_emitters[field.name] = emit
             if is_repeated(field):
-                emit, read = _list_emitter(emit), _list_reader(read)
+                emit = _list_emitter(emit)
+                read = _list_reader(read)
             emitters.append((field.name, b'"' + field.name.encode() + b'":', emit, field.has_presence))
-            self._readers[field.name] = self._readers[field.json_name] = (field.name, read)
+            self._readers[field.name] = (field.name, read)
+            self._readers[field.json_name] = (field.name, read)
             if field.containing_oneof is not None:
                 self._numbers[field.name] = field.number
         self._emitters = tuple(emitters)
@@ -442,5 +449,6 @@ def codec_of(descriptor: Descriptor) -> Codec:
     """Return the shared codec for a message type."""
     codec = _CODECS.get(descriptor.full_name)
     if codec is None:
-        codec = _CODECS[descriptor.full_name] = Codec(descriptor)
+        codec = Codec(descriptor)
+        _CODECS[descriptor.full_name] = codec
     return codec

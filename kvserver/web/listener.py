@@ -37,7 +37,8 @@ from kvserver.wire.server import peer_address
 
 log = logging.getLogger(__name__)
 
-_RETRY_SECONDS_MIN, _RETRY_SECONDS_MAX = 0.005, 1.0
+_RETRY_SECONDS_MIN = 0.005
+_RETRY_SECONDS_MAX = 1.0
 _BACKLOG = 4096
 SWEEP_SECONDS = 1.0
 _WILDCARDS = frozenset(("0.0.0.0", "::"))
@@ -148,7 +149,8 @@ class Listener:
                 place = (address.host, address.port, address.path)
                 sock = bound.get(place) if address.port or address.path else None  # each port 0 is a distinct port
                 if sock is None:
-                    sock = bound[place] = (self._bind_unix if address.path else self._bind_tcp)(url, address)
+                    sock = (self._bind_unix if address.path else self._bind_tcp)(url, address)
+                    bound[place] = sock
                 (self._secure if address.secure else self._plain).add(sock)
                 if address.path:
                     urls.append(url)
@@ -421,7 +423,8 @@ class Listener:
             if self._logged > limits.REFUSED_CONNECTION_LOGS_PER_SECOND:
                 extra = self._logged - limits.REFUSED_CONNECTION_LOGS_PER_SECOND
                 log.warning("%d more connections were closed", extra)
-            self._log_second, self._logged = second, 0
+            self._log_second = second
+            self._logged = 0
         self._logged += 1
         if self._logged <= limits.REFUSED_CONNECTION_LOGS_PER_SECOND:
             shown = f"; first bytes {first!r}" if first else ""

@@ -86,7 +86,8 @@ class RpcTarget:
 
     def run(self, exchange: Exchange, body: bytes) -> None:
         """Make the unary call."""
-        call = exchange.call = UnaryCall(exchange, self._rpc)
+        call = UnaryCall(exchange, self._rpc)
+        exchange.call = call
         call.start(self._head, body, self._message_bytes_max)
 
 
@@ -159,7 +160,8 @@ class Site:
         """Return a request's target, cached per distinct head."""
         target = headers.target
         if target is None:
-            target = headers.target = self._target(start_line, headers)
+            target = self._target(start_line, headers)
+            headers.target = target
         return target
 
     def _target(self, start_line: RequestStartLine, headers: ParsedHeaders) -> Target:
@@ -228,7 +230,8 @@ class Site:
 
     def _set_cors_headers(self, headers: ParsedHeaders) -> None:
         origin = "*" if self._any_origin else headers.get("Origin")
-        if origin is not None and (self._any_origin or origin in self._origins):
+        is_allowed = self._any_origin or origin in self._origins
+        if origin is not None and is_allowed:
             headers.cors = (
                 b"Access-Control-Allow-Headers: accept, content-type, authorization\r\n"
                 b"Access-Control-Allow-Methods: POST, GET, OPTIONS, PUT, DELETE\r\n"

@@ -95,9 +95,12 @@ class WebServer:
             )
 
         # TLS requests may name any host: a DNS rebinding attacker's name does not match this server's certificate.
-        plain, encrypted = site(config.host_whitelist), site(("*",))
-        self._plain_http, self._plain_http2 = HttpConnections(plain), Http2Requests(plain)
-        self._encrypted_http, self._encrypted_http2 = HttpConnections(encrypted), Http2Requests(encrypted)
+        plain = site(config.host_whitelist)
+        encrypted = site(("*",))
+        self._plain_http = HttpConnections(plain)
+        self._plain_http2 = Http2Requests(plain)
+        self._encrypted_http = HttpConnections(encrypted)
+        self._encrypted_http2 = Http2Requests(encrypted)
         self._is_grpc_only = bool(config.listen_client_http_urls)
         self._metrics_http = HttpConnections(
             Site(pages, {}, max_request_bytes=config.max_request_bytes, metrics_only=True)

@@ -81,7 +81,9 @@ class UnaryFuture(asyncio.Future[bytes]):
     def _abandon(self) -> None:
         if self.runs_to_end:
             successor = UnaryFuture(loop=self.get_loop())
-            successor.connection, successor.request, successor.runs_to_end = self.connection, None, True
+            successor.connection = self.connection
+            successor.request = None
+            successor.runs_to_end = True
             successor.successor = None
             successor.add_done_callback(_mark_retrieved)
             if self.connection.hand_over(self, successor):
@@ -359,7 +361,8 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         if timeout_seconds is None:
             future.deadline = None
         else:
-            deadline = future.deadline = self._loop.time() + timeout_seconds
+            deadline = self._loop.time() + timeout_seconds
+            future.deadline = deadline
             if deadline < self._next_deadline:
                 self._arm(deadline)
         self.start_unary(future, path, message, timeout_seconds, tuple(metadata) if metadata else ())
@@ -459,7 +462,8 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         self._dirty = True
         self.receive(bytes(data))  # Python 3.11 on Windows gives a bytearray; bytes are not copied
         if self._greeted_future is not None and (self.greeted or self.closing):
-            greeted, self._greeted_future = self._greeted_future, None
+            greeted = self._greeted_future
+            self._greeted_future = None
             if not greeted.done():
                 if self.closing:
                     greeted.set_exception(ConnectionError(str(self.fault or "connection closed")))
@@ -478,7 +482,8 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
             self._greeted_future.set_exception(error or ConnectionError(reason))
         if not self._closed_future.done():
             self._closed_future.set_result(None)
-        callbacks, self._close_callbacks = self._close_callbacks, []
+        callbacks = self._close_callbacks
+        self._close_callbacks = []
         for callback in callbacks:
             callback(self)
 
@@ -515,7 +520,8 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         if self._pumped:
             self.after_output()
         self._dirty = False
-        if self._out or (self._ready and not self._paused and self._send_window > 0):
+        can_send_queued = self._ready and not self._paused and self._send_window > 0
+        if self._out or can_send_queued:
             self._wake()
         elif self.closing or (self.draining and not self._streams):
             if self.fault is not None:

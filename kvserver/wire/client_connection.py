@@ -350,7 +350,8 @@ class ClientConnection(Http2Connection):
             self.draining = True
 
     def _start_slowly(self, completion: Completion, block: bytes, message: bytes) -> None:
-        stream = self._streams[completion.stream_id] = _UnaryStream(self, completion)
+        stream = _UnaryStream(self, completion)
+        self._streams[completion.stream_id] = stream
         self._out.append(frames.header_frames(stream.stream_id, block, end_stream=False))
         stream.send_framed(frame_message(message))
         stream.end_sending()
@@ -407,11 +408,9 @@ class ClientConnection(Http2Connection):
         entry = self._streams.get(completion.stream_id)
         if entry is None:
             return False
-        successor.stream_id, successor.deadline, successor.message = (
-            completion.stream_id,
-            completion.deadline,
-            completion.message,
-        )
+        successor.stream_id = completion.stream_id
+        successor.deadline = completion.deadline
+        successor.message = completion.message
         if isinstance(entry, _UnaryStream):
             entry._completion = successor
         else:
@@ -499,7 +498,8 @@ class ClientConnection(Http2Connection):
             self._fail_waiting()
 
     def _fail_waiting(self) -> None:
-        waiting, self._waiting = self._waiting, deque()
+        waiting = self._waiting
+        self._waiting = deque()
         for item in waiting:
             if isinstance(item, CallStream):
                 item._ended = True
@@ -627,7 +627,8 @@ class ClientConnection(Http2Connection):
             return None
         if isinstance(entry, CallStream):
             return entry
-        stream = self._streams[stream_id] = _UnaryStream(self, entry)  # type: ignore[arg-type]
+        stream = _UnaryStream(self, entry)  # type: ignore[arg-type]
+        self._streams[stream_id] = stream
         stream._half_closed = True
         if stream._completion.message is not None:
             stream._headers_seen = True

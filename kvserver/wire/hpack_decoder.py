@@ -278,7 +278,8 @@ class HeaderDecoder(Generic[_Value]):
                     index = byte & 0x3F
                     full = 0x3F
                 else:
-                    index = full = byte & 0x0F
+                    index = byte & 0x0F
+                    full = index
                     if index != 0x0F:  # lower indices are static names, never grpc-timeout
                         return None
                 if index == full:
@@ -367,7 +368,8 @@ def _value_step(key: int) -> tuple[int, bytes]:
         if flags & HUFFMAN_EMIT_SYMBOL:
             output += bytes((symbol,))
     _value_ends[state << 8] = bool(flags & HUFFMAN_COMPLETE)
-    step = _value_steps[key] = (state << 8, output)
+    step = (state << 8, output)
+    _value_steps[key] = step
     return step
 
 

@@ -254,6 +254,7 @@ class Http2Connection:
     def _send_data(self, stream: OutStream, data: bytes) -> None:
         """Send or queue framed messages of a stream."""
         size = len(data)
+        # Fast path: nothing is queued ahead, and the data fits in one frame and both windows.
         if (
             not stream.buffered_bytes
             and size <= self._peer_frame_max

@@ -71,7 +71,8 @@ class HttpCall(OutStream):
             raise StreamFaultError(self.stream_id, ErrorCode.FLOW_CONTROL_ERROR, "stream window exceeded")
         if self._missing_bytes is not None:
             self._missing_bytes -= len(payload)
-            if self._missing_bytes < 0 or (end_stream and self._missing_bytes):
+            ends_early = end_stream and self._missing_bytes > 0
+            if self._missing_bytes < 0 or ends_early:
                 raise StreamFaultError(
                     self.stream_id, ErrorCode.PROTOCOL_ERROR, "the body does not match content-length"
                 )
@@ -152,6 +153,7 @@ class HttpCall(OutStream):
         """Send a complete response."""
         conn = self._conn
         size = len(body)
+        # The fast path below needs a complete request, and a response that fits in one frame and both windows.
         if (
             self.closed
             or not self._half_closed

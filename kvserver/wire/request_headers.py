@@ -40,7 +40,8 @@ class Metadata(Mapping[bytes, bytes]):
             return self._raw[name]
         value = self._decoded.get(name)
         if value is None:
-            value = self._decoded[name] = decode_binary(self._raw[name])
+            value = decode_binary(self._raw[name])
+            self._decoded[name] = value
         return value
 
     def __contains__(self, name: object) -> bool:

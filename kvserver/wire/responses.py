@@ -120,6 +120,7 @@ class StreamingCall(OutStream):
         size = len(message)
         window = self.send_window - size - 5
         conn_window = conn._send_window - size - 5
+        # The fast path below needs an open stream with an empty queue, and room in one frame and both windows.
         if (
             size > conn._fast_max
             or window < 0
@@ -218,12 +219,8 @@ class StreamingCall(OutStream):
 
     def after_pump(self) -> None:
         """Notify the handler once the queue has drained to the low-water mark."""
-        if (
-            self._above_high_water
-            and self.buffered_bytes <= self.conn.limits.low_water_bytes
-            and not self.closed
-            and self.handler is not None
-        ):
+        has_drained = self._above_high_water and self.buffered_bytes <= self.conn.limits.low_water_bytes
+        if has_drained and not self.closed and self.handler is not None:
             self._above_high_water = False
             self.conn._guard(self, self.handler.on_drained)
 
@@ -408,7 +405,8 @@ class RespondingConnection(Http2Connection):
         """Return the unary call if it still awaits its response."""
         entry = self._streams.get(stream_id)
         if isinstance(entry, Route):
-            call = self._streams[stream_id] = UnaryCall(self, stream_id, entry, None)
+            call = UnaryCall(self, stream_id, entry, None)
+            self._streams[stream_id] = call
             return call
         if isinstance(entry, RoutedHead):
             return self._receiving(stream_id, entry)
@@ -461,7 +459,8 @@ class RespondingConnection(Http2Connection):
 
     def _receiving(self, stream_id: int, head: RoutedHead) -> UnaryCall:
         """Take a unary call off the hot path while its request is being received."""
-        call = self._streams[stream_id] = UnaryCall(self, stream_id, head.route, head)
+        call = UnaryCall(self, stream_id, head.route, head)
+        self._streams[stream_id] = call
         call.assembler = MessageAssembler(self.limits.message_bytes_max, gzip=head.gzip)
         return call
 

@@ -174,7 +174,8 @@ class GrpcServer:
 
     async def shutdown(self, grace_seconds: float) -> None:
         """Shut down gracefully: :meth:`drain`, wait up to ``grace_seconds``, then close all connections."""
-        idle = self._idle = asyncio.Event()
+        idle = asyncio.Event()
+        self._idle = idle
         self.drain()
         if not self._connections:
             return
@@ -225,7 +226,8 @@ class GrpcServer:
         """Process the batched reads and write the responses. Runs in the next loop iteration unless called earlier."""
         if not self._batch:
             return
-        batch, self._batch = self._batch, []
+        batch = self._batch
+        self._batch = []
         for connection, data in batch:
             connection._is_batched = False
             connection._dirty = True
@@ -401,7 +403,8 @@ class _Protocol(ServerConnection, asyncio.Protocol):
         if self._pumped:
             self.after_output()
         self._dirty = False
-        if self._out or (self._ready and not self._paused and self._send_window > 0):
+        can_send_queued = self._ready and not self._paused and self._send_window > 0
+        if self._out or can_send_queued:
             self._wake()
         elif self._goaway_sent and self.drained:
             self._linger_close(transport)
@@ -470,7 +473,8 @@ class _Protocol(ServerConnection, asyncio.Protocol):
         """Abort the connection immediately."""
         _log.info("dropping the connection of %s: %s", self.peer, reason)
         self.closing = True  # also discard data that was already read
-        transport, self._transport = self._transport, None
+        transport = self._transport
+        self._transport = None
         if transport is not None:
             transport.abort()
 

@@ -296,7 +296,8 @@ class ServerConnection(RespondingConnection):
 
     def _open_http(self, stream_id: int, head: HttpHead, end_stream: bool) -> None:
         self.serves_http = True
-        call = self._streams[stream_id] = HttpCall(self, stream_id, head)
+        call = HttpCall(self, stream_id, head)
+        self._streams[stream_id] = call
         call.begin(head)
         if end_stream:
             call.receive(b"", 0, True)
@@ -463,7 +464,8 @@ class ServerConnection(RespondingConnection):
         if isinstance(stream, OutStream):
             return stream
         if isinstance(stream, Route):
-            call = self._streams[stream_id] = UnaryCall(self, stream_id, stream, None)
+            call = UnaryCall(self, stream_id, stream, None)
+            self._streams[stream_id] = call
             return call
         if isinstance(stream, RoutedHead):
             return self._receiving(stream_id, stream)

@@ -87,7 +87,8 @@ class Healer:
     def report(self) -> ReportResponse:
         """Return the cluster's health report. Only the leader knows which members are silent."""
         self._observe()
-        raft, detector = self._engine.raft, self._policy.detector
+        raft = self._engine.raft
+        detector = self._policy.detector
         report = ReportResponse(size=wanted_size(self._engine.machine.membership), leader=raft.leader_id)
         if raft.is_leader:
             report.waiting.extend(self._policy.waiting())
@@ -99,7 +100,8 @@ class Healer:
 
     def samples(self) -> Mapping[str, Value]:
         """Return the healing metrics. A source for ``metrics.Metrics``."""
-        report, state = self.report(), self._engine.machine.conf_state
+        report = self.report()
+        state = self._engine.machine.conf_state
         return {
             "kvserver_cluster_size": report.size,
             "kvserver_cluster_voters": len(state.voters),

@@ -32,7 +32,9 @@ from kvserver.errors import Code, KvError
 from kvserver.node.core.membership import Member, Membership, addition, move, promotion, removal
 from kvserver.raft import ConfChange, RawNode
 
-SIZE, SHRINKING, REPLACED = "size", "shrinking", "replaced"
+SIZE = "size"
+SHRINKING = "shrinking"
+REPLACED = "replaced"
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,9 +164,11 @@ class HealingPolicy:
         if not raft.is_leader:
             return
         if raft.term != self._term:
-            self._term, self._awaited_index = raft.term, raft.last_index()
+            self._term = raft.term
+            self._awaited_index = raft.last_index()
             self.detector = FailureDetector(self._times.lapse_seconds)
-            self._asking_since, self._moves = {}, {}
+            self._asking_since = {}
+            self._moves = {}
         status = raft.status()
         self.detector.observe(status, self._now)
         members = [member for member in membership.members() if member.member_id in status.progress]
@@ -297,9 +301,15 @@ class HealingPolicy:
         return HandoverDecision(target.member_id, f"handed leadership to {_named(target)}, which stays a voter")
 
     def _promote(self) -> MemberDecision | None:
-        ready, count = self._ready(), len(self._voters)
+        ready = self._ready()
+        count = len(self._voters)
         grows = count < wanted_size(self._membership) and len(ready) >= 2
-        if not ready or not (count % 2 == 0 or (grows and self._count_healthy(self._voters) == count)):
+        if not ready:
+            return None
+        has_vacancy = count % 2 == 0
+        # Growing passes through an even number of voters, which needs a larger quorum and tolerates no more failures.
+        can_grow = grows and self._count_healthy(self._voters) == count
+        if not (has_vacancy or can_grow):
             return None
         spare = min(ready, key=lambda one: (one.member_id != self._successor, _succeeds_any(one, self._voters)))
         words = f"promoted {_named(spare)}: there are {count + 1} voters now"
@@ -346,10 +356,13 @@ class HealingPolicy:
         reasons += [f"a spare cannot be promoted: {obstacle}" for obstacle in obstacles if obstacle]
         for voter in self._voters:
             twin = self._namesake(voter)
-            if self._is_healthy(voter) and twin and twin.is_learner and twin.name == voter.name:
+            if twin is None or not twin.is_learner:
+                continue
+            if twin.name == voter.name and self._is_healthy(voter):
                 places = " and ".join(",".join(one.peer_urls) for one in (voter, twin))
                 reasons.append(f"two machines run as {voter.name}, at {places}: stop one, or give it another --name")
-        count, size = len(self._voters), wanted_size(self._membership)
+        count = len(self._voters)
+        size = wanted_size(self._membership)
         if SHRINKING in self._membership.settings and count > size:
             reasons.append(f"{count} voters become {size}, as soon as enough of those that stay have kept up")
         elif count > size and count % 2 == 0:

@@ -110,7 +110,8 @@ class Bootstrapper:
             await channel.close()
 
     async def _rounds(self) -> None:
-        logged, delay = "", limits.JOIN_PAUSE_SECONDS_MIN
+        logged = ""
+        delay = limits.JOIN_PAUSE_SECONDS_MIN
         warned_at = self._clock.monotonic()
         while not self._home.record.cluster_id:
             try:
@@ -135,7 +136,8 @@ class Bootstrapper:
 
     async def _round(self) -> str:
         """Poll all machines and take one step. Return the reason for waiting, if any."""
-        config, home = self._config, self._home
+        config = self._config
+        home = self._home
         try:
             self._token = JoinToken.read(config.token_file)
         except ConfigError as error:
@@ -277,7 +279,8 @@ class Bootstrapper:
         log.info("bootstrapping cluster %x with %s", proposal.cluster_id, ", ".join(map(str, proposal.founders)))
 
     async def _join(self, machine: Applicant, cluster_id: int, url: str, terms: Json) -> None:
-        config, home = self._config, self._home
+        config = self._config
+        home = self._home
         if terms["plain_peers"] and not config.has_own_peer_certificate:
             machine = replace(machine, peer_urls=addresses.with_scheme(machine.peer_urls, secure=False))
         if config.name == DEFAULT_NAME and (former := terms.get("names", {}).get(machine.peer_urls[0])):

@@ -299,7 +299,8 @@ class Formation:
 
     def _yields_to(self, twin: MachineStatus) -> bool:
         """Return whether another machine with this machine's ID keeps it. Of two that have moved, exactly one does."""
-        if twin.cluster_id or not (twin.promise and twin.promise.has_moved(twin.machine)):
+        twin_has_moved = twin.promise and twin.promise.has_moved(twin.machine)
+        if twin.cluster_id or not twin_has_moved:
             return True
         return (twin.machine.peer_urls, twin.machine.name) < (self._machine.peer_urls, self._machine.name)
 
@@ -374,7 +375,8 @@ class Formation:
         for founder in self._seen:
             for url in founder.peer_urls:
                 answer = answers.get(url)
-                if founder != self._machine and (answer is None or answer.machine != founder):
+                has_responded = answer is not None and answer.machine == founder
+                if founder != self._machine and not has_responded:
                     return f"{founder.name} has not responded at {url}, its --initial-advertise-peer-urls"
         return ""
 

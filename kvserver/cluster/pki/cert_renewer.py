@@ -121,9 +121,12 @@ class CertRenewer:
 
     def offer_admin_env(self) -> None:
         """Write ``admin.env`` once, if the member's client port is secured by the cluster's CAs."""
-        given, home = self.given, self.home
+        given = self.given
+        home = self.home
         has_own = not given.cert_dir and (given.cert_file or given.trusted_ca_file)
-        if not (self._has_admin_env or has_own) and (home.path / "admin.crt").exists():
+        if self._has_admin_env or has_own:
+            return
+        if (home.path / "admin.crt").exists():
             urls = self.engine.background_tasks.client_urls
             home.write_admin_env([url for url in urls if not addresses.are_plain([url])] or urls)
             self._has_admin_env = True
@@ -159,14 +162,18 @@ class CertRenewer:
         try:
             for name, text in only(self.ledger.authorities(), (MEMBERS_REVOKED, CLIENTS_REVOKED)).items():
                 stored = self.home.read(name).get(name)
-                if text != stored and (not stored or revoked_serials(text.encode()) - revoked_serials(stored.encode())):
+                if text == stored:
+                    continue
+                revokes_more = not stored or revoked_serials(text.encode()) - revoked_serials(stored.encode())
+                if revokes_more:
                     self.home.write({name: text})
         except (OSError, ValueError) as error:
             _warn(str(error))  # the next round writes them again
 
     def _listed_record(self) -> MachineRecord:
         """Return the record that lets a statically bootstrapped member switch to ``--join``."""
-        config, engine = self.config, self.engine
+        config = self.config
+        engine = self.engine
         own = engine.machine.membership.get(engine.member_id)
         if own is None:
             return self.home.record
@@ -180,7 +187,9 @@ class CertRenewer:
 
     async def _keep_record(self) -> None:
         """Update the record and the stored peer addresses, and report a changed address to the cluster."""
-        config, engine, record = self.config, self.engine, self.home.record
+        config = self.config
+        engine = self.engine
+        record = self.home.record
         peer_urls = config.initial_advertise_peer_urls
         if self.given.join:
             machine = Applicant(engine.member_id, config.name, peer_urls)
@@ -202,7 +211,9 @@ class CertRenewer:
         self.home.save_peers(self.given.join, [url for member in others for url in member.peer_urls])
 
     async def _keep_certificates(self) -> None:
-        home, member_id, public = self.home, self.engine.member_id, self.ledger.authorities()
+        home = self.home
+        member_id = self.engine.member_id
+        public = self.ledger.authorities()
         if home.read(*public) != public:
             home.write(public)
         self.signer.ask_for_keys()
@@ -235,7 +246,8 @@ class CertRenewer:
 
     def _revocation_problem(self) -> str:
         """Return advice if the revocation lists in this member's flags lack entries that the cluster has revoked."""
-        wanted, path = self.ledger.authorities().get(CLIENTS_REVOKED), self.config.client_tls.crl_file
+        wanted = self.ledger.authorities().get(CLIENTS_REVOKED)
+        path = self.config.client_tls.crl_file
         if not wanted or path == str(self.home.path / CLIENTS_REVOKED):
             return ""
         problem = (
@@ -249,7 +261,9 @@ class CertRenewer:
 
     async def _check_in(self) -> set[str]:
         """Ask the other machines in turn whether this member was removed, and for a renewal if one is due."""
-        config, engine, home = self.config, self.engine, self.home
+        config = self.config
+        engine = self.engine
+        home = self.home
         token = JoinToken.read(self.given.token_file)
         signing = self._request()
         request = {

@@ -54,7 +54,8 @@ class EntryApplier:
             answers: the list to which (completion, result) pairs are appended.
         """
         due = self.entries
-        self.entries = behind = due[APPLY_ENTRIES_AT_ONCE:]
+        behind = due[APPLY_ENTRIES_AT_ONCE:]
+        self.entries = behind
         entries = iter(due[:APPLY_ENTRIES_AT_ONCE] if behind else due)
         machine = self._machine
         enough = machine.operations + APPLY_OPERATIONS_AT_ONCE
@@ -136,7 +137,8 @@ class JobQueue:
 
     def work(self) -> bool:
         """Run one slice of the next job; return whether more work remains."""
-        running, waiting = self._running, self._waiting
+        running = self._running
+        waiting = self._waiting
         while waiting and len(running) < limits.JOBS_AT_ONCE:
             running.append(waiting.popleft())
         if running:

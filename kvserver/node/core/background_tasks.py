@@ -96,7 +96,8 @@ class BackgroundTasks:
         self._notify_auth_waiters()
 
     def _notify_auth_waiters(self) -> None:
-        waiting, self._auth_waiters = self._auth_waiters, []
+        waiting = self._auth_waiters
+        self._auth_waiters = []
         are_known = knows_users(self._machine.membership.cluster_version)
         may_come = can_know_users(self._releases())
         for ready, until in waiting:
@@ -109,7 +110,8 @@ class BackgroundTasks:
 
     def stop(self, error: KvError) -> None:
         """Fail all waiters."""
-        waiting, self._auth_waiters = self._auth_waiters, []
+        waiting = self._auth_waiters
+        self._auth_waiters = []
         for ready, _ in waiting:
             ready(error)
 
@@ -195,7 +197,8 @@ class BackgroundTasks:
 
     def _maintain_tokens(self, *, leads: bool) -> None:
         """Replicate the tokens used on this member. On the leader, also expire idle tokens."""
-        tokens, now = self._machine.auth.tokens, self._machine.now
+        tokens = self._machine.auth.tokens
+        now = self._machine.now
         uses = tokens.take_unreported(now, limits.TOKENS_PER_ENTRY_MAX)
         if uses:
             self._propose(log_records.TOKENS_USED, log_records.encode_uses(uses), None, None)

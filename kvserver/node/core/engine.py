@@ -470,7 +470,8 @@ class Engine:
         self.drain()
         self.reads_are_local = False
         error = errors.StoppedError()
-        undelivered, self._results = self._results, []
+        undelivered = self._results
+        self._results = []
         for waiting, _ in undelivered:  # left over after a disk failure
             waiting(error)
         for _, _, done, _ in self._proposals.clear():
@@ -609,7 +610,8 @@ class Engine:
                 ready(None)
         if self.admission.waiting:
             self.admission.advance()
-        answers, self._results = self._results, []
+        answers = self._results
+        self._results = []
         return answers
 
     def work(self) -> bool:
@@ -726,12 +728,10 @@ class Engine:
 
     def _maybe_campaign(self) -> None:
         state = self.machine.conf_state
-        if (
-            self._campaign_at is not None
-            and self.machine.applied_index >= self._campaign_at
-            and state.voters == (self.member_id,)
-            and not state.voters_outgoing
-        ):
+        if self._campaign_at is None or self.machine.applied_index < self._campaign_at:
+            return
+        is_sole_voter = state.voters == (self.member_id,) and not state.voters_outgoing
+        if is_sole_voter:  # it needs no votes, so it does not wait for an election timeout
             self._campaign_at = None
             self.raft.campaign()
             self.wake()
@@ -818,7 +818,8 @@ class Engine:
 
     def _start_reads(self) -> None:
         if self.reads_are_local:
-            group, self._reads.waiting = self._reads.waiting, []
+            group = self._reads.waiting
+            self._reads.waiting = []
             for ready, _ in group:
                 ready(None)
         else:
@@ -837,7 +838,8 @@ class Engine:
         """Handle a change of leader, role or term."""
         raft = self.raft
         machine = self.machine
-        led, last_term = self.leader.is_self, self.leader.term
+        led = self.leader.is_self
+        last_term = self.leader.term
         self.leader.note(raft.leader_id, raft.term, self._ticks)
         leads = self.leader.is_self
         self.reads_are_local = False

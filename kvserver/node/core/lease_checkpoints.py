@@ -61,7 +61,9 @@ class LeaseCheckpoints:
     def tick(self) -> None:
         """Checkpoint the leases that are due in the next slice of the sweep."""
         if self._is_enabled and not self._is_proposing:
-            leases = self._unvisited = self._unvisited or self._lessor.all()
+            if not self._unvisited:
+                self._unvisited = self._lessor.all()  # the next sweep starts
+            leases = self._unvisited
             some = leases[-limits.LEASE_LIST_SLICE :]
             del leases[-limits.LEASE_LIST_SLICE :]
             self._propose(some, at_shutdown=False)

@@ -134,7 +134,8 @@ def decode_name(data: bytes) -> tuple[str, int, bytes]:
     try:
         revision, size = _NAME.unpack_from(data, 1)
         start = 1 + _NAME.size
-        user, inner = data[start : start + size].decode(), data[start + size :]
+        user = data[start : start + size].decode()
+        inner = data[start + size :]
     except (struct.error, UnicodeDecodeError) as error:
         raise RecordError(f"cannot decode a named proposal of {len(data)} bytes: {error}") from error
     if not inner:
@@ -259,7 +260,8 @@ def encode_entries(entries: Sequence[Entry]) -> list[bytes]:
     The result is almost always one payload. A batch spans terms only while a member catches up, and exceeds a record
     only if many maximum-size requests arrive together.
     """
-    first, last = entries[0], entries[-1]
+    first = entries[0]
+    last = entries[-1]
     if first is last and not first.type:  # fast path for a sequential client: 0.4 us instead of 2.9
         return [_ENTRY_HEADER.pack(first.index, first.term, 1, 1, len(first.data)) + first.data]
     if first.term != last.term:

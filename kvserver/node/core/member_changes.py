@@ -142,7 +142,8 @@ class MemberChanges:
         elif local.leader_call is None:
             membership = self._machine.membership
             is_late = local.ticks >= self._settings.election_ticks // 2
-            if is_leaderless or (is_late and not _quorum_has_started(membership)):
+            lacks_quorum = is_late and not _quorum_has_started(membership)
+            if is_leaderless or lacks_quorum:
                 self._end(local, self._error_without_quorum(local.change))
 
     def _cancel(self, local: _LocalRequest) -> None:

@@ -120,7 +120,8 @@ class SnapshotSchedule:
         self._running = True
         self._is_saved = False
         self.bytes_since = 0
-        self._waiters, self._next_waiters = self._next_waiters, []
+        self._waiters = self._next_waiters
+        self._next_waiters = []
         machine = self._machine
         self._state_bytes = machine.store.size_bytes
         return SnapshotOrder(machine.applied_index, machine.applied_term, machine.snapshot())
@@ -148,7 +149,8 @@ class SnapshotSchedule:
 
     def _ended(self, result: Result) -> None:
         self._running = False
-        waiters, self._waiters = self._waiters, []
+        waiters = self._waiters
+        self._waiters = []
         for done in waiters:
             done(result)
 
@@ -198,8 +200,10 @@ class GroupCommit:
 
     def next(self) -> LogWrite:
         """Build the next write and mark it as in flight."""
-        ready, self._held = self._held, None
-        marker, self._snapshots.marker = self._snapshots.marker, None
+        ready = self._held
+        self._held = None
+        marker = self._snapshots.marker
+        self._snapshots.marker = None
         if marker is not None and self.is_blocked and ready is not None:
             self._overtaken = ready
             ready = None
@@ -230,7 +234,8 @@ class GroupCommit:
             self._last_marker = marker
             records.append((log_records.HARD_STATE, log_records.encode_hard_state(hard_state)))
             records.append((log_records.SNAPSHOT_MARKER, log_records.encode_marker(marker_index, term)))
-        self.in_flight = write = LogWrite(records, ready, marker_index, first_index, installed_index)
+        write = LogWrite(records, ready, marker_index, first_index, installed_index)
+        self.in_flight = write
         return write
 
     def done(self) -> None:
@@ -256,7 +261,9 @@ class GroupCommit:
             self.is_blocked = False
         if write is None:
             return
-        if self.awaits_retry and (self._snapshots.marker is not None or self.ticks % limits.DISK_RETRY_TICKS == 0):
+        # A snapshot marker releases log segments, so it does not wait for the next periodic retry.
+        is_retry_due = self._snapshots.marker is not None or self.ticks % limits.DISK_RETRY_TICKS == 0
+        if self.awaits_retry and is_retry_due:
             self._requeue(write)
         self.ticks += 1
 

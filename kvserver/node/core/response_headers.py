@@ -51,7 +51,8 @@ class HeaderEncoder:
         if revision == self._cached_revision:
             return self._cache
         number = varint(revision) if revision else b""
-        self._cache = framed = self._heads[len(number)] + number + self._suffix
+        framed = self._heads[len(number)] + number + self._suffix
+        self._cache = framed
         self._cached_revision = revision
         return framed
 

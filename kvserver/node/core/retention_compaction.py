@@ -77,7 +77,8 @@ class AutoCompactor:
             self._next = now + self._interval
         last = None
         while samples and samples[0][0] <= now - self._period:
-            _, target = last = samples.popleft()
+            last = samples.popleft()
+            _, target = last
         if last is not None and not leads:
             samples.appendleft(last)  # keep it in case this member becomes the leader
         return target if leads and target > max(compacted, 1) else 0

@@ -313,7 +313,8 @@ class StateMachine:
         self._alarms: dict[tuple[int, AlarmType.ValueType], None] = {}
         self._latest_name = log_records.CLUSTER, Identity("", 0)
         """The identity prefix of the latest named entry, both encoded and decoded."""
-        self._appliers = self._trusted_appliers = self._normal_appliers()
+        self._appliers = self._normal_appliers()
+        self._trusted_appliers = self._appliers
         """The trusted appliers are for proposals that have passed the permission check."""
         self._has_waiter = True
         self.takes_puts = True
@@ -423,6 +424,7 @@ class StateMachine:
                 return self._apply_txn_of(who, inner, request, applier)
             if request is None and inner[0] in _PARSERS:
                 request = _PARSERS[inner[0]](inner[1:])
+            # Fast path: a plain put to a permitted key needs no further check.
             if (
                 request.__class__ is not PutRequest
                 or request.lease
@@ -542,9 +544,8 @@ class StateMachine:
         if not isinstance(request, Txn):
             return self._apply_txn_of(None, data, request, self._apply_txn)
         self.txns += 1
-        if (request.has_ranges or request.length > APPLY_KEYS_AT_ONCE) and (
-            touches_more(self.store, request, APPLY_KEYS_AT_ONCE)
-        ):
+        may_be_long = request.has_ranges or request.length > APPLY_KEYS_AT_ONCE
+        if may_be_long and touches_more(self.store, request, APPLY_KEYS_AT_ONCE):
             return LongEntry(execute_slices(self.store, request, self.headers.framed))
         if request.length > TXN_OPERATIONS_FEW:
             self.operations += request.length
@@ -788,7 +789,8 @@ class StateMachine:
 
         NOSPACE rejects growth, CORRUPT rejects key and lease writes, and authentication rejects anonymous writes.
         """
-        self._appliers = self._trusted_appliers = self._normal_appliers()
+        self._appliers = self._normal_appliers()
+        self._trusted_appliers = self._appliers
         if self.no_space:
             self._appliers[log_records.PUT[0]] = self._reject_growth
             self._appliers[log_records.LEASE_GRANT[0]] = self._reject_growth
@@ -881,7 +883,8 @@ class StateMachine:
             raise DataDirError(f"{name}: invalid auth data in the snapshot: {error!r}") from error
         self.membership = header.membership
         self.conf_state = header.conf_state
-        self.applied_index = self.restored_index = header.index
+        self.applied_index = header.index
+        self.restored_index = header.index
         self.applied_term = header.term
         self.space = header.space
         self.is_bump_pending = header.is_bump_pending

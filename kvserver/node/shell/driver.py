@@ -217,7 +217,8 @@ class Driver:
 
     def start(self) -> None:
         """Start ticking and running turns."""
-        self._ticked_at = self.engine.machine.now = self._clock.monotonic()
+        self._ticked_at = self._clock.monotonic()
+        self.engine.machine.now = self._ticked_at
         self._ticker = self._loop.call_later(self._tick_seconds, self.tick)
         self._disk_guard.tick()
         self.engine.start()
@@ -411,7 +412,9 @@ class Driver:
     def receive_snapshot(self, message: Message) -> ReceivedSnapshot | None:
         """Start receiving a snapshot. Only one is received at a time."""
         busy = self._receiving is not None and self._receiving.is_open
-        if busy or self.is_stopping or message.snapshot is None or not self.engine.wants_snapshot(message):
+        if busy or self.is_stopping:
+            return None
+        if message.snapshot is None or not self.engine.wants_snapshot(message):
             return None
         self._receiving = ReceivedSnapshot(self._snapshotter, message.snapshot, self._clock, self._measurements)
         return self._receiving

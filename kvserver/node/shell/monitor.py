@@ -135,7 +135,8 @@ def _disk_samples(engine: Engine, monitor: Monitor) -> dict[str, Value]:
 
 
 def _space_samples(engine: Engine) -> dict[str, Value]:
-    machine, manager = engine.machine, engine.space
+    machine = engine.machine
+    manager = engine.space
     usage = manager.usage()
     limit = manager.limit()
     raised = {alarm.alarm for alarm in machine.alarms()}

@@ -60,19 +60,22 @@ class SlowRequests:
         self._counts[slow.method,] += 1
         now = slow.started + slow.seconds
         if now - self._second_began >= 1.0:
-            self._second_began, self._lines = now, 0
+            self._second_began = now
+            self._lines = 0
         if self._lines >= LINES_PER_SECOND_MAX:
             self._suppressed += 1
             return
         self._lines += 1
         fields = {**_described(slow), "spent": self._spent(slow, now)}
         if self._suppressed:
-            fields["not-logged-before"], self._suppressed = self._suppressed, 0
+            fields["not-logged-before"] = self._suppressed
+            self._suppressed = 0
         log.warning("slow request: %s took %.3f s", slow.method, slow.seconds, extra=fields)
 
     def _spent(self, slow: SlowRequest, now: float) -> dict[str, float]:
         """Return a request's duration in seconds by cause, largest first."""
-        delays, window = self._monitor.delays, (slow.started, now)
+        delays = self._monitor.delays
+        window = (slow.started, now)
         causes: dict[str, Iterable[Span]] = {"apply": delays.apply}  # first, because applying can overlap a disk write
         if slow.method in _WRITES:
             writes = within(
@@ -98,7 +101,8 @@ class SlowRequests:
 def _described(slow: SlowRequest) -> dict[str, object]:
     """Return the log fields for a request: client, key and sizes. For a txn, only the first key is logged."""
     fields: dict[str, object] = {"remote": slow.remote}
-    request, result = slow.request, slow.result
+    request = slow.request
+    result = slow.result
     if isinstance(request, Txn):
         fields["operations"] = request.length
         request = next(iter(request.compares or request.success or request.failure), None)

@@ -184,13 +184,15 @@ def make_data_dir(fs: FileSystem, config: Config, snapshot: InitialSnapshot) -> 
         ConfigError: the bootstrap flags are invalid.
         DataDirError: the file is unusable or the directory cannot be written; nothing is left behind.
     """
-    data_path, wal_path = config.data_path, config.wal_path
+    data_path = config.data_path
+    wal_path = config.wal_path
     unfinished = {data_path: data_path.with_name(data_path.name + UNFINISHED_SUFFIX)}
     part = unfinished[data_path]
     if wal_path.resolve().is_relative_to(data_path.resolve()):
         wal_part = part / wal_path.resolve().relative_to(data_path.resolve())
     else:
-        wal_part = unfinished[wal_path] = wal_path.with_name(wal_path.name + UNFINISHED_SUFFIX)
+        wal_part = wal_path.with_name(wal_path.name + UNFINISHED_SUFFIX)
+        unfinished[wal_path] = wal_part
     if part.exists():
         fs.lock(str(part / "member" / "lock")).release()  # fails if another restore is still using it
     try:

@@ -133,7 +133,10 @@ class Admission:
         ceiling = limits.OVERDRAFT_SHARE if manager.has_overdraft else 1.0
         fits = alone.live <= (write.share or ceiling) and manager.fits_log(write.size)
         total_max = min(ceiling, max(1.0, alone.live + limits.OVERDRAFT_HISTORY_SHARE))
-        if fits and together.total > total_max and (manager.can_shrink or (in_flight and manager.is_auto)):
+        needs_room = fits and together.total > total_max
+        # Room appears when history is compacted, or when the writes in flight turn out smaller than estimated.
+        should_wait = needs_room and (manager.can_shrink or (in_flight and manager.is_auto))
+        if should_wait:
             if not self._is_overdue(write):
                 if alone.total > total_max:
                     manager.relieve(urgent=True)

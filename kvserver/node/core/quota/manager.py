@@ -235,12 +235,14 @@ class SpaceManager:
         disk_bytes = self.budgets.own_disk_bytes
         is_disk_smaller = disk_bytes < budget.quota_bytes and not self.budgets.is_exhausted(disk_bytes)
         is_mixed = not knows_format_5(self._machine.membership.cluster_version)
-        if self.is_auto and is_mixed and is_disk_smaller and not self._is_learner:
+        disk_limits_cluster = self.is_auto and is_disk_smaller and not self._is_learner
+        if is_mixed and disk_limits_cluster:
             # Members of the previous release know no disk limit, but respect it as a quota, even a learner's.
             if published is not None and not _differs(published.quota_bytes, disk_bytes):
                 disk_bytes = published.quota_bytes
             budget = budget._replace(quota_bytes=disk_bytes)
-        if published != budget and (self.has_reserve or published is not None):
+        may_publish = self.has_reserve or published is not None
+        if may_publish and published != budget:
             self._propose_once(log_records.SPACE_BUDGET, log_records.encode_budget(self._member_id, *budget))
 
     def _warn_if_too_small(self) -> None:
@@ -254,7 +256,8 @@ class SpaceManager:
         machine = self._machine
         rejections = self.rejections + machine.reserve_rejections
         if not machine.space.alarm_member or rejections != self._rejections_seen:
-            self._rejections_seen, self._rejected_at = rejections, machine.now
+            self._rejections_seen = rejections
+            self._rejected_at = machine.now
         if self.has_reserve and self.usage().live > self.growth_share:
             self._raise_alarm(may_rename=True)
         elif machine.now - self._rejected_at >= limits.SPACE_ALARM_QUIET_SECONDS:
@@ -265,7 +268,9 @@ class SpaceManager:
     def _raise_alarm(self, *, may_rename: bool = False) -> None:
         """Raise the self-clearing alarm. With ``may_rename``, also move it to the member that is the limit now."""
         named = self._machine.space.alarm_member
-        if not self.has_reserve or log_records.SPACE_ALARM in self._in_flight or (named and not may_rename):
+        if not self.has_reserve or log_records.SPACE_ALARM in self._in_flight:
+            return
+        if named and not may_rename:
             return
         limit = self.budgets.tightest()
         if limit.member_id != named:

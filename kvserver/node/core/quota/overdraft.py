@@ -74,7 +74,8 @@ def check_slices(
                     raise errors.NoSpaceError
     yield from _subtract_deletes(store, deletes, balance)
     is_acknowledgement = balance.deleted_keys >= _ACKNOWLEDGED_KEYS
-    if balance.grows and (is_overdraft or not is_acknowledgement):
+    may_grow = is_acknowledgement and not is_overdraft
+    if balance.grows and not may_grow:
         raise errors.NoSpaceError
 
 
@@ -106,7 +107,9 @@ class _Balance:
         if current is not None and current.create_revision not in self.ended:
             growth = len(request.value) - len(current.value)
             is_guarded = bool(self.sessions) and size <= limits.RESERVE_SMALL_BYTES
-            if self.ended or not (is_guarded or 0 < growth <= _COUNTER_BYTES):
+            is_counter = 0 < growth <= _COUNTER_BYTES
+            is_exempt = not self.ended and (is_guarded or is_counter)
+            if not is_exempt:
                 self.added_bytes += growth
         elif self.is_claim(request):
             self.added_bytes -= len(request.key) + COMPANION_VALUE_BYTES

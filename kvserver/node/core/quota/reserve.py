@@ -63,7 +63,8 @@ def check_slices(
     allowance = _lease_allowance(budget)
     attached: Counter[int] = Counter()
     deletes: list[DeleteRangeRequest] = []
-    added = permanent = 0
+    added = 0
+    permanent = 0
     for number, request in enumerate(operations, 1):
         if number % SLICE_OPERATIONS == 0:
             yield
