@@ -404,9 +404,10 @@ def _batches(txn: Txn, succeeded: bool) -> Iterator[list[Operation] | _Large]:
     batch: list[Operation] = []
     length = 0
     for request in requests:
-        is_long_txn = type(request) is Txn and (request.has_ranges or request.length > BATCH_OPERATIONS)
-        is_range = (type(request) is RangeRequest or type(request) is DeleteRangeRequest) and request.range_end
-        if is_long_txn or is_range:
+        # What may touch many keys is yielded alone, so that it can be sliced.
+        if (type(request) is Txn and (request.has_ranges or request.length > BATCH_OPERATIONS)) or (
+            (type(request) is RangeRequest or type(request) is DeleteRangeRequest) and request.range_end
+        ):
             if batch:
                 yield batch
                 batch = []

@@ -19,11 +19,11 @@ from kvserver.mvcc import (
     WatchableStore,
     WatchStream,
     compaction,
-    execution,
     hashing,
-    ordered,
+    ordered_keys,
     revision_log,
     snapshot,
+    txn_execution,
 )
 from kvserver.mvcc import store as store_module
 from kvserver.mvcc import watch as watch_module
@@ -84,13 +84,13 @@ def _small_slices() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(compaction, "SLICE_RECORDS", 2)
         patch.setattr(compaction, "TRIM_BATCH_KEYS", 3)
-        patch.setattr(execution, "SLICE_OPERATIONS", 1)
+        patch.setattr(txn_execution, "SLICE_OPERATIONS", 1)
         patch.setattr(hashing, "SLICE_RECORDS", 2)
         patch.setattr(revision_log, "LONG_ENTRY", 1)
         patch.setattr(revision_log, "CHUNK_ENTRIES", 4)
         patch.setattr(store_module, "CHUNK_ENTRIES", 4)
         patch.setattr(store_module, "SLICE_KEYS", 2)
-        patch.setattr(ordered, "LOAD", 2)
+        patch.setattr(ordered_keys, "LOAD", 2)
         patch.setattr(snapshot, "BLOCK_BYTES", 100)
         patch.setattr(watch_module, "STEP_COST", 5)
         patch.setattr(watch_module, "FLUSH_MATCHES_MAX", 3)
