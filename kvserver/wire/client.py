@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextvars import Context
-from typing import Self, cast
+from typing import NamedTuple, Self, cast
 
 from kvserver.errors import Code
 from kvserver.system.tcp import configure_tcp
@@ -26,7 +26,7 @@ from kvserver.wire.errors import GrpcError, UsageError
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.messages import frame_message
 
-__all__ = ["ClientStream", "GrpcConnection", "GrpcError", "UnaryFuture"]
+__all__ = ["ClientStream", "ConnectionOptions", "GrpcConnection", "GrpcError", "UnaryFuture"]
 
 _log = logging.getLogger(__name__)
 
@@ -207,6 +207,17 @@ class ClientStream(CallStream):
             self._drained = None
 
 
+class ConnectionOptions(NamedTuple):
+    """What a connection was created with, so that another one like it can be opened."""
+
+    loop: asyncio.AbstractEventLoop
+    authority: str
+    scheme: str
+    limits: WireLimits
+    keepalive_seconds: float | None
+    keepalive_timeout_seconds: float
+
+
 class GrpcConnection(ClientConnection, asyncio.Protocol):
     """An HTTP/2 connection to a gRPC server. Create it with :meth:`connect`. Not thread-safe."""
 
@@ -319,14 +330,14 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
                         configure_tcp(link.get_extra_info("socket"))
                 await greeted
         except (OSError, TimeoutError) as error:
-            if connection is not None and connection._transport is not None:
-                connection._transport.abort()
+            if connection is not None:
+                connection.abort()
             reason = _describe_connect_error(error, secure=ssl is not None)
             _drop_tracebacks(error)
             raise GrpcError(Code.UNAVAILABLE, f"connecting to {host}:{port}: {reason}", sent=False) from error
         except BaseException:
-            if connection is not None and connection._transport is not None:
-                connection._transport.abort()
+            if connection is not None:
+                connection.abort()
             raise
         return connection
 
@@ -390,6 +401,19 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
     def closed(self) -> bool:
         """Whether no new call can start."""
         return self.closing or self.draining
+
+    @property
+    def transport(self) -> asyncio.Transport | None:
+        """The transport, or None before the connection is made and after it is lost."""
+        return self._transport
+
+    @property
+    def options(self) -> ConnectionOptions:
+        """The arguments that the connection was created with."""
+        scheme, authority = (value.decode() for _, value in self._common[:2])
+        return ConnectionOptions(
+            self._loop, authority, scheme, self.limits, self._keepalive_seconds, self._keepalive_timeout_seconds
+        )
 
     @property
     def last_call(self) -> int:

@@ -309,7 +309,7 @@ class Pool:
         """Forget the connections without touching them: they belong to the parent of this process."""
         for connection in self.take_all():
             keep(connection)
-            disown(connection._transport)
+            disown(connection.transport)
 
 
 async def _close_quietly(connection: GrpcConnection) -> None:

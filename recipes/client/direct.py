@@ -89,10 +89,17 @@ class _DirectConnection(GrpcConnection):
     """A connection that its caller drives, until the loop adopts it. Creating it connects, or raises ``OSError``."""
 
     def __init__(self, address: _Address) -> None:
-        like = self.parent = address.connection
-        scheme, authority = (value.decode() for _, value in like._common[:2])
-        keepalive = like._keepalive_seconds, like._keepalive_timeout_seconds
-        super().__init__(like._loop, like._loop.create_future(), authority, scheme, like.limits, *keepalive)
+        self.parent = address.connection
+        options = self.parent.options
+        super().__init__(
+            options.loop,
+            options.loop.create_future(),
+            options.authority,
+            options.scheme,
+            options.limits,
+            options.keepalive_seconds,
+            options.keepalive_timeout_seconds,
+        )
         self._greeted_future = None
         self.is_aborted = False
         self.awaited: UnaryFuture | None = None  # None while an interrupt could leave the protocol state inconsistent
@@ -216,9 +223,9 @@ class DirectCalls:
         """Connect to this connection's peer from now on: with ``dial``, or else at the peer's address."""
         self._forget()
         # Windows has no poll. A TLS context that was created before gevent's patches cannot wrap a socket afterwards.
-        if connection._transport is None or not hasattr(select, "poll") or uses_gevent():
+        if connection.transport is None or not hasattr(select, "poll") or uses_gevent():
             return
-        info = connection._transport.get_extra_info
+        info = connection.transport.get_extra_info
         sock, peer, tls = info("socket"), info("peername"), info("ssl_object")
         if sock is not None and peer is not None:
             server_name = tls and tls.server_hostname
