@@ -98,6 +98,11 @@ class ForwardingModule(ModuleType):
 
     __target__: ModuleType
 
+    @property
+    def __dict__(self) -> dict[str, object]:  # type: ignore[override]
+        # pytest's monkeypatch looks here for the value to restore, and would otherwise delete the attribute.
+        return vars(self.__target__)
+
     def __getattr__(self, name: str) -> object:
         if name == "__all__" and not hasattr(self.__target__, name):
             return [name for name in vars(self.__target__) if not name.startswith("_")]
