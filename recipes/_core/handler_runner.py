@@ -1,7 +1,11 @@
-"""The concurrent handler loop behind the ``run`` methods of queues, work pools and consumer groups.
+"""Runs the handlers of jobs, messages and cron runs concurrently, and drains them on shutdown.
 
-One loop receives jobs and starts a task for each. A failing job ends only its own task. When cancelled, the loop stops
-receiving jobs and drains those in flight.
+Each job has its own task (:func:`handle_one`), so a failure ends only that job. When its loop is cancelled, no new job
+is received, and those in flight are drained (:func:`drain_jobs`). Every recipe that settles jobs uses these two.
+
+Only the loop that receives the jobs varies. :func:`handle` takes them from an iterator, for cron jobs and ``kvctl``. A
+queue's worker has its own loop, since it claims for all free slots in one txn. A consumer group has one, since it must
+take a slot before a message, and withdraw from the group before it drains.
 """
 
 from __future__ import annotations
@@ -115,7 +119,8 @@ async def handle(
 
 async def handle_one(job: J, handler: Callable[[J], Awaitable[None]]) -> None:
     """Run a handler inside its job's context, and log any failure while the attempt's span is still current."""
-    name, attempt = "", job._attempt
+    name = ""
+    attempt = job._attempt
     with attempt.begin():
         try:
             async with job:

@@ -10,6 +10,10 @@ unfinished and holds JSON with its owner and attempt count; ``fires.claims/<job>
 A failed run stays open, and its record holds the earliest retry time (``not_before``). A run without retries has only
 the claim, which shows other processes that the job is running. With ``detects_crashes`` it is open too, and is
 abandoned if its process dies.
+
+Unlike a queue item (:mod:`recipes.jobs.queue.claims`), a run does not exist until it is claimed: all workers compete
+for the same scheduled time, and the winner's txn creates it. So claims are not batched, and one whose response was
+lost can be retried (:mod:`recipes.jobs.cron.run_claim`).
 """
 
 from __future__ import annotations
@@ -102,7 +106,8 @@ class ActiveRuns:
     """
 
     def __init__(self, client: Client, job: str, name: str, ttl: int, *, retry: bool) -> None:
-        self.retry = self.detects_crashes = retry
+        self.retry = retry
+        self.detects_crashes = retry
         self._tries_max = TRIES_MAX if retry else 1
         self._client = client
         self._job = job
@@ -155,7 +160,8 @@ class ActiveRuns:
 
     def hand_out(self, run: Run) -> None:
         """Assign a run to the caller until :meth:`end` is called or the caller's task fails."""
-        self._mine[run] = caller = current_caller()
+        caller = current_caller()
+        self._mine[run] = caller
         self._loop = asyncio.get_running_loop()
         if isinstance(caller, asyncio.Task):
             caller.remove_done_callback(self._caller_ended)  # one callback covers all runs of the task
@@ -257,7 +263,8 @@ class ActiveRuns:
         not be repeated because its history cannot be written. Even a full store accepts deletions.
         """
         what = f"job {self._job!r} at {run.time}"
-        key, brief = f"{RUNS}{self._job}/{run.time}", f"{self._name} {state} {now() - run.began_at:.3f}"
+        key = f"{RUNS}{self._job}/{run.time}"
+        brief = f"{self._name} {state} {now() - run.began_at:.3f}"
         choices: list[list[Operation]] = [[change, Put(key, brief)], [change] if isinstance(change, Delete) else []]
         if report is not None:
             choices.insert(0, [change, Put(key, f"{brief} {report.encode()}")])

@@ -3,6 +3,9 @@
 Keys, under ``once/<name>/``: ``record`` holds JSON with the operation's owner, state and result; ``lock/..`` is the
 lock held while the operation runs (:mod:`recipes.locks.lock`).
 
+The claim is an ordinary lock, not a queue's or a cron job's: the other processes wait for the result instead of moving
+on to other work.
+
 The record is written before the operation starts. If the process dies midway, no other process reruns the operation
 automatically: they get :class:`~recipes.errors.UnfinishedError`, and an operator decides. Use ``retry=True`` for an
 operation that is safe to rerun, and guard its writes with the lock. ::
@@ -216,7 +219,8 @@ class Once:
                 except ClientError as error:
                     if not may_have_written(error):
                         raise
-                    rejection, revision = error, 0
+                    rejection = error
+                    revision = 0
                 if not revision:
                     stored = Record.decode(await self._client.get(self._key, timeout=attempts.timeout))
                     if (stored.attempt, stored.state) == (record.attempt, record.state):

@@ -1,1 +1,4 @@
-"""Consumer groups: shards, committed offsets and dead letters."""
+"""Consumer groups: shards, committed offsets and dead letters.
+
+Shards are assigned to members by :mod:`recipes.primitives.partitioner.rebalancing`.
+"""

@@ -3,6 +3,9 @@
 :class:`recipes.pubsub.consumer_group.offsets.Backlog` decides the delivery order and the record's content. This module
 does the I/O: one task prefetches messages, and another commits the record whenever it changes.
 
+Messages are not claimed one by one, as queue items are. The partitioner claims the whole shard, which keeps each key's
+messages in order, and the next owner recovers from the committed record.
+
 A commit is conditional on the claim and on the previous record, so a member that was paused cannot roll back progress.
 One txn is in flight at a time, and covers everything processed since the previous one.
 
@@ -464,7 +467,8 @@ class Shard:
         self._add_ends()
         waiters: list[asyncio.Future[None]] = []
         if not self._backlog.has_more:  # otherwise some waiters depend on the next txn
-            waiters, self._waiters = self._waiters, []
+            waiters = self._waiters
+            self._waiters = []
         if self._subscriber is not None:
             self._backlog.read_through(self._subscriber.position)
         try:
