@@ -92,7 +92,8 @@ class FileCache:
 
     async def _write_waiting(self) -> None:
         while self._waiting is not None:
-            state, self._waiting = self._waiting, None
+            state = self._waiting
+            self._waiting = None
             try:
                 await asyncio.to_thread(self._write, state)
             except OSError as error:

@@ -88,7 +88,9 @@ class LeasedKey:
     def _with_put(self, request: rpc_pb2.TxnRequest) -> rpc_pb2.TxnRequest:
         """Add a put of the key to the txn's success branch, and return the txn."""
         put = request.success.add().request_put
-        put.key, put.value, put.lease = self._full_key, self._value, self._lease_id
+        put.key = self._full_key
+        put.value = self._value
+        put.lease = self._lease_id
         return request
 
     # watching the key
@@ -115,7 +117,9 @@ class LeasedKey:
             self._own.close()
         if self._checking is not None:
             self._checking.cancel()
-        self._timer = self._own = self._checking = None
+        self._timer = None
+        self._own = None
+        self._checking = None
 
     def stop_following(self) -> None:
         """Stop watching the key and drop the deletion callback."""
@@ -165,7 +169,8 @@ class LeasedKey:
         if self._own is not None:  # the key never comes back, and its owner may never call release
             self._own.close()
         if self._on_deleted is not None:
-            callback, self._on_deleted = self._on_deleted, None
+            callback = self._on_deleted
+            self._on_deleted = None
             callback()
 
 

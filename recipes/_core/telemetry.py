@@ -137,13 +137,16 @@ class Attempt:
     def _start_span(self, active: Tracer) -> None:
         from opentelemetry import context, trace
 
-        fields, attributes = self.fields, self._labels()
+        fields = self.fields
+        attributes = self._labels()
         attributes["recipes.attempt"] = fields["attempt"]
         parent = context.Context()  # never the worker's own span, which would collect every job in one trace
         if self._message is None:
-            name, kind = f"cron {fields['cron_job']}", trace.SpanKind.INTERNAL
+            name = f"cron {fields['cron_job']}"
+            kind = trace.SpanKind.INTERNAL
         else:
-            name, kind = f"process {attributes['messaging.destination.name']}", trace.SpanKind.CONSUMER
+            name = f"process {attributes['messaging.destination.name']}"
+            kind = trace.SpanKind.CONSUMER
             attributes["messaging.message.id"] = fields.get("job_id") or fields["message_id"]
             parent = _extract(self._message.headers)
         self._span = _start(active, name, context=parent, kind=kind, attributes=attributes, links=_ambient())
@@ -164,7 +167,9 @@ class Attempt:
 
         The first ``Exception`` wins: a cancellation may turn out to be a lost session, and a nack follows its cause.
         """
-        if error is not None and (self._error is None or _rank(error) > _rank(self._error)):
+        if error is None:
+            return self
+        if self._error is None or _rank(error) > _rank(self._error):
             self._error = error
         return self
 
@@ -176,7 +181,8 @@ class Attempt:
         self._depth -= 1
         if self._depth:
             return
-        cause, self._error = self._error, None
+        cause = self._error
+        self._error = None
         if (metrics := instruments()) is not None:
             labels = self._labels()
             if self.fields["attempt"] > 1:
@@ -186,7 +192,10 @@ class Attempt:
         if self._span is not None:
             from opentelemetry import context
 
-            span, self._span, task, self._task = self._span, None, self._task, None
+            span = self._span
+            task = self._task
+            self._span = None
+            self._task = None
             if task is not None and asyncio.current_task(task.get_loop()) is task:  # a blocking caller has two tasks
                 context.detach(self._tokens[0])
             _end(span, cause)
@@ -200,7 +209,10 @@ class Attempt:
 
     def leave_thread(self) -> None:
         """Undo :meth:`enter_thread`."""
-        if self._span is not None and self._depth == 1 and len(self._tokens) > 1:
+        if self._span is None:
+            return
+        has_entered_thread = self._depth == 1 and len(self._tokens) > 1
+        if has_entered_thread:
             from opentelemetry import context
 
             context.detach(self._tokens.pop())

@@ -158,7 +158,8 @@ async def _wait_for_thread(function: object, done: asyncio.Future[None], deadlin
         reminder.cancel()
     try:
         while not done.done():
-            if ABANDONED in cancellations[-1].args or (deadline is not None and deadline.done()):
+            is_past_deadline = deadline is not None and deadline.done()
+            if ABANDONED in cancellations[-1].args or is_past_deadline:
                 logger.warning("abandoning %r; its thread keeps running until the function returns", function)
                 raise cancellations[-1]
             try:

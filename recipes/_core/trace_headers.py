@@ -42,9 +42,10 @@ def additions(headers: Mapping[str, Any], carrier: Mapping[str, str], *, has_con
     added = {}
     for name, value in carrier.items():
         key = name.lower()
+        replaces_invalid = key == "traceparent" and not has_context
         if key in own and key in LIST_MEMBERS_MAX:
             added[spelling.get(key, name)] = _extended(own[key], value, LIST_MEMBERS_MAX[key])
-        elif key not in own or (key == "traceparent" and not has_context):
+        elif key not in own or replaces_invalid:
             added[spelling.get(key, name)] = value
     return added
 

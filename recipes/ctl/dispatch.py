@@ -18,7 +18,7 @@ from recipes.ctl.tree import build
 def run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], environ: Mapping[str, str]) -> int:
     """Run one command line, and return its exit code."""
     root = build()
-    stdout, stderr = streams[1], streams[2]
+    _, stdout, stderr = streams
     try:
         command, rest = root.find(arguments)
     except UnknownCommandError as error:
@@ -39,7 +39,8 @@ def run(arguments: list[str], streams: tuple[BinaryIO, BinaryIO, BinaryIO], envi
     if bare and command.bare_is_name and command.parent is not None:
         if stderr.isatty():
             _say(stderr, f'"{command.name}" is treated as a name. Usage of the subcommand: {command.use_line}\n')
-        command, words = command.parent, [command.name]
+        words = [command.name]
+        command = command.parent
     invocation = Invocation(command, flags, words, arguments, streams, environ)
     try:
         try:

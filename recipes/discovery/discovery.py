@@ -124,7 +124,9 @@ class Discovery(Openable):
         """Reset the in-flight counts, which belong to the parent. The view resumes updating automatically."""
         self._outstanding = {}
         self._lock = _thread.RLock()
-        self._ready, self._tagged = None, {}  # the fork may have interrupted an update
+        # The fork may have interrupted an update.
+        self._ready = None
+        self._tagged = {}
 
     # reading
 
@@ -246,7 +248,8 @@ class Discovery(Openable):
         """Pick an instance and count a call to it as in flight. Also return the counts, which a fork replaces."""
         self._mirror.check_started()
         with self._lock:
-            instance, counts = self._select(exclude, strategy, key, tags), self._outstanding
+            instance = self._select(exclude, strategy, key, tags)
+            counts = self._outstanding
             counts[instance.id] = counts.get(instance.id, 0) + 1
         return instance, counts
 

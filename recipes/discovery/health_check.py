@@ -65,7 +65,8 @@ class HealthCheck:
 
     async def check_first(self) -> None:
         """Run the initial check at startup."""
-        self.healthy = self._has_passed = await self._passes(min(self._interval, FIRST_CHECK_SECONDS))
+        self.healthy = await self._passes(min(self._interval, FIRST_CHECK_SECONDS))
+        self._has_passed = self.healthy
         if not self.healthy:
             logger.info("%s: waiting for the health check to pass before registering", self._what)
 
@@ -98,7 +99,8 @@ class HealthCheck:
         if not self._running.done():
             logger.info("%s: health check timed out after %g s", self._what, seconds)
             return False
-        finished, self._running = self._running, None
+        finished = self._running
+        self._running = None
         return not finished.cancelled() and finished.result()
 
     async def _run_check(self) -> bool:

@@ -48,7 +48,8 @@ class Probe:
         except OSError as error:
             problem = str(error) or type(error).__name__
         if not problem:
-            self._quiet_until, self._logged = 0.0, ""
+            self._quiet_until = 0.0
+            self._logged = ""
         elif problem != self._logged and now() >= self._quiet_until:
             self._logged = problem
             self._log.warning("%s failed: %s", self._label, problem)
@@ -75,7 +76,8 @@ class NetworkCheck(Probe):
         if target.lower() == "tcp":
             target = f"tcp://{address.rpartition('://')[2]}"
         url = urlsplit(target)
-        host, port = url.hostname, url.port
+        host = url.hostname
+        port = url.port
         if url.scheme == "tcp" and host and port:
             problem = partial(_connect, host, port)
         elif url.scheme in ("http", "https") and host:

@@ -89,7 +89,8 @@ class Outliers:
         self._failures[instance_id] = count
         if count < self._ejection.failures or self._until.get(instance_id, 0.0) > self._clock():
             return False
-        times = self._times[instance_id] = self._times.get(instance_id, 0) + 1
+        times = self._times.get(instance_id, 0) + 1
+        self._times[instance_id] = times
         seconds = min(
             in_seconds(self._ejection.seconds) * 2.0 ** min(times - 1, 60), in_seconds(self._ejection.seconds_max)
         )

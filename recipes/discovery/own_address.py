@@ -27,6 +27,12 @@ def join_host_port(host: str, port: int | str) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def is_bare_host(address: str) -> bool:
+    """Return whether an address has no port, scheme or path. A bare IPv6 address has several colons."""
+    has_port = address.count(":") == 1 or "]:" in address
+    return not has_port and "/" not in address
+
+
 async def wait_for_own_host(endpoints: Sequence[Endpoint]) -> str:
     """Return :func:`source_host`, retrying until the endpoints' names resolve."""
     retry = Retry(logger, "not registered yet", level=logging.WARNING)

@@ -15,7 +15,9 @@ def own_identity() -> str:
 def has_exited(identity: str) -> bool:
     """Return whether a process is certainly gone. False if it is out of sight, or if the identity is empty."""
     pid, _, scope = identity.partition("@")
-    if os.name != "posix" or scope != _scope() or not pid.isdecimal():  # on Windows, signal 0 is Ctrl-C
+    if os.name != "posix":  # on Windows, signal 0 is Ctrl-C
+        return False
+    if scope != _scope() or not pid.isdecimal():
         return False
     try:
         os.kill(int(pid), 0)

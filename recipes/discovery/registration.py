@@ -125,7 +125,10 @@ class Registration(Openable):
     def after_fork(self) -> None:
         """Drop the parent's session and tasks in a forked child. An unopened registration can still be opened."""
         keep((self._session, self._subscription, self._task, self._checking))
-        self._session = self._subscription = self._task = self._checking = None
+        self._session = None
+        self._subscription = None
+        self._task = None
+        self._checking = None
         if self._origin is None and self._has_random_id:  # otherwise all children would share one ID
             self._instance = replace(self._instance, id=secrets.token_hex(ID_BYTES))
             self._key = self._key_of(self._instance)
@@ -228,7 +231,8 @@ class Registration(Openable):
     async def _reconcile(self) -> None:
         retry = Retry(logger, f"registration of {self._instance}", level=logging.WARNING)
         while self._state is RegistrationState.PENDING:
-            if self._is_synced() or (not self.healthy and self._session is None):
+            awaits_health = not self.healthy and self._session is None
+            if self._is_synced() or awaits_health:
                 retry.reset()
                 await self._wakeup.wait()
                 continue
@@ -301,7 +305,8 @@ class Registration(Openable):
     async def _withdraw(self) -> None:
         """Close the session, which deletes the record, until the health check passes again."""
         self._unwatch()
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is not None:
             await session.close()
 
@@ -314,7 +319,8 @@ class Registration(Openable):
             self._mark_dirty()
 
     def _unwatch(self) -> None:
-        subscription, self._subscription = self._subscription, None
+        subscription = self._subscription
+        self._subscription = None
         if subscription is not None:
             subscription.close()
 
@@ -411,9 +417,10 @@ class Registration(Openable):
         within the client's timeout and the record expires with its lease. In a forked child it does nothing, because
         the record belongs to the parent.
         """
-        if self._state is RegistrationState.CLOSED or (self._origin is not None and self._origin.is_parent):
+        if self._state is RegistrationState.CLOSED:
             return
-        if self._closing:
+        is_inherited = self._origin is not None and self._origin.is_parent
+        if is_inherited or self._closing:
             return
         self._closing = True
         try:
@@ -449,7 +456,8 @@ class Registration(Openable):
     async def _end(self) -> None:
         self._state = RegistrationState.CLOSED
         await self._stop_maintaining()
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is not None:
             # Revoking the lease deletes the key only if it is still ours. Another process may have taken over the ID.
             await session.close()

@@ -85,7 +85,8 @@ class SharedRegistration(Registration):
         while True:
             was_undone = self._saw_undo
             found = await self._client.txn(then=[Get(self._key), Get(request_key)])
-            record, request = found.range(0).first, found.range(1).first
+            record = found.range(0).first
+            request = found.range(1).first
             wish = None if record is None else self._requested_status_in(record.value)
             if wish is None and request is not None and not was_undone:
                 wish = _STATUS_BY_VALUE.get(request.value)
@@ -145,14 +146,16 @@ class SharedRegistration(Registration):
         found = await self._client.txn(
             then=[Delete(self._worker_key(session)), Get(self._workers, prefix=True), Get(self._key)]
         )
-        workers, record = list(found.range(1)), found.range(2).first
+        workers = list(found.range(1))
+        record = found.range(2).first
         siblings = [worker for worker in workers if not has_exited(worker.value.decode(errors="replace"))]
         when = [_has_same_value(self._key, record)]  # an operator's request must not be overwritten
         if not siblings:
             if record is not None:
                 wish = self._requested_status_in(record.value)
                 self._requested_status = None if wish is Status.UP else wish
-            instance, lease = self.instance, session.lease_id
+            instance = self.instance
+            lease = session.lease_id
             if is_replaced:
                 lease = await self._client.grant_lease(REPLACEMENT_SECONDS)
             else:

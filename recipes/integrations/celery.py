@@ -118,7 +118,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             raise
         except Exception:  # a custom schedule must not stop the other entries
             logger.exception("beat cannot calculate the next run of %r", entry.name)
-            is_due, seconds = False, None
+            is_due = False
+            seconds = None
         self._check_at[entry.name] = began + min(self.max_interval if seconds is None else seconds, self.max_interval)
         if is_due:
             self.apply_entry(entry, producer=producer)
@@ -135,7 +136,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             entry.schedule.nowfun = own_clock
 
     def _claim_if_due(self, entry: beat.ScheduleEntry, stored: KeyValue | None) -> tuple[bool, float | None]:
-        key, schedule = self._prefix + entry.name, entry.schedule
+        key = self._prefix + entry.name
+        schedule = entry.schedule
         now = schedule.maybe_make_aware(schedule.now())
         self._started = self._started or now
         record = None if stored is None else _parse(stored)

@@ -81,7 +81,8 @@ class Adapter(HTTPAdapter):
         while True:
             with call as instance:
                 response = super().send(call.addressed(instance), stream, timeout, verify, cert, {})
-                response.url, response.request = str(request.url), request
+                response.url = str(request.url)
+                response.request = request
                 call.failed = response.status_code in FAILURE_STATUSES
                 if stream or response.is_redirect:  # the session follows a redirect even if its body is unreadable
                     _end_on_release(response.raw, call)

@@ -270,7 +270,7 @@ class Acquirable(Generic[H]):
             mine.held.check()
             mine.depth += 1
             return mine.held
-        if mine is not None and mine.held.lost.is_set() and all(holding is not mine for holding, _ in self._bodies):
+        if mine is not None and self._is_abandoned(mine):
             # Lost but never released: allow a retry loop to acquire again.
             self._holdings.remove(mine)
             mine.held._dismiss()
@@ -322,9 +322,14 @@ class Acquirable(Generic[H]):
             if self._inherited:  # lost with the fork
                 return False
             raise NotHeldError(f"{self._what} is not held by this object")
-        if holding.caller is not who and who in self._non_holders and is_running(holding.caller):
+        belongs_to_another = holding.caller is not who and who in self._non_holders
+        if belongs_to_another and is_running(holding.caller):
             raise NotHeldError(f"{self._what} is held by another task or thread, which must release it")
         return await self._release(holding)
+
+    def _is_abandoned(self, holding: Holding[H]) -> bool:
+        """Return whether a holding is lost, and no ``with`` block is going to release it."""
+        return holding.held.lost.is_set() and all(entered is not holding for entered, _ in self._bodies)
 
     async def _release(self, holding: Holding[H]) -> bool:
         held = holding.held

@@ -82,7 +82,8 @@ class Acquisition:
             with past_deadline():
                 await self.abandon()
             self._own = OwnSession(self._client, self.session.ttl)
-            self.session, self.places = self._own.session, []
+            self.session = self._own.session
+            self.places = []
             contact = max(ATTEMPT_SECONDS_MIN, self._until - now())
         await self._own.grant(contact)
         return await self._take(contenders)
@@ -97,7 +98,8 @@ class Acquisition:
                 self.places.pop()
                 await self.release()
                 return False
-            if is_spare and self.behind is None and self.session.state is not SessionState.CONNECTED:
+            relies_on_spare = is_spare and self.behind is None
+            if relies_on_spare and self.session.state is not SessionState.CONNECTED:
                 raise SessionLostError("its renewal is overdue")  # after an outage; a new lease has its full TTL
             if not holds:
                 self.behind = place
@@ -129,7 +131,8 @@ class Acquisition:
             place.stop_following()
         until = now() + default_timeout(self._client)
         try:
-            if not is_past_deadline() and await self._try_leave(until) and (self._own is None or self._own.pass_on()):
+            has_left = not is_past_deadline() and await self._try_leave(until)
+            if has_left and (self._own is None or self._own.pass_on()):
                 return True
         except asyncio.CancelledError:
             with past_deadline():

@@ -123,7 +123,8 @@ class Contender(LeasedKey):
         """Return an awaitable for a write. The write survives the caller's cancellation, and leaving waits for it."""
         if self.owns_session:
             return step
-        self._writing = task = asyncio.get_running_loop().create_task(step)
+        task = asyncio.get_running_loop().create_task(step)
+        self._writing = task
         task.add_done_callback(
             lambda _: task.cancelled() or task.exception()
         )  # mark retrieved; cancellation takes precedence
@@ -159,7 +160,8 @@ class Contender(LeasedKey):
 
         Servers count a queue much faster than they sort it. A crowded queue also skips the check for data keys.
         """
-        turn, namespace = self._turn, self._client.namespace
+        turn = self._turn
+        namespace = self._client.namespace
         for prefix in turn.prefixes if turn.reads_queue else ():
             start = namespace + prefix
             end = prefix_end(start)
@@ -174,14 +176,16 @@ class Contender(LeasedKey):
                 read = free.failure.add().request_range
                 read.CopyFrom(_NEWEST)
                 read.limit = turn.lookback
-            read.key, read.range_end = start, end
+            read.key = start
+            read.range_end = end
 
     def _initial_blocker(self, responses: Sequence[rpc_pb2.ResponseOp], *, crowded: bool) -> Blocker | None:
         """Return the blocker, given the responses to :meth:`_add_initial_reads`."""
         turn = self._turn
         if crowded or turn.stride:
             blocker = turn.behind(responses[0].response_range.count)
-            return blocker if blocker is None or crowded or responses[1].response_txn.succeeded else UNKNOWN
+            is_certain = blocker is None or crowded or responses[1].response_txn.succeeded
+            return blocker if is_certain else UNKNOWN
         cut = len(self._client.namespace)
         before = [RangeResult(read.response_range, cut) for one in responses for read in one.response_txn.responses]
         return UNKNOWN if _has_data(before) else turn.blocker(before, self.token)
@@ -235,7 +239,8 @@ class Contender(LeasedKey):
                     raise
                 await attempts.backoff(error)
         if result.succeeded:
-            self.token = self._blocker_revision = result.header.revision
+            self.token = result.header.revision
+            self._blocker_revision = self.token
             self._blocker = None if optimistic else self._initial_blocker(result.responses[:-1], crowded=crowded)
             self._was_uncontended = self._is_mutex and self._blocker is None
             return self._blocker is None

@@ -116,7 +116,8 @@ class Countdown(WatchSink):
     def invalidate(self, error: ClientError | None = None) -> None:
         """Make all waiters reread the queue, because a deletion may have been missed."""
         self._stop()
-        waiters, self._waiters = self._waiters, {}
+        waiters = self._waiters
+        self._waiters = {}
         for waiter in waiters.values():
             waiter.wake(error)
 
@@ -138,7 +139,9 @@ class Countdown(WatchSink):
         self._recent += deletions
         while len(self._recent) > RECENT_MAX:
             self._recent_after = self._recent.popleft()[0]
-        first, last, gone = deletions[0][0], deletions[-1][0], set(tokens)
+        first = deletions[0][0]
+        last = deletions[-1][0]
+        gone = set(tokens)
         for token, waiter in self._waiters.items():
             if waiter.revision < first and token not in gone:
                 waiter.departures -= bisect_left(tokens, token)
@@ -159,7 +162,8 @@ class Countdown(WatchSink):
             self._subscription.close()
         if self._timer is not None:
             self._timer.cancel()
-        self._subscription = self._timer = None
+        self._subscription = None
+        self._timer = None
         self._recent.clear()
 
     def _check_progress(self, before: tuple[int, int] | None) -> None:
@@ -189,7 +193,8 @@ def waiting_in(client: Client, prefix: bytes, poll_seconds: float) -> Iterator[C
     where = (watch_hub(client), client.namespace + prefix)
     countdown = _countdowns.get(where)
     if countdown is None:
-        countdown = _countdowns[where] = Countdown(*where, poll_seconds)
+        countdown = Countdown(*where, poll_seconds)
+        _countdowns[where] = countdown
     countdown.waiting += 1
     try:
         yield countdown

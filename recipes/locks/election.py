@@ -370,10 +370,11 @@ class _Observer:
             if revision and change.revision != revision:
                 self._update_leader()
             revision = change.revision
-            if (first := self._first) is not None and (
-                change.key == first.key or (change.new is not None and _created(change.new) < _created(first))
-            ):
-                self._first = None
+            first = self._first
+            if first is not None:
+                is_older = change.new is not None and _created(change.new) < _created(first)
+                if change.key == first.key or is_older:
+                    self._first = None
             if change.new is None or not change.new.lease:  # a key without a lease is data
                 self._candidates.pop(change.key, None)
             else:
@@ -387,7 +388,8 @@ class _Observer:
         leader = None if first is None else Leader(KeyValue(first, self._cut))
         if self._reported and leader == self._last:
             return
-        self._reported, self._last = True, leader
+        self._reported = True
+        self._last = leader
         self._queue.append(leader)
         self._condition.notify_all()
 

@@ -181,7 +181,8 @@ class Retention:
             return 0
 
     async def _enforce(self, is_full: bool) -> int:
-        policy, deleted = self._policy, 0
+        policy = self._policy
+        deleted = 0
         await self._settle_floor()
         if self.handled_limit is not None:
             self._recheck_after(RECHECK_SECONDS_MIN, self.handled_limit)
@@ -206,7 +207,8 @@ class Retention:
         self, segments: Sequence[tuple[int, int]], seen: int, timeout: float | timedelta | None = None
     ) -> None:
         """Store this publisher's limits, unless another publisher wrote the record after revision ``seen``."""
-        key, record = self._keys.policy, replace(self._policy, segments=tuple(segments)).encode()
+        key = self._keys.policy
+        record = replace(self._policy, segments=tuple(segments)).encode()
         write = self._client.txn(when=[ModRevision(key) == seen], then=[Put(key, record)], timeout=timeout)
         if not await fits(write):  # the next check tries again
             logger.debug("topic %s: its limits are not recorded: the store is full", self._keys.name)
@@ -232,10 +234,12 @@ class Retention:
         segments = [one for one in self._segments(stored) if one[0] < seen]  # the rest predate a store reset
         async for message in Subscriber(self._client, self._keys, after=segments[-1][0] if segments else 0)._stored():
             size = len(message.value) + len(message._metadata)
-            if segments and (segments[-1][1] < self._check_bytes or segments[-1][0] == message.offset):
+            extends_last = segments and (segments[-1][1] < self._check_bytes or segments[-1][0] == message.offset)
+            if extends_last:
                 size += segments.pop()[1]
             segments.append((message.offset, size))
-        total, through = sum(size for _, size in segments), 0
+        total = sum(size for _, size in segments)
+        through = 0
         while segments and total - segments[0][1] >= keep:
             through, size = segments.pop(0)
             total -= size
@@ -318,7 +322,8 @@ class Retention:
             handled: Selects the handled messages among the oldest; only those are deleted.
         """
         await self._settle_floor()
-        messages, deleted = self._keys.messages, 0
+        messages = self._keys.messages
+        deleted = 0
         while through != 0:  # which would mean "no bound" to the server
             found = await self._client.txn(then=[Get(self._keys.floor), Get(messages, prefix=True, count_only=True)])
             if found.range(1).count - keep <= slack:
@@ -327,19 +332,22 @@ class Retention:
             page = await self._client.range(
                 messages, prefix=True, max_mod_revision=through or 0, sort_by="mod", limit=surplus + 1, keys_only=True
             )
-            oldest, surplus = list(page), max(0, min(surplus, page.count - keep))
+            oldest = list(page)
+            surplus = max(0, min(surplus, page.count - keep))
             if len(oldest) > surplus:
                 oldest = [item for item in oldest if item.mod_revision < page[surplus].mod_revision]
             chosen = oldest if handled is None else handled(oldest)
             count = await self._delete(chosen, found.range(0).first, are_handled=handled is not None)
             deleted += count
-            if count == len(chosen) and not (count and page.more and surplus == SCAN_KEYS):
+            has_next_page = count and page.more and surplus == SCAN_KEYS
+            if count == len(chosen) and not has_next_page:
                 break
         return deleted
 
     async def _delete(self, oldest: Sequence[KeyValue], floor: KeyValue | None, *, are_handled: bool) -> int:
         """Delete messages and raise the floor, until another process moves it; return how many were deleted."""
-        key, deleted = self._keys.floor, 0
+        key = self._keys.floor
+        deleted = 0
         highest, seen = (0, 0) if floor is None else (int(floor.value), floor.mod_revision)
         marks = []
         if oldest and are_handled:

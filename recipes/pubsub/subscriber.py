@@ -168,7 +168,8 @@ class Subscriber(Reader):
         self._keys = keys
         self._first, self._end = keys.span() if span is None else span
         self._last = last
-        self._mode = "now" if after is None and not replay and last is None else "read"
+        starts_now = after is None and not replay and last is None
+        self._mode = "now" if starts_now else "read"
         self._known = after is not None
         self._pending: deque[Message | Resync] = deque()
         self._read_offset = after or 0
@@ -262,8 +263,10 @@ class Subscriber(Reader):
     async def _begin(self) -> None:
         """Read a page of stored messages, or start watching once all are read."""
         if self._mode == "now":
-            watcher = self._watcher = self._client.watch(self._first, range_end=self._end, deletes=False)
-            self._read_offset = self.offset = await watcher.started()
+            watcher = self._client.watch(self._first, range_end=self._end, deletes=False)
+            self._watcher = watcher
+            self._read_offset = await watcher.started()
+            self.offset = self._read_offset
             return
         if self._last is not None:
             newest = await self._client.range(
@@ -289,7 +292,8 @@ class Subscriber(Reader):
 
     async def _read_page(self) -> bool:
         """Read a page of messages after the offset. Return whether it was the last page."""
-        after, limit = self._read_offset, self._page_messages
+        after = self._read_offset
+        limit = self._page_messages
         result = await self._client.txn(
             then=[
                 Get(self._first, range_end=self._end, min_mod_revision=after + 1, sort_by="mod", limit=limit),
@@ -328,7 +332,8 @@ class Subscriber(Reader):
     def _restart(self) -> None:
         """Report a store reset and restart from the oldest message."""
         self._pending.append(Resync(self._read_offset, trimmed=0))
-        self._read_offset = self.offset = 0
+        self._read_offset = 0
+        self.offset = 0
 
     def _rest(self, offset: int) -> list[Message]:
         """Return the remaining messages of a batch without waiting, since a batch arrives together."""
@@ -340,7 +345,8 @@ class Subscriber(Reader):
         return found
 
     def _stop_watching(self) -> None:
-        watcher, self._watcher = self._watcher, None
+        watcher = self._watcher
+        self._watcher = None
         if watcher is not None:
             watcher.close()
 

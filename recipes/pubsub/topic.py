@@ -253,7 +253,8 @@ class Topic:
         """Return an operation that publishes up to 60 messages in order; see :meth:`prepare_publish`."""
         with Sending(self.name, headers, len(values)) as send:
             batch = self._batch(values, key, id, {} if send.headers is None else send.headers, is_prepared=True)
-            send.id = message_id = batch.marker.removeprefix(self._keys.messages)
+            message_id = batch.marker.removeprefix(self._keys.messages)
+            send.id = message_id
             lease_id = await self._making_room(partial(self._retention.bucket, timeout, verify=True))
             puts = [Put(name, value, lease=lease_id or None) for name, value in batch.messages.items()]
             bucket = Put(self._keys.bucket(lease_id), "") if lease_id else None
@@ -292,10 +293,8 @@ class Topic:
         if is_prepared:  # it may share its offset with other prepared messages
             metadata = with_sequence(metadata)
         id = secrets.token_hex(ID_BYTES) + stamp() if id is None else plain_name("message", id)
-        unique, suffix = (
-            f"{self._keys.messages}{_hash(id if key is None else key):08x}{id}",
-            metadata and f"/{metadata}",
-        )
+        unique = f"{self._keys.messages}{_hash(id if key is None else key):08x}{id}"
+        suffix = metadata and f"/{metadata}"
         messages = {f"{unique}-{place:02d}{suffix}": value for place, value in enumerate(stored)}
         return _Batch(id, f"{unique}-00", messages, size + len(stored) * len(metadata))
 
@@ -386,14 +385,16 @@ class Topic:
         Raises:
             InUseError: members of a consumer group are running.
         """
-        client, keys = self._client, self._keys
+        client = self._client
+        keys = self._keys
         # Partitioners are deleted by name: the prefix "orders@" would also match those of the topic "orders@eu".
         groups = sorted({item.key.split("/")[2] async for item in client.scan(keys.groups, timeout=timeout)})
         steps = [groups[at : at + DELETED_GROUPS] for at in range(0, len(groups) or 1, DELETED_GROUPS)]
         buckets = await client.range(keys.buckets, prefix=True, timeout=timeout)
 
         async def remove(step: Sequence[str], deletes: Sequence[Delete], hooks: Sequence[str] = ()) -> int:
-            what, members = f"topic {self.name!r}", [keys.partitions(group) + MEMBERS for group in step]
+            what = f"topic {self.name!r}"
+            members = [keys.partitions(group) + MEMBERS for group in step]
             return await delete_unless_in_use(
                 client, what, deletes, if_permitted=hooks, in_use=members, force=force, timeout=timeout
             )

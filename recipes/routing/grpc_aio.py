@@ -104,7 +104,8 @@ class AsyncRoute(GrpcCall[AsyncConnection]):
         await asyncio.sleep(seconds)
 
     async def _send(self, connection: AsyncConnection, attempts: GrpcAttempts) -> Any:
-        call = self._call = self._bind(connection, self._method.serializer)(self._request, **self._arguments())
+        call = self._bind(connection, self._method.serializer)(self._request, **self._arguments())
+        self._call = call
         if not self.is_repeatable:
             self._is_final.set()
         if not self._method.streams_responses:

@@ -171,7 +171,8 @@ class _BaseTransport:
     def after_fork(self) -> None:
         """Leave the open connections to the parent."""
         keep(self._pools)
-        self._pools, self._lock = None, _thread.RLock()
+        self._pools = None
+        self._lock = _thread.RLock()
 
     def _connections(self) -> Any:
         """Return an inner client, used only for its pools: a client with ``transport=`` ignores the proxy variables."""
@@ -216,7 +217,8 @@ class BlockingTransport(_BaseTransport):
 
     def close(self) -> None:
         """Close the connections and views. They are opened again if it is used afterwards."""
-        pools, self._pools = self._pools, None
+        pools = self._pools
+        self._pools = None
         if pools is not None:
             pools.close()
         if self._owns_resolver:
@@ -252,7 +254,8 @@ class AsyncioTransport(_BaseTransport):
 
     async def aclose(self) -> None:
         """Close the connections and views. They are opened again if it is used afterwards."""
-        pools, self._pools = self._pools, None
+        pools = self._pools
+        self._pools = None
         if pools is not None:
             await pools.aclose()
         if self._owns_resolver:

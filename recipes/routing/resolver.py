@@ -145,7 +145,8 @@ class Resolver:
             if host not in self._opened:
                 logger.warning("service %s: cannot read its instances: %s", view.service, error)
         self._core = core_of(self._client)
-        upstream = self._opened[host] = Upstream(view, is_listed=host in self._names, error=error)
+        upstream = Upstream(view, is_listed=host in self._names, error=error)
+        self._opened[host] = upstream
         unknown = [name for name, each in self._opened.items() if not each.is_service]
         for dropped in [self._opened.pop(name) for name in unknown[:-UNKNOWN_HOSTS_MAX]]:
             await dropped.view.close()
@@ -163,7 +164,8 @@ class Resolver:
     async def _close(self) -> None:
         while self._opening:  # not cancelled, since callers wait for them; each takes two seconds at most
             await asyncio.wait(self._opening.values())
-        opened, self._opened = self._opened, {}
+        opened = self._opened
+        self._opened = {}
         for upstream in opened.values():
             await upstream.view.close()
 

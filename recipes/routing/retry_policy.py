@@ -39,7 +39,8 @@ class RetryBudget:
 
     def __init__(self, clock: Callable[[], float] = now) -> None:
         self._clock = clock
-        self._balance = self._reserve = RETRIES_PER_SECOND * BUDGET_SECONDS
+        self._reserve = RETRIES_PER_SECOND * BUDGET_SECONDS
+        self._balance = self._reserve
         self._updated = clock()
 
     def deposit(self) -> None:
@@ -57,7 +58,8 @@ class RetryBudget:
 
     def _decay(self) -> None:
         time = self._clock()
-        elapsed, self._updated = max(0.0, time - self._updated), time
+        elapsed = max(0.0, time - self._updated)
+        self._updated = time
         self._balance = self._reserve + (self._balance - self._reserve) * math.exp(-elapsed / BUDGET_SECONDS)
 
 
@@ -82,7 +84,8 @@ class Upstream:
     @property
     def is_service(self) -> bool:
         """Whether the name was listed or has been seen with an instance. It then never falls back to DNS."""
-        if not (self.is_listed or self._had_instances) and self.error is None and self.view.instances:
+        is_known = self.is_listed or self._had_instances
+        if not is_known and self.error is None and self.view.instances:
             self._had_instances = True
         return self.is_listed or self._had_instances
 
@@ -197,7 +200,8 @@ class Attempts(ABC):
             return False
         # The only instance gets a second attempt unless it refused the first: a kept-alive connection may be stale.
         may_be_stale = len(self._tried) == 1 and failure.sent is not Sent.NO
-        if not (self._pick(self._tried) or (may_be_stale and self._pick([]))):
+        has_picked = self._pick(self._tried) or (may_be_stale and self._pick([]))
+        if not has_picked:
             return False
         if self._upstream.budget.withdraw():
             return True
@@ -218,6 +222,7 @@ class Attempts(ABC):
             self._fail(error)
 
     def _release(self, failed: bool | None) -> None:
-        counts, self._counts = self._counts, None
+        counts = self._counts
+        self._counts = None
         if counts is not None:
             end_call(self._upstream.view, self._tried[-1], counts, failed if self.is_counted else None)

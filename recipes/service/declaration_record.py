@@ -105,7 +105,9 @@ class Declaration:
         function = self.function.__func__ if type(self.function) is staticmethod else self.function
         layers: list[object] = []
         while outer is not None and len(layers) < WRAPPERS_MAX:
-            if outer is function or (type(outer) is MethodType and outer == function):
+            # Each access to a method creates a new bound object, so identity is not enough.
+            is_same_method = type(outer) is MethodType and outer == function
+            if outer is function or is_same_method:
                 return layers
             layers.append(outer)
             outer = _wrapped_by(outer)

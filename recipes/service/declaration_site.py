@@ -39,6 +39,7 @@ class DeclarationSite:
 
     def repeats(self, earlier: DeclarationSite) -> bool:
         """Return whether this is the same statement in another import of the same file."""
-        if not self.file or self.line != earlier.line or self.namespace is earlier.namespace:
+        is_other_import = self.line == earlier.line and self.namespace is not earlier.namespace
+        if not self.file or not is_other_import:
             return False
         return os.path.realpath(self.file) == os.path.realpath(earlier.file)

@@ -67,7 +67,8 @@ class HandlerSignature:
         check_function(f"@{decorator}", target)
         self.label = f"@{decorator} {getattr(target, '__qualname__', None) or repr(target)}"
         self.is_async = inspect.iscoroutinefunction(target) or inspect.iscoroutinefunction(target.__call__)  # type: ignore[operator]
-        namespace = self._namespace = _globals_of(target)
+        namespace = _globals_of(target)
+        self._namespace = namespace
         declared = _declared_signature(target)
         if decorator != "locked" and _is_unbound_method(function, declared):  # only a lock's caller is the application
             raise TypeError(

@@ -64,7 +64,10 @@ class Announcer:
     def after_fork(self) -> None:
         """Leave the registration to the parent."""
         keep((self.registration, self._opening, self._draining, self._stopping))
-        self.registration = self._opening = self._draining = self._stopping = None
+        self.registration = None
+        self._opening = None
+        self._draining = None
+        self._stopping = None
 
     @property
     def delay(self) -> float:
@@ -101,7 +104,8 @@ class Announcer:
         with suppress(TimeoutError):  # the deadline also bounds the wait for an unreachable cluster
             async with asyncio.timeout(self.delay or LEAVE_SECONDS):
                 stays_up = await registration.leave(is_replaced=is_replaced)
-                if is_replaced or (stays_up and cause in ("sigint", "stop")):  # waiting would delay the next worker
+                siblings_keep_serving = stays_up and cause in ("sigint", "stop")
+                if is_replaced or siblings_keep_serving:  # waiting would delay the next worker
                     return
                 if was_listed and self.delay:
                     while not await _is_port_closed(registration.instance.address):  # noqa: ASYNC110
@@ -134,7 +138,8 @@ class Announcer:
         finally:
             if self._opening is not None:
                 self._opening.cancel()
-            registration, self.registration = self.registration, None
+            registration = self.registration
+            self.registration = None
             if registration is not None:
                 await registration.close()
 

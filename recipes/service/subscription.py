@@ -23,7 +23,8 @@ class MessageHandler:
         self._label = signature.label
         self._invoke = invoke
         required = [one for one in signature.arguments() if one.default is one.empty]
-        if len(required) > 1 or not (required or signature.context):
+        receives_nothing = not required and not signature.context
+        if len(required) > 1 or receives_nothing:
             raise TypeError(f"{self._label}: declare one parameter for the message, such as 'event: OrderPlaced'")
         self._parsers = {
             one.name: self._parser(Any if one.annotation is one.empty else one.annotation) for one in required

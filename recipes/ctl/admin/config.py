@@ -42,7 +42,8 @@ def get(invocation: Invocation) -> None:
     key, *field = invocation.words
 
     async def read(store: ConfigStore) -> tuple[int, str, Json]:
-        current, schema = await store.current(), await usable_schema(store)
+        current = await store.current()
+        schema = await usable_schema(store)
         if current is None:
             raise LookupError(f"there is no configuration at {_full_key(invocation)}{_namespace_hint(invocation)}")
         text = current.document if invocation.flags.on("show-secrets") else store.show(current)
@@ -81,7 +82,8 @@ def set_fields(invocation: Invocation) -> None:
     why, who = _reason(invocation)
 
     async def change(store: ConfigStore) -> int:
-        before, schema = await store.current(), await usable_schema(store)
+        before = await store.current()
+        schema = await usable_schema(store)
 
         plain: Json = None
         with suppress(ValueError):  # update() reports a document that cannot be parsed
@@ -110,12 +112,9 @@ def set_fields(invocation: Invocation) -> None:
                 )
         for name in sorted(created):
             invocation.eprint(f"warning: {name} was not stored before, so its other fields get their class's defaults")
-        if (
-            before is not None
-            and version != before.version
-            and document_format(store) in ("yaml", "toml")
-            and _COMMENT.search(before.document)
-        ):
+        if before is None or version == before.version:
+            return version
+        if document_format(store) in ("yaml", "toml") and _COMMENT.search(before.document):
             invocation.eprint(f"warning: comments are not preserved; version {before.version} still has them")
         return version
 
@@ -146,7 +145,8 @@ def _print_changes(invocation: Invocation, store: ConfigStore, old: ConfigVersio
         before = _plain(store, store.show(old))
         after = _plain(store, store.show(replace(old, document=document), old))
         if document_format(store) is None:  # a tree stores 8 and "8" alike
-            before, after = nest(flatten(before)), nest(flatten(after))
+            before = nest(flatten(before))
+            after = nest(flatten(after))
         lines = describe_changes(before, after)
     except ValueError:
         lines = [f"replaced version {old.version}, which cannot be parsed"]
@@ -285,7 +285,8 @@ def _change(
             invocation.eprint(f"{store.key} is new{_namespace_hint(invocation)}")
         version = await change(store)
         is_canary = invocation.command.name == "stage"
-        if seconds <= 0 or not (has_schema or is_canary):  # without a schema, no application reports rejections
+        expects_reports = has_schema or is_canary  # without a schema, no application reports rejections
+        if seconds <= 0 or not expects_reports:
             return version, []
         refusals = await store.wait_refusals(version, seconds=seconds)
         if is_canary and not refusals:
@@ -365,9 +366,12 @@ def _format_hint(invocation: Invocation) -> str:
     """Return a hint for a validation error if the file's extension implies a different format than the key's."""
     key, *files = invocation.words
     flags = invocation.flags
-    if flags.text("format") or flags.on("tree") or not files or invocation.command.name not in ("publish", "stage"):
+    is_format_given = flags.text("format") or flags.on("tree")
+    reads_file = files and invocation.command.name in ("publish", "stage")
+    if is_format_given or not reads_file:
         return ""
-    read_as, written = format_of(key), format_of(files[0])
+    read_as = format_of(key)
+    written = format_of(files[0])
     if read_as == written:
         return ""
     return (
@@ -382,7 +386,8 @@ def _arguments(invocation: Invocation, least: int, most: int, expected: str) -> 
 
 
 def _version(word: str) -> int:
-    if not word.isascii() or not word.isdecimal() or int(word) == 0:
+    is_number = word.isascii() and word.isdecimal()
+    if not is_number or int(word) == 0:
         raise bad_args(f"invalid version {word!r}: expected a number from 'config history'")
     return int(word)
 

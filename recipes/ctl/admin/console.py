@@ -31,7 +31,8 @@ def run(invocation: Invocation) -> None:
     host, port = listen_address(invocation)
     connection = connection_of(invocation)
     connection = replace(connection, must_sign_in=flags.on("sign-in") and connection.user is None)
-    cert_file, key_file = flags.text("cert-file"), flags.text("key-file")
+    cert_file = flags.text("cert-file")
+    key_file = flags.text("key-file")
     _check_certificate(cert_file, key_file)
     options = Options(
         host,

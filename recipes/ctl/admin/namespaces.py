@@ -49,7 +49,8 @@ def listed(
 
     async def read_or_search(client: Client) -> Sequence[T]:
         found = await read(client)
-        if not found and name in LIST_WORDS and invocation.command.parent is invocation.command.root:
+        is_top_level = invocation.command.parent is invocation.command.root
+        if not found and name in LIST_WORDS and is_top_level:
             await _check_is_name(invocation, client, kind, name)
         if invocation.printer().name != "json":
             try:

@@ -89,7 +89,8 @@ def one_name(invocation: Invocation, what: str) -> str | None:
     Raises:
         CommandError: There is more than one argument.
     """
-    command, words = invocation.command, invocation.words
+    command = invocation.command
+    words = invocation.words
     if len(words) > 1:
         problem = f"{command.name} takes at most one {what}, got {len(words)}"
         raise bad_args(f"{problem}: {command.unknown(words[0]).rstrip()}" if command.children else problem)

@@ -124,7 +124,8 @@ class Command:
         Raises:
             UnknownCommandError: A word is not a subcommand of a group.
         """
-        command, rest = self, list(arguments)
+        command = self
+        rest = list(arguments)
         while True:
             words = list(_words(command.flag_set(), rest))
             child = command._child(rest[words[0]]) if words else None
@@ -181,7 +182,10 @@ def _distance(a: str, b: str) -> int:
     """Return the Levenshtein distance."""
     row = list(range(len(b) + 1))
     for i, left in enumerate(a, 1):
-        previous, row[0] = row[0], i
+        diagonal = row[0]
+        row[0] = i
         for j, right in enumerate(b, 1):
-            previous, row[j] = row[j], min(row[j] + 1, row[j - 1] + 1, previous + (left != right))
+            substitution = diagonal + (left != right)
+            diagonal = row[j]
+            row[j] = min(row[j] + 1, row[j - 1] + 1, substitution)
     return row[-1]

@@ -172,7 +172,8 @@ def tls_context(flags: FlagSet, whose: str = "") -> ssl.SSLContext | None:
             raise bad_args(f"empty string is passed to --{name} option")
     cert, key, cacert = (flags.text(whose + name) for name in ("cert", "key", "cacert"))
     skips_verify = not whose and flags.on("insecure-skip-tls-verify")
-    if not (cert or key or cacert or skips_verify) and flags.on(f"{whose}insecure-transport"):
+    has_tls_flags = cert or key or cacert or skips_verify
+    if not has_tls_flags and flags.on(f"{whose}insecure-transport"):
         return None
     from recipes.client.tls import ReloadingContext, offer_http2
 
@@ -283,7 +284,8 @@ def credentials_of(caller: ClientContext, whose: str = "") -> Credentials | None
         caller: Provides the flags and prompts.
         whose: The flag prefix: ``dest-`` for a mirror's destination.
     """
-    user, password = caller.flags.text(f"{whose}user"), caller.flags.text(f"{whose}password")
+    user = caller.flags.text(f"{whose}user")
+    password = caller.flags.text(f"{whose}password")
     if not user:
         return None
     name, known = split_user(user, password)

@@ -213,7 +213,8 @@ class Target:
         self.text = text
         scheme, separator, rest = text.partition("://")
         if not separator:
-            scheme, rest = "", text
+            scheme = ""
+            rest = text
         self.secure = scheme in ("https", "unixs") or (tls_configured and scheme not in ("http", "unix"))
         self.address: str | tuple[str, int] | None = None
         self.data_dir = embedded_data_dir(text)
@@ -442,9 +443,11 @@ class Client:
             unavailable = error.code == Code.UNAVAILABLE and method in READ_ONLY
             unavailable |= self._has_other_member_for(error.message)
             attempts += error.sent
-            if attempts < ATTEMPTS_MAX and method != _AUTHENTICATE and self.log_in_again(error.message, remaining):
+            may_log_in = attempts < ATTEMPTS_MAX and method != _AUTHENTICATE
+            if may_log_in and self.log_in_again(error.message, remaining):
                 continue
-            if error.sent and (not unavailable or attempts == ATTEMPTS_MAX):
+            is_final = not unavailable or attempts == ATTEMPTS_MAX
+            if error.sent and is_final:
                 if error.code == Code.PERMISSION_DENIED:
                     from recipes.client.permission_errors import missing_permission
 
@@ -703,6 +706,7 @@ class Client:
         if self._embedded is not None:
             self._embedded.leave()
         self._selector.close()
-        ends, self._wake_pair = self._wake_pair, ()
+        ends = self._wake_pair
+        self._wake_pair = ()
         for end in ends:
             end.close()

@@ -97,7 +97,8 @@ class Acquisition:
 
     async def _acquire(self, session: Session) -> tuple[Held, rpc_pb2.RangeResponse, int]:
         """Return the held lock, its key as read on acquisition, and the revision at which ownership was observed."""
-        flags, name = self._invocation.flags, self._invocation.args[0]
+        flags = self._invocation.flags
+        name = self._invocation.args[0]
         deadline = asyncio.get_running_loop().time() + flags.seconds("timeout") if "timeout" in flags.given else None
         await session.open()
         value = f"{author()}:{os.getpid()}" if self._value is None else self._value
@@ -127,7 +128,8 @@ class Acquisition:
         return CommandError(EXIT_NOT_FREE, f"{self._invocation.words[0]} is held by {holder}")
 
     async def _hold(self, programs: Supervisor, held: Held, found: rpc_pb2.RangeResponse) -> None:
-        invocation, session = self._invocation, held.session
+        invocation = self._invocation
+        session = held.session
         if self._value is None:
             found.kvs[0].value = b""
         invocation.printer().get(found)
@@ -166,7 +168,8 @@ class Acquisition:
 
     async def _run_unwatched(self, held: Held, environ: dict[str, str]) -> tuple[int, bool]:
         """Return the program's exit status, and whether it was sent SIGTERM because the lock was lost."""
-        invocation, name = self._invocation, self._program[0]
+        invocation = self._invocation
+        name = self._program[0]
         try:
             running = invocation.start_program(self._program, {**environ, TOKEN_VARIABLE: str(held.fencing_token)})
         except OSError as error:

@@ -70,9 +70,11 @@ def _health(invocation: Invocation, client: Client) -> Health:
         took = time.perf_counter_ns() - started
         error_text = _unhealthy_reason(client, invocation.timeout)
     except CallError as error:
-        took, error_text = time.perf_counter_ns() - started, str(error)
+        took = time.perf_counter_ns() - started
+        error_text = str(error)
     except CommandError as error:
-        took, error_text = time.perf_counter_ns() - started, error.text or ""
+        took = time.perf_counter_ns() - started
+        error_text = error.text or ""
     finally:
         client.close()
     return Health(client.endpoints[0], took, error_text)

@@ -155,9 +155,9 @@ class Mirror:
         while event is not None:
             revision = event.revision
             changes = {one.item.raw_key: self._operation(one) for one in (event, *events.rest(revision))}
-            if operations and (
-                not changes.keys().isdisjoint(operations) or len(operations) + len(changes) > self._operations_max
-            ):
+            repeats_key = not changes.keys().isdisjoint(operations)  # a txn may write each key only once
+            is_too_long = len(operations) + len(changes) > self._operations_max
+            if operations and (repeats_key or is_too_long):
                 await self._write(list(operations.values()))
                 self.revision = revision - 1
                 operations = {}
@@ -186,9 +186,11 @@ class Mirror:
                 + len(operation.key)
                 + (len(to_value(operation.value)) if isinstance(operation, Put) else 0)
             )
-            if part and (len(part) == self._operations_max or size + added > TXN_BYTES_MAX):
+            is_full = len(part) == self._operations_max or size + added > TXN_BYTES_MAX
+            if part and is_full:
                 await self._write_once(part)
-                part, size = [], 0
+                part = []
+                size = 0
             part.append(operation)
             size += added
         if part:

@@ -42,7 +42,9 @@ class ProgramStartError(CommandError):
         self.reason = os.strerror(number).lower()
         code = EXIT_NOT_FOUND if number == errno.ENOENT else EXIT_NOT_EXECUTABLE
         hint = ""
-        if number == errno.ENOEXEC or (number == errno.ENOENT and os.sep in program and os.path.isfile(program)):
+        # ENOENT for a file that exists is about the interpreter in its first line.
+        lacks_interpreter = number == errno.ENOENT and os.sep in program and os.path.isfile(program)
+        if number == errno.ENOEXEC or lacks_interpreter:
             hint = "; a script must start with a line such as #!/bin/sh, without BOM or CR"
         elif number == errno.ENOENT and " " in program:
             hint = "; no shell is used: pass each argument separately, or use sh -c"
@@ -96,8 +98,11 @@ class Child:
         self, name: str, number: int, send: Callable[[Message], None], held: Held | None, output: OutputRelay
     ) -> None:
         self.name = name
-        self.pid = self.stop_signal = 0
-        self.stopped = self.quiet = self.interactive = False
+        self.pid = 0
+        self.stop_signal = 0
+        self.stopped = False
+        self.quiet = False
+        self.interactive = False
         self.started = asyncio.Event()
         self.gone = asyncio.Event()
         self._number = number

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-SIGHUP, SIGQUIT = 1, 3
+SIGHUP = 1
+SIGQUIT = 3
 """The same on all POSIX systems. Windows has neither."""
 
 TOKEN_VARIABLE = "KVCTL_FENCING_TOKEN"
@@ -141,7 +142,8 @@ class Supervisor:
             ProgramStartError: The program is missing or not executable.
             CommandError: The watchdog died, or the system is out of processes or descriptors.
         """
-        number, output = next(self._numbers), OutputRelay(options.get("tail_bytes", 0))
+        number = next(self._numbers)
+        output = OutputRelay(options.get("tail_bytes", 0))
         child = Child(arguments[0], number, self._send, options.get("held"), output)
         child.quiet = options.get("quiet", False)
         await child.wait_for_renewal(self.stopping)
@@ -204,7 +206,8 @@ class Supervisor:
 
     def _streams(self, options: ProgramOptions, output: OutputRelay, opened: ExitStack) -> tuple[int, int, int]:
         """Return the descriptors for a program's stdin, stdout and stderr."""
-        invocation, quiet = self._invocation, options.get("quiet", False)
+        invocation = self._invocation
+        quiet = options.get("quiet", False)
         stdin = None if quiet or "stdin" in options else descriptor_of(invocation.stdin)
         if stdin is None:
             stdin = input_from(options.get("stdin", b""), opened)

@@ -232,7 +232,8 @@ async def _list_losses(invocation: Invocation, client: Client) -> list[dict[str,
 def _when(bracket: Bracket | None) -> str | None:
     if bracket is None:
         return None
-    earlier, later = bracket.earlier.unix_ms / 1000, bracket.later.unix_ms / 1000
+    earlier = bracket.earlier.unix_ms / 1000
+    later = bracket.later.unix_ms / 1000
     if not bracket.HasField("earlier"):
         return f"before {local(later)}"
     return local(later) if abs(later - earlier) <= EXACT_SECONDS else f"{local(earlier)} to {local(later)}"

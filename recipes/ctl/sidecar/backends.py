@@ -97,7 +97,8 @@ def _split(address: str) -> tuple[str, int]:
         address = f"//[{address}]" if address.count(":") > 1 and "[" not in address else f"//{address}"
     try:
         url = urlsplit(address)
-        host, port = url.hostname or "", url.port or _PORTS.get(url.scheme, 0)
+        host = url.hostname or ""
+        port = url.port or _PORTS.get(url.scheme, 0)
     except ValueError:
         return "", 0
     return (host, port) if len(host) <= _HOST_CHARACTERS and _HOST.fullmatch(host) else ("", 0)

@@ -1,6 +1,8 @@
 """``queue work`` and ``topics consume``: run a program for each item; its exit code decides the item's outcome.
 
 The exit code counts only if the program exited on its own. A stopped program may exit with 0 halfway through.
+
+The programs are started and drained by :func:`recipes._core.handler_runner.handle`.
 """
 
 from __future__ import annotations
@@ -101,7 +103,8 @@ class _ProgramWorker:
         self.failure: CommandError | None = None
         self._name = names[0]
         self._programs = programs
-        self._flags = flags = invocation.flags
+        flags = invocation.flags
+        self._flags = flags
         self._jobs = whole_number("--jobs", flags.number("jobs"))
         self._count = whole_number("--count", flags.number("count")) if "count" in flags.given else None
         self._tries = whole_number("--max-tries", flags.number("max-tries"))
@@ -196,11 +199,13 @@ class _ProgramWorker:
         except CommandError as error:
             return await self._stop_worker(item, error)
         reason = f"{program} ended with exit code {ended.code}"
+        # systemd sends its SIGTERM to all processes of a service.
+        is_stopped_with_kvctl = ended.status == -signal.SIGTERM and self._programs.stopping.is_set()
         if ended.lost:
             logger.warning("%s/%s may be redelivered: its claim was lost or may have expired", self._name, item.id)
             await item.release()
-        elif ended.stopped or (ended.status == -signal.SIGTERM and self._programs.stopping.is_set()):
-            await item.release()  # systemd sends its SIGTERM to all processes of a service
+        elif ended.stopped or is_stopped_with_kvctl:
+            await item.release()
         elif ended.code == 0:
             if ended.cut_off:  # a retry would end the same way, and they may be helpers such as a tunnel
                 logger.warning(

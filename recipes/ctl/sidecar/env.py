@@ -79,8 +79,10 @@ def run(invocation: Invocation) -> None:
 
 async def _open(invocation: Invocation, client: Client) -> HotConfig[Variables]:
     """Open the configuration: the document at the key if there is one, otherwise the keys under it."""
-    flags, name = invocation.flags, invocation.words[0]
-    key, wait = name.rstrip("/"), seconds_of(invocation, "wait")
+    flags = invocation.flags
+    name = invocation.words[0]
+    key = name.rstrip("/")
+    wait = seconds_of(invocation, "wait")
     if flags.text("format") not in ("", "json", "yaml", "toml"):
         raise bad_args(f"--format {flags.text('format')}: expected json, yaml or toml")
 
@@ -237,7 +239,8 @@ class Restarter:
 
     async def _wait_healthy(self, variables: dict[str, str], seconds: float | None) -> None:
         """Wait until the program is ready, or raise ``TimeoutError``; then wait for ``--settle``."""
-        check, retry = self._check(variables), Retry(logger, "--check")
+        check = self._check(variables)
+        retry = Retry(logger, "--check")
         while True:
             async with asyncio.timeout(seconds):
                 while self._readiness.is_pending or (check is not None and not await check.passes()):

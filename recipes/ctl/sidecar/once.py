@@ -76,8 +76,10 @@ def run(invocation: Invocation) -> None:
     names, program = split_program(invocation)
     if len(names) != 1 or not program:
         raise bad_args("expected a name and a program: once run <name> -- <program> [argument...]")
-    name, flags = names[0], invocation.flags
-    keep, kill_after = seconds_of(invocation, "keep") or None, seconds_of(invocation, "kill-after")
+    name = names[0]
+    flags = invocation.flags
+    keep = seconds_of(invocation, "keep") or None
+    kill_after = seconds_of(invocation, "kill-after")
     timeout = seconds_of(invocation, "timeout", zero=False) if "timeout" in flags.given else None
 
     async def work(client: Client, programs: Supervisor) -> bool:

@@ -62,7 +62,8 @@ class ReadinessListener(asyncio.DatagramProtocol):
 
     def next_program(self) -> dict[str, str]:
         """Forget the previous program's reports, and return the variable for the next one."""
-        self._token, self._ready = secrets.token_hex(16), {}
+        self._token = secrets.token_hex(16)
+        self._ready = {}
         return {NOTIFY_VARIABLE: f"{self._port}:{self._token}"} if self._port else {}
 
     @property

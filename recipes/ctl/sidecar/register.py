@@ -24,7 +24,7 @@ from recipes.ctl.process.supervisor import Supervisor
 from recipes.ctl.sidecar.health_checks import external_check
 from recipes.ctl.sidecar.readiness import notify
 from recipes.discovery.network_check import CHECK_SHARE_MAX
-from recipes.discovery.own_address import LOOPBACK, PORT_MAX, join_host_port, wait_for_own_host
+from recipes.discovery.own_address import LOOPBACK, PORT_MAX, is_bare_host, join_host_port, wait_for_own_host
 from recipes.discovery.registration import Registration
 from recipes.discovery.registry import Registry
 from recipes.formats import format_of
@@ -36,7 +36,8 @@ def run(invocation: Invocation) -> None:
     if len(names) != 1 or not program:
         raise bad_args("run takes a service and, after --, a program: kvctl run web --port 8080 -- ./server")
     address, environ = _address(invocation)
-    drain, kill_after = seconds_of(invocation, "drain"), seconds_of(invocation, "kill-after")
+    drain = seconds_of(invocation, "drain")
+    kill_after = seconds_of(invocation, "kill-after")
     words = [_with_port(word, environ) for word in program]
 
     async def serve(client: Client, programs: Supervisor) -> ProgramExit:
@@ -148,14 +149,15 @@ def _with_port(text: str, environ: Mapping[str, str]) -> str:
 
 def _address(invocation: Invocation) -> tuple[str, dict[str, str]]:
     """Return the address to register (empty to auto-detect) and, with ``--port``, the ``PORT`` variable."""
-    host, port = invocation.flags.text("address"), invocation.flags.number("port")
+    host = invocation.flags.text("address")
+    port = invocation.flags.number("port")
     if "port" not in invocation.flags.given:
         if not host:
             raise bad_args("an address is required: use --port 8080 for this machine, or --address 10.0.0.5:8080")
         return host, {}
     if not 0 <= port <= PORT_MAX:
         raise bad_args(f"--port {port}: expected a port up to {PORT_MAX}, or 0 to pick a free one")
-    if host.count(":") == 1 or "]:" in host or "/" in host:
+    if not is_bare_host(host):
         raise bad_args(f"--address {host}: with --port, specify only the host")
     if not port:
         with socket.socket() as probe:

@@ -75,7 +75,8 @@ class HostResolver:
     async def _refresh(self, host: str, first_lookup: asyncio.Future[None]) -> None:
         logged = ""
         while True:
-            found = known = self.addresses(host)
+            known = self.addresses(host)
+            found = known  # a failed lookup keeps them
             try:
                 found = await asyncio.get_running_loop().run_in_executor(self._threads, _look_up, host)
                 logged = ""

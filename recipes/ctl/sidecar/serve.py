@@ -77,7 +77,8 @@ def load_service(module: str, name: str) -> Any:
 
 def _set_up_django() -> None:
     """Load the applications of a Django project, as ``manage.py`` does, so that handlers can import models."""
-    if os.environ.get("DJANGO_SETTINGS_MODULE") and find_spec("django") and not import_module("django.apps").apps.ready:
+    uses_django = os.environ.get("DJANGO_SETTINGS_MODULE") and find_spec("django")
+    if uses_django and not import_module("django.apps").apps.ready:
         import_module("django").setup()
 
 

@@ -82,7 +82,8 @@ class StableView:
             self._settling.cancel()
 
     def _changed(self, selection: Selection) -> None:
-        mirror, mirrors = self._mirrors.get(selection), self._mirrors.values()
+        mirror = self._mirrors.get(selection)
+        mirrors = self._mirrors.values()
         if mirror is None:
             return
         if not mirror.has_another_store:
@@ -146,7 +147,8 @@ class _StableMirror(Mirror):
 
     def show(self, *, is_backup: bool = False, keep_leased: bool = False) -> Changes:
         """Update the visible state and return the changes."""
-        keys, self._unshown = self._unshown, set()
+        keys = self._unshown
+        self._unshown = set()
         if self.has_another_store:
             self.has_another_store = False
             self._lost = {} if is_backup else self._find_lost()
@@ -156,7 +158,8 @@ class _StableMirror(Mirror):
                 keys.update(self._lost.pop(unit, ()))
         changes: dict[str, bytes | None] = {}
         for key in keys:
-            old, new = self._shown.pop(key, None), self.state.get(key)
+            old = self._shown.pop(key, None)
+            new = self.state.get(key)
             if new is not None:
                 self._shown[key] = new
                 if old is None or old.value != new.value:
@@ -196,12 +199,14 @@ class _StableMirror(Mirror):
         self.has_another_store |= self.expects_another_store or revision < self.revision
         self.expects_another_store = False
         # A listing whose watch never started may already have come from the new store.
-        self._knew_old_store, self._is_watched = self._is_watched, False
+        self._knew_old_store = self._is_watched
+        self._is_watched = False
         super().apply_listing(state, revision, first=first)
         self._notify(self._selection)  # a replaced store matters even if the listing is identical
 
     def on_started(self, revision: int) -> None:
-        self._is_watched, self._is_rejected = True, False
+        self._is_watched = True
+        self._is_rejected = False
         super().on_started(revision)
 
     def on_interrupted(self) -> None:

@@ -200,7 +200,8 @@ class Cron(Reader):
         self._name = _unique_name(self._schedule)
         self._runs.forget(self._name)
         closed = self._closed.is_set()
-        self._taking, self._closed = asyncio.Lock(), asyncio.Event()
+        self._taking = asyncio.Lock()
+        self._closed = asyncio.Event()
         if closed:
             self._closed.set()
 
@@ -518,10 +519,12 @@ class Cron(Reader):
                         *([self._runs.claims()] if alone else []),
                     ]
                 )
-                taken, last = seen.range(0).first, seen.range(1).first
+                taken = seen.range(0).first
+                last = seen.range(1).first
                 if last is not None and self._premature.is_future(last.text):
                     continue
-                if taken is not None and is_missed(taken) and (last is None or last.text < text):
+                is_superseded = last is not None and last.text >= text
+                if taken is not None and is_missed(taken) and not is_superseded:
                     await self._client.txn(
                         when=[ModRevision(taken.key) == taken.mod_revision], then=[Delete(taken.key)]
                     )
@@ -535,7 +538,7 @@ class Cron(Reader):
                     if last is None or last.text != text:
                         return None
                     await self._runs.drop_claim(text, seen.revision)
-                elif taken is not None or (last is not None and last.text >= text):
+                elif taken is not None or is_superseded:
                     self._missed.checked = due
                     return None
                 busy = alone and any(not claim.key.endswith(text) for claim in seen.range(3))

@@ -174,7 +174,8 @@ class CronExpression:
             try:
                 step = int(step_text) if slash else 1
                 if span == "*":
-                    first, last = least, most
+                    first = least
+                    last = most
                 else:
                     first = words.index(first_text) if first_text in words else int(first_text)
                     last = (words.index(last_text) if last_text in words else int(last_text)) if dash else first
@@ -183,7 +184,10 @@ class CronExpression:
                     elif name == "weekday" and last == 0 < first:  # sat-sun
                         last = 7
             except ValueError:
-                first = last = step = -1
+                # Rejected below.
+                first = -1
+                last = -1
+                step = -1
             if least <= last < first <= most:
                 raise ValueError(
                     f"cron expression {self._expression!r}: {name} {part!r} runs backwards: "
@@ -231,7 +235,8 @@ class CronExpression:
     def _has(self, day: date) -> bool:
         if day.month not in self._months:
             return False
-        by_date, by_weekday = day.day in self._days, day.isoweekday() % 7 in self._weekdays
+        by_date = day.day in self._days
+        by_weekday = day.isoweekday() % 7 in self._weekdays
         return by_date or by_weekday if self._either_day else by_date and by_weekday
 
     def _times_of(self, day: date) -> list[datetime]:

@@ -3,8 +3,8 @@
 Keys, under ``once/<name>/``: ``record`` holds JSON with the operation's owner, state and result; ``lock/..`` is the
 lock held while the operation runs (:mod:`recipes.locks.lock`).
 
-The claim is an ordinary lock, not a queue's or a cron job's: the other processes wait for the result instead of moving
-on to other work.
+Unlike a queue item or a cron run, the operation is claimed with an ordinary lock, because the other processes wait for
+its result instead of moving on to other work.
 
 The record is written before the operation starts. If the process dies midway, no other process reruns the operation
 automatically: they get :class:`~recipes.errors.UnfinishedError`, and an operator decides. Use ``retry=True`` for an

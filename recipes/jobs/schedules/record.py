@@ -45,7 +45,8 @@ class Definition:
     def __post_init__(self) -> None:
         whole_number("priority", self.priority, least=0, most=PRIORITY_MAX)
         encode_metadata(self.headers, in_id=True)
-        if not isinstance(self.item, str) or not isinstance(self.schedule, str | int) or not isinstance(self.zone, str):
+        are_strings = isinstance(self.item, str) and isinstance(self.zone, str)
+        if not are_strings or not isinstance(self.schedule, str | int):
             raise TypeError("the item, the schedule or the zone has the wrong type")
         self.item.encode()  # text that cannot be sent would fail the txn of a whole batch
 

@@ -82,7 +82,8 @@ class AwaitedResult:
         if self._last is not pool and (key := await self._key_in(pool, revision, thorough=False)):
             return key
         worker = await inbox_with(pool, self._id, revision)
-        if worker is None and self._last is None and Search(pool, self._id).origin is None:
+        was_never_seen = worker is None and self._last is None
+        if was_never_seen and Search(pool, self._id).origin is None:
             return self._key  # a job with this custom id may still be submitted
         if key := await self._key_in(pool if worker is None else self._inbox(worker), revision, thorough=True):
             return key
@@ -108,7 +109,8 @@ class AwaitedResult:
         elif tries.mod_revision:
             key = store.tries_key(self._id)
         elif thorough and (place := await search.place()) is not None:
-            key = self._place = place.key
+            key = place.key
+            self._place = key
         else:
             return None
         self._last = store

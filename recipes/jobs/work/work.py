@@ -83,7 +83,8 @@ class WorkJob(Job):
     _result: bytes = b""
 
     def _begin(self, pool: str, worker: str) -> None:
-        self._pool, self._worker = pool, worker
+        self._pool = pool
+        self._worker = worker
 
     async def report(self, done: float, note: str = "", *, timeout: float | timedelta | None = None) -> None:
         """Report the job's progress.
@@ -243,7 +244,9 @@ class Work:
             InUseError: workers are running; nothing was deleted.
         """
         # Not all of "work/<name>/": a lock or other data of the application may have that name.
-        store, workers, progress = self.queue._store, f"{POOLS}{self.name}{WORKERS}", f"{POOLS}{self.name}{PROGRESS}"
+        store = self.queue._store
+        workers = f"{POOLS}{self.name}{WORKERS}"
+        progress = f"{POOLS}{self.name}{PROGRESS}"
         prefixes = (store.base, inboxes_range(self.name)[0], workers, progress, self._result_key(""))
         return await delete_unless_in_use(
             self._client,
@@ -301,7 +304,8 @@ class Work:
         whole_number("concurrency", concurrency)
         check_prefetch(prefetch)
         drain_seconds = duration("drain", drain, zero=True)
-        work, hook = self, self.queue._hook(on_dead_letter, timeout)
+        work = self
+        hook = self.queue._hook(on_dead_letter, timeout)
         if retry_delay is not None or hook is not None:
             retry_delay = self._retry_delay if retry_delay is None else retry_delay
             work = Work(self._client, self.name, max_tries=self.max_tries, retry_delay=retry_delay, keep=self._keep)
@@ -309,7 +313,8 @@ class Work:
         async def loop() -> None:
             worker = await work._join(unique_owner() if name is None else name, data, ttl)
             if hook is not None:
-                worker._inbox._store.hook_call = worker._shared._store.hook_call = hook.call
+                worker._inbox._store.hook_call = hook.call
+                worker._shared._store.hook_call = hook.call
             try:
                 consumers = [worker._inbox, worker._shared]
                 lane = STANDALONE.lane(concurrency)
@@ -518,7 +523,10 @@ def _format() -> MemberFormat:
 def _progress(item: KeyValue) -> Progress | None:
     try:
         record = json.loads(item.value)
-        worker, done, note, token = record["worker"], float(record["done"]), record["note"], int(record["token"])
+        worker = record["worker"]
+        done = float(record["done"])
+        note = record["note"]
+        token = int(record["token"])
     except (ValueError, KeyError, TypeError) as error:
         logger.warning("ignoring invalid progress record %s: %r", item.key, error)
         return None

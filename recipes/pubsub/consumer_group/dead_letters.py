@@ -90,7 +90,8 @@ class DeadLetters:
 
     def letter(self, dead: PendingLetter) -> list[Put]:
         """Return the writes that store a dead letter."""
-        message, error = dead.message, dead.reason[:REASON_CHARACTERS_MAX]
+        message = dead.message
+        error = dead.reason[:REASON_CHARACTERS_MAX]
         traceback = {"traceback": dead.traceback} if dead.traceback else {}
         letter = _record(dead, error, value=to_text(message.value), **traceback)
         if len(letter) <= LETTER_BYTES_MAX:  # JSON escapes what is not ASCII
@@ -105,7 +106,8 @@ class DeadLetters:
 
     async def write_singly(self, dead: PendingLetter, guard: Compare) -> None:
         """Write a letter in the smallest possible requests, for servers with a lower size limit than the default."""
-        message, error = dead.message, dead.reason[:SHORT_REASON_CHARACTERS]
+        message = dead.message
+        error = dead.reason[:SHORT_REASON_CHARACTERS]
 
         def commit(puts: Sequence[Put]) -> Awaitable[TxnResult]:
             return self._client.txn(when=[guard], then=puts)
@@ -174,7 +176,8 @@ class DeadLetters:
 
     def revived_in(self, span: Span) -> Span:
         """Return the key range of a shard's revived messages, given the range of its messages."""
-        messages, revived = to_bytes(self._keys.messages), to_bytes(self._revived)
+        messages = to_bytes(self._keys.messages)
+        revived = to_bytes(self._revived)
         first, end = span
         if end.startswith(messages):
             return revived + first.removeprefix(messages), revived + end.removeprefix(messages)

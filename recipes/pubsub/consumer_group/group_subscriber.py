@@ -594,7 +594,9 @@ class GroupSubscriber(Openable):
 
     async def _open(self) -> None:
         if self._closed:
-            self._closed, self._task, self._working = False, None, set()
+            self._closed = False
+            self._task = None
+            self._working = set()
             self._partitioner = self._new_partitioner()
         self._origin = Origin()
         await opening(self._client, self._join(), lambda _: self._partitioner.close())

@@ -73,7 +73,8 @@ def unhandled_among(keys: TopicKeys, shards: Sequence[ShardProgress], messages: 
 async def fold_expired(client: Client, keys: TopicKeys, *, timeout: float | timedelta | None = None) -> None:
     """Raise the floor over the expired buckets, remove their keys, and charge the groups that missed their messages."""
     found = await client.txn(then=[Get(keys.floor), Get(keys.buckets, prefix=True, keys_only=True)], timeout=timeout)
-    floor, expired = found.range(0).first, keys.expired(found.range(1))
+    floor = found.range(0).first
+    expired = keys.expired(found.range(1))
     if not expired:
         return
     result = await client.txn(

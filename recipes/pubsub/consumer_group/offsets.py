@@ -162,7 +162,8 @@ class ShardProgress:
             if "far" in parsed:
                 _, *far, through = accumulate(_decode_distances(parsed["far"]), initial=through)
                 left += far
-            owner, alone = int(parsed.get("owner", 0)), str(parsed.get("alone", ""))
+            owner = int(parsed.get("owner", 0))
+            alone = str(parsed.get("alone", ""))
             failure = Failure(*map(str, parsed["failure"])) if "failure" in parsed else None
             # Members of the first release have one message in flight, and omit "ahead".
             ahead = int(parsed.get("ahead", 1 if owner else 0))
@@ -328,8 +329,10 @@ class Backlog:
             self._admit(self._read.popleft())
         if self._alone != self._alone_stored:
             return None
-        message, self._isolated = self._isolated, None
-        if not self._alone and self._free and self._free[0].id not in self._suspects:
+        message = self._isolated
+        self._isolated = None
+        has_ordinary_message = self._free and self._free[0].id not in self._suspects
+        if not self._alone and has_ordinary_message:
             message = self._free.popleft()
         if message is not None:
             self.in_flight[message.id] = message
@@ -376,7 +379,8 @@ class Backlog:
             self._unread.popleft()
         elif offset <= self._known_through:
             return  # processed by a previous owner
-        self._left[offset] = self._sizes[offset] = len(messages)
+        self._left[offset] = len(messages)
+        self._sizes[offset] = len(messages)
         self._through = max(self._through, offset)
         self._open += len(messages)
         self._admitted += len(messages)
@@ -432,7 +436,8 @@ class Backlog:
     def failed(self, message: Message, reason: str, *, final: bool = False, traceback: str = "") -> bool:
         """Count a failed attempt. Return True to call :meth:`retry` after a backoff, False if it moved to ``dead``."""
         self._let_go(message)
-        tries = self._tries[message.id] = self._tries.get(message.id, 0) + 1
+        tries = self._tries.get(message.id, 0) + 1
+        self._tries[message.id] = tries
         if final or tries >= self._tries_max:
             self.dead.append(PendingLetter(message, tries, reason, traceback))
             self._next_behind(message)
@@ -464,7 +469,8 @@ class Backlog:
         if message.offset in self._left:
             self._left[message.offset] += 1
             return
-        self._sizes[message.offset] = size = dict(self.settled)[message.offset]
+        size = dict(self.settled)[message.offset]
+        self._sizes[message.offset] = size
         self.settled.remove((message.offset, size))
         self._left = dict(sorted([*self._left.items(), (message.offset, 1)]))
 
@@ -511,7 +517,8 @@ class Backlog:
         Args:
             owner: The fencing token of the shard's owner, or 0 when releasing the shard.
         """
-        used, ahead = self._admitted - self._admitted_stored, self._ahead
+        used = self._admitted - self._admitted_stored
+        ahead = self._ahead
         if used >= ahead // 2:
             ahead = min(2 * ahead, AHEAD_MAX)
         elif used < ahead // 8:

@@ -17,7 +17,7 @@ from recipes.discovery.discovery import Discovery
 from recipes.discovery.health_check import Check
 from recipes.discovery.load_balancing import Strategy
 from recipes.discovery.outlier_ejection import Ejection
-from recipes.discovery.own_address import LOOPBACK, PORT_MAX, join_host_port
+from recipes.discovery.own_address import LOOPBACK, PORT_MAX, is_bare_host, join_host_port
 from recipes.discovery.shared_registration import SharedRegistration
 from recipes.routing.resolver import AnyClient, Listed
 from recipes.service.core import ServiceCore
@@ -63,7 +63,7 @@ class DiscoveryDeclarations(ServiceCore):
             raise ValueError(f"service {self.name!r} is already registered; use Registry.register for a second port")
         if port is not None:
             whole_number("port", port, most=PORT_MAX)
-            if address and (address.count(":") == 1 or "]:" in address or "/" in address):
+            if address and not is_bare_host(address):
                 raise ValueError(f"address={address!r}: together with port=, give only the host")
             address = address and join_host_port(address.strip("[]"), port)
         elif not address:

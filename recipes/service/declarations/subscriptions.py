@@ -67,7 +67,8 @@ class SubscriptionDeclarations(BroadcastDeclarations):
             raise ValueError(f"topic {name!r} is already declared: pass all its options to one svc.topic call")
         whole_number("shards", shards)
         create: Callable[[Client], Topic] = partial(DefaultTopic, name=name)
-        if keep_messages is not DEFAULT_MESSAGES or keep_bytes is not None or keep_seconds is not None:
+        declares_limits = keep_messages is not DEFAULT_MESSAGES or keep_bytes is not None or keep_seconds is not None
+        if declares_limits:
             create = partial(
                 Topic, name=name, keep_bytes=keep_bytes, keep_messages=keep_messages, keep_seconds=keep_seconds
             )

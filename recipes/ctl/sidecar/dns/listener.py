@@ -74,7 +74,8 @@ class _DnsDatagrams(asyncio.DatagramProtocol):
         self._respond = respond
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        udp, respond = self._udp, self._respond
+        udp = self._udp
+        respond = self._respond
         try:
             for left in reversed(range(QUERY_BATCH_MAX)):
                 if answer := respond(data, False):

@@ -101,7 +101,8 @@ def _sibling(target: TargetFile, role: str) -> Path:
 
 def _replace(target: TargetFile, undo: ExitStack) -> None:
     """Rename the new file into place, such that a rollback needs no free disk space."""
-    path, old = target.destination, _sibling(target, "old")
+    path = target.destination
+    old = _sibling(target, "old")
     if not _is_unfinished(target) and (present := content_of(path)) is not None:
         copy = _sibling(target, "copy")
         undo.callback(copy.unlink, missing_ok=True)
@@ -166,7 +167,8 @@ def _write(path: Path, content: bytes, like: Path, mode: int | None) -> None:
 def _copy_attributes(source: Path, path: Path) -> None:
     """Copy extended attributes, such as an SELinux label. Only failure to keep the ACL (``system.*``) is an error."""
     if sys.platform == "linux":
-        wanted, present = _attributes(source), _attributes(path)
+        wanted = _attributes(source)
+        present = _attributes(path)
         for name in sorted((wanted.keys() | present.keys()) - _CONTENT_ATTRIBUTES, reverse=True):  # user.* needs mode w
             is_acl = name.startswith("system.")
             try:
