@@ -1,4 +1,4 @@
-"""The shared session on its own; tests/recipes/service/test_shared_session.py tests it under a service."""
+"""The shared session on its own; tests/recipes/service/test_session_share.py tests it under a service."""
 
 import asyncio
 
