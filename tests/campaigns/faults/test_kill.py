@@ -13,6 +13,7 @@ from tests.campaigns.faults.campaign import Campaign
 from tests.campaigns.faults.checker import Event
 from tests.campaigns.faults.client import Api, Watcher
 from tests.support.processes import NodeProcess
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -32,7 +33,8 @@ def test_kill_9_under_writers_loses_nothing_acknowledged() -> None:
             done = campaign.kill_round(acknowledged_min=250)
             assert done.acknowledged >= 250
         assert sum(done.unknown for done in campaign.rounds) > 0
-        assert all(watcher.resumptions >= 3 for watcher in campaign.watchers)
+        # A watcher that saw the last write before the kill may still be reconnecting.
+        until(lambda: all(watcher.resumptions >= 3 for watcher in campaign.watchers), "a watcher did not resume")
 
 
 def test_acknowledged_writes_survive_every_crash_point() -> None:
