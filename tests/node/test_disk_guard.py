@@ -17,6 +17,7 @@ from tests.node.cluster import Cluster, running
 from tests.node.shell import Shell, Ticket, put
 from tests.node.test_quota import AUTO, MIB, QUIET_TICKS, alarms, delete_items, member, submit
 from tests.support import member as member_support
+from tests.support.simfs import SimFileSystem
 
 FORMAT_5 = {**AUTO, "cluster_version": "3.7.0+5", "quota_bytes": 1 << 30}
 DISK_BYTES = 9 * MIB
@@ -98,6 +99,19 @@ def test_growth_stops_at_a_third_of_the_disk_and_resumes_after_a_delete() -> Non
     shell.ticks(QUIET_TICKS)
     assert alarms(shell) == []
     assert grow_until_rejected(shell) > 20
+
+
+def test_the_disk_limit_applies_before_the_first_tick_after_a_restart() -> None:
+    stopped = on_small_disk()
+    fs = SimFileSystem(stopped.fs.disk.after([]))
+    fs.capacity_bytes = DISK_BYTES
+    shell = Shell(fs, member_id=stopped.member_id, **stopped.changes)
+    shell.service.request_bytes_max = MIB
+    shell.settle()
+    for number in range(30):
+        ticket = submit(shell, item(number))
+        shell.settle()
+    assert isinstance(ticket.result, errors.NoSpaceError)
 
 
 def test_log_leaves_room_for_a_slow_snapshot_and_its_marker_overtakes_the_blocked_write() -> None:

@@ -86,6 +86,8 @@ class Admission:
         """Propose a write, reject it, or queue it until there is space."""
         self.credit_bytes = 0
         write.since = self._ticks
+        if not self._ticks and self._manager.is_auto:
+            self._manager.budgets.update()  # a fast client could otherwise fill a small disk before the first tick
         if len(self.waiting) + len(self._retries) >= limits.SPACE_WAITING_MAX:
             write.done(errors.TooManyRequestsError())
         elif self.waiting or not self._decide(write):
