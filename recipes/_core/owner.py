@@ -10,8 +10,8 @@ from typing import Any
 from weakref import WeakKeyDictionary, ref
 
 from recipes.client.background import on_background_thread
-from recipes.client.calling_thread import on_calling_thread
 from recipes.client.concurrency import current_greenlet
+from recipes.client.loop_bypass import on_calling_thread
 
 caller: ContextVar[object | None] = ContextVar("recipes_caller", default=None)
 """The blocking caller on whose behalf code runs on the background loop.

@@ -3,7 +3,7 @@
 One connection at a time carries all calls (:mod:`recipes.client.connection_pool`). When it fails or its server has no
 leader, the channel tries the next endpoint, with a jittered backoff once all have failed. A channel is bound to the
 event loop that first uses it, and is reset in a forked child. A blocking caller may make the first attempt of a unary
-call itself (:mod:`recipes.client.direct`).
+call itself (:mod:`recipes.client.direct_connection`).
 
 The retry rule (the *unknown outcome* rule):
 
@@ -39,14 +39,14 @@ from recipes._base.error_classification import (
 from recipes._base.lifecycle import result_of, start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.background import on_background_thread, post_after_fork
-from recipes.client.calling_thread import on_error, running_loop, to_loop
 from recipes.client.connection_pool import Pool
-from recipes.client.direct import DirectCalls, DirectWrite
+from recipes.client.direct_connection import DirectCalls, DirectWrite
 from recipes.client.embedded import RestartError
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import after_fork_hooks, keep, notice_fork, register_after_fork
 from recipes.client.health_check import ServerHealthCheck
 from recipes.client.lease_clock import now
+from recipes.client.loop_bypass import on_error, running_loop, to_loop
 from recipes.client.loop_shutdown import sweep_at_end
 from recipes.client.permission_errors import missing_permission
 from recipes.client.retry import backoff_seconds

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from recipes.client.background import on_background_thread
-from recipes.client.calling_thread import running_loop
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
 from recipes.client.key_ranges import to_bytes
+from recipes.client.loop_bypass import running_loop
 from recipes.client.settings import ChannelConfig
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 from recipes._base.loggers import get_logger
 from recipes._core.owner import current_caller
-from recipes.client.calling_thread import on_calling_thread
+from recipes.client.loop_bypass import on_calling_thread
 
 logger = get_logger(__name__)
 

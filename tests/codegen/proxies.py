@@ -32,7 +32,7 @@ than creating one. A module-level client must not start a thread in the master o
 """
 
 STARTED_ON_CALLING_THREAD = {"Client": {"get", "range", "put", "delete", "txn"}, "Limit": {"allow"}}
-"""By class, the methods that follow the rules of :mod:`recipes.client.calling_thread`."""
+"""By class, the methods that follow the rules of :mod:`recipes.client.loop_bypass`."""
 
 RELEASING = frozenset({"ack", "close", "leave", "nack", "reject", "release", "resign"})
 """The names of methods that give up something held, and that must therefore start even after an interrupt."""

@@ -13,12 +13,12 @@ from typing import Literal, TypeAlias
 from recipes._base.arguments import check_client, check_timeout, duration, plain_name, whole_number
 from recipes._base.loggers import get_logger
 from recipes._core.store_quota import store_quota
-from recipes.client.calling_thread import to_loop
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import seconds_until
 from recipes.client.internals import core_of
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
+from recipes.client.loop_bypass import to_loop
 from recipes.client.retry import Retry
 from recipes.client.server_clock import servers_now
 from recipes.client.settings import ChannelConfig

@@ -10,7 +10,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from recipes._core import telemetry
-from recipes.client import direct
+from recipes.client import direct_connection
 from recipes.client.keepalive import KeepaliveHub
 from recipes.routing.failures import Failure
 from recipes.routing.retry_policy import Attempts
@@ -39,7 +39,7 @@ def test_the_direct_connection_does_not_take_it_for_a_socket_error() -> None:
             raise AssertionError(error)
 
     connection = Connection()
-    transport = direct._Transport(Mock(send=interrupt), connection.lost)
+    transport = direct_connection._Transport(Mock(send=interrupt), connection.lost)
     with pytest.raises(TimeoutError, match="time limit"):
         transport.write(b"request")
 

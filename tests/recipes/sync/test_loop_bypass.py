@@ -16,7 +16,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from recipes import DeadlineExceededError, OutcomeUnknownError, Put, Tls
-from recipes.client import background, direct
+from recipes.client import background, direct_connection
 from recipes.sync import Client, Lock, bridge
 from recipes.testing import EmbeddedNode, FaultProxy, drop_connection
 from tests.recipes.client.secure import SERVER_NAME, Certificates, SecureEtcd
@@ -32,10 +32,10 @@ PATIENT = 10.0
 
 @pytest.fixture(autouse=True)
 def _eager(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(direct, "BUSY_CALLS", 1)
-    monkeypatch.setattr(direct, "SHARED_CALLS", 1)
-    monkeypatch.setattr(direct, "WAIT_SECONDS", PATIENT)
-    monkeypatch.setattr(direct, "IDLE_SECONDS", 600)
+    monkeypatch.setattr(direct_connection, "BUSY_CALLS", 1)
+    monkeypatch.setattr(direct_connection, "SHARED_CALLS", 1)
+    monkeypatch.setattr(direct_connection, "WAIT_SECONDS", PATIENT)
+    monkeypatch.setattr(direct_connection, "IDLE_SECONDS", 600)
 
 
 @pytest.fixture(params=["on the calling thread", "moved to the loop"])
@@ -88,11 +88,11 @@ def test_a_busy_client_needs_no_loop_and_one_more_connection(behind: Client, pro
 def test_the_connection_closes_when_idle_and_with_the_client(
     proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(direct, "IDLE_SECONDS", 0.05)
+    monkeypatch.setattr(direct_connection, "IDLE_SECONDS", 0.05)
     with Client(proxy.endpoint, timeout=SECONDS) as kv:
         without_loop(lambda: kv.get("k"))
         until(lambda: len(proxy._pairs) == 1)
-        monkeypatch.setattr(direct, "IDLE_SECONDS", 600)
+        monkeypatch.setattr(direct_connection, "IDLE_SECONDS", 600)
         without_loop(lambda: kv.get("k"))
     until(lambda: not proxy._pairs)
     with pytest.raises(RuntimeError, match="closed"):
@@ -121,8 +121,8 @@ def test_a_connection_that_ended_while_idle_fails_no_write(behind: Client, proxy
 
 
 def test_a_failed_connect_costs_no_call(proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch) -> None:
-    dial = Mock(wraps=direct._DirectConnection)
-    monkeypatch.setattr(direct, "_DirectConnection", dial)
+    dial = Mock(wraps=direct_connection._DirectConnection)
+    monkeypatch.setattr(direct_connection, "_DirectConnection", dial)
     with Client(proxy.endpoint, timeout=SECONDS) as kv:
         kv.get("k")
         proxy._open = False
@@ -137,7 +137,7 @@ def test_a_write_in_flight_is_sent_once(
 ) -> None:
     if patience and ending in ("drop_connection", "close"):
         patience = 0.2  # these take effect when the loop takes over
-    monkeypatch.setattr(direct, "WAIT_SECONDS", patience)
+    monkeypatch.setattr(direct_connection, "WAIT_SECONDS", patience)
     bridge.call(proxy.hold_answers)
     with ThreadPoolExecutor(1) as thread:
         writing = thread.submit(behind.put, "k", "v")
@@ -156,7 +156,7 @@ def test_a_write_in_flight_is_sent_once(
 def test_a_read_is_retried_until_its_deadline(
     behind: Client, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch, patience: float
 ) -> None:
-    monkeypatch.setattr(direct, "WAIT_SECONDS", patience)
+    monkeypatch.setattr(direct_connection, "WAIT_SECONDS", patience)
     bridge.call(proxy.freeze)
     with ThreadPoolExecutor(1) as thread:
         connection = behind._inner._channel._direct._idle[0]
@@ -164,9 +164,9 @@ def test_a_read_is_retried_until_its_deadline(
         until(lambda: connection.stream_count)
         bridge.call(lambda: (proxy.drop(), proxy.restore()))
         assert reading.result(SECONDS) is None
-    monkeypatch.setattr(direct, "WAIT_SECONDS", PATIENT)
+    monkeypatch.setattr(direct_connection, "WAIT_SECONDS", PATIENT)
     without_loop(lambda: behind.get("k"))
-    monkeypatch.setattr(direct, "WAIT_SECONDS", 0.01)
+    monkeypatch.setattr(direct_connection, "WAIT_SECONDS", 0.01)
     bridge.call(proxy.freeze)
     with pytest.raises(DeadlineExceededError):
         behind.get("k", timeout=0.05)
@@ -181,7 +181,7 @@ def test_fails_over_from_a_silent_server(node: EmbeddedNode, monkeypatch: pytest
         Client([one.endpoint, other.endpoint], timeout=SECONDS) as kv,
     ):
         without_loop(lambda: kv.get("k"))
-        monkeypatch.setattr(direct, "WAIT_SECONDS", 0.01)
+        monkeypatch.setattr(direct_connection, "WAIT_SECONDS", 0.01)
         silent = one if str(kv.connected_to).endswith(one.endpoint) else other
         bridge.call(silent.freeze)
         assert kv.get("k") is None
@@ -247,9 +247,9 @@ WRITES: dict[str, Callable[[Client], object]] = {
 def test_a_write_waits_for_the_threads_interrupted_write(
     behind: Client, client: Client, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch, write: str, busy: bool
 ) -> None:
-    monkeypatch.setattr(direct, "BUSY_CALLS", 1000)  # connecting again would wait for the held responses
+    monkeypatch.setattr(direct_connection, "BUSY_CALLS", 1000)  # connecting again would wait for the held responses
     if not busy:
-        monkeypatch.setattr(direct, "REQUEST_BYTES_MAX", 0)
+        monkeypatch.setattr(direct_connection, "REQUEST_BYTES_MAX", 0)
     before = client.put("ordered", "before").revision
 
     def interrupt_once_applied() -> None:

@@ -3,6 +3,7 @@
 Handing a call to the loop and back costs more than a request to a nearby server. So ``recipes.sync`` runs the
 coroutines of key-value calls itself, outside any event loop, until they finish or await :func:`to_loop`. Retries and
 waiting always run on the loop, and so does every recipe, because any line on the calling thread may be interrupted.
+The socket that such a call uses is in :mod:`recipes.client.direct_connection`.
 
 Code that may run before :func:`to_loop` follows three rules:
 

@@ -2,8 +2,10 @@
 
 It leads to the same address as the channel's connection and serves one thread at a time; other threads use the loop.
 It carries only first attempts. The channel handles a failure like any other, and a call that takes longer than
-:data:`~recipes.client.calling_thread.WAIT_SECONDS` moves to the loop together with its connection. A connection whose
+:data:`~recipes.client.loop_bypass.WAIT_SECONDS` moves to the loop together with its connection. A connection whose
 caller was interrupted carries no further call.
+
+Which calls avoid the background loop, and the rules for their code, are in :mod:`recipes.client.loop_bypass`.
 """
 
 from __future__ import annotations
@@ -25,11 +27,11 @@ from recipes._base.callables import comes_from_signal
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.background import post
-from recipes.client.calling_thread import WAIT_SECONDS
 from recipes.client.concurrency import uses_gevent
 from recipes.client.lease_clock import now
+from recipes.client.loop_bypass import WAIT_SECONDS
 
-logger = get_logger(__name__)
+logger = get_logger("recipes.client.direct")
 
 BUSY_CALLS = 20
 """A client opens the connection once it has made this many calls within :data:`IDLE_SECONDS`."""
