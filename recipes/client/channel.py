@@ -12,6 +12,9 @@ The retry rule (the *unknown outcome* rule):
 - a read-only request is retried after any UNAVAILABLE error, until its deadline;
 - a write that was sent but got no response is never retried: :class:`~recipes.errors.OutcomeUnknownError`.
 
+The delays come from :mod:`recipes.client.retry`, but the loop is not a ``Retry``: it works on gRPC failures, which say
+whether the request was sent, and it fails immediately if the next backoff would pass the deadline.
+
 ``unary`` is hot: the success path creates no task, timer or closure. Message semantics belong in ``rpc``, and watches
 in ``watch``.
 """
@@ -49,7 +52,7 @@ from recipes.client.lease_clock import now
 from recipes.client.loop_bypass import on_error, running_loop, to_loop
 from recipes.client.loop_shutdown import sweep_at_end
 from recipes.client.permission_errors import missing_permission
-from recipes.client.retry import backoff_seconds
+from recipes.client.retry import StreamBackoff, backoff_seconds
 from recipes.client.settings import ChannelConfig
 from recipes.client.write_order import WriteOrder
 from recipes.errors import (
@@ -343,7 +346,7 @@ class Channel:
         Raises:
             ClientError: the request was rejected, or no server is reachable.
         """
-        failures = 0
+        backoff = StreamBackoff(self._rng, RETRY_SECONDS_MAX)
         while True:
             stream = await self.stream(path)
             try:
@@ -354,8 +357,7 @@ class Channel:
                     raise client_error(error.code, error.message) from None
             finally:
                 stream.cancel()
-            await asyncio.sleep(backoff_seconds(failures, self._rng, RETRY_SECONDS_MAX))
-            failures += 1
+            await backoff.wait()
 
     # failures
 

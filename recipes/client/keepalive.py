@@ -28,7 +28,7 @@ from recipes._base.loggers import get_logger
 from recipes.client.background import close_at_exit, lease_loop
 from recipes.client.cross_thread import run_on_loop
 from recipes.client.lease_clock import LeaseClock, SessionState, now
-from recipes.client.retry import Retry, backoff_seconds
+from recipes.client.retry import Retry, StreamBackoff
 from recipes.errors import ClientError, LeaseNotFoundError
 
 if TYPE_CHECKING:
@@ -231,20 +231,19 @@ class KeepaliveHub:
         return state
 
     async def _run(self) -> None:
-        failures = 0
+        backoff = StreamBackoff(self._rng)
         try:
             while self._keepers:
                 try:
                     stream = await self._channel.stream(_KEEPALIVE)
                 except Exception as error:  # of any type, such as a mocked clock's: renewals must go on
                     logger.warning("keepalive: %s", error.message if isinstance(error, ClientError) else repr(error))
-                    await asyncio.sleep(backoff_seconds(failures, self._rng))
-                    failures += 1
+                    await backoff.wait()
                     continue
                 try:
                     self._open(stream)
                     while (message := await stream.recv()) is not None:
-                        failures = 0
+                        backoff.reset()
                         self._receive(rpc_pb2.LeaseKeepAliveResponse.FromString(message))
                 except GrpcError as error:
                     logger.info("keepalive stream broke: %s", error.message)
@@ -257,8 +256,7 @@ class KeepaliveHub:
                         self._detecting = None
                     stream.cancel()
                 if self._keepers:
-                    await asyncio.sleep(backoff_seconds(failures, self._rng))
-                    failures += 1
+                    await backoff.wait()
         finally:
             if self._task is asyncio.current_task():
                 self._task = None

@@ -21,6 +21,10 @@ A loop that has to survive every error calls ``await retry.backoff(error)`` inst
 
 The two predicates are defined beside the error tree, since applications use them too, and imported from here.
 
+Two kinds of loop share the formulas but not :class:`Retry`. The channel and its streams reconnect after gRPC failures,
+below the error tree, with :func:`backoff_seconds` and :class:`StreamBackoff`. Optimistic txns retry after a conflict,
+which is not an error, with :func:`conflict_backoff_seconds`.
+
 A write of unknown outcome counts as transient, so only retry reads and idempotent writes this way. Other writes go
 through :func:`recipes.client.idempotent_writes.commit_once`.
 """
@@ -39,7 +43,15 @@ from recipes._base.instruments import instruments
 from recipes.client.lease_clock import now
 from recipes.errors import ClientError, is_outage, is_transient
 
-__all__ = ["BACKOFF_SECONDS_MAX", "Retry", "backoff_seconds", "is_outage", "is_transient"]
+__all__ = [
+    "BACKOFF_SECONDS_MAX",
+    "Retry",
+    "StreamBackoff",
+    "backoff_seconds",
+    "conflict_backoff_seconds",
+    "is_outage",
+    "is_transient",
+]
 
 T = TypeVar("T")
 
@@ -48,6 +60,8 @@ BACKOFF_SECONDS_MAX = 2.0
 """Bounds of the exponential backoff. Jitter of up to half avoids a thundering herd after an outage, and the cap keeps
 clients from waiting long for a server that has recovered.
 """
+
+_DOUBLINGS_MAX = 16  # exceeds every cap, and keeps the product within the range of a float
 
 _JITTER = random.SystemRandom()  # forked workers and programs that seed `random` must not retry in step
 
@@ -60,7 +74,44 @@ def backoff_seconds(failures: int, rng: random.Random = _JITTER, most: float = B
     """
     if not failures:
         return 0.0
-    return min(most, BACKOFF_SECONDS_MIN * (1 << min(failures - 1, 16))) * (0.5 + 0.5 * rng.random())
+    return _doubled(BACKOFF_SECONDS_MIN, failures - 1, most) * (0.5 + 0.5 * rng.random())
+
+
+def conflict_backoff_seconds(base: float, doublings: int, most: float) -> float:
+    """Return a random delay of up to ``base * 2 ** doublings`` seconds, capped at ``most``.
+
+    The jitter is full, unlike after a failure: the server is healthy, and the aim is to spread the competing writers.
+    """
+    return _doubled(base, doublings, most) * _JITTER.random()
+
+
+def _doubled(base: float, doublings: int, most: float) -> float:
+    return min(most, base * (1 << min(doublings, _DOUBLINGS_MAX)))
+
+
+class StreamBackoff:
+    """The delays before a broken stream is reopened. The first is zero, because another endpoint is usually healthy.
+
+    Args:
+        rng: The source of jitter.
+        most: The longest delay in seconds.
+    """
+
+    __slots__ = ("_failures", "_most", "_rng")
+
+    def __init__(self, rng: random.Random, most: float = BACKOFF_SECONDS_MAX) -> None:
+        self._rng = rng
+        self._most = most
+        self._failures = 0
+
+    async def wait(self) -> None:
+        """Sleep after a failure, and count it."""
+        await asyncio.sleep(backoff_seconds(self._failures, self._rng, self._most))
+        self._failures += 1
+
+    def reset(self) -> None:
+        """Start again without a delay, after the stream has delivered a response."""
+        self._failures = 0
 
 
 class Retry:

@@ -34,7 +34,7 @@ from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.forking import keep, notice_fork, register_after_fork
 from recipes.client.permission_errors import missing_permission
-from recipes.client.retry import backoff_seconds
+from recipes.client.retry import StreamBackoff
 from recipes.client.store_identity import StoreIdentity
 from recipes.errors import (
     ClientError,
@@ -323,7 +323,7 @@ class WatchHub:
 
     async def _run(self) -> None:
         """Keep a stream open while there are subscriptions."""
-        failures = 0
+        backoff = StreamBackoff(self._rng)
         try:
             while self._subscriptions and not self._closed:
                 try:
@@ -343,8 +343,8 @@ class WatchHub:
                     self._open(stream)
                     while (message := await stream.recv()) is not None:
                         response = rpc_pb2.WatchResponse.FromString(message)
-                        if failures and not response.canceled:
-                            failures = 0
+                        if not response.canceled:
+                            backoff.reset()
                         self._receive(response)
                     failure = GrpcError(Code.UNAVAILABLE, "the server ended the watch stream")
                 except GrpcError as error:
@@ -360,8 +360,7 @@ class WatchHub:
                     self._fail_all(client_error(failure.code, failure.message))
                     return
                 logger.info("watch stream broke: %s", failure.message)
-                await asyncio.sleep(backoff_seconds(failures, self._rng))
-                failures += 1
+                await backoff.wait()
         except Exception as error:  # a bug: do not leave readers waiting forever for events
             logger.exception("watch: the reader failed")
             self._fail_all(ClientError(Code.INTERNAL, f"the client's watch reader failed: {error!r}"))

@@ -12,7 +12,6 @@ as it reads the value, which invalidates the other clients' cached values and gi
 from __future__ import annotations
 
 import asyncio
-import random
 import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -26,6 +25,7 @@ from recipes.client.forking import after_fork_in_child
 from recipes.client.internals import core_of, default_timeout
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.lease_clock import now
+from recipes.client.retry import conflict_backoff_seconds
 from recipes.client.txn import Get, ModRevision, Operation, Put
 from recipes.client.types import RangeResult
 from recipes.errors import ClientError, DeadlineExceededError, OutcomeUnknownError, may_have_written
@@ -219,8 +219,9 @@ class Counter:
             conflicts += 1
             insists = False
             if conflicts % CONFLICTS == 0:
-                longest = min(CONFLICT_SECONDS * 4 ** min(conflicts // CONFLICTS - 1, 3), (deadline - now()) / 4)
-                await asyncio.sleep(random.random() * longest)
+                earlier_backoffs = conflicts // CONFLICTS - 1
+                most = min(64 * CONFLICT_SECONDS, (deadline - now()) / 4)
+                await asyncio.sleep(conflict_backoff_seconds(CONFLICT_SECONDS, 2 * earlier_backoffs, most))
                 insists = now() >= insists_from
 
     async def _look(self, deadline: float) -> _Seen:

@@ -14,7 +14,6 @@ By default servers allow 128 operations per txn, which limits both the keys read
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import Literal, TypeAlias, TypeVar, get_args
@@ -25,6 +24,7 @@ from recipes._base.serialization import Storable, to_value
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
+from recipes.client.retry import conflict_backoff_seconds
 from recipes.client.txn import Compare, Delete, Get, ModRevision, Put
 from recipes.client.types import KeyValue, LeaseLike
 from recipes.errors import ClientError, CompactedError, WaitTimeoutError
@@ -181,10 +181,10 @@ class STM:
             if following is None:
                 return result
             transaction = following
-            pause = random.random() * min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_MIN * 2 ** min(attempts, 16))
-            if deadline is not None and now() + pause >= deadline:
+            delay = conflict_backoff_seconds(BACKOFF_SECONDS_MIN, attempts, BACKOFF_SECONDS_MAX)
+            if deadline is not None and now() + delay >= deadline:
                 raise WaitTimeoutError(f"the transaction had {attempts} conflicts in {timeout:g} s")
-            await asyncio.sleep(pause)
+            await asyncio.sleep(delay)
 
     def __repr__(self) -> str:
         return f"STM({self._client!r}, isolation={self._isolation!r})"

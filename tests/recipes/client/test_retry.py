@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from unittest.mock import AsyncMock
+import random
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -104,3 +105,21 @@ async def test_the_longest_backoff_can_be_set(monkeypatch: pytest.MonkeyPatch) -
     await policy.Retry(logging.getLogger("test"), "loop").backoff()
     await policy.Retry(logging.getLogger("test"), "loop", max_backoff=30).backoff()
     assert limits == [policy.BACKOFF_SECONDS_MAX, 30]
+
+
+@pytest.mark.parametrize(("doublings", "ceiling"), [(0, 0.001), (3, 0.008), (8, 0.25), (10_000, 0.25)])
+def test_conflict_backoff_has_full_jitter_up_to_its_cap(doublings: int, ceiling: float) -> None:
+    delays = [policy.conflict_backoff_seconds(0.001, doublings, 0.25) for _ in range(200)]
+    assert 0 <= min(delays) < ceiling / 2 < max(delays) <= ceiling
+
+
+async def test_stream_backoff_counts_failures_until_reset(monkeypatch: pytest.MonkeyPatch) -> None:
+    rng = random.Random()
+    delay = Mock(return_value=0.0)
+    monkeypatch.setattr(policy, "backoff_seconds", delay)
+    backoff = policy.StreamBackoff(rng, most=0.5)
+    await backoff.wait()
+    await backoff.wait()
+    backoff.reset()
+    await backoff.wait()
+    assert [call.args[0] for call in delay.call_args_list if call.args[1:] == (rng, 0.5)] == [0, 1, 0]
