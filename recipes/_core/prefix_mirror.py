@@ -8,7 +8,8 @@ The mirror relists and reports the diff after a compaction of events it needs, a
 after each outage, and in a forked child. If the cluster is unreachable at startup, it can start from a cache file
 (:mod:`recipes._core.file_cache`).
 
-This module does not interpret values.
+This module does not interpret values. It holds them all in memory, so :mod:`recipes.inventory.live_catalog`, which
+summarizes the whole store, does not use it.
 """
 
 from __future__ import annotations

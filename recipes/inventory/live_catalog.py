@@ -3,6 +3,11 @@
 The keys are scanned once, without values and skipping backlogs, and then tracked with one watch. Backlogs and the
 versions of rejected configurations are read again when they change. A user with restricted read access gets one scan
 and one watch per permitted range.
+
+This is not a :class:`~recipes._core.prefix_mirror.Mirror`, although both list and then watch. A mirror keeps every key
+and value of one prefix, because it reports the diff after a relist. A copy of the whole store with its backlogs would
+be too large, so the catalog keeps a summary and rebuilds it. It also starts over after a rejected request, since the
+user's permitted ranges may have changed, whereas a mirror stops. Both leave resuming the watch to the watch hub.
 """
 
 from __future__ import annotations
