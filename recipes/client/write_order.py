@@ -1,9 +1,9 @@
 """Keeps one thread's writes in the order of its calls, also after an interrupt.
 
 An interrupted call returns while its write may still be in flight. The thread's next write could overtake that one: on
-the other connection (:mod:`recipes.client.direct_connection`), or in a server that handles requests concurrently. So a blocking
-caller's write is never reset once it is sent, and the thread's later writes wait for its response or its deadline.
-Reads and other threads do not wait.
+the other connection (:mod:`recipes.client.direct_connection`), or in a server that handles requests concurrently. So a
+blocking caller's write is never reset once it is sent, and the thread's later writes wait for its response or its
+deadline. Reads and other threads do not wait.
 """
 
 from __future__ import annotations

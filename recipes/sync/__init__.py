@@ -20,6 +20,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from recipes.sync.proxy_registry import registry as _registry
+
 if TYPE_CHECKING:
     from recipes import (
         AcquireTimeoutError,
@@ -346,6 +348,15 @@ _MODULES = {
     "Worker": "recipes.sync.jobs.work.work",
 }
 """Where each blocking proxy is; every other name is the one of ``recipes``."""
+
+
+def _load_proxy(kind: type) -> type:
+    module = import_module(__name__ + kind.__module__.removeprefix("recipes"))
+    proxy: type = getattr(module, kind.__name__)
+    return proxy
+
+
+_registry.load = _load_proxy
 
 
 def __getattr__(name: str) -> object:

@@ -31,7 +31,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import AbstractAsyncContextManager
 from contextvars import Context, ContextVar, copy_context
 from datetime import timedelta
-from importlib import import_module
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeAlias, TypeVar, cast
 
@@ -49,11 +48,10 @@ from recipes.client.concurrency import Latch, new_latch
 from recipes.client.forking import Origin, notice_fork
 from recipes.client.lease_clock import now
 from recipes.client.loop_bypass import Repair, on_calling_thread
-from recipes.client.multi_loop import MultiLoopClient
 from recipes.client.write_order import BlockingCall, blocking_call
 from recipes.errors import RecipeError
 from recipes.sync.callbacks import SerialExecutor
-from recipes.sync.proxy_table import PROXIED
+from recipes.sync.proxy_registry import registry
 from recipes.sync.with_statement import WithStatement, statement_in, watched
 
 logger = get_logger(__name__)
@@ -128,7 +126,7 @@ def wrap(value: object) -> object:
         return {key: wrap(item) for key, item in value.items()}
     kind = type(value)
     if kind not in _proxies:
-        _proxies[kind] = _find_proxy(kind)
+        _proxies[kind] = cast("type[BlockingProxy] | None", registry.find(kind))
     proxy_type = _proxies[kind]
     if proxy_type is None:
         return value
@@ -138,15 +136,6 @@ def wrap(value: object) -> object:
 
 
 _proxies: dict[type, type[BlockingProxy] | None] = {}
-
-
-def _find_proxy(kind: type) -> type[BlockingProxy] | None:
-    if kind is MultiLoopClient:  # a service's client has the interface of any other
-        kind = Client
-    if f"{kind.__module__}.{kind.__qualname__}" not in PROXIED:
-        return None if kind.__base__ is None else _find_proxy(kind.__base__)  # such as a share of a session
-    module = import_module("recipes.sync" + kind.__module__.removeprefix("recipes"))
-    return cast("type[BlockingProxy]", getattr(module, kind.__name__))
 
 
 # calls

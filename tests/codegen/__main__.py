@@ -72,7 +72,7 @@ def write_package(package: str) -> str:
 
 
 def write_table(proxies: set[Name]) -> str:
-    """Return the table in which the bridge looks up the proxy of a result."""
+    """Return the table in which the registry looks up the proxy of a result."""
     table = sorted(f"{module}.{name}" for module, name in proxies)
     return f'"""The asynchronous classes that have a blocking proxy. {GENERATED}"""\n\nPROXIED = frozenset({table})'
 
@@ -96,12 +96,18 @@ def write_init(proxies: set[Name]) -> str:
             "from __future__ import annotations",
             "from importlib import import_module",
             "from typing import TYPE_CHECKING",
+            "from recipes.sync.proxy_registry import registry as _registry",
             "if TYPE_CHECKING:",
             f"    from recipes import {', '.join(shared)}",
             *(f"    from {module} import {name}" for name, module in blocking),
             f"__all__ = {sorted([*shared, *(name for name, _ in blocking)])}",
             f"_MODULES = {dict(sorted(blocking))}",
             '"""Where each blocking proxy is; every other name is the one of ``recipes``."""',
+            "def _load_proxy(kind: type) -> type:",
+            '    module = import_module(__name__ + kind.__module__.removeprefix("recipes"))',
+            "    proxy: type = getattr(module, kind.__name__)",
+            "    return proxy",
+            "_registry.load = _load_proxy",
             "def __getattr__(name: str) -> object:",
             "    if name not in __all__:",
             '        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")',
