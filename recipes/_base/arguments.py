@@ -40,7 +40,8 @@ def whole_number(name: str, value: int, *, least: int = 1, most: int | None = No
     expected = "expected an integer " + (f"of at least {least}" if most is None else f"from {least} to {most}")
     if not isinstance(value, int) or isinstance(value, bool):
         raise TypeError(f"{name}={value!r}: {expected}")
-    if value < least or (most is not None and value > most):
+    is_too_large = most is not None and value > most
+    if value < least or is_too_large:
         raise ValueError(f"{name}={value}: {expected}")
     return value
 
@@ -68,7 +69,9 @@ def number(name: str, value: float, *, zero: bool = False, most: float | None = 
         expected += f", at most {most:g}"
     if not isinstance(value, int | float) or isinstance(value, bool):
         raise TypeError(f"{name}={value!r}: {expected}")
-    if not math.isfinite(value) or value < 0 or (value == 0 and not zero) or (most is not None and value > most):
+    is_too_small = value < 0 if zero else value <= 0
+    is_too_large = most is not None and value > most
+    if not math.isfinite(value) or is_too_small or is_too_large:
         raise ValueError(f"{name}={value}: {expected}")
     return value
 

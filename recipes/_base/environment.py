@@ -62,8 +62,9 @@ def split_endpoints(text: str) -> list[str]:
             continue
         for endpoint in part.split():
             host, _, port = endpoint.rpartition("://")[2].rstrip("/").partition(":")
-            # "0:2379" is common shorthand for localhost; with more colons the host is an IPv6 address.
-            if host.isdigit() and ":" not in port and not (host == "0" and port):
+            is_ipv6 = ":" in port
+            is_localhost = host == "0" and port != ""  # "0:2379" is common shorthand
+            if host.isdigit() and not is_ipv6 and not is_localhost:
                 raise ValueError(
                     f'endpoint {endpoint!r} has a number for a host: write "host:port", '
                     f'for example "127.0.0.1:{port or host}"'

@@ -172,15 +172,19 @@ def changed_fields(
         pass  # arrays have no truth value; compare their serialized form
     if isinstance(given, Iterator):
         return [f"{path} (an iterator can be read only once; declare a list)"]
-    written, read = _classes(given), _classes(back)
+    written = _classes(given)
+    read = _classes(back)
     pair: tuple[type, type] = type(given), type(back)
-    if written and read and written != read and path and not _is_upcast(owner, *pair):
+    changes_class = bool(written) and bool(read) and written != read
+    if changes_class and path and not _is_upcast(owner, *pair):
         names = [" or ".join(sorted(kind.__name__ for kind in kinds)) for kinds in (written, read)]
         return [f"{path} ({names[0]} is read as {names[1]})"]
-    before, after = _parts(given, excluded), _parts(back, excluded)
+    before = _parts(given, excluded)
+    after = _parts(back, excluded)
     if before is None or after is None:
         return [] if _revealed(given) == _revealed(back) else [path or "the whole"]
-    changed, owner = [], type(back) if _is_model(back) else owner
+    changed = []
+    owner = type(back) if _is_model(back) else owner
     for name in before if _is_model(back) else before | after:  # a model fills in what a dict left out
         inner = f"{path}.{name}" if path else name
         if name in before and name in after:
@@ -208,8 +212,11 @@ def _is_upcast(owner: type | None, written: type, read: type) -> bool:
 
 def _mentions(schema: object, kind: type) -> bool:
     """Return whether a class occurs anywhere in a pydantic core schema."""
-    parts = schema.values() if isinstance(schema, dict) else schema if isinstance(schema, list | tuple) else ()
-    return schema is kind or any(_mentions(part, kind) for part in parts)
+    if isinstance(schema, dict):
+        return any(_mentions(part, kind) for part in schema.values())
+    if isinstance(schema, list | tuple):
+        return any(_mentions(part, kind) for part in schema)
+    return schema is kind
 
 
 def _classes(value: object) -> set[type]:

@@ -125,7 +125,9 @@ class Mirror(WatchSink):
     def after_fork(self) -> None:
         """Schedule a resync in a forked child; the inherited watch belongs to the parent."""
         keep((self._subscription, self._relisting, self._rechecking))
-        self._subscription = self._relisting = self._rechecking = None
+        self._subscription = None
+        self._relisting = None
+        self._rechecking = None
         if self._started and not self._closed:
             self.on_interrupted()
             self._unreported = frozenset(self._unreported)
@@ -175,8 +177,11 @@ class Mirror(WatchSink):
         Raises:
             ClientError: the first listing failed.
         """
+        timeout = None
+        if cached is not None:
+            timeout = CACHED_START_SECONDS if wait else 0
         try:
-            async with asyncio.timeout(None if cached is None else CACHED_START_SECONDS if wait else 0):
+            async with asyncio.timeout(timeout):
                 state, revision = await self._list()
         except (UnavailableError, TimeoutError) as error:
             if cached is None:
@@ -250,7 +255,8 @@ class Mirror(WatchSink):
                 changes.append(Change(key, before, new, revision))
         changes += self._interrupted(changes, state, revision)
         self._unreported = [change.key for change in changes]
-        self.state, self.revision = state, revision
+        self.state = state
+        self.revision = revision
         self._listed_at = now()
         if self._subscription is not None:
             self._subscription.close()

@@ -270,7 +270,8 @@ def _serve(loop: Resilient) -> None:
 def _install_child_exit_hooks() -> None:
     """Install exit hooks for child processes that skip ``atexit``. Call this once the child runs its own code."""
     global _child_hooks_installed
-    processes, celery = sys.modules.get("multiprocessing.process"), sys.modules.get("celery.signals")
+    processes = sys.modules.get("multiprocessing.process")
+    celery = sys.modules.get("celery.signals")
     is_child = _origin.is_parent or (processes is not None and processes.parent_process() is not None)
     if _child_hooks_installed or not is_child:
         return

@@ -43,7 +43,8 @@ def read_metrics(
         if endpoint.tls
         else HTTPConnection(endpoint.host, endpoint.port, timeout=timeout)
     )
-    shown, text = None, ""
+    shown = None
+    text = ""
     try:
         with closing(connection):
             if isinstance(endpoint, SocketFile):

@@ -240,6 +240,7 @@ class Channel:
                 timeout = await self._write_order.wait(path, timeout)
             connection = self._connection
             metadata = self._local_metadata if local else self._metadata
+        # The slow path connects, or reports a call from another loop. A direct call has already been sent.
         if connection is None or (call is None and (connection.closed or running_loop() is not self._loop)):
             return await self._unary_with_retries(path, message, timeout, read_only, local, None)
         if call is None:
@@ -375,7 +376,8 @@ class Channel:
         Raises:
             ClientError: the call must not be retried.
         """
-        code, message = error.code, error.message
+        code = error.code
+        message = error.message
         if self.config.user is not None:
             sent = dict(metadata).get(b"token")
             if needs_new_token(message, had_token=sent is not None):
@@ -394,7 +396,9 @@ class Channel:
         if read_only and is_overload(message):
             return
         refused = needs_failover(message) and not self._is_lone_learner(message)
-        if not (refused or not error.sent or (code == Code.UNAVAILABLE and read_only)):
+        had_no_effect = refused or not error.sent
+        is_retryable_read = read_only and code == Code.UNAVAILABLE
+        if not (had_no_effect or is_retryable_read):
             if code == Code.UNAVAILABLE:
                 self._leave(connection, message)
             if code == Code.PERMISSION_DENIED:
@@ -413,7 +417,8 @@ class Channel:
         deadline = now() + min(timeout, OWN_PERMISSIONS_SECONDS)
 
         def ask(method: bytes, request: Message) -> UnaryFuture:
-            path, seconds = b"/etcdserverpb.Auth/" + method, max(0.001, deadline - now())
+            path = b"/etcdserverpb.Auth/" + method
+            seconds = max(0.001, deadline - now())
             return connection.unary(path, request.SerializeToString(), timeout_seconds=seconds, metadata=metadata)
 
         granted: list[auth_pb2.Permission] = []
@@ -431,7 +436,8 @@ class Channel:
         return message == LEARNER_TEXT and not self._several
 
     def _error_of(self, error: GrpcError, read_only: bool) -> ClientError:
-        code, message = error.code, error.message
+        code = error.code
+        message = error.message
         if needs_failover(message) and not self._is_lone_learner(message):
             return UnavailableError(message)
         if read_only or not error.sent or is_definite_failure(code, message):
@@ -561,7 +567,8 @@ class Channel:
             self._loop = loop
             self._sweeper = sweep_at_end(loop)
             self._in_background = on_background_thread()
-            resuming, self._resuming = self._resuming, []
+            resuming = self._resuming
+            self._resuming = []
             for resume in resuming:
                 resume()
         elif self._loop is not loop:

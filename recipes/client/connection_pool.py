@@ -205,7 +205,8 @@ class Pool:
         """Connect to one endpoint, unless it already has a usable connection."""
         if server.open_connection is not None:
             return
-        config, endpoint = self._config, server.endpoint
+        config = self._config
+        endpoint = server.endpoint
         ping_seconds, ping_timeout_seconds = config.keepalive or (
             PING_SECONDS,
             PING_TIMEOUT_SECONDS if len(self._servers) == 1 else PING_TIMEOUT_SECONDS_WITH_OTHERS,

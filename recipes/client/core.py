@@ -55,7 +55,9 @@ class Core:
         """Reset in a forked child; the channel and the watch hub reset themselves."""
         keep((self._loop_keepalives, self._thread_keepalives, self.unfinished))
         self.unfinished = BackgroundTasks()
-        self._loop_keepalives = self._thread_keepalives = self._spare_leases = None
+        self._loop_keepalives = None
+        self._thread_keepalives = None
+        self._spare_leases = None
 
     def resume_in_child(self, resume: Callable[[], None]) -> None:
         """Schedule ``resume()`` on the client's new loop in a forked child. For use in a view's ``after_fork()``.

@@ -228,7 +228,9 @@ class DirectCalls:
         if connection.transport is None or not hasattr(select, "poll") or uses_gevent():
             return
         info = connection.transport.get_extra_info
-        sock, peer, tls = info("socket"), info("peername"), info("ssl_object")
+        sock = info("socket")
+        peer = info("peername")
+        tls = info("ssl_object")
         if sock is not None and peer is not None:
             server_name = tls and tls.server_hostname
             self._address = _Address(connection, sock.family, peer, tls and tls.context, server_name, dial)
@@ -291,11 +293,12 @@ class DirectCalls:
     def _dial_if_busy(self) -> None:
         present = now()
         if self._calls >= 0 and present - self._counted_since > IDLE_SECONDS:
-            self._calls, self._counted_since = 0, present
+            self._calls = 0
+            self._counted_since = present
         self._calls += 1
         if self._calls < BUSY_CALLS or (address := self._address) is None:
             return
-        self._calls = -REDIAL_CALLS
+        self._calls = -REDIAL_CALLS  # before connecting, so that a failure or an interrupt postpones the next attempt
         try:
             direct = _DirectConnection(address)
         except OSError as error:
@@ -307,7 +310,8 @@ class DirectCalls:
     def _lend(self, direct: _DirectConnection) -> None:
         if self._address is not None and self._address.connection is direct.parent:
             self._forget()
-            self._current, self._used = direct, True
+            self._current = direct
+            self._used = True
             self._lent.add(direct)
             self._idle.append(direct)
             self._close_if_idle(weakref.ref(direct))
@@ -326,7 +330,8 @@ class DirectCalls:
 
     def _forget(self) -> None:
         """Stop lending the connection. It is closed as soon as no thread uses it."""
-        self._current, self._calls = None, 0
+        self._current = None
+        self._calls = 0
         self._close_idle()
 
     def _close_idle(self) -> None:

@@ -141,7 +141,8 @@ def notice_fork() -> None:
 def _hook() -> None:
     """Run the hooks unconditionally: in a new PID namespace the child may have the same PID as its parent."""
     global _pid, _hooks_done_pid
-    _pid = _hooks_done_pid = 0
+    _pid = 0
+    _hooks_done_pid = 0
     notice_fork()
 
 

@@ -99,7 +99,8 @@ class ServerHealthCheck:
         self._last_call = connection.last_call
         is_silent = connection.bytes_received == self._bytes_received
         self._bytes_received = connection.bytes_received
-        was_pinged, self._pinged = self._pinged, False
+        was_pinged = self._pinged
+        self._pinged = False
         if not waiting:
             return
         if is_silent and was_pinged:
@@ -122,7 +123,8 @@ class ServerHealthCheck:
             return
         now = asyncio.get_running_loop().time()
         for read in reads:
-            request, deadline = read.request, read.deadline
+            request = read.request
+            deadline = read.deadline
             if read.done() or request is None or deadline is None or deadline <= now:
                 continue
             read.request = None  # hedge each read only once

@@ -105,7 +105,8 @@ async def _ask_http2(reader: asyncio.StreamReader, writer: asyncio.StreamWriter,
     taken = 0
     while taken < HEAD_BYTES_MAX:
         length_and_kind, flags, _ = frames.HEAD.unpack(await reader.readexactly(frames.HEAD.size))
-        length, kind = length_and_kind >> 8, length_and_kind & 0xFF
+        length = length_and_kind >> 8
+        kind = length_and_kind & 0xFF
         taken += length
         payload = await reader.readexactly(length)
         if kind in (frames.RST_STREAM, frames.GOAWAY):
@@ -122,9 +123,11 @@ async def _ask_http2(reader: asyncio.StreamReader, writer: asyncio.StreamWriter,
 
 
 def _without_padding(payload: bytes, flags: int) -> bytes:
-    start, end = 0, len(payload)
+    start = 0
+    end = len(payload)
     if flags & frames.PADDED:
-        start, end = 1, end - payload[0]
+        start = 1
+        end -= payload[0]  # the first byte is the length of the padding
     if flags & frames.PRIORITY_FLAG:
         start += 5
     return payload[start:end]

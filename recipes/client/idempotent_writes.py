@@ -134,7 +134,8 @@ async def commit_once(
     while True:
         if error is not None:
             if isinstance(error, OutcomeUnknownError):
-                doubt, unverified = error, True
+                doubt = error
+                unverified = True
             elif error.message == NO_SPACE_TEXT:
                 try:
                     done = [  # a full store may reject even read-only txns

@@ -286,7 +286,8 @@ class KeepaliveHub:
             return
         if not keeper.unanswered:
             return  # a stale response whose send time is unknown
-        sent_at, present = keeper.unanswered.popleft(), now()
+        sent_at = keeper.unanswered.popleft()
+        present = now()
         self._report(keeper, keeper.clock.acknowledge(sent_at, response.TTL, present))
         if present - sent_at > LATE_SECONDS:
             keeper.due_at = min(present + keeper.clock.ttl / 3 * PROXY_STEP, sent_at + keeper.clock.ttl / 2)
@@ -321,7 +322,8 @@ class KeepaliveHub:
             self._remove(keeper)
         if self._revoking:
             await asyncio.wait(self._revoking, timeout=CLOSE_SECONDS_MAX)
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         pending: list[asyncio.Task[bool] | asyncio.Task[None]] = [*self._revoking, *([] if task is None else [task])]
         for each in pending:
             each.cancel()

@@ -55,7 +55,8 @@ def sweep_at_end(loop: asyncio.AbstractEventLoop) -> object:
     """Cancel the library's tasks when the running loop shuts down. The caller must keep the returned object alive."""
     sweeper = _sweepers.get(loop)
     if sweeper is None:
-        sweeper = _sweepers[loop] = _sweeper()
+        sweeper = _sweeper()
+        _sweepers[loop] = sweeper
         hooks = sys.get_asyncgen_hooks()
         sys.set_asyncgen_hooks(finalizer=lambda _: None)  # garbage collection is not a loop shutdown
         try:

@@ -250,7 +250,8 @@ async def read_snapshot(rpc: Rpc) -> AsyncGenerator[bytes]:
                     yield part
             return
         except ClientError as error:  # servers check the token before the first chunk
-            if last_try or not (needs_new_token(error.message) and rpc._channel.invalidate_token()):
+            will_retry = not last_try and needs_new_token(error.message) and rpc._channel.invalidate_token()
+            if not will_retry:
                 raise
 
 

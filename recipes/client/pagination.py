@@ -37,7 +37,8 @@ class _Found:
         self.kvs: dict[bytes, kv_pb2.KeyValue] = {}
 
     def add(self, kvs: Iterable[kv_pb2.KeyValue]) -> None:
-        found, is_wanted = self.kvs, self._is_wanted
+        found = self.kvs
+        is_wanted = self._is_wanted
         for kv in kvs:
             if is_wanted is None or is_wanted(kv.key):
                 found[kv.key] = kv

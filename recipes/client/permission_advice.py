@@ -84,7 +84,8 @@ def _recipe_words(need: Need) -> list[str]:
         if not recipe or (found := re.match(pattern, shown(need.key))) is None:
             continue
         is_single_key = not found[0].endswith(("/", "@"))
-        if need.end and (is_single_key or not need.key < need.end <= prefix_end(found[0].encode())):
+        covers_range = not is_single_key and need.key < need.end <= prefix_end(found[0].encode())
+        if need.end and not covers_range:
             continue
         return [recipe, found["name"], *(["--namespace", found["namespace"]] if found["namespace"] else [])]
     return []
@@ -92,7 +93,8 @@ def _recipe_words(need: Need) -> list[str]:
 
 def _permission_words(need: Need) -> list[str]:
     """Return the ``grant-permission`` arguments for a need."""
-    key, end = need.key, need.end
+    key = need.key
+    end = need.end
     # A grant replaces the role's access to the same range, so "write" alone could take away the right to read.
     access = "readwrite" if need.access == "write" else "read"
     if not end and (generated := re.fullmatch(_GENERATED_NAME, key)):

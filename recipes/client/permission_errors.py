@@ -11,7 +11,8 @@ from recipes.client.permission_advice import Need, grant_command, shown
 
 PARTS_SHOWN_MAX = 3
 
-_READ, _WRITE = auth_pb2.Permission.READ, auth_pb2.Permission.WRITE
+_READ = auth_pb2.Permission.READ
+_WRITE = auth_pb2.Permission.WRITE
 
 
 def missing_permission(
@@ -52,7 +53,8 @@ def allowed_ranges(spans: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, by
     """
     merged: list[tuple[bytes, bytes]] = []
     for key, end in sorted((key, end or key + b"\0") for key, end in spans):
-        if merged and (merged[-1][1] == EVERY_KEY or key <= merged[-1][1]):
+        touches_previous = bool(merged) and (merged[-1][1] == EVERY_KEY or key <= merged[-1][1])
+        if touches_previous:
             first, last = merged[-1]
             merged[-1] = first, EVERY_KEY if EVERY_KEY in (last, end) else max(last, end)
         else:
@@ -64,7 +66,8 @@ def _is_granted(need: Need, granted: Sequence[auth_pb2.Permission]) -> bool:
     useless = _WRITE if need.access == "read" else _READ
     end = need.end or need.key + b"\0"
     for first, last in allowed_ranges((one.key, one.range_end) for one in granted if one.permType != useless):
-        if first <= need.key and (last == EVERY_KEY or EVERY_KEY != end <= last):
+        covers_end = last == EVERY_KEY or (end != EVERY_KEY and end <= last)  # EVERY_KEY sorts first, but is unbounded
+        if first <= need.key and covers_end:
             return True
     return False
 

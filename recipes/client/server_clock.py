@@ -67,7 +67,8 @@ def clock_of(client: Client) -> ServersClock:
     core = core_of(client)
     clock = _clocks.get(core)
     if clock is None:
-        clock = _clocks[core] = ServersClock(core.config)
+        clock = ServersClock(core.config)
+        _clocks[core] = clock
     return clock
 
 
@@ -119,7 +120,8 @@ class ServersClock:
 
     def estimate(self) -> float:
         """Return the current estimate of the cluster's time, without any I/O."""
-        own, monotonic = time.time(), now()
+        own = time.time()
+        monotonic = now()
         if self._ahead is None or abs(own - monotonic - self._ahead) <= OWN_CLOCK_SECONDS_OFF_MAX:
             return own
         return monotonic + self._ahead
@@ -189,13 +191,15 @@ class ServersClock:
 
     async def _narrowed(self, endpoint: Endpoint, first: DateReading) -> float:
         """Return a server's clock offset to within 0.1 s, by polling for its next second boundary."""
-        least, most = first.ahead_min, first.ahead_max
+        least = first.ahead_min
+        most = first.ahead_max
         try:
             async with asyncio.timeout(TICK_SECONDS_MAX):
                 while most - least > 2 * TICK_POLL_SECONDS:
                     await asyncio.sleep(TICK_POLL_SECONDS)
                     reading = await read_date(self._config, endpoint)
-                    least, most = max(least, reading.ahead_min), min(most, reading.ahead_max)
+                    least = max(least, reading.ahead_min)
+                    most = min(most, reading.ahead_max)
         except (OSError, NoDateError) as error:  # TimeoutError is an OSError
             logger.debug("%s: its time is known to %.1f s: %s", endpoint, most - least, error)
         return (least + most) / 2

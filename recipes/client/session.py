@@ -108,7 +108,8 @@ class LostEvent(asyncio.Event):
         """Set the event and run its callbacks."""
         super().set()
         self._probe = _surely  # break the reference cycle with the event's owner
-        callbacks, self._callbacks = self._callbacks, []
+        callbacks = self._callbacks
+        self._callbacks = []  # first, so that each runs once even if one of them sets the event again
         for callback in callbacks:
             callback()
 
@@ -305,7 +306,8 @@ class Session(Openable):
                     raise
                 # The lease exists: an earlier attempt created it, no earlier than first_sent_at.
                 if now() - first_sent_at < self.ttl / 2:
-                    ttl, sent_at = self.ttl, first_sent_at
+                    ttl = self.ttl
+                    sent_at = first_sent_at
                     break
                 self._hub().revoke_soon(self._lease_id, self.ttl)  # too old to be kept alive in time
                 self._lease_id = new_lease_id()
@@ -321,7 +323,8 @@ class Session(Openable):
         If the cluster is unreachable, this returns after the client's timeout, or promptly if cancelled. The revocation
         is then retried in the background while the client is open; failing that, the lease expires.
         """
-        clock, keeper = self._clock, self._keeper
+        clock = self._clock
+        keeper = self._keeper
         if clock is None or keeper is None:
             return
         self._keeper = None

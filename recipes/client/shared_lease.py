@@ -88,7 +88,8 @@ class SharedLease:
         if cached is None or cached.loop is not asyncio.get_running_loop():  # a forked child has another loop
             if len(cache) >= CACHED_LEASES:
                 del cache[next(iter(cache))]
-            cached = cache[self._scope] = _CachedLease()
+            cached = _CachedLease()
+            cache[self._scope] = cached
         return cached
 
     async def get(
@@ -106,7 +107,8 @@ class SharedLease:
                 lease_id, until = await self._find(cached.salt, timeout)
                 if prepare is not None:
                     await prepare(lease_id)
-                cached.id, cached.until = lease_id, until
+                cached.id = lease_id
+                cached.until = until
             return cached.id
 
     async def get_within(self, seconds: float) -> int:
@@ -181,5 +183,7 @@ class SharedLease:
         """Stop sharing with other clients; return whether ``lease`` is thereby replaced."""
         cached = self._cached()
         if not cached.salt:
-            cached.salt, cached.id, cached.until = secrets.token_hex(8), 0, 0.0
+            cached.salt = secrets.token_hex(8)
+            cached.id = 0  # the next get() grants a lease with the new salt
+            cached.until = 0.0
         return cached.id != lease

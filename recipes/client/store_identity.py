@@ -63,7 +63,9 @@ class StoreIdentity:
         """Record a revision of the store and, optionally, one of its records."""
         if revision > self.revision:
             self.revision = revision
-        if record is not None and (self.record is None or record.mod_revision > self.record.mod_revision):
+        if record is None:
+            return
+        if self.record is None or record.mod_revision > self.record.mod_revision:
             self.record = record
 
     async def learn_record(self, key: bytes, range_end: bytes) -> None:

@@ -109,7 +109,8 @@ class ReloadingContext(ssl.SSLContext):
         return [_stamp(path) for path in self._paths]
 
     def _current(self) -> ssl.SSLContext:
-        (loaded, context), stamps = self._loaded, self._stamps()
+        loaded, context = self._loaded
+        stamps = self._stamps()
         if stamps != loaded:
             try:
                 renewed = self._load()

@@ -30,7 +30,8 @@ def park_during_forks(loop: asyncio.AbstractEventLoop) -> None:
     """Make the loop's thread sleep during every fork of this process."""
     libc = ctypes.CDLL(None)
     try:
-        register, take_back = libc["__register_atfork"], libc["__cxa_finalize"]
+        register = libc["__register_atfork"]
+        take_back = libc["__cxa_finalize"]
     except AttributeError:
         logger.warning("a client is used before uWSGI forks, and workers may hang: start uWSGI with --lazy-apps")
         return

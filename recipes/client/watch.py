@@ -250,7 +250,8 @@ class WatchHub:
     async def close(self) -> None:
         """Close the stream and all watches."""
         self._closed = True
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is not None:
             task.cancel()
             await asyncio.wait({task})
@@ -305,7 +306,8 @@ class WatchHub:
 
     def _detach(self, subscription: Subscription) -> None:
         self._unsent.pop(subscription, None)
-        watch_id, subscription.watch_id = subscription.watch_id, 0
+        watch_id = subscription.watch_id
+        subscription.watch_id = 0
         if self._by_id.pop(watch_id, None) is not None and self._stream is not None:
             _send_cancel(self._stream, watch_id)
 
@@ -500,7 +502,8 @@ class WatchHub:
             reason = response.cancel_reason or "the server cancelled the watch"
             denied = "permission denied" in reason
             # Older servers also report an expired token as "permission denied", so retry once.
-            if (needs_new_token(reason) or (denied and not subscription._refused)) and self._reauthenticate():
+            may_have_expired = needs_new_token(reason) or (denied and not subscription._refused)
+            if may_have_expired and self._reauthenticate():
                 subscription._refused = denied
                 return
             if denied:
@@ -522,7 +525,8 @@ class WatchHub:
             subscription._parts.extend(events)
             if response.fragment:
                 return
-            events, subscription._parts = subscription._parts, []
+            events = subscription._parts
+            subscription._parts = []
         next_revision = subscription.next_revision
         if events[0].kv.mod_revision < next_revision:
             events = [event for event in events if event.kv.mod_revision >= next_revision]

@@ -154,7 +154,8 @@ class Binding(Generic[Model]):
         Raises:
             ConfigInvalidError: Parsing or validation failed.
         """
-        model, plain = self.read(raw), self.plain(raw)
+        model = self.read(raw)
+        plain = self.plain(raw)
         notes = ScalarNotes()
         if self._format == "yaml":
             coerce_scalars(plain, self._schema, notes)
@@ -219,7 +220,8 @@ class Binding(Generic[Model]):
             plain = self._without_environment(self._dump(value), stored)
             if replaced and stored is not None:
                 plain = self._with_foreign_fields(plain, replaced, stored, shared_schema)
-            document, raw = write_document(plain, self._format or "json"), self._raw(plain)
+            document = write_document(plain, self._format or "json")
+            raw = self._raw(plain)
         except (ValueError, TypeError) as error:
             raise ConfigInvalidError(f"{self._key} cannot be written: {error}", reason=str(error)) from None
         if changed := changed_fields(value, self.read(raw), excluded=True):
@@ -303,7 +305,9 @@ class Binding(Generic[Model]):
         whole = self._read_back(plain)
         if whole is None:
             return plain
-        wanted, fields, secrets = self._dump(whole), field_paths(self._schema), self.secrets()
+        wanted = self._dump(whole)
+        fields = field_paths(self._schema)
+        secrets = self.secrets()
         for path, value in _fields(plain, ()):
             rules = fields.get(path, {})
             is_computed = bool(rules) and "default" not in rules and isinstance(value, str | int | float)
@@ -327,9 +331,11 @@ class Binding(Generic[Model]):
             ValueError: They cannot be preserved.
         """
         try:
-            understood, foreign = self._dump(self.read(replaced)), self._unknown_fields(stored)
+            understood = self._dump(self.read(replaced))
+            foreign = self._unknown_fields(stored)
         except ConfigInvalidError:
-            understood, foreign = None, unknown_fields(stored, self._schema)
+            understood = None
+            foreign = unknown_fields(stored, self._schema)
         advice = "publish from the version that has it, or edit the document with `kvctl config publish`"
         try:
             merged = carry_over(plain, stored, understood, foreign)
@@ -505,7 +511,12 @@ def _with_aliases(group: JsonSchemaValue, fields: Mapping[str, Mapping[str, Any]
         alias = rules.get("validation_alias")
         if not alias:
             continue
-        choices = [[alias]] if isinstance(alias, str) else alias if isinstance(alias[0], list) else [alias]
+        if isinstance(alias, str):
+            choices = [[alias]]
+        elif isinstance(alias[0], list):  # AliasChoices
+            choices = alias
+        else:  # AliasPath
+            choices = [alias]
         paths = [["*" if isinstance(step, int) else step for step in path] for path in (*choices, [name])]
         listed = next((path for path in paths if len(path) == 1 and path[0] in properties), None)
         if listed is not None and (others := [path for path in paths if path != listed]):

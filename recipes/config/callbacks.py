@@ -62,7 +62,8 @@ class Callbacks(Generic[Model]):
 
     async def close(self) -> None:
         """Stop running callbacks. A running callback is cancelled and awaited, unless it is the caller."""
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is None:
             return
         if called_by.get() is self:

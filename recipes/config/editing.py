@@ -54,7 +54,8 @@ def assign(plain: Json, changes: Mapping[Path, Json], default: Callable[[Path], 
     def put(node: Json, path: Path, depth: int) -> Json:
         if depth == len(path):
             return changes[path]
-        name, place = path[depth], ".".join(path[:depth]) or "the document"
+        name = path[depth]
+        place = ".".join(path[:depth]) or "the document"
         if node is None:
             node = default(path[:depth]) or {}
         if isinstance(node, dict):
@@ -121,7 +122,8 @@ def parse_value(text: str, rules: list[Schema], stored: Json) -> Json:
     kinds = {str(one["type"]) for one in rules if "type" in one}
     is_string = kinds - {"null"} == {"string"} if kinds else type(stored) is str
     is_seconds = any(one.get("format") == "duration" for one in rules) and re.fullmatch(r"-?\d+(\.\d+)?", text)
-    if is_string and not is_seconds and not (text == "null" and "null" in kinds):
+    is_null = text == "null" and "null" in kinds
+    if is_string and not is_seconds and not is_null:
         return text
     # In a list of strings, such as versions or IDs, 1.10 must not become 1.1.
     members = [one.get("items", one.get("additionalProperties")) for one in rules if one.get("type") != "null"]
@@ -141,7 +143,8 @@ def describe_changes(old: Json, new: Json, secrets: Iterable[Path] = ()) -> list
     >>> describe_changes({"size": 4, "db": {"host": "h"}}, {"size": 8, "debug": True}, [])
     ['changed size: 4 -> 8', 'set debug: true', 'reset db.host to its default: was "h"']
     """
-    before, after = dict(_leaves(redact(old, secrets), "")), dict(_leaves(redact(new, secrets, old), ""))
+    before = dict(_leaves(redact(old, secrets), ""))
+    after = dict(_leaves(redact(new, secrets, old), ""))
     lines = [
         f"changed {name}: {before[name]} -> {value}" if name in before else f"set {name}: {value}"
         for name, value in after.items()

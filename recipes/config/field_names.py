@@ -50,14 +50,16 @@ def _key_length(parent: Path, rest: Path, plain: Json, schema: Schema) -> int:
     stored = group if isinstance(group, dict) else {}
     keys = {length: ".".join(rest[:length]) for length in range(1, len(rest) + 1)}
     for length, key in reversed(keys.items()):
-        if key in stored and (length == len(rest) or isinstance(stored[key], dict | list)):
+        can_hold_remainder = length == len(rest) or isinstance(stored.get(key), dict | list)
+        if key in stored and can_hold_remainder:
             return length
     for length, key in keys.items():
         if rules_at(schema, (*parent, key, *rest[length:])):
             return length
     example = next((key for key in stored if "." in key), None)
     has_groups = any(isinstance(value, dict) for value in stored.values())
-    if len(rest) > 1 and example is not None and not has_groups and not rules_at(schema, (*parent, rest[0])):
+    uses_dotted_keys = example is not None and not has_groups
+    if len(rest) > 1 and uses_dotted_keys and not rules_at(schema, (*parent, rest[0])):
         raise ValueError(
             f"the dots in {keys[len(rest)]!r} could be part of a new key, like {example!r}, or separate nested fields: "
             f"set {'.'.join(parent) or 'the document'} as a whole"

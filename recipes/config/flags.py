@@ -64,7 +64,8 @@ class Flag:
 
     def __post_init__(self) -> None:
         valid = _Fields.model_validate(vars(self))
-        allow, deny = tuple(map(str, valid.allow)), tuple(map(str, valid.deny))
+        allow = tuple(map(str, valid.allow))
+        deny = tuple(map(str, valid.deny))
         vars(self).update(vars(valid), allow=allow, deny=deny)
         # Derived state is kept out of the fields, so it is neither stored nor compared.
         self._overrides: dict[str, bool]

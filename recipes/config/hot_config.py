@@ -308,7 +308,8 @@ class HotConfig(Reloader[Model], Generic[Model]):
     async def _log_reach(self, version: int) -> None:
         await asyncio.sleep(REACH_SECONDS)
         try:
-            reached, staged = await self.store.reached(), await self.store.staged()
+            reached = await self.store.reached()
+            staged = await self.store.staged()
         except (ClientError, ConfigInvalidError, RuntimeError) as error:  # RuntimeError: the client was closed
             logger.info("configuration %s: %s", self._key, error)
             return

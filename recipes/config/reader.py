@@ -350,7 +350,8 @@ class ConfigReader:
         surplus = max(0, min(_TRIM_BATCH, oldest.count + 1 - HISTORY_VERSIONS))
         version = max((item.mod_revision for item in items), default=0)
         recorded = newest is not None and newest.create_revision == version
-        if items and not recorded and newest is not None and newest.create_revision > version:
+        has_later_entry = newest is not None and newest.create_revision > version
+        if items and has_later_entry:
             # The newest entry may belong to a canary rollout.
             found = await self._client.range(
                 self._history,
@@ -386,7 +387,8 @@ class ConfigReader:
         with suppress(LookupError):
             return await self.version(version)
         raw, kept = read_last_good(await self._client.get(last_good_key(self.key))) or ({}, 0)
-        if kept != version or (self._format is not None and b"" not in raw):
+        lacks_document = self._format is not None and b"" not in raw
+        if kept != version or lacks_document:
             return None
         return replace(self._unrecorded(await self._read(None), raw), version=version)
 
@@ -400,7 +402,9 @@ class ConfigReader:
                 document = decode_text(raw[b""])
             except ValueError:
                 document = raw[b""].decode(errors="replace")
-        known = self._secrets if self._secrets is not None else head.latest.secrets if head.latest is not None else ()
+        known = self._secrets
+        if known is None:
+            known = () if head.latest is None else head.latest.secrets
         return ConfigVersion(head.version, Action.PUT, document, secrets=known)
 
     def _plain(self, document: str) -> Json:

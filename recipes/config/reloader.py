@@ -91,7 +91,8 @@ class Reloader(Openable, Generic[Model]):
         self.refused = 0
         self.last_error: ConfigInvalidError | None = None
         self.unknown_fields: dict[str, str] = {}
-        self._key = key = store.key
+        key = store.key
+        self._key = key
         self._default = None if default is None else binding.with_flag_paths(default)
         self._labels = labels
         self._instance = instance
@@ -149,7 +150,10 @@ class Reloader(Openable, Generic[Model]):
         self._applying = None
         self._callbacks.forget()
         is_open = bool(self._tasks)
-        self._tasks, self._timer, self._burst_since, self._catching_up = [], None, None, None
+        self._tasks = []
+        self._timer = None
+        self._burst_since = None
+        self._catching_up = None
         if is_open:
             core_of(self._client).resume_in_child(self._resume)
 
@@ -209,7 +213,8 @@ class Reloader(Openable, Generic[Model]):
     # applying
 
     def _start_applying(self) -> None:
-        self._timer = self._burst_since = None
+        self._timer = None
+        self._burst_since = None
         self._is_outdated = True
         if self._applying is None or self._applying.done():
             self._applying = start_detached(self._apply_until_current())
@@ -221,7 +226,9 @@ class Reloader(Openable, Generic[Model]):
     async def _apply(self) -> None:
         """Parse the mirrored state and apply or reject it. The mirrors may advance during validation."""
         self._is_outdated = False
-        document, release, revision = dict(self._mirror.state), dict(self._release.state), self._mirror.revision
+        document = dict(self._mirror.state)
+        release = dict(self._release.state)
+        revision = self._mirror.revision
         self._was_stored |= bool(document)
         staged = await self._read_rollout(release)
         try:
@@ -271,12 +278,15 @@ class Reloader(Openable, Generic[Model]):
         """
         found = None
         if self._mirror.revision:  # 0 means the cluster is unreachable
-            raw, active = self._raw(self._mirror.state), newest_revision(self._mirror.state)
+            raw = self._raw(self._mirror.state)
+            active = newest_revision(self._mirror.state)
             found = await newest_valid(self._client, self.store, self._binding, self._format, raw, active)
         if cached is not None:
             document = {key: item for key, item in cached.state.items() if key != self._staged_key}
-            raw, version = self._raw(document), newest_revision(document)
-            if raw and (found is None or version > found.version):
+            raw = self._raw(document)
+            version = newest_revision(document)
+            is_newer = found is None or version > found.version
+            if raw and is_newer:
                 with suppress(ConfigInvalidError):
                     found = await call_user_code(self._binding.load, raw, version)
         return found
@@ -286,8 +296,11 @@ class Reloader(Openable, Generic[Model]):
         found = await self._last_good(cached)
         if found is None and self._default is not None:
             found = LoadedConfig(self._default, {}, 0)
-        if found is None or (self._current is not None and found.version <= self._version):
-            return self._current is not None
+        has_config = self._current is not None
+        if found is None:
+            return has_config
+        if has_config and found.version <= self._version:
+            return True
         what = f"version {found.version}" if found.version else "the default"
         logger.warning("configuration %s: falling back to %s", self._key, what)
         error = self.last_error
@@ -309,7 +322,8 @@ class Reloader(Openable, Generic[Model]):
             ConfigInvalidError: The configuration is invalid or missing.
         """
         raw = self._raw(state)
-        if raw or (self._applied is not None and not self._applied.raw):
+        was_empty = self._applied is not None and not self._applied.raw
+        if raw or was_empty:
             return await self._load(raw, newest_revision(state))
         if self._keeps and self._was_stored:
             raise ConfigInvalidError(f"{self._key} was deleted: publish it again", reason="it was deleted")
@@ -335,8 +349,10 @@ class Reloader(Openable, Generic[Model]):
             state: The keys of the document and the canary rollout, for the cache.
             staged: Whether ``new`` is the canary version.
         """
-        old, self._applied = self._applied, new
-        if old is not None and old.raw and not new.raw and self._was_stored:
+        old = self._applied
+        self._applied = new
+        is_deleted = old is not None and bool(old.raw) and not new.raw
+        if is_deleted and self._was_stored:
             logger.warning(
                 'configuration %s was deleted: using the default; on_deleted="keep" keeps the last good one',
                 self._key,
@@ -480,7 +496,8 @@ class Reloader(Openable, Generic[Model]):
     async def _stop(self) -> None:
         await self._release.close()
         await self._mirror.close()
-        tasks, self._tasks = self._tasks, []
+        tasks = self._tasks
+        self._tasks = []
         tasks += [task for task in (self._catching_up, self._applying) if task is not None]
         for task in tasks:
             task.cancel()

@@ -100,7 +100,8 @@ class Reports:
         self._instance = instance
         self._schema = schema
         self._refused: tuple[ConfigRefusal, Compare, tuple[Raw, int] | None] | None = None
-        self._reached = self._confirmed = 0
+        self._reached = 0
+        self._confirmed = 0
         self._condition = Condition()
 
     def confirm(self, version: int) -> None:
@@ -138,7 +139,8 @@ class Reports:
                 self._confirmed = self._reached
                 await self._persist(partial(self._store_confirmation, self._confirmed))
                 continue
-            (refusal, unchanged, kept), self._refused = self._refused, None
+            refusal, unchanged, kept = self._refused
+            self._refused = None
             if kept is not None:
                 await self._persist(partial(self._store_last_good, *kept, unchanged))
             await self._persist(partial(self._store_refusal, refusal, unchanged))
@@ -159,7 +161,8 @@ class Reports:
             item = await self._client.get(key)
             schema = _schema_to_store(own, item, fits)
             text = orjson.dumps(schema, option=orjson.OPT_INDENT_2)
-            if schema is None or (item is not None and item.value == text):
+            is_stored = item is not None and item.value == text
+            if schema is None or is_stored:
                 return
             if await self._client.txn(when=[_is_still(key, item)], then=[Put(key, text)]):
                 return
@@ -219,7 +222,8 @@ def _schema_to_store(
         stored = None
     if not isinstance(stored, dict):
         return own
-    ours, theirs = field_paths(own).keys(), field_paths(stored).keys()
+    ours = field_paths(own).keys()
+    theirs = field_paths(stored).keys()
     if theirs <= ours:
         return with_secrets_of(own, stored)
     if ours < theirs and fits(stored):

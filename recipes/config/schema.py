@@ -287,7 +287,8 @@ def _coerce_scalar(scalar: Json, choices: list[Schema], place: str, notes: Scala
     kinds = {kind for choice in choices for kind in _kinds(choice)} - {"null", "object", "array"}
     if not isinstance(scalar, Ambiguous):
         return json.dumps(scalar) if kinds == {"string"} and type(scalar) in (int, float) else scalar
-    text, value = str(scalar), scalar.value
+    text = str(scalar)
+    value = scalar.value
     if not kinds:
         untyped = cast(int, value) if scalar.is_file_mode else scalar.untyped()
         if isinstance(untyped, bool) or scalar.is_octal or re.fullmatch(r"\d+\.\d+0", text):

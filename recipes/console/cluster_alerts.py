@@ -26,7 +26,8 @@ _REMEDIES = {
     "disk": "free disk space on",
 }
 
-FREE_SHARE, FREE_BYTES = 0.5, 100_000_000
+FREE_SHARE = 0.5
+FREE_BYTES = 100_000_000
 """Defragmentation is suggested when the free space in a member's file exceeds both."""
 
 LAG_ENTRIES = 5_000
@@ -109,13 +110,12 @@ def _members(readings: Sequence[MemberState], *, has_spares: bool) -> Iterator[A
         )
     for reading in silent:
         spare = len(voters) - len(silent) - needed
-        after = (
-            "Writes are unavailable without a quorum."
-            if spare < 0
-            else "One more failure makes writes unavailable."
-            if spare == 0
-            else f"The cluster can lose {many(spare, 'more member')}."
-        )
+        if spare < 0:
+            after = "Writes are unavailable without a quorum."
+        elif spare == 0:
+            after = "One more failure makes writes unavailable."
+        else:
+            after = f"The cluster can lose {many(spare, 'more member')}."
         yield Alert("bad" if spare <= 0 else "warn", f"{_name(reading)} is not responding", f"Restart it. {after}")
     for reading, status in _statuses(readings):
         if status.is_learner and not has_spares:
@@ -204,7 +204,9 @@ def _data(readings: Sequence[MemberState]) -> Iterator[Alert]:
     for reading, status in _statuses(readings):
         report = reading.metrics.space
         quota = status.db_size_quota_bytes or (report.quota_bytes if report else 0)
-        if quota and status.db_size_bytes > quota * QUOTA_SHARE and not (report and report.is_auto):
+        is_nearly_full = quota > 0 and status.db_size_bytes > quota * QUOTA_SHARE
+        has_auto_quota = report is not None and report.is_auto
+        if is_nearly_full and not has_auto_quota:
             yield Alert(
                 "warn",
                 f"{_name(reading)} has used {status.db_size_bytes / quota:.0%} of its space",

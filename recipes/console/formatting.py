@@ -81,7 +81,8 @@ def left(seconds: int, granted: int) -> str:
     >>> left(8, 10), left(466, 600), left(30, 600), left(0, 10)
     ('8 of 10 s', '8 of 10 min', '30 s of 10 min', '0 of 10 s')
     """
-    rest, whole = length(seconds) if seconds else "0", length(granted)
+    rest = length(seconds) if seconds else "0"
+    whole = length(granted)
     number, _, unit = rest.partition(" ")
     return f"{number if whole.endswith(unit) else rest} of {whole}"
 
@@ -108,7 +109,8 @@ def when(span: Span | None, now: float) -> str:
     """
     if span is None:
         return "just now"
-    least, most = now - span.before, None if span.after is None else now - span.after
+    least = now - span.before
+    most = None if span.after is None else now - span.after
     if most is None:
         return f"more than {length(least)} ago"
     if most < least * 1.5 + 5:

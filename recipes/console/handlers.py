@@ -276,7 +276,8 @@ class SignInHandler(Handler):
 
     async def post(self) -> None:
         form = self._form()
-        user, address = form.text("user"), self.safe_redirect_url(form.text("next"))
+        user = form.text("user")
+        address = self.safe_redirect_url(form.text("next"))
         kept = Query(form.text("form"))
         try:
             session_id = await self.sessions.sign_in(user, form.text("password"))
@@ -380,22 +381,32 @@ def sign_in_page(
 
 def _page_of(error: BaseException | None, status: int) -> Page:
     """Return the error page for an exception or a status code."""
-    heading, text = "Request failed", "Internal error. See the console's log."
+    heading = "Request failed"
+    text = "Internal error. See the console's log."
     if isinstance(error, RequestError):
-        text, status = str(error), error.status
+        text = str(error)
+        status = error.status
     elif isinstance(error, UnavailableError):
-        heading, text, status = "The cluster is unreachable", error.message, 503
+        heading = "The cluster is unreachable"
+        text = error.message
+        status = 503
     elif isinstance(error, ClientError) and error.code == Code.PERMISSION_DENIED:
-        heading, status = "Permission denied", 403
+        heading = "Permission denied"
+        status = 403
         text = "None of your roles allows this. See Users for your permissions."
         if advice := error.message.partition("permission denied: ")[2]:
             text += f" {advice[0].upper()}{advice[1:]}"
     elif isinstance(error, ClientError):
-        heading, text, status = "The cluster rejected the request", error.message, 502
+        heading = "The cluster rejected the request"
+        text = error.message
+        status = 502
     elif isinstance(error, RecipeError):
-        text, status = str(error), 409
+        text = str(error)
+        status = 409
     elif status == 404:
-        heading, text = "Page not found", "The URL may be mistyped, or the page may have moved."
+        heading = "Page not found"
+        text = "The URL may be mistyped, or the page may have moved."
     elif status == 403:
-        heading, text = "This form has expired", "Reload the page and try again. Nothing was changed."
+        heading = "This form has expired"
+        text = "Reload the page and try again. Nothing was changed."
     return Page("message.html", heading, {"text": text}, status=status)

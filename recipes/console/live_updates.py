@@ -22,7 +22,8 @@ from recipes.errors import ClientError, CompactedError, RecipeError
 
 logger = get_logger("recipes.console.live")
 
-DELAY_SECONDS, DELAY_SECONDS_MAX = 0.25, 1.5
+DELAY_SECONDS = 0.25
+DELAY_SECONDS_MAX = 1.5
 """The bounds of the delay between two renders of a page."""
 
 UNREACHABLE = "the cluster is unreachable"
@@ -62,7 +63,9 @@ async def follow(
         changes = _changes(rendered, shown, digest)
         if changes or in_trouble:
             yield {"regions": changes}
-        shown, digest, in_trouble = rendered.regions, "", False
+        shown = rendered.regions
+        digest = ""
+        in_trouble = False
         retry.reset()
         took = now() - began
         await asyncio.sleep(min(DELAY_SECONDS_MAX, max(DELAY_SECONDS, took * DELAY_FACTOR)))

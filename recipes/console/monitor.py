@@ -283,7 +283,8 @@ class Monitor:
             try:
                 client = self._clients.get(url)
                 if client is None:
-                    client = self._clients[url] = self._connection.client(url)
+                    client = self._connection.client(url)
+                    self._clients[url] = client
                     await client.maintenance.status(timeout=RESPONSE_SECONDS_MAX)  # do not time the connect
                 began = now()
                 status = await client.maintenance.status(timeout=RESPONSE_SECONDS_MAX)

@@ -45,7 +45,8 @@ class OnDemandCatalog:
                 task.result()
         live = self._survey
         if live is None:
-            live = self._survey = LiveCatalog(self._client)
+            live = LiveCatalog(self._client)
+            self._survey = live
             self._tasks.append(asyncio.create_task(live.run(), name="console-survey"))
         if self._idle is not None:
             self._idle.cancel()

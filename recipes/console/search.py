@@ -124,7 +124,9 @@ def parts_of(text: str, wanted: str) -> Iterable[tuple[str, bool]]:
     >>> list(parts_of("To Ada, to Bob", "TO"))
     [('To', True), (' Ada, ', False), ('to', True), (' Bob', False)]
     """
-    place, low, wanted = 0, text.lower(), wanted.lower()
+    place = 0
+    low = text.lower()
+    wanted = wanted.lower()
     while wanted and len(low) == len(text) and (found := low.find(wanted, place)) >= 0:
         if found > place:
             yield text[place:found], False

@@ -120,7 +120,8 @@ async def queue_backlog(client: Client, name: str) -> Backlog:
 
 async def _oldest_ready(client: Client, base: str, claimed: Collection[str]) -> int:
     """Return the create revision of the oldest ready item, by reading the head of each priority."""
-    start = ready = base + READY
+    ready = base + READY
+    start = ready
     heads: dict[str, int] = {}
     while True:
         page = await client.range(start, range_end=segment_end(base + READY), limit=len(claimed) + 1, keys_only=True)
@@ -153,7 +154,8 @@ async def pool_backlog(client: Client, name: str) -> Backlog:
 
 async def topic_backlog(client: Client, name: str, shards: Mapping[Shard, ShardProgress]) -> Backlog:
     """Return the lags and dead letters of a topic's consumer groups, as far as the user may read them."""
-    keys, dead = TopicKeys(name), f"{DEAD_LETTERS}{name}/"
+    keys = TopicKeys(name)
+    dead = f"{DEAD_LETTERS}{name}/"
     backlog = Backlog()
     for shard, lag in (await if_permitted(read_lags(client, keys, shards), {})).items():
         backlog.lags.setdefault(shard.group, Lag()).add(lag.messages, lag.oldest)

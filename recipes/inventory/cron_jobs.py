@@ -243,7 +243,8 @@ def _runs_in(seen: TxnResult) -> list[CronRun]:
             process, tries = begun[time]
             state = "waiting"
         if time in claimed:
-            state, details = "running", ""
+            state = "running"
+            details = ""
         state = state.replace(GIVEN_UP, "given up")
         report = RunReport.decode(details)
         found.append(

@@ -68,6 +68,7 @@ def job_state(
     except (ValueError, OverflowError, OSError):  # a zone without a name, or one that this machine does not know
         return JobState(ACTIVE if worker_lists or name == ITERATORS else NO_WORKER, declaration)
     is_overdue = expected + declaration.late < now
-    if worker_lists or (name == ITERATORS and not is_overdue):
+    has_live_iterator = name == ITERATORS and not is_overdue  # iterators are not listed as workers
+    if worker_lists or has_live_iterator:
         return JobState(ACTIVE, declaration, next_time)
     return JobState(NO_WORKER, declaration, overdue_since=expected if is_overdue else None)

@@ -48,7 +48,8 @@ FORGET_SECONDS = 60.0
 REREAD_SECONDS = 0.5
 """The delay between rounds of reads, which batches changes."""
 
-RECOUNT_FACTOR, RECOUNT_SECONDS_MAX = 10, 60.0
+RECOUNT_FACTOR = 10
+RECOUNT_SECONDS_MAX = 60.0
 """Recounting takes at most a tenth of the time, unless the counts would get older than a minute."""
 
 COUNTS_CONCURRENT_MAX = 8
@@ -104,7 +105,8 @@ class LiveCatalog(WatchSink):
             try:
                 await self._follow()
             except ClientError as error:
-                self._error, self.problem = error, error.message
+                self._error = error
+                self.problem = error.message
                 if not isinstance(error, CompactedError):
                     self.tried.set()
                 await retry.backoff(error)
@@ -213,7 +215,8 @@ class LiveCatalog(WatchSink):
 
     async def _read_refusals(self) -> None:
         self._with_reports = self._find_with_reports()
-        changed, self._changed = self._changed, set()
+        changed = self._changed
+        self._changed = set()  # events that arrive during the reads belong to the next round
         for key in changed:
             if key in self._with_reports and (found := await _refused(self._client, key)):
                 self.refused[key] = found
@@ -256,7 +259,8 @@ class LiveCatalog(WatchSink):
             self.problem = ""
 
     def on_failed(self, error: ClientError) -> None:
-        self._error, self.problem = error, error.message
+        self._error = error
+        self.problem = error.message
         self._wake.set()
 
 

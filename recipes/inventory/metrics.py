@@ -81,7 +81,9 @@ class RecipeCollector(Collector):
         return metrics.values()
 
     def _samples(self) -> _Samples:
-        live, catalog, now = self._live, self._live.catalog, self._now()
+        live = self._live
+        catalog = self._live.catalog
+        now = self._now()
         yield "up", {}, not live.problem
         if live.problem:
             return

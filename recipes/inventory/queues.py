@@ -123,7 +123,8 @@ async def read_queues(client: Client, names: Sequence[str]) -> dict[str, tuple[Q
 
 async def inboxes(client: Client, pool: str) -> dict[str, QueueCounts]:
     """Return the inboxes of a pool that hold jobs or dead letters, by worker."""
-    (root, end), found = inboxes_range(pool), {}
+    root, end = inboxes_range(pool)
+    found = {}
     start = root
     while True:
         page = await client.range(start, range_end=end, limit=PAGE_KEYS, keys_only=True)
@@ -150,9 +151,11 @@ async def dead_letters(client: Client, queue: str, after: str = "") -> tuple[lis
     dead = queue_base(queue) + DEAD
     page = await client.range(f"{dead}{after}\0", range_end=f"{dead[:-1]}0", limit=DEAD_ITEMS_MAX)
     records = await client.txn(then=[Get(queue_base(queue) + TRIES + id_in(item.key)) for item in page])
-    letters, last = [], ""
+    letters = []
+    last = ""
     for place, item in enumerate(page):
-        last, tries = item.key.removeprefix(dead), Tries.decode(records.range(place).first)
+        last = item.key.removeprefix(dead)
+        tries = Tries.decode(records.range(place).first)
         letter = stored_item(id_in(last), item.value, int(last.partition("/")[0]), tries)
         letters.append((letter, tries.dead_at))
     return letters, last if page.more else ""

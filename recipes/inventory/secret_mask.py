@@ -146,7 +146,8 @@ def _split(key: str) -> tuple[str, str]:
     """
     for mark in (REFUSED, HISTORY, SCHEMA, STAGED):
         owner, found, rest = key.rpartition(mark)
-        if found and (mark.endswith("/") or not rest):
+        is_prefix = mark.endswith("/")  # the other marks end their key
+        if found and (is_prefix or not rest):
             return owner, mark
     return key, ""
 

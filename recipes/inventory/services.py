@@ -83,7 +83,8 @@ async def instances(client: Client, service: str, format: Format | None = None) 
     found = []
     async for item in client.scan(prefix):
         instance_id = item.key.removeprefix(prefix)
-        instance, problem = None, ""
+        instance = None
+        problem = ""
         try:
             instance = format.decode(service, instance_id, item.value)
         except NoInstanceRecordError:

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 DEFAULT_QUOTA_BYTES = 2 << 30
 """Assumed where a server does not report its quota."""
 
-HISTORY_REVISIONS_MIN, HISTORY_SHARE_MIN = 100_000, 0.25
+HISTORY_REVISIONS_MIN = 100_000
+HISTORY_SHARE_MIN = 0.25
 """Missing compaction triggers a warning from this many revisions or this fraction of the quota."""
 
 UNKNOWN_POLICY_SHARE_MIN = 0.8

@@ -49,7 +49,8 @@ def lag_seconds(topic: Resource, group: str, now: float) -> float:
 
 def retention_used(topic: Resource, group: str, now: float) -> float:
     """Return a consumer group's lag as a fraction of the topic's retention. Messages are lost at 1."""
-    record, lag = topic.parts["policy"].get("policy"), topic.backlog.lags[group]
+    record = topic.parts["policy"].get("policy")
+    lag = topic.backlog.lags[group]
     if record is None or not lag.messages:
         return 0.0
     return RetentionPolicy.decode(record.text.encode()).used(lag.oldest, lag.messages, lag_seconds(topic, group, now))

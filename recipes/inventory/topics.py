@@ -88,7 +88,8 @@ async def read_topic(client: Client, keys: TopicKeys, groups: Iterable[str] = ()
             Get(keys.buckets, prefix=True, keys_only=True),
         ]
     )
-    oldest, newest = result.range(0), result.range(1)
+    oldest = result.range(0)
+    newest = result.range(1)
     return TopicState(
         keys.name,
         oldest.count,

@@ -158,7 +158,8 @@ class Counter:
                 f"counter {self.name!r}: timed out waiting for this client's earlier changes"
             ) from None
         try:
-            self._seen, turns.seen = turns.seen or self._seen, None
+            self._seen = turns.seen or self._seen
+            turns.seen = None
             number = await self._change(compute, along, deadline)
             turns.seen = self._seen
         finally:
@@ -207,7 +208,9 @@ class Counter:
             except (ClientError, TimeoutError) as error:
                 if lost is not None and error is not lost.rejection:
                     raise lost.error from error
-                if lost is not None or not (isinstance(error, ClientError) and may_have_written(error)):
+                if lost is not None:
+                    raise
+                if not (isinstance(error, ClientError) and may_have_written(error)):
                     raise
                 self._seen = None
                 lost = _Lost(seen, number, OutcomeUnknownError(error.code, error.message), error)

@@ -164,7 +164,8 @@ class DoubleBarrier:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        body, self._body = self._body, None
+        body = self._body
+        self._body = None
         try:
             if body is not None:
                 await body.leave(kind)

@@ -556,7 +556,8 @@ class Stream(Iterator[T]):
             if self._is_stuck():
                 self._origin.check("the iterator")
             if self._origin.is_parent:
-                self._turn, self._origin = asyncio.Lock(), Origin()
+                self._turn = asyncio.Lock()  # a thread of the parent may have held it during the fork
+                self._origin = Origin()
             async with self._turn:
                 return await anext(self._items)
 

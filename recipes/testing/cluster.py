@@ -141,7 +141,12 @@ class ClusterMember:
                 set_paused(self._process.pid, False)
 
     def __repr__(self) -> str:
-        state = "running" if self.is_running else "paused" if self._paused else "stopped"
+        if self.is_running:
+            state = "running"
+        elif self._paused:
+            state = "paused"
+        else:
+            state = "stopped"
         return f"ClusterMember({self.name!r}, {self.endpoint!r}, {state})"
 
 

@@ -155,7 +155,8 @@ class ServiceHarness:
         declared = [one for one in self._runtime.declarations.of_kind("cron") if one.wrappers_in(job) is not None]
         if not declared:
             raise ValueError(f"{job!r} is not a cron job of {self._service!r}: pass the @svc.cron function")
-        name, invoke = declared[-1].name, declared[-1].invoke
+        name = declared[-1].name
+        invoke = declared[-1].invoke
         async with Lock(self._client, f"harness/{name}") as held:  # supplies a real guard and fencing token
             await invoke(Fire(name, (at or datetime.now(UTC)).astimezone(UTC), held.fencing_token, held.guard()), dict)
 
@@ -180,7 +181,8 @@ class ServiceHarness:
         async with TimeLimit(timeout, lambda limit: f"work is left after {limit} in {', '.join(sorted(set(busy)))}"):
             while True:
                 revision = await self._revision()
-                ready, delayed = await self._items(READY), await self._items(DELAYED)
+                ready = await self._items(READY)
+                delayed = await self._items(DELAYED)
                 subscriptions = self._runtime.declarations.of_kind("subscription")
                 topics = [one.name for one in subscriptions if await self._lags(one.name, one.group)]
                 topics += await self._unread_broadcasts()
@@ -226,7 +228,8 @@ class ServiceHarness:
         """Return the topics whose broadcast handlers are behind. They run without the harness."""
         topics = []
         for broadcast in list(self._runtime.broadcasts.values()):
-            keys, position = broadcast.keys, broadcast.position
+            keys = broadcast.keys
+            position = broadcast.position
             if position is None or await self._client.range(keys.messages, prefix=True, min_mod_revision=position + 1):
                 topics.append(keys.name)
         return topics

@@ -71,7 +71,8 @@ async def show(ctx: RequestContext) -> Page:
         except LookupError as error:
             raise RequestError(str(error.args[0]), 404) from None
         details["compared"] = compare(pretty_print(store.show(before)), pretty_print(store.show(after, before)))
-        details["before"], details["after"] = before, after
+        details["before"] = before
+        details["after"] = after
     return Page("configuration.html", key, details, follows(ctx, key))
 
 
@@ -103,7 +104,8 @@ def store_of(ctx: RequestContext) -> ConfigStore:
     Raises:
         RequestError: The key is not a valid configuration key.
     """
-    key, is_tree = ctx.query.text("key"), bool(ctx.query.text("tree"))
+    key = ctx.query.text("key")
+    is_tree = bool(ctx.query.text("tree"))
     try:
         return ConfigStore(ctx.recipes, key, tree=is_tree, format=None if is_tree else format_of(key))
     except ValueError as error:

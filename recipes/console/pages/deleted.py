@@ -36,9 +36,11 @@ async def show(ctx: RequestContext) -> Page:
     last = min(ctx.query.number("until") or newest, newest)
     found: dict[int, list[bytes]] = {}
     try:
-        older, is_compacted = await _search(ctx, below, last, found), False
+        older = await _search(ctx, below, last, found)
+        is_compacted = False
     except CompactedError:
-        older, is_compacted = 0, True
+        older = 0
+        is_compacted = True
     details = {
         "below": below,
         "deletions": found,
@@ -67,7 +69,8 @@ async def _search(ctx: RequestContext, below: bytes, last: int, found: dict[int,
 
 async def _plan(ctx: RequestContext, as_of: int) -> Sequence[RestoreStep]:
     """Return the plan that undoes the deletion named in the URL, against the store at revision ``as_of``."""
-    below, revision = ctx.query.raw("below"), ctx.query.number("revision")
+    below = ctx.query.raw("below")
+    revision = ctx.query.number("revision")
     losses: list[Loss] = []
     try:
         if revision <= await newest_revision(ctx.kv, below):

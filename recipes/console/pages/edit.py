@@ -176,9 +176,9 @@ async def validation_warnings(ctx: RequestContext, draft: Draft, old: bytes | No
     found = []
     text = None if draft.form == "bytes" else draft.value.decode("utf-8", "replace")
     kind = values.show(old or b"", draft.key).kind
-    named = format_of(readable(draft.key))
-    format = named if named != "json" else "json" if kind == "JSON" else None
-    if text is not None and format is not None:
+    format = format_of(readable(draft.key))
+    is_document = format != "json" or kind == "JSON"  # "json" is also the default for a key without an extension
+    if text is not None and is_document:
         try:
             read_document(text, format)
         except ValueError as error:

@@ -101,7 +101,8 @@ async def _read_key(ctx: RequestContext, key: bytes) -> dict[str, object]:
         lease_left(ctx.kv, current.lease_id if current else 0),
     )
     chosen = current if revision >= found.revision else await ctx.kv.get(key, revision=revision)
-    old, new = query.number("old"), query.number("new")
+    old = query.number("old")
+    new = query.number("new")
     before_deletions = [version.revision - 1 for version in versions.found if version.item is None]
     past = revision if revision < found.revision else 0
     mask = SecretMask()
@@ -122,7 +123,8 @@ async def _read_key(ctx: RequestContext, key: bytes) -> dict[str, object]:
         before, after = await asyncio.gather(ctx.kv.get(key, revision=old), ctx.kv.get(key, revision=new))
         sides = mask.render_change(key, before.value if before else None, after.value if after else None)
         details["compared"] = diff.compare_values(*sides, key)
-        details["old"], details["new"] = old, new
+        details["old"] = old
+        details["new"] = new
     else:
         details["old"], details["new"] = _newest_two(versions.found)
     return details

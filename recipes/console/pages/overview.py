@@ -35,7 +35,8 @@ async def _read(ctx: RequestContext) -> Page:
     monitor.check()
     readings = await monitor.with_metrics()
     found = alerts(readings, monitor.alarms, monitor.healing)
-    kept, is_looking = {}, False
+    kept = {}
+    is_looking = False
     if monitor.leader is not None:
         found += await _uncompacted(ctx, readings)
         live = await ctx.session.live.current()
@@ -73,7 +74,8 @@ async def _uncompacted(ctx: RequestContext, readings: Sequence[MemberState]) -> 
     for reading in readings:
         if (status := reading.status) is None or not status.is_leader:
             continue
-        used, quota = status.db_size_in_use_bytes, status.db_size_quota_bytes
+        used = status.db_size_in_use_bytes
+        quota = status.db_size_quota_bytes
         report = reading.metrics.space
         if revision := space.overdue_revision(status.revision, used, quota, report, raft_index=status.raft_index):
             try:

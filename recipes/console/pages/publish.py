@@ -67,7 +67,8 @@ async def show(ctx: RequestContext) -> Page:
     """Show the form with the active document, or the diff for a rollback."""
     store = store_of(ctx)
     current = await store.current()
-    chosen, back = current, ctx.query.number("back")
+    chosen = current
+    back = ctx.query.number("back")
     if back:
         try:
             chosen = await store.version(back)
@@ -144,7 +145,8 @@ def _audience(draft: Draft) -> tuple[float, dict[str, str]]:
         if not equals or not name:
             raise RequestError(f"{word}: write a label as name=value")
         labels[name] = value
-    if not 0 < percent <= 100 or (percent == 100 and not labels):
+    selects_all = percent == 100 and not labels
+    if not 0 < percent <= 100 or selects_all:
         raise RequestError("Enter a percentage of instances above 0 and below 100, or labels to select them.")
     return percent, labels
 

@@ -71,7 +71,8 @@ async def _without_worker(ctx: RequestContext, queues: Mapping[str, QueueCounts]
 
 async def change(ctx: RequestContext) -> Page | Done:
     """Retry or drop dead letters."""
-    name, form = ctx.query.text("queue"), ctx.form
+    name = ctx.query.text("queue")
+    form = ctx.form
     queue = Queue(ctx.recipes, name)
     after = ctx.query.text("after")
     address = ctx.link("/queues", queue=name, after=after, **{"from": ctx.query.text("from")})

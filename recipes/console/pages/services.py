@@ -49,7 +49,8 @@ _DONE = {
 
 async def change(ctx: RequestContext) -> Page | Done:
     """Set an instance's status to up, draining or down."""
-    name, instance_id = ctx.query.text("service"), ctx.form.text("instance")
+    name = ctx.query.text("service")
+    instance_id = ctx.form.text("instance")
     try:
         status = Status(ctx.form.text("status"))
         does_so = await set_status(ctx.recipes, name, instance_id, status)

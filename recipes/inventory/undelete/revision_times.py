@@ -42,7 +42,8 @@ def parse_moment(text: str, now: float) -> float:
         moment = datetime.combine(datetime.fromtimestamp(now, moment.tzinfo).date(), moment.timetz())
     if len(hour) == 1 and hour != "0" and (moment + timedelta(hours=12)).timestamp() <= now:
         raise ValueError(f"ambiguous: write 0{hour}{rest} or {int(hour) + 12}{rest}")
-    first, second = moment.timestamp(), moment.replace(fold=1).timestamp()
+    first = moment.timestamp()
+    second = moment.replace(fold=1).timestamp()
     if first > second:
         raise ValueError("that time does not exist, because the clocks were put forward")
     if first < second:
@@ -110,7 +111,8 @@ async def sighting_at(client: Client, prefix: bytes, moment: float, located: Loc
     candidates = sorted({bracket.earlier.revision for bracket in located.of_moment})
     if len(candidates) > 1:
         raise LookupError(f"the server's clock was set back, so that time matches each of the revisions {candidates}")
-    earlier, later = located.of_moment[-1].earlier, located.of_moment[-1].later
+    earlier = located.of_moment[-1].earlier
+    later = located.of_moment[-1].later
     if not earlier.revision:
         raise LookupError(f"the server's recorded times start at {_describe(later)}")
     async with aclosing(replay(client, prefix, earlier.revision + 1, later.revision)) as events:

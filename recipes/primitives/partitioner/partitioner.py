@@ -264,7 +264,8 @@ class Partitioner(Openable):
         if self._has_run:
             if self._closing:
                 raise RuntimeError("a partitioner can only be opened once: create a new one")
-            self._has_run = self._stopped = False
+            self._has_run = False
+            self._stopped = False
             self._reconcile()
         await work_on_all(self, work, drain=drain)
         self._has_run = True
@@ -274,7 +275,8 @@ class Partitioner(Openable):
 
         Afterwards, close the partitioner so that other members take over, or run it again.
         """
-        self._stopped, self._has_run = True, False
+        self._stopped = True
+        self._has_run = False
         self._condition.notify_all()
 
     # reconciling with the assignment

@@ -185,7 +185,8 @@ class RateLimiter(Openable):
         rate = number("rate", rate, most=RATE_MAX, unit="calls per second")
         burst = self._burst if burst is None else whole_number("burst", burst)
         self._accrue()
-        self.rate, self._burst = rate, burst
+        self.rate = rate
+        self._burst = burst
         self._demand.set_limit(rate)
         if self._task is not None:
             self._start_grace()
@@ -301,7 +302,8 @@ class RateLimiter(Openable):
             self._published = ""
             if session is not None:
                 await session.close()
-            self._session = session = Session(self._client, ttl=self._ttl)
+            session = Session(self._client, ttl=self._ttl)
+            self._session = session
             session.add_listener(self._session_changed)
             await session.open()
         while (demand := json.dumps({"wants": self._demand.wanted, "rate": self.rate})) != self._published:
@@ -346,13 +348,15 @@ class RateLimiter(Openable):
         await shielded(self._leave())
 
     async def _leave(self) -> None:
-        staying, self._task = self._task, None
+        staying = self._task
+        self._task = None
         if staying is not None:
             staying.cancel()
             await asyncio.wait({staying})
         if self._mirror is not None:
             await self._mirror.close()
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is not None:
             await session.close()
 

@@ -45,7 +45,8 @@ def fair_share(limit: float, demands: Mapping[Name, float], who: Name) -> float:
     42.5
     """
     least = RESERVED * limit / len(demands)
-    left, waiting = limit, len(demands)
+    left = limit
+    waiting = len(demands)
     share = 0.0
     found = False
     for name, demand in sorted(demands.items(), key=lambda item: (item[1], item[0])):
@@ -53,7 +54,8 @@ def fair_share(limit: float, demands: Mapping[Name, float], who: Name) -> float:
         left -= given
         waiting -= 1
         if name == who:
-            share, found = given, True
+            share = given
+            found = True
     if not found:
         raise KeyError(who)
     return share + left / len(demands)
@@ -109,13 +111,16 @@ class TokenBucket:
     def __init__(self, now: float) -> None:
         self._calls = 0.0
         self._has_started = False
-        self._rate = self._most = 0.0
+        self._rate = 0.0
+        self._most = 0.0
         self._since = now
 
     def refill(self, now: float, rate: float, most: float) -> None:
         """Add the tokens accrued at the previous settings, then switch to ``rate`` and the capacity ``most``."""
         self._calls = min(most, self._most, self._calls + (now - self._since) * self._rate)
-        self._since, self._rate, self._most = now, rate, most
+        self._since = now
+        self._rate = rate
+        self._most = most
         if rate and not self._has_started:
             self._has_started = True
             self._calls = 1.0
@@ -155,7 +160,8 @@ class Demand:
 
     def set_limit(self, limit: float) -> None:
         """Change the total limit. A process that wanted all of the old limit wants all of the new one."""
-        wanted_all, self._limit = self.wanted >= self._limit, limit
+        wanted_all = self.wanted >= self._limit
+        self._limit = limit
         self.wanted = min(self.wanted, limit)
         if wanted_all:
             self.fall_short()
