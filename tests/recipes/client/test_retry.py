@@ -113,6 +113,7 @@ def test_conflict_backoff_has_full_jitter_up_to_its_cap(doublings: int, ceiling:
     assert 0 <= min(delays) < ceiling / 2 < max(delays) <= ceiling
 
 
+@pytest.mark.asyncio
 async def test_stream_backoff_counts_failures_until_reset(monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random()
     delay = Mock(return_value=0.0)
