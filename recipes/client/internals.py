@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from recipes.client.core import Core
+    from recipes.client.types import RangeResult
     from recipes.client.watch import WatchHub
 
 
@@ -38,3 +39,9 @@ def is_client_closed(client: HasCore) -> bool:
 def watch_hub(client: HasCore) -> WatchHub:
     """Return the hub that multiplexes the client's watches. It takes raw keys, and delivers events to a sink."""
     return client._core.watches
+
+
+def create_revisions(found: RangeResult) -> dict[str, int]:
+    """Return the keys of a range with their create revisions. Hot path: avoids creating an object per key."""
+    cut = found._cut
+    return {raw.key[cut:].decode("utf-8", "surrogateescape"): raw.create_revision for raw in found._raw.kvs[:]}

@@ -196,12 +196,6 @@ class RangeResult:
         return f"RangeResult({list(self)!r}, revision={self.revision}, count={self.count})"
 
 
-def create_revisions(found: RangeResult) -> dict[str, int]:
-    """Return the keys of a range with their create revisions. Hot path: avoids creating an object per key."""
-    cut = found._cut
-    return {raw.key[cut:].decode("utf-8", "surrogateescape"): raw.create_revision for raw in found._raw.kvs[:]}
-
-
 class PutResult:
     """The result of a put."""
 

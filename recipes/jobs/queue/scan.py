@@ -14,9 +14,10 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import NamedTuple, Protocol
 
+from recipes.client.internals import create_revisions
 from recipes.client.lease_clock import now
 from recipes.client.txn import Get
-from recipes.client.types import RangeResult, create_revisions
+from recipes.client.types import RangeResult
 from recipes.jobs.queue.delayed_items import DelayedItemIndex
 from recipes.jobs.queue.keys import DELAYED, READY, id_in, segment_end
 from recipes.jobs.queue.store import ItemPosition, QueueStore
