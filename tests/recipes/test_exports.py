@@ -46,7 +46,7 @@ def test_importing_a_lock_is_quick(names: str) -> None:
 
 def test_every_class_of_the_reference_can_be_imported_as_it_says() -> None:
     texts = [page.read_text() for page in (Path(__file__).parents[2] / "docs/reference").glob("*.md")]
-    reference = "".join(text for text in texts if "Import these names from `recipes`" in text)
+    reference = "".join(text for text in texts if re.search("Import (these names|the exceptions) from `recipes`", text))
     classes = set(re.findall(r"(?m)^### ([A-Z]\w+)$", reference)) - set(vars(recipes.formats))
     assert len(classes) > 100
     assert [name for name in classes if not (hasattr(recipes, name) and hasattr(recipes.sync, name))] == []
