@@ -1,17 +1,20 @@
-"""The internal API of a queue and its jobs: what services and tools need, and applications do not."""
+"""The internal API of a queue and its jobs: what pools, services and tools need, and applications do not."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta
 
 from recipes._core.host import Host
 from recipes.jobs.queue.capacity import Capacity
+from recipes.jobs.queue.consumer import Consumer
+from recipes.jobs.queue.dead_letter_hook import DeadLetterHook
 from recipes.jobs.queue.job import Job, QueueItem
 from recipes.jobs.queue.queue import Queue
 from recipes.jobs.queue.store import QueueStore, Tries
 
 
-def store_of(queue: Queue) -> QueueStore:
+def store_of(queue: Queue | Consumer) -> QueueStore:
     """Return the queue's client, key layout and settings."""
     return queue._store
 
@@ -24,6 +27,13 @@ def capacity_of(queue: Queue) -> Capacity | None:
 def hosted_on(queue: Queue, host: Host) -> Queue:
     """Return a copy of the queue whose ``run()`` uses the session and the slots of ``host``."""
     return queue._on(host)
+
+
+def hook_for(
+    queue: Queue, function: Callable[[QueueItem], object] | None, timeout: float | timedelta | None
+) -> DeadLetterHook[QueueItem] | None:
+    """Return what calls an ``on_dead_letter`` function for the queue's dead letters, or None without a function."""
+    return queue._hook(function, timeout)
 
 
 def stored_item(item_id: str, value: bytes, priority: int, record: Tries) -> QueueItem:
