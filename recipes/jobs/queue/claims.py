@@ -15,6 +15,9 @@ If a txn that prefetches nothing finds a record, a second txn counts the attempt
 
 A txn whose response was lost is not retried: a retry would claim other items, and the original may still arrive. The
 consumer writes ``voided/<lease>``, which fences all txns based on its earlier scans, and then reads back its claims.
+
+Cron runs, ``Once`` and consumer groups claim one key that they know beforehand. Here consumers compete for batches of
+whichever items are free, and an expired claim needs no recovery because its item has stayed in place.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from typing import Literal, TypeVar
 from kvserver.errors import TooManyOperationsError
 from kvserver.proto.rpc_pb2 import Compare, TxnRequest
 from recipes._base.loggers import get_logger
-from recipes._core.redelivery import is_too_large
+from recipes._core.redelivery import is_store_full, is_too_large
 from recipes._core.session_share import fenced_by
 from recipes.client.idempotent_writes import fence
 from recipes.client.key_ranges import to_bytes
@@ -36,14 +39,7 @@ from recipes.client.retry import is_transient
 from recipes.client.session import Attempts, Session
 from recipes.client.txn import Put, Txn
 from recipes.client.types import KeyValue
-from recipes.errors import (
-    NO_SPACE_TEXT,
-    ClientError,
-    LeaseNotFoundError,
-    OutcomeUnknownError,
-    SessionLostError,
-    may_have_written,
-)
+from recipes.errors import ClientError, LeaseNotFoundError, OutcomeUnknownError, SessionLostError, may_have_written
 from recipes.jobs.queue.ack_batcher import AckBatcher
 from recipes.jobs.queue.candidates import JOBS_MAX, Candidates
 from recipes.jobs.queue.claim_txn import FIRST_ATTEMPT, ClaimTxn, Won
@@ -162,7 +158,7 @@ class Claimer:
         claims = ClaimTxn(self.store, chains, slots, name, session.lease_id, is_flat)
         request = TxnRequest() if along is None else along.request
         carried = len(request.success)
-        self._compose(request.success.add().request_txn, claims, session.lease_id, rather)
+        self._compose(request.success.add().request_txn, claims, rather)
         if on_prefetch is not None and len(chains) > slots:
             on_prefetch(claims)
         try:
@@ -170,7 +166,7 @@ class Claimer:
                 response = await self._client.rpc.kv.txn(request, timeout=Attempts(session).timeout, read_only=False)
         except ClientError as error:
             candidates.invalidate()
-            self._store_is_full = error.message == NO_SPACE_TEXT
+            self._store_is_full = is_store_full(error)
             if along is not None:
                 along.failed(error)
             if may_have_written(error):
@@ -201,9 +197,9 @@ class Claimer:
 
     # request and response
 
-    def _compose(self, txn: TxnRequest, claims: ClaimTxn, lease: int, rather: Sequence[Claimer]) -> None:
+    def _compose(self, txn: TxnRequest, claims: ClaimTxn, rather: Sequence[Claimer]) -> None:
         namespace = self._client.namespace
-        voided = namespace + to_bytes(self.store.voided_key(lease))
+        voided = namespace + to_bytes(self.store.voided_key(claims.lease))
         txn.compare.add(key=voided, target=Compare.MOD, result=Compare.LESS, mod_revision=self.candidates.revision + 1)
         txn.compare.add(key=self._base + PAUSED.encode(), target=Compare.CREATE, create_revision=0)
         if not self.candidates.untried:
@@ -281,6 +277,7 @@ class Claimer:
         item = QueueItem._of(place.id, claimed.value, place.priority, claimed.tries)
         job = self._kind(self._queue, claim, claimed.session, place, item)
         job._was_running = claimed.was_running
+        job._is_suspect = claimed.is_suspect
         return job
 
     async def start(self, claimed: Claimed) -> bool:

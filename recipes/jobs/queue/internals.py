@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from datetime import timedelta
 
 from recipes._core.host import Host
@@ -26,7 +27,9 @@ def capacity_of(queue: Queue) -> Capacity | None:
 
 def hosted_on(queue: Queue, host: Host) -> Queue:
     """Return a copy of the queue whose ``run()`` uses the session and the slots of ``host``."""
-    return queue._on(host)
+    hosted = copy(queue)
+    hosted._host = host
+    return hosted
 
 
 def hook_for(

@@ -136,7 +136,8 @@ class Job(Held, Payload):
         self._attempt = Attempt({"queue": self._store.name, "job_id": item.id, "attempt": item.tries}, item)
         self._place = place
         self._settled = ""
-        self._was_running = False  # see recipes.jobs.queue.claims.Claimed
+        self._was_running = False  # for this and the next, see recipes.jobs.queue.claims.Claimed
+        self._is_suspect = False
         self._body: LossScope | None = None
         self._batch_ack: Callable[[Job], bool] | None = None  # set by a worker loop
         self._doubt: OutcomeUnknownError | None = None
@@ -217,11 +218,6 @@ class Job(Held, Payload):
     def _is_claim_deleted(self) -> bool:
         """Whether a write has shown that another client deleted the claim."""
         return self._contender.deleted
-
-    @property
-    def _is_suspect(self) -> bool:
-        """Whether a consumer died during the item's previous attempt."""
-        return self._was_running and self.tries > 1
 
     @property
     def _may_share_ack(self) -> bool:

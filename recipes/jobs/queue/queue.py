@@ -7,7 +7,6 @@ This module has the producer and administration API; consumers are in :mod:`reci
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from copy import copy
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -18,7 +17,7 @@ from recipes._base.serialization import Storable, to_value
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handler_runner import Stoppable
 from recipes._core.handoff import Handoff
-from recipes._core.host import STANDALONE, Host
+from recipes._core.host import STANDALONE
 from recipes._core.live_scan import live_scan
 from recipes._core.redelivery import is_too_large
 from recipes._core.telemetry import Sending, destination_of
@@ -115,7 +114,7 @@ class Queue:
         self._client = client
         self._keep = keep
         self._runs = Stoppable()
-        self._host = STANDALONE
+        self._host = STANDALONE  # see recipes.jobs.queue.internals.hosted_on
         self._store = QueueStore(client, name, max_tries=max_tries, retry_delay=retry_delay, keep=in_seconds(keep))
         self._scanner = QueueScanner(self._store)
         self._capacity = None if max_items is None else Capacity(self._store, whole_number("max_items", max_items))
@@ -322,12 +321,6 @@ class Queue:
             await self._runs.run(loop())
         finally:
             await jobs.close()
-
-    def _on(self, host: Host) -> Queue:
-        """Return this queue with the session and the slots of ``host`` for :meth:`run`: a service's entry point."""
-        hosted = copy(self)
-        hosted._host = host
-        return hosted
 
     def _hook(
         self, function: Callable[[QueueItem], object] | None, timeout: float | timedelta | None

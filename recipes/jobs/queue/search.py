@@ -63,7 +63,9 @@ class Search:
         parts = [self._part(DELAYED), ready]
         if written:
             parts[:0] = [replace(part, min_mod_revision=written, max_mod_revision=written) for part in parts]
-        found = self.unmoved or await self._find(parts)
+        found = self.unmoved
+        while found is None and parts:
+            found = await find_key(store.client, parts.pop(0), self._id, self._timeout)
         return None if found is None else store.place(found.key, found.create_revision)
 
     async def is_dead(self) -> bool:
@@ -76,18 +78,12 @@ class Search:
             dead = replace(self._part(DEAD), min_mod_revision=self.tries.mod_revision)
         else:
             dead = Get(self._store.dead_key(self.origin.priority, self._id), revision=self._revision)
-        return await self._find([dead]) is not None
+        return await find_key(self._store.client, dead, self._id, self._timeout) is not None
 
     def _part(self, segment: str) -> Get:
         return Get(
             self._store.base + segment, range_end=segment_end(self._store.base + segment), revision=self._revision
         )
-
-    async def _find(self, parts: list[Get]) -> KeyValue | None:
-        for part in parts:
-            if (found := await find_key(self._store.client, part, self._id, self._timeout)) is not None:
-                return found
-        return None
 
 
 async def find_key(client: Client, where: Get, item_id: str, timeout: float | None = None) -> KeyValue | None:

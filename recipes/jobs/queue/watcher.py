@@ -9,7 +9,6 @@ from contextlib import suppress
 from kvserver.proto import kv_pb2
 from recipes.client.internals import watch_hub
 from recipes.client.key_ranges import to_bytes
-from recipes.client.lease_clock import SessionState
 from recipes.client.session import Session
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import ClientError, CompactedError
@@ -43,7 +42,7 @@ class QueueWatcher(WatchSink):
 
     async def until_free(self, scanner: QueueScanner, session: Session, to_read: int, pause: float) -> QueueScan:
         """Return a scan with a free item. After a change, wait ``pause`` seconds for another consumer to claim it."""
-        session.add_listener(self._session_changed)
+        session.lost.add_callback(self._changed.set)
         try:
             while True:
                 session.check()
@@ -65,7 +64,7 @@ class QueueWatcher(WatchSink):
                 if self._error is not None:
                     raise self._error
         finally:
-            session.remove_listener(self._session_changed)
+            session.lost.remove_callback(self._changed.set)
             if self._subscription is not None:
                 self._subscription.close()
 
@@ -74,10 +73,6 @@ class QueueWatcher(WatchSink):
         if self._subscription is None or self._subscription.closed:
             spec = WatchSpec(self._base + CLAIMS.encode(), self._base + segment_end(READY).encode(), progress=True)
             self._subscription = watch_hub(self._client).add(spec, self, start_revision=revision)
-
-    def _session_changed(self, state: SessionState) -> None:
-        if state is SessionState.LOST:
-            self._changed.set()
 
     def on_resumed(self) -> None:
         self._changed.set()  # the server may omit deletions that were compacted meanwhile (etcd #18089)

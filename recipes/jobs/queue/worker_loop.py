@@ -3,6 +3,8 @@
 One task sends all requests, one *round* at a time. A round acknowledges finished jobs and, in the same txn, claims
 items for every free slot and for the prefetch buffer. So a worker never holds more jobs than both can take, and needs
 fewer requests per job under load. :mod:`recipes.jobs.queue.prefetch_policy` sizes the buffer.
+The loop of :mod:`recipes._core.handler_runner` takes one job at a time from an iterator, so it cannot batch requests.
+This one shares only its handling of a single job and its drain.
 
 The slots come from a lane of the process's dispatcher. They are reserved for a claim, and never held while idle.
 

@@ -20,6 +20,7 @@ from recipes._core.host import Host
 from recipes.client.channel import Channel
 from recipes.jobs.queue import ack_batcher, prefetch_policy, worker_loop
 from recipes.jobs.queue.candidates import JOBS_MAX
+from recipes.jobs.queue.internals import hosted_on
 from recipes.jobs.queue.prefetch_policy import ADAPTIVE_ITEMS_MAX, GROWTH, SHORT_BACKLOG
 from tests.recipes.jobs.test_queue_load import fill, working
 from tests.recipes.jobs.test_queue_prefetch import HEADERS, attempts, claimed
@@ -338,7 +339,7 @@ async def test_an_item_that_crashes_its_worker_is_dead_lettered_and_its_neighbou
 
 
 def run_on(host: Host, queue: Queue, handler: Callable[[Job], Awaitable[None]], **options: Any) -> Awaitable[None]:
-    return queue._on(host).run(handler, ttl=SECONDS, drain=SECONDS, **options)
+    return hosted_on(queue, host).run(handler, ttl=SECONDS, drain=SECONDS, **options)
 
 
 @pytest.mark.parametrize("prefetch", [0, None])
