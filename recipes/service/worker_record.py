@@ -110,6 +110,10 @@ class WorkerRecord:
                     return
                 await retry.backoff(error)
                 continue
+            except Exception:  # nothing awaits this task, so the process would stay unlisted without a trace
+                logger.exception("service %s: could not write the worker record; retrying", self._service)
+                await retry.backoff()
+                continue
             retry.reset()
             await first_of(self._changed.wait(), session.lost.wait())
 
