@@ -903,6 +903,11 @@
         - "service …: this process is not listed as a worker"
       fix: |
         The role cannot write the worker record, which only tools read. Run the command, and restart the process.
+    - messages:
+        - "service …: could not write the worker record"
+      fix: |
+        The handlers run, but tools do not list the process until the retry succeeds. The traceback shows a bug:
+        [report it](../versions.md#report-a-bug).
 
 - heading: "## A Service does not shut down cleanly"
   fixes:

@@ -3,6 +3,8 @@
 import asyncio
 import json
 import os
+from itertools import chain, repeat
+from unittest.mock import Mock
 
 import pytest
 
@@ -88,6 +90,15 @@ async def test_the_record_returns_after_a_lost_session(make, kv: Client):
         (after,) = await records(kv, 1)
         assert after.lease_id != before.lease_id
         assert after.value == before.value
+
+
+async def test_the_record_is_retried_and_logged_after_an_unexpected_error(make, kv: Client, monkeypatch, caplog):
+    describe = Mock(side_effect=chain([RuntimeError("unexpected")], repeat([])))
+    monkeypatch.setattr("recipes.service.worker_record.describe_handlers", describe)
+    async with make("a"):
+        await records(kv, 1)
+    (logged,) = [record for record in caplog.records if "could not write the worker record" in record.getMessage()]
+    assert logged.exc_info[0] is RuntimeError
 
 
 async def test_the_record_says_draining_while_handlers_finish(make, kv: Client):
