@@ -585,6 +585,9 @@ PEER_COMMIT_NOTIFY_SECONDS = 0.002
 PEER_SNAPSHOT_PAUSE_SECONDS = 60.0
 """Maximum stall of a snapshot transfer. The receiver pauses periodically to sync."""
 
+STALL_PROBE_SECONDS = 0.02
+"""How often a member measures the delay of its event loop. A shorter stall may go unnoticed."""
+
 EMBEDDED_IDLE_SECONDS = 15.0
 """How long an embedded server waits for another user. A restarting application or a series of commands reuses it."""
 
@@ -592,7 +595,10 @@ EMBEDDED_POLL_SECONDS = 0.5
 """How often an embedded server checks whether it has users."""
 
 EMBEDDED_TICK_MS = 200
-"""The tick of an embedded server. It has no peers to send heartbeats to, and ticks are most of its idle CPU time."""
+"""The tick of an embedded server. It has no peers to send heartbeats to, and each tick costs idle CPU time."""
+
+EMBEDDED_STALL_PROBE_SECONDS = 0.1
+"""The same as ``STALL_PROBE_SECONDS`` for an embedded server, where that probe would cause most idle wake-ups."""
 
 EMBEDDED_STOP_SECONDS_MAX = 5.0
 """How long an embedded server keeps serving its users after SIGTERM."""

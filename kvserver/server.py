@@ -202,7 +202,8 @@ class Server:
             web.bind()
             engine.background_tasks.release_of = network.release_of
             engine.background_tasks.client_urls = config.advertised_client_urls(web.client_urls)
-            monitor = Monitor(self._clock)
+            probe_seconds = limits.EMBEDDED_STALL_PROBE_SECONDS if self._is_standalone else limits.STALL_PROBE_SECONDS
+            monitor = Monitor(self._clock, probe_seconds)
             runner = Runner(
                 engine,
                 assembly.data_dir.wal,

@@ -6,6 +6,7 @@ import asyncio
 import gc
 from collections.abc import Callable, Mapping
 
+from kvserver import limits
 from kvserver.metrics import Histogram, Value
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.quota.accounting import memory_of
@@ -20,11 +21,10 @@ STALL_BOUNDS_SECONDS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.
 class Monitor(Measurements):
     """The driver's metrics, plus histograms of loop stalls and GC pauses, and the worst stall seen."""
 
-    INTERVAL_SECONDS = 0.02
-
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, probe_seconds: float = limits.STALL_PROBE_SECONDS) -> None:
         super().__init__()
         self._clock = clock
+        self._probe_seconds = probe_seconds
         self._handle: asyncio.TimerHandle | None = None
         self.due = 0.0
         """When the next probe is due. If this is in the past, the loop has been stalled since then."""
@@ -46,8 +46,8 @@ class Monitor(Measurements):
             gc.callbacks.remove(self._collector)
 
     def _schedule(self) -> None:
-        self.due = self._clock.monotonic() + self.INTERVAL_SECONDS
-        self._handle = asyncio.get_running_loop().call_later(self.INTERVAL_SECONDS, self._check)
+        self.due = self._clock.monotonic() + self._probe_seconds
+        self._handle = asyncio.get_running_loop().call_later(self._probe_seconds, self._check)
 
     def _check(self) -> None:
         late = max(0.0, self._clock.monotonic() - self.due)
