@@ -37,6 +37,8 @@ CONNECTIONS_MAX = 100
 KEEPALIVE_SECONDS = 1.5
 """Shorter than the idle timeouts of gunicorn (2 s) and uvicorn (5 s): a POST that races with one cannot be retried."""
 
+_PROXY_CREDENTIALS = PROXY_CREDENTIALS_HEADER.lower().encode()
+
 
 class _TlsHost(str):
     """An instance's host, together with the name that its certificate must carry.
@@ -115,7 +117,7 @@ class _HttpxCall(HttpCall):
             host = _TlsHost(host, routed.extensions["sni_hostname"])
         routed.url = object.__new__(type(request.url))
         routed.url._uri_reference = parts._replace(scheme=scheme, host=host, port=port)
-        if tracer() is not None or PROXY_CREDENTIALS_HEADER in request.headers:
+        if tracer() is not None or _raw_header(request, _PROXY_CREDENTIALS) is not None:
             routed.headers = request.headers.copy()  # a redirect to another host needs the original
             routed.headers.pop(PROXY_CREDENTIALS_HEADER, None)
             inject_context(routed.headers)
@@ -128,13 +130,19 @@ class _HttpxCall(HttpCall):
         self.failed = response.status_code in FAILURE_STATUSES
         if response.is_closed:
             return False
-        if self.is_repeatable and _client_reads_body():
-            for name, value in response.headers.raw:  # hot: faster than get(), which decodes every header
-                if name.lower() == b"content-length" and is_short(value.decode("latin-1")):
-                    return True
+        if self.is_repeatable and _client_reads_body() and is_short(_raw_header(response, b"content-length")):
+            return True
         self.keep_open()
         response.stream = _stream_class(self._library)(response.stream, self.end, self.end)
         return False
+
+
+def _raw_header(message: Any, lowercase_name: bytes) -> str | None:
+    """Return a header of a request or a response. Hot: ``get()`` and ``in`` decode every header."""
+    for name, value in message.headers.raw:
+        if name.lower() == lowercase_name:
+            return str(value, "latin-1")
+    return None
 
 
 def _client_reads_body() -> bool:
