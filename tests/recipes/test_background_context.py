@@ -58,7 +58,7 @@ def recipes_of(library, kv) -> list:
 
 
 @pytest.mark.asyncio
-async def test_nothing_that_a_request_opens_keeps_its_context(endpoint: str, namespace: str) -> None:
+async def test_background_tasks_do_not_keep_the_context_variables_of_the_opener(endpoint: str, namespace: str) -> None:
     async def request() -> None:
         request_id.set("first")
         kv = await opened.enter_async_context(recipes.Client([endpoint, endpoint], namespace=namespace, timeout=600))
@@ -74,7 +74,7 @@ async def test_nothing_that_a_request_opens_keeps_its_context(endpoint: str, nam
         assert heirs() == []
 
 
-def test_nothing_that_a_blocking_request_opens_keeps_its_context(endpoint: str, namespace: str) -> None:
+def test_background_tasks_do_not_keep_the_context_variables_of_a_blocking_opener(endpoint: str, namespace: str) -> None:
     def request() -> None:
         request_id.set("first")
         kv = opened.enter_context(sync.Client(endpoint, namespace=namespace, timeout=600))
@@ -87,7 +87,7 @@ def test_nothing_that_a_blocking_request_opens_keeps_its_context(endpoint: str, 
 
 
 @pytest.mark.asyncio
-async def test_callbacks_run_without_the_openers_context_and_handlers_with_that_of_run(kv: recipes.Client) -> None:
+async def test_callbacks_drop_the_openers_context_and_handlers_inherit_that_of_run(kv: recipes.Client) -> None:
     seen: dict[str, str | None] = {}
     config = recipes.HotConfig(kv, "settings", model=Settings, default=Settings())
     config.on_change("size")(lambda old, new: seen.update(callback=request_id.get(None)))

@@ -45,7 +45,7 @@ def group(kv: Client) -> Lasting:
 
 @pytest.mark.parametrize("moment", ["early", "late"])
 @pytest.mark.parametrize("make", [registration, discovery, config, group])
-async def test_cancelled_open_leaves_nothing_behind(
+async def test_recipe_open_cancelled_at_any_await_leaves_no_lease_watch_or_task(
     kv: Client, make: Callable[[Client], Lasting], moment: Moment
 ) -> None:
     tasks = asyncio.all_tasks()
@@ -71,7 +71,7 @@ async def test_cancelled_open_leaves_nothing_behind(
 
 
 @pytest.mark.parametrize("steps", range(6))
-async def test_a_client_whose_closing_is_cancelled_is_closed(endpoint: str, steps: int) -> None:
+async def test_client_is_closed_even_if_close_is_cancelled(endpoint: str, steps: int) -> None:
     tasks = asyncio.all_tasks()
     kv = Client(endpoint)
     async with Session(kv), kv.watch("k") as events:
@@ -90,7 +90,7 @@ async def test_a_client_whose_closing_is_cancelled_is_closed(endpoint: str, step
 
 
 @pytest.mark.parametrize("moment", ["early", "late"])
-async def test_cancelled_publish_is_atomic(kv: Client, moment: Moment) -> None:
+async def test_cancelled_config_publish_is_atomic(kv: Client, moment: Moment) -> None:
     store = ConfigStore(kv, "c")
     await store.publish('{"size": 0}')
     sizes = iter(range(1, 1000))

@@ -117,7 +117,9 @@ async def fail_bad(job: Job) -> None:
 
 
 @pytest.mark.parametrize("prefetch", [0, 8])
-async def test_queue_claims_acknowledges_retries_and_dead_letters(kv: Client, fill: Fill, prefetch: int) -> None:
+async def test_queue_claims_acks_retries_and_dead_letters_on_a_full_store(
+    kv: Client, fill: Fill, prefetch: int
+) -> None:
     queue = Queue(kv, "mail", max_tries=3, retry_delay=0.001, keep=3600)
     await queue.put("bad")
     await queue.put("bad", id="custom")
@@ -132,7 +134,9 @@ async def test_queue_claims_acknowledges_retries_and_dead_letters(kv: Client, fi
 
 
 @pytest.mark.parametrize("kind", [Queue, Work])
-async def test_more_slots_than_the_overdraft_admits_claims(kv: Client, kind: type[Queue | Work]) -> None:
+async def test_queue_drains_on_a_full_store_with_more_concurrency_than_the_overdraft(
+    kv: Client, kind: type[Queue | Work]
+) -> None:
     queue, recipe = Queue(kv, "mail"), kind(kv, "mail", max_tries=1)
     await queue.put_many(["bad"] * 40)
     await fill_to(kv, 100)
@@ -140,7 +144,7 @@ async def test_more_slots_than_the_overdraft_admits_claims(kv: Client, kind: typ
         await eventually(lambda: has_counts(queue, dead=40))
 
 
-async def test_release_and_immediate_retry_keep_the_attempt_count(kv: Client, fill: Fill) -> None:
+async def test_job_release_and_immediate_retry_keep_the_attempt_count_on_a_full_store(kv: Client, fill: Fill) -> None:
     queue = Queue(kv, "mail", max_tries=2)
     await queue.put("x")
     await fill()
@@ -153,7 +157,7 @@ async def test_release_and_immediate_retry_keep_the_attempt_count(kv: Client, fi
     assert await has_counts(queue, dead=1)
 
 
-async def test_waiting_and_running_jobs_can_be_cancelled(kv: Client, fill: Fill) -> None:
+async def test_waiting_and_running_jobs_can_be_cancelled_on_a_full_store(kv: Client, fill: Fill) -> None:
     queue = Queue(kv, "mail")
     ids = await queue.put_many(["running", "waiting"])
     await fill()
@@ -163,7 +167,9 @@ async def test_waiting_and_running_jobs_can_be_cancelled(kv: Client, fill: Fill)
         assert await has_counts(queue)
 
 
-async def test_traceback_is_omitted_before_the_error_is_shortened(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_store_drops_a_failures_traceback_before_shortening_its_error(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("recipes.jobs.queue.job.format_traceback", lambda _: "x" * QUOTA_BYTES)
     monkeypatch.setattr(group_subscriber, "format_traceback", lambda _: "x" * QUOTA_BYTES)
     queue, topic = Queue(kv, "mail", max_tries=1), Topic(kv, "orders")
@@ -182,7 +188,7 @@ async def test_traceback_is_omitted_before_the_error_is_shortened(kv: Client, mo
         assert len(await group.dead_letters()) == 1
 
 
-async def test_work_reports_progress_stores_results_and_finds_failed_jobs(kv: Client, fill: Fill) -> None:
+async def test_work_stores_progress_results_and_failures_on_a_full_store(kv: Client, fill: Fill) -> None:
     work = Work(kv, "thumbnails", max_tries=1)
     bad, good = await work.submit("bad"), await work.submit("good")
     await fill()
@@ -198,7 +204,7 @@ async def test_work_reports_progress_stores_results_and_finds_failed_jobs(kv: Cl
             await work.result(bad, timeout=SECONDS)
 
 
-async def test_hook_call_without_room_is_deferred_and_not_lost(
+async def test_dead_letter_hook_call_is_deferred_and_not_lost_on_a_full_store(
     kv: Client, fill: Fill, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.jobs.queue.job.PARK_SECONDS", 0.05)
@@ -219,7 +225,7 @@ async def test_hook_call_without_room_is_deferred_and_not_lost(
     assert letters[0].headers == {"trace": "1"}
 
 
-async def test_group_commits_and_postpones_dead_letters(
+async def test_consumer_group_commits_and_postpones_dead_letters_on_a_full_store(
     kv: Client, fill: Fill, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(offsets, "LEFT_MAX", 10)  # fewer than the letters
@@ -247,7 +253,7 @@ async def test_group_commits_and_postpones_dead_letters(
     assert handled == ["good"]
 
 
-async def test_member_takes_over_all_shards(kv: Client, fill: Fill) -> None:
+async def test_consumer_group_member_takes_over_all_shards_on_a_full_store(kv: Client, fill: Fill) -> None:
     topic, handled = Topic(kv, "orders"), []
     async with topic.consume("billing"):
         await eventually(lambda: has_keys(kv, "topics.groups/orders/billing/shards/", 8))
@@ -259,7 +265,7 @@ async def test_member_takes_over_all_shards(kv: Client, fill: Fill) -> None:
         await eventually(lambda: len(handled) == 40)
 
 
-async def test_group_starts_for_the_first_time(kv: Client, fill: Fill) -> None:
+async def test_new_consumer_group_starts_on_a_full_store(kv: Client, fill: Fill) -> None:
     topic, handled = Topic(kv, "orders"), []
     for number in range(20):
         await topic.publish("x", key=str(number))
@@ -271,7 +277,7 @@ async def test_group_starts_for_the_first_time(kv: Client, fill: Fill) -> None:
     assert not any(item.lease_id for item in await kv.range("topics.groups/", prefix=True))
 
 
-async def test_group_omits_attempt_counts_that_do_not_fit(kv: Client, fill: Fill) -> None:
+async def test_consumer_group_omits_attempt_counts_that_do_not_fit_a_full_store(kv: Client, fill: Fill) -> None:
     topic = Topic(kv, "orders")
     for number in range(10):
         await topic.publish("bad", id=f"{number}{'x' * 500}")  # the record lists the ids of failing messages
@@ -289,7 +295,7 @@ async def test_group_omits_attempt_counts_that_do_not_fit(kv: Client, fill: Fill
 
 
 @pytest.mark.slow
-async def test_cron_starts_retries_and_ends_runs(kv: Client, fill: Fill) -> None:
+async def test_cron_starts_retries_and_ends_runs_on_a_full_store(kv: Client, fill: Fill) -> None:
     runs = []
 
     async def fail_once(fire: object) -> None:
@@ -304,7 +310,7 @@ async def test_cron_starts_retries_and_ends_runs(kv: Client, fill: Fill) -> None
         await eventually(lambda: len(runs) >= 2)
 
 
-async def test_once_records_its_end_but_does_not_start(kv: Client, fill: Fill) -> None:
+async def test_once_records_its_end_but_does_not_start_on_a_full_store(kv: Client, fill: Fill) -> None:
     with pytest.raises(ConnectionError):
         async with Once(kv, "failing"), Once(kv, "migration") as once:
             await fill()
@@ -319,7 +325,7 @@ async def test_once_records_its_end_but_does_not_start(kv: Client, fill: Fill) -
             pytest.fail("it ran without a record")
 
 
-async def test_subscriber_reads_and_saves_its_position(kv: Client, fill: Fill) -> None:
+async def test_subscriber_reads_and_saves_its_position_on_a_full_store(kv: Client, fill: Fill) -> None:
     topic = Topic(kv, "orders")
     await kv.put("position", "0")
     offset = await topic.publish("x")
@@ -331,7 +337,7 @@ async def test_subscriber_reads_and_saves_its_position(kv: Client, fill: Fill) -
 
 
 @pytest.mark.slow
-async def test_tiny_items_that_all_fail_leave_room_for_locks_and_drain(kv: Client) -> None:
+async def test_full_queue_of_tiny_failing_items_drains_and_leaves_room_for_locks(kv: Client) -> None:
     queue = Queue(kv, "m", max_tries=2, retry_delay=0.001)
     await kv.put("ballast", bytes(QUOTA_BYTES * 8 // 10))  # keeps the test short
     items = 50 * await until_rejected(lambda _: queue.put_many([""] * 50))
@@ -350,7 +356,7 @@ async def test_tiny_items_that_all_fail_leave_room_for_locks_and_drain(kv: Clien
 
 
 @pytest.mark.slow
-async def test_store_that_the_previous_release_left_full_drains(tmp_path: Path) -> None:
+async def test_queue_drains_on_a_store_that_the_previous_release_left_full(tmp_path: Path) -> None:
     class PreviousRelease(NodeProcess):
         def command(self) -> list[str]:
             return [*server(FOURTH), *super().command()[3:]]
@@ -382,7 +388,9 @@ with Client(sys.argv[1]) as kv:
 
 
 @pytest.mark.slow
-async def test_failing_workers_of_the_previous_release_leave_room(kv: Client, endpoint: str, tmp_path: Path) -> None:
+async def test_failing_workers_of_the_previous_release_leave_room_in_a_full_store(
+    kv: Client, endpoint: str, tmp_path: Path
+) -> None:
     queue, log = Queue(kv, "mail", max_tries=1000), tmp_path / "worker.log"
     log.touch()
     await kv.put("mail server", "")
@@ -405,7 +413,9 @@ async def test_failing_workers_of_the_previous_release_leave_room(kv: Client, en
 
 
 @pytest.mark.parametrize("limit", [{"keep_bytes": 50_000}, {"keep_messages": 5}])
-async def test_limit_applies_when_publishes_are_rejected(kv: Client, limit: dict[str, int]) -> None:
+async def test_topic_retention_limit_trims_when_a_full_store_rejects_publishes(
+    kv: Client, limit: dict[str, int]
+) -> None:
     unbounded = Topic(kv, "events", keep_bytes=10**9)
     await unbounded.prepare_publish("records the size index")
     async with unbounded.consume("idle", shards=1):
@@ -437,7 +447,7 @@ async def test_service_trims_handled_messages_by_default(
 
 
 @pytest.mark.parametrize("kind", [Service, sync.Service])
-async def test_service_declares_limits_and_shards(
+async def test_service_topic_applies_its_declared_retention_limits_and_shard_count(
     kv: Client, endpoint: str, kind: type[Service | sync.Service]
 ) -> None:
     svc = kind("shop", endpoints=endpoint)
@@ -466,7 +476,7 @@ async def test_service_declares_limits_and_shards(
     assert await kv.get("topics.groups/events/shop/shards/0002") is None
 
 
-async def test_backlog_that_is_handled_after_the_last_publish_is_trimmed(
+async def test_topic_backlog_handled_after_the_last_publish_is_trimmed(
     kv: Client, endpoint: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("recipes.pubsub.retention.RECHECK_SECONDS_MIN", 0.05)

@@ -75,7 +75,7 @@ async def is_done(calls: Queue) -> bool:
     return not (await calls.stats()).ready
 
 
-async def test_a_call_outlives_its_worker_and_is_retried(source: Source) -> None:
+async def test_dead_letter_hook_call_survives_its_worker_and_is_retried(source: Source) -> None:
     letters: asyncio.Queue[Any] = asyncio.Queue()
     failures = [OSError("the bank is down")]
 
@@ -99,7 +99,7 @@ async def test_a_call_outlives_its_worker_and_is_retried(source: Source) -> None
     assert (letters.qsize(), await source.calls.dead_letters()) == (0, [])
 
 
-async def test_hook_runs_for_an_item_whose_workers_died(kv: Client) -> None:
+async def test_dead_letter_hook_runs_for_an_item_whose_workers_died(kv: Client) -> None:
     queue, letters = Queue(kv, "mail", max_tries=1), asyncio.Queue[QueueItem]()
     await queue.put("a", headers=HEADERS)
     async with queue.consumer() as dying:
@@ -109,7 +109,7 @@ async def test_hook_runs_for_an_item_whose_workers_died(kv: Client) -> None:
     assert (*summary(letter), letter.error) == ("a", HEADERS, 1, "its consumers died or lost their sessions")
 
 
-async def test_hook_runs_for_a_message_whose_members_died(kv: Client) -> None:
+async def test_dead_letter_hook_runs_for_a_message_whose_group_members_died(kv: Client) -> None:
     topic, letters = Topic(kv, "mail"), asyncio.Queue[DeadLetter]()
     await topic.publish("a", headers=HEADERS)
     (message,) = await topic.messages()
@@ -120,7 +120,7 @@ async def test_hook_runs_for_a_message_whose_members_died(kv: Client) -> None:
     assert (*summary(letter), letter.error) == ("a", HEADERS, 1, "the members that handled it died")
 
 
-async def test_a_failing_call_is_kept_and_skipped_once_its_letter_is_gone(
+async def test_failed_dead_letter_hook_call_is_kept_and_skipped_once_its_letter_is_gone(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dead_letter_hook, "HOOK_TRIES", 1)
@@ -139,7 +139,7 @@ async def test_a_failing_call_is_kept_and_skipped_once_its_letter_is_gone(
     assert (len(seen), await calls.dead_letters()) == (1, [])
 
 
-async def test_a_blocking_hook_may_block(endpoint: str, namespace: str) -> None:
+async def test_blocking_dead_letter_hook_may_call_blocking_recipes(endpoint: str, namespace: str) -> None:
     seen: SimpleQueue[list[QueueItem]] = SimpleQueue()
     with sync.Client(endpoint, namespace=namespace, timeout=SECONDS) as kv:
         queue = sync.Queue(kv, "mail")

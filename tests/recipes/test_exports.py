@@ -24,7 +24,7 @@ def test_every_exported_name_exists_once() -> None:
 
 
 @pytest.mark.parametrize("names", ["recipes import Client, Lock", "recipes.sync import Client, Lock"])
-def test_importing_a_lock_is_quick(names: str) -> None:
+def test_importing_client_and_lock_loads_no_heavy_dependency(names: str) -> None:
     """What takes long to load waits until it is used: HTTP/2 for the first client, pydantic for the first model."""
     later = {
         "hpack",
@@ -44,7 +44,7 @@ def test_importing_a_lock_is_quick(names: str) -> None:
     assert not later & loaded
 
 
-def test_every_class_of_the_reference_can_be_imported_as_it_says() -> None:
+def test_every_documented_class_is_importable_from_recipes_and_recipes_sync() -> None:
     texts = [page.read_text() for page in (Path(__file__).parents[2] / "docs/reference").glob("*.md")]
     reference = "".join(text for text in texts if re.search("Import (these names|the exceptions) from `recipes`", text))
     classes = set(re.findall(r"(?m)^### ([A-Z]\w+)$", reference)) - set(vars(recipes.formats))
@@ -56,12 +56,12 @@ def test_the_type_of_txn_operations_is_exported() -> None:
     assert recipes.sync.Operation == recipes.Operation == recipes.Put | recipes.Get | recipes.Delete | recipes.Txn
 
 
-def test_unknown_names_are_attribute_errors() -> None:
+def test_unknown_name_in_the_recipes_package_raises_attribute_error() -> None:
     with pytest.raises(AttributeError, match="nonsense"):
         _ = recipes.nonsense
 
 
-def test_everything_exported_is_documented() -> None:
+def test_every_export_and_its_public_members_have_docstrings() -> None:
     for name in recipes.__all__:
         exported = getattr(recipes, name)
         assert inspect.getdoc(exported), name

@@ -35,7 +35,7 @@ async def ask(kv: Client, name: str, question: str) -> list[str]:
     return sorted(str(record["text" if question == "TXT" else "host"]) for record in asked if _kind(record) in kinds)
 
 
-async def test_every_instance_is_in_every_answer_it_belongs_to(kv: Client) -> None:
+async def test_skydns_records_resolve_in_the_matching_a_aaaa_and_srv_queries(kv: Client) -> None:
     registry = Registry(kv, format="skydns")
     async with (
         registry.register(SERVICE, "10.0.0.5:443", instance_id="a", metadata={"text": "v=1"}),
@@ -62,7 +62,7 @@ async def test_every_instance_is_in_every_answer_it_belongs_to(kv: Client) -> No
     assert not await kv.range("/skydns/", prefix=True)
 
 
-async def test_an_id_with_capitals_is_found(kv: Client) -> None:
+async def test_skydns_instance_id_is_lowercased_so_that_dns_finds_it(kv: Client) -> None:
     async with Registry(kv, format="skydns").register(SERVICE, "10.0.0.5:443", instance_id="Web-1") as registration:
         assert registration.instance.id == "web-1"
         assert await ask(kv, f"Web-1.{SERVICE}", "A") == ["10.0.0.5"]

@@ -74,7 +74,7 @@ async def test_queue_resumes_when_space_is_freed(small: str) -> None:
             assert (await queue.stats()).claimed == 0
 
 
-async def test_job_is_not_parked_if_room_appears_during_its_rejection(small: str, monkeypatch) -> None:
+async def test_job_is_not_parked_if_store_space_is_freed_during_its_rejection(small: str, monkeypatch) -> None:
     grant_lease = Client.grant_lease
 
     async def grant_after_making_room(kv, ttl, **options):
@@ -93,7 +93,9 @@ async def test_job_is_not_parked_if_room_appears_during_its_rejection(small: str
         assert [letter.text for letter in await queue.dead_letters()] == ["bad"]
 
 
-async def test_failures_wait_for_room_and_lose_nothing(small: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_rejected_items_and_messages_are_dead_lettered_once_a_full_store_has_room(
+    small: str, caplog: pytest.LogCaptureFixture
+) -> None:
     async with Client(small, timeout=SECONDS) as kv:
         queue, topic = Queue(kv, "orders"), Topic(kv, "orders")
         await queue.put("bad")

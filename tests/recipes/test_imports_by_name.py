@@ -22,5 +22,5 @@ def test_only_the_exporting_packages_import_recipes_by_name() -> None:
 @pytest.mark.parametrize(
     "source", ['import_module("recipes.sync" + name)', 'import_module(f"recipes.{name}")', 'import_module(".a", top)']
 )
-def test_import_by_name_is_recognized(source: str) -> None:
+def test_import_check_pattern_matches_dynamic_imports_by_name(source: str) -> None:
     assert IMPORT_BY_NAME.search(source)

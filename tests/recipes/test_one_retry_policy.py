@@ -36,7 +36,7 @@ def violations(source: str) -> Iterator[str]:
             yield f"{node.lineno}: sleeps after a failed request; use Retry"
 
 
-def test_no_module_has_a_policy_of_its_own() -> None:
+def test_no_recipe_module_implements_its_own_retry_policy() -> None:
     modules = {path.relative_to(ROOT).as_posix(): path for path in ROOT.rglob("*.py")}
     assert modules.keys() > POLICY | TRANSPORT
     checked = sorted(modules.keys() - POLICY - TRANSPORT)
@@ -53,5 +53,5 @@ def test_no_module_has_a_policy_of_its_own() -> None:
         "try: call()\nexcept (OSError, ClientError): time.sleep(1)",
     ],
 )
-def test_a_second_policy_is_found(source: str) -> None:
+def test_retry_policy_check_detects_hand_written_retry_code(source: str) -> None:
     assert list(violations(source))

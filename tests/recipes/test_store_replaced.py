@@ -56,7 +56,9 @@ async def advance(kv: Client, writes: int) -> None:
 
 
 @pytest.mark.parametrize("passed", [False, True], ids=["lower", "already higher"])
-async def test_views_resync_and_watches_raise(stores: tuple[str, str], proxy: FaultProxy, passed: bool) -> None:
+async def test_views_resync_and_watches_raise_when_the_store_is_replaced(
+    stores: tuple[str, str], proxy: FaultProxy, passed: bool
+) -> None:
     async with Client(stores[0], timeout=30) as old, Client(stores[1], timeout=30) as new, Client(proxy.endpoint) as kv:
         for name in ("gone", "same", "x"):
             await old.put(f"app/{name}", "1")
@@ -111,7 +113,7 @@ async def test_views_resync_and_watches_raise(stores: tuple[str, str], proxy: Fa
 
 
 @pytest.mark.parametrize("passed", [False, True], ids=["lower", "already higher"])
-async def test_topics_report_a_gap_and_restart_at_the_oldest_message(
+async def test_subscribers_report_a_gap_and_restart_when_the_store_is_replaced(
     stores: tuple[str, str], proxy: FaultProxy, passed: bool
 ) -> None:
     async with Client(stores[0], timeout=30) as old, Client(stores[1], timeout=30) as new, Client(proxy.endpoint) as kv:

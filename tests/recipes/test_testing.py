@@ -33,7 +33,7 @@ async def test_embedded_node_is_an_async_context_manager() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_start_that_is_cancelled_leaves_nothing_running() -> None:
+async def test_cancelled_embedded_cluster_start_leaves_no_member_running() -> None:
     cluster = EmbeddedCluster(1)
     start = asyncio.create_task(cluster.__aenter__())
     await asyncio.sleep(0)  # it has begun
@@ -45,7 +45,7 @@ async def test_a_start_that_is_cancelled_leaves_nothing_running() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.processes
-async def test_a_cluster_over_tls_has_the_same_faults() -> None:
+async def test_embedded_cluster_over_tls_can_be_partitioned_and_healed() -> None:
     async with EmbeddedCluster(3, tls=True) as cluster:
         follower, other = cluster.followers()
         cluster.partition(follower)
@@ -87,7 +87,7 @@ async def test_fault_proxy_can_hold_one_direction() -> None:
         assert (await events.next(60)).text == "3"
 
 
-def test_the_network_ends_connections_whose_other_end_is_silent(tmp_path: Path) -> None:
+def test_simulated_network_close_ends_idle_connections_before_and_after_tls_handshake(tmp_path: Path) -> None:
     authority = TestAuthority(tmp_path)
     member = authority.server()
     with ExitStack() as sockets:
@@ -108,7 +108,7 @@ def test_the_network_ends_connections_whose_other_end_is_silent(tmp_path: Path) 
 
 
 @pytest.mark.asyncio
-async def test_a_cut_also_breaks_a_connection_that_is_being_made(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fault_proxy_cut_also_breaks_a_connection_that_is_still_dialling(monkeypatch: pytest.MonkeyPatch) -> None:
     connect, dialling = asyncio.open_connection, asyncio.Event()
 
     async def hang(*_: object) -> None:

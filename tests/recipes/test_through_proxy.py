@@ -13,8 +13,8 @@ import pytest
 from tests.support.reruns import NESTED_OUTPUT
 
 TESTS = (
-    "client/test_watch.py::test_a_start_that_was_compacted_is_reported",
-    "config/test_config.py::test_catches_up_after_an_outage_with_compaction",
+    "client/test_watch.py::test_watch_from_a_compacted_revision_raises_compacted_error",
+    "config/test_config.py::test_hot_config_catches_up_after_an_outage_with_compaction",
     "locks/test_lock.py",
     "pubsub/test_topic.py::test_subscriber_catches_up_after_compaction_during_an_outage",
 )

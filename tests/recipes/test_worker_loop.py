@@ -53,7 +53,7 @@ async def empty(queue: Queue) -> None:
 
 
 @both
-async def test_failed_item_is_logged_and_the_others_continue(
+async def test_worker_loop_logs_a_failed_item_and_continues_with_the_others(
     kv: Client, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     fleet = Fleet(kv, kind, max_tries=2)
@@ -80,7 +80,7 @@ async def test_failed_item_is_logged_and_the_others_continue(
 
 @both
 @pytest.mark.parametrize("how", ["stop", "cancel"])
-async def test_stop_waits_for_running_handlers(kv: Client, kind: str, how: str) -> None:
+async def test_worker_loop_stop_waits_for_running_handlers(kv: Client, kind: str, how: str) -> None:
     fleet = Fleet(kv, kind)
     await fleet.queue.put_many(["a", "b", "c"])
     under_way = asyncio.Semaphore(0)
@@ -137,7 +137,7 @@ async def test_hung_handlers_are_cancelled_and_their_items_released(kv: Client, 
 
 
 @both
-async def test_run_survives_an_outage_longer_than_the_session_ttl(
+async def test_worker_loop_survives_an_outage_longer_than_the_session_ttl(
     endpoint: str, namespace: str, connect: Connect, kind: str
 ) -> None:
     outside = Fleet(await connect(), kind)
@@ -167,7 +167,9 @@ async def test_run_survives_an_outage_longer_than_the_session_ttl(
 
 
 @both
-async def test_iteration_resumes_after_an_outage(endpoint: str, namespace: str, connect: Connect, kind: str) -> None:
+async def test_queue_consumer_iteration_resumes_after_an_outage(
+    endpoint: str, namespace: str, connect: Connect, kind: str
+) -> None:
     outside = Fleet(await connect(), kind)
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as kv:
         fleet = Fleet(kv, kind)
@@ -193,7 +195,7 @@ async def gone(kv: Client, prefix: str) -> None:
             await events.next()
 
 
-async def test_results_and_dead_letters_expire_after_keep(kv: Client) -> None:
+async def test_work_results_and_dead_letters_expire_after_the_keep_period(kv: Client) -> None:
     work = Work(kv, "mail", max_tries=1, keep=1)
     job_id, _ = await work.queue.put_many(["good", "bad"])
 
@@ -241,7 +243,7 @@ async def test_results_and_dead_letters_are_stored_after_their_lease_is_revoked(
         await running
 
 
-async def test_retry_requeues_dead_letters(kv: Client) -> None:
+async def test_queue_retry_requeues_dead_letters(kv: Client) -> None:
     queue = Queue(kv, "mail", max_tries=1, keep=600)
     names = await queue.put_many(["a", "b", "c"])
     async with queue.consumer() as jobs:
@@ -259,7 +261,7 @@ async def test_retry_requeues_dead_letters(kv: Client) -> None:
 
 
 @both
-async def test_timeouts_are_honoured_during_an_outage(
+async def test_job_claim_and_settlement_honour_timeouts_during_an_outage(
     endpoint: str, namespace: str, connect: Connect, kind: str
 ) -> None:
     outside = Fleet(await connect(), kind)

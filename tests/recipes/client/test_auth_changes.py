@@ -89,7 +89,7 @@ async def renewed(session: Session) -> None:
     await eventually(lambda: clock.acknowledged_at >= asked_at)
 
 
-async def test_a_running_program_loses_nothing(root: Client, app: Client) -> None:
+async def test_watches_locks_and_waiters_survive_auth_changes(root: Client, app: Client) -> None:
     queue, handled, fires, made = Queue(app, "mail"), [], [], []
 
     async def handle(job: Job) -> None:
@@ -128,7 +128,9 @@ async def test_a_running_program_loses_nothing(root: Client, app: Client) -> Non
             assert task.cancel()
 
 
-async def test_calls_that_are_streams_log_in_again(root: Client, app: Client, tmp_path: Path) -> None:
+async def test_keepalive_and_snapshot_streams_reauthenticate_after_an_auth_change(
+    root: Client, app: Client, tmp_path: Path
+) -> None:
     lease = await app.grant_lease(SECONDS)
     await app.put("k", "v", lease=lease)
     async for _ in changes(root):
@@ -155,7 +157,7 @@ async def test_denied_renewal_does_not_affect_other_leases(root: Client, app: Cl
         await root.delete("not-for-app")
 
 
-async def test_waiting_commands_survive_auth_changes(address: str, root: Client) -> None:
+async def test_waiting_kvctl_commands_survive_auth_changes(address: str, root: Client) -> None:
     async with AsyncExitStack() as stack, asyncio.timeout(SECONDS):
 
         async def start(*words: str) -> asyncio.StreamReader:

@@ -100,7 +100,7 @@ async def test_acquire_timeout_is_honoured_during_an_outage(
         await gone(observer, leases)
 
 
-async def test_timeout_and_cancellation_are_honoured_while_queued(
+async def test_queued_lock_acquire_honours_timeout_and_cancellation(
     proxy: FaultProxy, fail: Callable[[], None], namespace: str, connect: Connect
 ) -> None:
     observer = await connect()
@@ -136,7 +136,7 @@ HOLD: dict[str, Callable[[Client], AbstractAsyncContextManager[Any]]] = {
 
 
 @pytest.mark.parametrize("hold", HOLD.values(), ids=HOLD)
-async def test_release_honours_the_deadline_and_cleans_up_in_the_background(
+async def test_lock_release_honours_the_deadline_and_cleans_up_in_the_background(
     proxy: FaultProxy,
     fail: Callable[[], None],
     namespace: str,
@@ -160,7 +160,7 @@ async def test_release_honours_the_deadline_and_cleans_up_in_the_background(
         await gone(observer, leases)
 
 
-async def test_client_timeout_applies_when_no_timeout_is_given(
+async def test_lock_acquire_without_a_timeout_fails_at_the_client_timeout_in_an_outage(
     proxy: FaultProxy, fail: Callable[[], None], namespace: str
 ) -> None:
     async with patient(proxy, namespace) as kv, AsyncExitStack() as holding:
@@ -227,7 +227,7 @@ async def test_closing_the_client_cancels_background_cleanup(
     await observer.revoke_lease(held.session)
 
 
-async def test_a_shared_session_survives_an_attempt_that_arrives_late(
+async def test_shared_session_survives_an_acquire_request_that_arrives_late(
     proxy: FaultProxy, namespace: str, connect: Connect
 ) -> None:
     observer = await connect()

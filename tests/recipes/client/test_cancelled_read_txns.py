@@ -31,7 +31,7 @@ async def under_way(kv: Client) -> asyncio.Task[object]:
     return reading
 
 
-async def test_the_server_survives_cancelled_callers(kv: Client) -> None:
+async def test_cancelling_a_read_txn_does_not_crash_the_server(kv: Client) -> None:
     await fill(kv)
     for _ in range(5):
         reading = await under_way(kv)
@@ -41,7 +41,7 @@ async def test_the_server_survives_cancelled_callers(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("is_cancelled", [True, False])
-async def test_the_server_survives_closed_clients(
+async def test_closing_a_client_during_a_read_txn_does_not_crash_the_server(
     kv: Client, endpoint: str, namespace: str, is_cancelled: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wire, "FINISH_SECONDS_MAX", SECONDS_MAX)
@@ -57,7 +57,7 @@ async def test_the_server_survives_closed_clients(
     assert (await kv.txn(then=LONG_READS)).range(0).count == KEYS
 
 
-async def test_the_server_survives_a_txn_abandoned_for_an_earlier_response(kv: Client) -> None:
+async def test_read_txn_abandoned_for_an_earlier_response_does_not_crash_the_server(kv: Client) -> None:
     await fill(kv)
     for _ in range(5):
         reading = await under_way(kv)
@@ -68,7 +68,7 @@ async def test_the_server_survives_a_txn_abandoned_for_an_earlier_response(kv: C
     assert (await kv.txn(then=LONG_READS)).range(0).count == KEYS
 
 
-async def test_neither_caller_nor_closing_waits_for_a_silent_server(node: EmbeddedNode) -> None:
+async def test_cancelled_read_txn_and_client_close_do_not_wait_for_a_silent_server(node: EmbeddedNode) -> None:
     async with (
         asyncio.timeout(SECONDS_MAX),
         FaultProxy(node.endpoint) as proxy,

@@ -18,7 +18,7 @@ from tests.support.waiting import SECONDS_MAX
 pytestmark = pytest.mark.asyncio
 
 
-async def test_dead_endpoints_are_skipped(endpoint: str, namespace: str) -> None:
+async def test_client_skips_dead_endpoints(endpoint: str, namespace: str) -> None:
     dead = f"127.0.0.1:{free_port()}"
     async with Client(f"{dead},{endpoint}", namespace=namespace) as kv:
         await kv.put("k", "v")
@@ -53,7 +53,7 @@ async def test_write_with_a_lost_response_is_not_retried(endpoint: str, namespac
             assert item.version == 2
 
 
-async def test_only_read_only_txns_are_retried(endpoint: str, namespace: str) -> None:
+async def test_only_read_only_txns_are_retried_after_a_lost_response(endpoint: str, namespace: str) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace) as kv:
         await kv.put("k", "v")
         proxy.hold_answers()
@@ -67,7 +67,7 @@ async def test_only_read_only_txns_are_retried(endpoint: str, namespace: str) ->
             await writing
 
 
-async def test_a_write_that_was_never_sent_waits_for_the_server(endpoint: str, namespace: str) -> None:
+async def test_unsent_write_waits_for_the_server_and_is_applied_once(endpoint: str, namespace: str) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace) as kv:
         await kv.get("k")
         proxy.cut()
@@ -107,7 +107,7 @@ async def test_outage_raises_unavailable_and_the_client_recovers(endpoint: str, 
         assert await kv.get("k", timeout=SECONDS_MAX) is not None
 
 
-async def test_fails_over_when_an_endpoint_dies(endpoint: str, namespace: str) -> None:
+async def test_client_fails_over_when_an_endpoint_dies(endpoint: str, namespace: str) -> None:
     async with (
         FaultProxy(endpoint) as one,
         FaultProxy(endpoint) as two,
@@ -133,7 +133,7 @@ async def test_connection_is_usable_after_a_cancelled_call(kv: Client) -> None:
     assert item.text == "w"
 
 
-async def test_drop_connection_is_survived(kv: Client) -> None:
+async def test_client_reconnects_after_drop_connection(kv: Client) -> None:
     for number in range(5):
         await kv.put("k", str(number))
         drop_connection(kv)

@@ -37,7 +37,7 @@ from tests.support.waiting import SECONDS_MAX
 pytestmark = pytest.mark.asyncio
 
 
-async def test_put_get_delete(kv: Client) -> None:
+async def test_client_gets_what_it_put_and_deletes_it(kv: Client) -> None:
     put = await kv.put("k", "v")
     item = await kv.get("k")
     assert item is not None
@@ -53,7 +53,7 @@ async def test_put_get_delete(kv: Client) -> None:
     assert (await kv.delete("k")).deleted == 0
 
 
-async def test_keys_and_values_that_are_not_text(kv: Client) -> None:
+async def test_client_round_trips_binary_keys_and_values_and_rejects_other_types(kv: Client) -> None:
     await kv.put(b"\xff\x00", b"\xfe")
     item = (await kv.range("", prefix=True)).first
     assert item is not None
@@ -96,7 +96,7 @@ async def test_range_supports_prefix_limit_order_and_count(kv: Client) -> None:
     assert (await kv.delete("b", from_key=True)).deleted == 3
 
 
-async def test_namespaces_hide_each_other(kv: Client) -> None:
+async def test_namespaced_clients_see_only_their_own_keys(kv: Client) -> None:
     inner, other = kv.namespaced("inner/"), kv.namespaced("other/")
     await inner.put("k", "1")
     await other.put("k", "2")
@@ -121,7 +121,7 @@ async def test_scan_reads_pages_of_one_revision(kv: Client) -> None:
     assert seen == [f"s/{number}" for number in range(7)]
 
 
-async def test_historical_reads_until_compacted(kv: Client) -> None:
+async def test_get_at_an_old_revision_works_until_compaction_then_raises(kv: Client) -> None:
     first = await kv.put("k", "old")
     await kv.put("k", "new")
     item = await kv.get("k", revision=first.revision)
@@ -158,7 +158,7 @@ async def test_txn_compares_version_revision_value_and_lease(kv: Client) -> None
     await kv.revoke_lease(lease)
 
 
-async def test_txn_branches_and_results(kv: Client) -> None:
+async def test_txn_runs_the_branch_that_its_conditions_select_and_returns_its_results(kv: Client) -> None:
     taken = await kv.txn(
         when=[Version("k") == 0], then=[Put("k", "v"), Get("k"), Txn(then=[Get("k")])], otherwise=[Get("k")]
     )
@@ -182,7 +182,7 @@ async def test_condition_rejects_bool_conversion_and_wrong_operand_type() -> Non
         _ = Version("k") == "0"
 
 
-async def test_lease_grant_renew_and_revoke(kv: Client) -> None:
+async def test_client_grants_renews_and_revokes_a_lease(kv: Client) -> None:
     lease = await kv.grant_lease(600)
     assert lease in await kv.leases()
     assert 300 <= await kv.lease_ttl(lease) <= 600
@@ -195,7 +195,7 @@ async def test_lease_grant_renew_and_revoke(kv: Client) -> None:
             await call
 
 
-async def test_errors_keep_code_and_text(kv: Client) -> None:
+async def test_client_error_keeps_the_servers_status_code_and_message(kv: Client) -> None:
     with pytest.raises(ClientError) as caught:
         await kv.txn(then=[Put("k", "1"), Put("k", "2")])
     assert (caught.value.code, caught.value.message) == (
@@ -205,14 +205,14 @@ async def test_errors_keep_code_and_text(kv: Client) -> None:
     assert str(caught.value) == "etcdserver: duplicate key given in txn request [INVALID_ARGUMENT]"
 
 
-async def test_many_calls_in_flight(kv: Client) -> None:
+async def test_concurrent_calls_on_one_client_each_get_their_own_response(kv: Client) -> None:
     await asyncio.gather(*(kv.put(f"k{number}", str(number)) for number in range(200)))
     items = await asyncio.gather(*(kv.get(f"k{number}") for number in range(200)))
     assert [item.text for item in items if item] == [str(number) for number in range(200)]
 
 
 @not_through_proxy("answers in place of the members")
-async def test_raw_rpc(kv: Client) -> None:
+async def test_client_rpc_makes_raw_unary_and_streaming_calls(kv: Client) -> None:
     members = await kv.rpc.cluster.member_list(rpc_pb2.MemberListRequest())
     assert len(members.members) == 1
     status = await kv.rpc.maintenance.status(rpc_pb2.StatusRequest())
@@ -225,7 +225,7 @@ async def test_raw_rpc(kv: Client) -> None:
     stream.cancel()
 
 
-async def test_raw_rpcs_are_those_of_the_protocol() -> None:
+async def test_raw_rpc_bindings_match_the_protobuf_service_definitions() -> None:
     from kvserver.proto import election_pb2, healing_pb2, health_pb2, lock_pb2
 
     client = Client("127.0.0.1:1")
@@ -260,7 +260,7 @@ async def test_tls_to_a_plaintext_server_suggests_http(node: EmbeddedNode) -> No
         assert re.search("TLS; if .* http://", await why_unavailable(kv))
 
 
-async def test_closed_client_raises(endpoint: str) -> None:
+async def test_closed_client_raises_runtime_error_on_get_and_watch(endpoint: str) -> None:
     kv = Client(endpoint)
     await kv.get("k")
     await kv.close()
@@ -272,7 +272,7 @@ async def test_closed_client_raises(endpoint: str) -> None:
 
 
 @pytest.mark.parametrize("arguments", [{"timeout": 0}, {"dial_timeout": -1}])
-async def test_invalid_timeouts_are_rejected(arguments: dict[str, float]) -> None:
+async def test_client_rejects_invalid_timeouts(arguments: dict[str, float]) -> None:
     with pytest.raises(ValueError, match="timeout"):
         Client("a:1", **arguments)  # type: ignore[arg-type]
 
@@ -292,14 +292,14 @@ class Order:
     items: list[str]
 
 
-async def test_models_are_stored_as_json(kv: Client) -> None:
+async def test_client_stores_and_compares_models_as_json(kv: Client) -> None:
     order = Order(7, ["tea"])
     await kv.put("a", order)
     assert await kv.txn(when=[Value("a") == order, Value("a") != [1]], then=[Put("b", {"id": 7, "items": ["tea"]})])
     assert [item.json(Order) for item in await kv.range("", prefix=True)] == [order, order]
 
 
-async def test_durations_may_be_timedeltas(endpoint: str, namespace: str) -> None:
+async def test_client_accepts_timedeltas_for_ttls_and_timeouts(endpoint: str, namespace: str) -> None:
     minute = timedelta(minutes=1)
     async with Client(endpoint, namespace=namespace, timeout=minute, dial_timeout=minute) as kv:
         assert await kv.keep_lease_alive(await kv.grant_lease(minute, timeout=minute), timeout=minute) == 60
@@ -310,7 +310,7 @@ async def test_durations_may_be_timedeltas(endpoint: str, namespace: str) -> Non
                 await events.next(timedelta(milliseconds=1))
 
 
-async def test_pickling_raises_with_advice(kv: Client, endpoint: str) -> None:
+async def test_pickling_a_client_or_lock_raises_type_error_with_advice(kv: Client, endpoint: str) -> None:
     for thing in (kv, Lock(kv, "job"), sync.Client(endpoint)):
         with pytest.raises(TypeError, match="create one in each process"):
             pickle.dumps(thing)

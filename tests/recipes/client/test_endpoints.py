@@ -20,17 +20,17 @@ from recipes.client.endpoints import Endpoint, parse_endpoints
         (["a:1", "b:2,c:3"], [Endpoint("a", 1), Endpoint("b", 2), Endpoint("c", 3)]),
     ],
 )
-def test_parses_common_endpoint_formats(text: str | list[str], expected: list[Endpoint]) -> None:
+def test_parse_endpoints_accepts_common_formats(text: str | list[str], expected: list[Endpoint]) -> None:
     assert list(parse_endpoints(text)) == expected
 
 
 @pytest.mark.parametrize("text", ["", ",", "a:b", "a:70000", "ftp://a:1", "http://a:1/path", "http://u@a:1", "http://"])
-def test_a_bad_address_is_named_in_the_error(text: str) -> None:
+def test_parse_endpoints_rejects_a_malformed_address(text: str) -> None:
     with pytest.raises(ValueError, match="endpoint"):
         parse_endpoints(text)
 
 
 @pytest.mark.parametrize("text", ["39769", "http://39769/", "a:1,39769", "a: 39769", "2379:39769"])
-def test_numeric_host_is_rejected(text: str) -> None:
+def test_parse_endpoints_rejects_a_numeric_host(text: str) -> None:
     with pytest.raises(ValueError, match=r'has a number for a host.*"127\.0\.0\.1:39769"'):
         parse_endpoints(text)

@@ -22,13 +22,15 @@ async def _roundtrip(kv: Client) -> None:
 
 
 @pytest.mark.asyncio
-async def test_client_from_env(endpoint: str, namespace: str) -> None:
+async def test_client_from_env_connects_to_the_endpoints_in_the_environment(endpoint: str, namespace: str) -> None:
     kv = Client.from_env({"ETCDCTL_ENDPOINTS": f"http://{endpoint}"}, namespace=namespace)
     assert [str(server) for server in kv.endpoints] == [endpoint]
     await _roundtrip(kv)
 
 
-def test_blocking_client_from_env(endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocking_client_from_env_connects_to_the_endpoints_in_the_environment(
+    endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("KVCTL_ENDPOINTS", endpoint)
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", "127.0.0.1:1")
     with recipes.sync.Client.from_env(namespace=namespace) as kv:
@@ -38,7 +40,7 @@ def test_blocking_client_from_env(endpoint: str, namespace: str, monkeypatch: py
         assert item.text == "v"
 
 
-def test_variables_set_endpoints_credentials_and_timeouts() -> None:
+def test_environment_variables_set_client_endpoints_credentials_and_timeouts() -> None:
     config = config_of({}, None)
     assert ([str(server) for server in config.endpoints], config.timeout_seconds, config.dial_timeout_seconds) == (
         ["127.0.0.1:2379"],
@@ -62,7 +64,7 @@ def test_variables_set_endpoints_credentials_and_timeouts() -> None:
 
 
 @pytest.mark.asyncio
-async def test_certificates_from_env(tmp_path: Path) -> None:
+async def test_client_from_env_connects_with_the_certificates_in_the_environment(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     with SecureEtcd(certificates) as etcd:
         variables = {
@@ -75,7 +77,7 @@ async def test_certificates_from_env(tmp_path: Path) -> None:
         await _roundtrip(Client.from_env(variables))
 
 
-def test_tls_from_env() -> None:
+def test_environment_variables_enable_tls_and_set_certificate_verification() -> None:
     plain = config_of({"ETCDCTL_INSECURE_TRANSPORT": "true"}, None)
     assert plain.tls is None
     trusting = config_of({"ETCDCTL_INSECURE_SKIP_TLS_VERIFY": "true"}, None)
@@ -97,6 +99,6 @@ def test_tls_from_env() -> None:
         ({"ETCDCTL_DISCOVERY_SRV": "example.com"}, "list the servers in ETCDCTL_ENDPOINTS"),
     ],
 )
-def test_invalid_variable_is_named_in_the_error(variables: dict[str, str], text: str) -> None:
+def test_client_from_env_names_an_invalid_variable_in_its_error(variables: dict[str, str], text: str) -> None:
     with pytest.raises(ValueError, match=text):
         Client.from_env(variables)

@@ -52,7 +52,7 @@ async def kvctl(endpoints: str, *words: str) -> tuple[int, str]:
 
 
 @pytest.mark.parametrize("status", ELSEWHERE)
-async def test_client_fails_over_to_the_next_member(
+async def test_client_fails_over_from_a_member_that_rejects_every_request(
     kv: Client, endpoint: str, namespace: str, status: tuple[int, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.client.channel.Pool", lambda config, _, prepare: Pool(config, FIRST, prepare))
@@ -77,7 +77,7 @@ async def test_client_fails_over_to_the_next_member(
 
 
 @pytest.mark.parametrize("status", ELSEWHERE)
-async def test_kvctl_fails_over_to_the_next_member(
+async def test_kvctl_fails_over_from_a_member_that_rejects_every_request(
     kv: Client, endpoint: str, namespace: str, status: tuple[int, str]
 ) -> None:
     lease, written = await kv.grant_lease(SECONDS), await kv.put("k", "seen")

@@ -60,7 +60,7 @@ def tls_buffers() -> int:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("fault", ["closed", "silence", "no TLS", "untrusted", "closed after the handshake"])
-async def test_failed_attempts_leave_no_buffers(fault: str, tmp_path: Path) -> None:
+async def test_failed_connects_free_their_tls_buffers_without_garbage_collection(fault: str, tmp_path: Path) -> None:
     authority = TestAuthority(tmp_path)
     pair, served = authority.server(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     served.load_cert_chain(pair.cert, pair.key)

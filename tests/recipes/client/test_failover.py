@@ -49,7 +49,7 @@ async def value(kv: Client) -> str:
     return item.text
 
 
-async def test_fails_over_from_a_leaderless_member(pair: Pair) -> None:
+async def test_client_fails_over_from_a_leaderless_member(pair: Pair) -> None:
     used, other = await pair.both()
     used.mood = "no leader"
     asked = used.calls
@@ -75,7 +75,9 @@ async def test_write_waits_for_a_leader_until_its_deadline(pair: Pair, monkeypat
 
 
 @pytest.mark.slow
-async def test_deadline_during_a_failover_reports_the_rejection(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_deadline_during_a_failover_reports_the_earlier_no_leader_error(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
     used, _ = await pair.both()
     used.mood = "no leader"
     monkeypatch.setattr(channel.Channel, "_connect", lambda _: asyncio.Event().wait())
@@ -91,7 +93,7 @@ async def test_hung_read_fails_over_to_another_member(pair: Pair) -> None:
     assert await value(pair.kv) == other.name
 
 
-async def test_fails_over_from_a_silent_member_without_resending_the_write() -> None:
+async def test_client_fails_over_from_a_silent_member_without_resending_the_write() -> None:
     async with (
         FakeMember("a") as a,
         FakeMember("b") as b,

@@ -56,7 +56,7 @@ def test_origin_detects_objects_inherited_from_the_parent() -> None:
 
 
 @needs_fork
-def test_all_after_fork_resets_run_before_any_resume_hook() -> None:
+def test_fork_hooks_run_all_resets_before_any_resume() -> None:
     happened: list[str] = []
 
     class View:

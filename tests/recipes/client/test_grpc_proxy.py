@@ -26,7 +26,7 @@ async def proxied(endpoint: str, namespace: str) -> AsyncIterator[Client]:
             yield client
 
 
-async def test_each_watch_gets_its_own_events(proxied: Client, kv: Client) -> None:
+async def test_watches_through_grpc_proxy_each_get_their_own_events(proxied: Client, kv: Client) -> None:
     names = [f"k{number}" for number in range(12)]
     watchers = {name: proxied.watch(name) for name in names}  # all asked for before the first answer
     watchers["k0"].close()  # while it is being made
@@ -45,7 +45,9 @@ async def test_each_watch_gets_its_own_events(proxied: Client, kv: Client) -> No
         assert (await again.next(SECONDS)).text == "last"
 
 
-async def test_no_event_is_missed_or_duplicated_across_reconnects(proxied: Client, kv: Client) -> None:
+async def test_watch_through_grpc_proxy_has_no_gaps_or_duplicates_across_reconnects(
+    proxied: Client, kv: Client
+) -> None:
     first = await kv.put("app/0", "0")
     async with (
         proxied.watch("app/", prefix=True, start_revision=first.revision) as events,
@@ -61,7 +63,7 @@ async def test_no_event_is_missed_or_duplicated_across_reconnects(proxied: Clien
         await cache.wait_for(lambda cache: len(cache) == 40, timeout=SECONDS)
 
 
-async def test_watch_of_a_compacted_revision_raises(proxied: Client, kv: Client) -> None:
+async def test_watch_of_a_compacted_revision_raises_through_grpc_proxy(proxied: Client, kv: Client) -> None:
     first = await kv.put("k", "1")
     await kv.put("k", "2")
     await compact(kv)
@@ -70,7 +72,7 @@ async def test_watch_of_a_compacted_revision_raises(proxied: Client, kv: Client)
             await proxied.watch("k", start_revision=first.revision).next(SECONDS)
 
 
-async def test_a_session_is_renewed_in_step_with_the_proxy(proxied: Client) -> None:
+async def test_session_stays_connected_although_grpc_proxy_delays_renewals(proxied: Client) -> None:
     """The proxy answers a renewal up to a third of the ttl later, with its own next one.
 
     It renews on a grid of half seconds. With this ttl a renewal needs the grace, and then has 0.8 s to spare.
@@ -92,7 +94,7 @@ async def test_session_grace_applies_only_behind_a_proxy(proxied: Client, kv: Cl
             assert session._clock.grace == grace
 
 
-async def test_locks_exclude_each_other(proxied: Client, kv: Client) -> None:
+async def test_lock_is_exclusive_between_direct_and_grpc_proxy_clients(proxied: Client, kv: Client) -> None:
     inside = 0
 
     async def work(client: Client) -> None:

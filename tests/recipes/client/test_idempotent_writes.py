@@ -70,7 +70,9 @@ NO_SPACE = ClientError(Code.RESOURCE_EXHAUSTED, NO_SPACE_TEXT)
 LOST = OutcomeUnknownError(Code.UNAVAILABLE, "lost")
 
 
-async def test_no_space_error_after_commit_counts_as_success(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_commit_once_treats_a_no_space_error_after_the_commit_as_success(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(kv, "txn", Refusing(kv, (True, NO_SPACE)))
     revision = await commit_once(kv, "m", [Put("m", "")])
     item = await kv.get("m")
@@ -83,7 +85,7 @@ async def test_no_space_error_after_commit_counts_as_success(kv: Client, monkeyp
 
 
 @pytest.mark.parametrize("refusal", [LeaseNotFoundError(), NO_SPACE, UnavailableError("away")])
-async def test_later_rejection_does_not_mask_an_unknown_outcome(
+async def test_commit_once_keeps_an_unknown_outcome_despite_a_later_rejection(
     kv: Client, monkeypatch: pytest.MonkeyPatch, refusal: ClientError
 ) -> None:
     monkeypatch.setattr(kv, "txn", Refusing(kv, (False, LOST), *[(False, refusal)] * 100))

@@ -16,7 +16,7 @@ SECONDS = 60
 
 
 @not_through_proxy("answers a renewal when it makes one of its own, however long ago it was asked")
-async def test_deadline_counts_from_the_renewal_request_not_its_response(endpoint: str, namespace: str) -> None:
+async def test_lease_deadline_counts_from_the_renewal_request_not_its_response(endpoint: str, namespace: str) -> None:
     async with (
         FaultProxy(endpoint) as proxy,
         Client(proxy.endpoint, namespace=namespace) as kv,
@@ -67,7 +67,9 @@ async def test_sessions_on_a_shared_stream_are_lost_independently(kv: Client) ->
         await session.close()
 
 
-async def test_renewals_start_after_an_unexpected_error(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_keepalive_starts_renewing_after_an_unexpected_stream_error(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     open_stream = Channel.stream
 
     async def fail_once(*_: object) -> None:

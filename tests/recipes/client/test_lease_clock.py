@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from recipes.client.lease_clock import LeaseClock, SessionState
 
 
-def test_suspended_after_half_the_ttl_and_lost_at_the_deadline() -> None:
+def test_lease_clock_is_suspended_after_half_the_ttl_and_lost_at_the_deadline() -> None:
     clock = LeaseClock(10, sent_at=100)
     assert clock.state(104.9) is SessionState.CONNECTED
     assert clock.state(105) is SessionState.SUSPENDED
@@ -15,21 +15,21 @@ def test_suspended_after_half_the_ttl_and_lost_at_the_deadline() -> None:
     assert "10.0 s" in (clock.reason or "")
 
 
-def test_the_deadline_counts_from_the_sending_time_of_the_acknowledged_renewal() -> None:
+def test_lease_clock_deadline_counts_from_when_the_acknowledged_renewal_was_sent() -> None:
     clock = LeaseClock(10, sent_at=100)
     assert clock.acknowledge(103, 10, now=109) is SessionState.SUSPENDED
     assert clock.deadline == 113
     assert clock.acknowledge(108, 10, now=109) is SessionState.CONNECTED
 
 
-def test_lost_is_final_even_if_the_server_acknowledges_later() -> None:
+def test_lease_clock_stays_lost_after_a_late_acknowledgement() -> None:
     clock = LeaseClock(10, sent_at=100)
     assert clock.acknowledge(109, 10, now=110) is SessionState.LOST
     assert clock.state(110) is SessionState.LOST
     assert clock.acknowledge(111, 10, now=111) is SessionState.LOST
 
 
-def test_the_first_reason_for_a_loss_stays() -> None:
+def test_lease_clock_keeps_the_first_reason_for_a_loss() -> None:
     clock = LeaseClock(10, sent_at=100)
     assert clock.lose("revoked")
     assert not clock.lose("closed")

@@ -61,14 +61,14 @@ async def test_uncontended_lock_takes_two_requests_and_reads_no_key(
     assert (costs.requests, costs.keys) == ({"Txn": tasks, "DeleteRange": tasks}, 0)
 
 
-async def test_lease_is_reused_only_for_the_same_ttl(kv: Client) -> None:
+async def test_lock_lease_is_reused_only_for_the_same_ttl(kv: Client) -> None:
     lease = await lease_of_a_lock(kv)
     assert await lease_of_a_lock(kv, TTL + 1) != lease
     assert await lease_of_a_lock(kv, timedelta(seconds=TTL)) == lease
 
 
 @pytest.mark.parametrize("by", ["session", "number of the key"])
-async def test_release_deletes_keys_attached_to_the_lease(kv: Client, by: str) -> None:
+async def test_lock_release_deletes_keys_attached_to_its_lease(kv: Client, by: str) -> None:
     await lease_of_a_lock(kv)
     async with Lock(kv, "x", ttl=TTL) as held:
         await kv.put("mine", "", lease=held.session if by == "session" else (await kv.range(held.key))[0].lease_id)
@@ -76,7 +76,7 @@ async def test_release_deletes_keys_attached_to_the_lease(kv: Client, by: str) -
 
 
 @pytest.mark.parametrize("kind", MAKERS)
-async def test_release_ends_other_holds_on_the_same_session(kv: Client, kind: str) -> None:
+async def test_lock_release_ends_other_holds_on_its_implicit_session(kv: Client, kind: str) -> None:
     async with AsyncExitStack() as later:
         async with Lock(kv, "x", ttl=TTL) as held:
             second = await later.enter_async_context(MAKERS[kind](kv, "y", session=held.session, on_lost="event"))
@@ -84,7 +84,7 @@ async def test_release_ends_other_holds_on_the_same_session(kv: Client, kind: st
         assert not await kv.txn(when=[second.guard()])
 
 
-async def test_release_ends_a_try_acquire_on_the_same_session(kv: Client) -> None:
+async def test_lock_release_ends_a_try_acquire_hold_on_its_implicit_session(kv: Client) -> None:
     async with Lock(kv, "x", ttl=TTL) as held:
         second = await Lock(kv, "y", session=held.session).try_acquire()
     assert not await kv.txn(when=[second.guard()])
@@ -104,7 +104,7 @@ async def test_expiring_one_session_does_not_affect_another_lock(kv: Client) -> 
 
 
 @pytest.mark.parametrize("blocking", [True, False])
-async def test_revoked_idle_lease_is_replaced(kv: Client, blocking: bool) -> None:
+async def test_lock_acquire_replaces_a_revoked_idle_lease(kv: Client, blocking: bool) -> None:
     await kv.revoke_lease(await lease_of_a_lock(kv))
     lock = Lock(kv, "x", ttl=TTL)
     assert await lock.acquire(blocking)
@@ -134,7 +134,7 @@ async def test_cancelled_acquire_revokes_the_lease(kv: Client, moment: Moment) -
     assert lease not in await kv.leases()
 
 
-async def test_release_with_a_lost_response_revokes_the_lease(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_lock_release_with_a_lost_response_revokes_the_lease(kv: Client, endpoint: str, namespace: str) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as other:
         lock = Lock(other, "x", ttl=TTL)
         held = await lock.acquire()
@@ -169,7 +169,9 @@ async def test_lease_of_a_paused_session_is_not_reused(kv: Client) -> None:
     assert lease not in await kv.leases()
 
 
-async def test_a_loss_before_the_watch_begins_is_raised(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lock_exit_raises_if_its_key_was_deleted_before_the_watch_began(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(leased_key, "FOLLOW_AFTER_SECONDS", 600)
     with pytest.raises(SessionLostError, match="lock 'x' is no longer held"):
         async with Lock(kv, "x") as held:

@@ -45,14 +45,14 @@ raise SystemExit("the input file is missing")
 """
 
 
-def test_exit_prints_only_the_application_error() -> None:
+def test_exit_with_unclosed_recipes_prints_only_the_application_error() -> None:
     with NodeProcess() as node:  # of its own: the script leaves leases behind
         command = [sys.executable, "-W", "ignore::ResourceWarning", "-c", SCRIPT, node.endpoint]
         ended = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert ended.stderr == "the input file is missing\n"
 
 
-def test_a_generator_that_the_loop_closes_still_gives_back_its_lock(endpoint: str, namespace: str) -> None:
+def test_async_generator_closed_at_loop_shutdown_releases_its_lock(endpoint: str, namespace: str) -> None:
     holders = []
 
     async def rows() -> AsyncIterator[None]:
@@ -71,7 +71,7 @@ def test_a_generator_that_the_loop_closes_still_gives_back_its_lock(endpoint: st
     assert holders == [None]
 
 
-def test_a_client_that_is_collected_ends_no_task_of_the_next(endpoint: str, namespace: str) -> None:
+def test_garbage_collecting_a_client_cancels_no_task_of_the_next_client(endpoint: str, namespace: str) -> None:
     async def use() -> None:
         async with Client(endpoint, namespace=namespace, timeout=60) as kv:
             await asyncio.create_task(kv.put("k", "v"))
@@ -85,7 +85,7 @@ def test_a_client_that_is_collected_ends_no_task_of_the_next(endpoint: str, name
     asyncio.run(main())
 
 
-def test_cleanup_can_use_a_client_whose_tasks_were_cancelled_before_they_began(endpoint: str, namespace: str) -> None:
+def test_client_stays_usable_after_its_tasks_are_cancelled_before_they_start(endpoint: str, namespace: str) -> None:
     async def main() -> None:
         async with Client(endpoint, namespace=namespace, timeout=60) as kv, asyncio.timeout(60):
             begun = {asyncio.create_task(kv.get("k")), asyncio.create_task(kv.watch("k").started())}

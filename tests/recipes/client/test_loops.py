@@ -7,7 +7,7 @@ import pytest
 from recipes import Client
 
 
-def test_use_on_another_event_loop_raises(endpoint: str) -> None:
+def test_client_raises_when_used_on_another_event_loop(endpoint: str) -> None:
     async def first() -> Client:
         kv = Client(endpoint)
         await kv.get("k")

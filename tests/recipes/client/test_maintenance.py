@@ -21,7 +21,7 @@ from tests.support.processes import refusing_port
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
 
-async def test_status_and_hash_reflect_writes(kv: Client, endpoint: str) -> None:
+async def test_maintenance_status_and_hash_reflect_writes(kv: Client, endpoint: str) -> None:
     written = await kv.put("k", "v")
     status = await kv.maintenance.status()
     assert status.is_leader
@@ -54,7 +54,7 @@ async def test_move_leader_raises_when_the_leader_is_unreachable() -> None:
             await kv.maintenance.move_leader(1, timeout=0.2)
 
 
-async def test_membership_changes() -> None:
+async def test_client_adds_updates_and_removes_a_learner_and_reports_rejections() -> None:
     with GenuineEtcd(args=["--unsafe-no-fsync"]) as process:
         async with Client(process.endpoint, timeout=30) as kv:
             cluster = kv.cluster

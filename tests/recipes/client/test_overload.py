@@ -46,10 +46,10 @@ async def evicted_once() -> AsyncIterator[Client]:
     await grpc.shutdown(0)
 
 
-async def test_evicted_read_is_retried(evicted_once: Client) -> None:
+async def test_read_reset_by_an_overloaded_server_is_retried(evicted_once: Client) -> None:
     assert (await evicted_once.range("k", prefix=True)).count == 7
 
 
-async def test_evicted_write_has_an_unknown_outcome(evicted_once: Client) -> None:
+async def test_write_reset_by_an_overloaded_server_raises_outcome_unknown(evicted_once: Client) -> None:
     with pytest.raises(OutcomeUnknownError):
         await evicted_once.put("k", "v")

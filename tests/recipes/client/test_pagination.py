@@ -38,7 +38,7 @@ async def test_large_range_is_complete_with_or_without_streaming(
     assert kv.rpc.streams_ranges == (offered and not THROUGH_PROXY)
 
 
-async def test_broken_range_stream_resumes(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_list_range_resumes_after_its_stream_breaks(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     await filled(kv, monkeypatch)
     parts = pagination.stream_parts
     broken = []

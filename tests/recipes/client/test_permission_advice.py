@@ -40,7 +40,7 @@ ROOTED = [(recipe, one) for recipe, rows in RECIPES.items() for one in rows if n
 
 
 @pytest.mark.parametrize("namespace", ["", "eu/shop:"])
-def test_advice_for_any_key_under_a_root_is_a_recipe_that_covers_it(namespace: str) -> None:
+def test_permission_advice_for_a_recipe_key_is_a_grant_recipe_that_covers_it(namespace: str) -> None:
     for recipe, (access, pattern) in ROOTED:
         key = (namespace + pattern.format("app") + ("some/key" if pattern.endswith(("/", "@")) else "")).encode()
         words = shlex.split(grant_command([Need("read" if access == "read" else "write", key, b"")]))
@@ -50,12 +50,12 @@ def test_advice_for_any_key_under_a_root_is_a_recipe_that_covers_it(namespace: s
         assert any(one.access == access and (one.key == key or one.key < key < one.range_end) for one in granted), key
 
 
-def test_a_range_beyond_one_recipe_is_granted_as_it_is() -> None:
+def test_permission_advice_for_a_range_beyond_one_recipe_grants_the_raw_range() -> None:
     assert grant_command([Need("read", b"queues/", b"queues0")]).endswith("<role> read queues/ --prefix")
     assert grant_command([Need("read", b"queues/a/", b"queues0")]).endswith("<role> read queues/a/ queues0")
 
 
-def test_only_missing_access_is_named() -> None:
+def test_permission_error_names_only_the_missing_access() -> None:
     puts = [pb.RequestOp(request_put=pb.PutRequest(key=key)) for key in (b"own/a", b"other")]
     txn = pb.TxnRequest(compare=[pb.Compare(key=b"own/", range_end=b"own0")], success=puts).SerializeToString()
     halves = [(b"own/", b"own/m"), (b"own/m", b"own0")]
@@ -107,14 +107,14 @@ USES: dict[str, Callable[[Client], Awaitable[object]]] = {
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.parametrize("recipe", USES)
-async def test_a_recipe_works_after_following_the_advice(guarded: NodeProcess, recipe: str) -> None:  # noqa: F811
+async def test_recipe_works_after_running_the_grant_in_its_permission_error(guarded: NodeProcess, recipe: str) -> None:  # noqa: F811
     async with as_user(guarded, []) as kv:
         assert await follow_advice(guarded, kv, lambda: USES[recipe](kv))
 
 
 @pytest.mark.asyncio
 @pytest.mark.processes
-async def test_one_command_is_enough(guarded: NodeProcess) -> None:  # noqa: F811
+async def test_permission_error_suggests_one_grant_command_that_is_sufficient(guarded: NodeProcess) -> None:  # noqa: F811
     async def watch() -> None:
         async with kv.watch("colours/", prefix=True):
             pass

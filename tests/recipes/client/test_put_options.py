@@ -30,12 +30,12 @@ async def kv(connect: Connect) -> AsyncIterator[Client]:
 
 
 @given(st.floats(0.001, 10**8))
-def test_a_ttl_is_rounded_up_a_little(seconds: float) -> None:
+def test_put_ttl_is_rounded_up_by_at_most_a_second_and_a_few_percent(seconds: float) -> None:
     assert seconds <= rounded_ttl(seconds) <= (seconds + 1) * 1.032
 
 
 @pytest.mark.asyncio
-async def test_keys_share_leases_across_clients_and_similar_ttls(kv: Client, connect: Connect) -> None:
+async def test_put_with_ttl_shares_leases_across_clients_and_similar_ttls(kv: Client, connect: Connect) -> None:
     clients = [kv, await connect()]
     await asyncio.gather(*(clients[n % 2].put(f"k{n}", "v", ttl=HOUR + n % 40) for n in range(100)))
     leases = {item.lease_id for item in await kv.range("k", prefix=True)}
@@ -46,7 +46,7 @@ async def test_keys_share_leases_across_clients_and_similar_ttls(kv: Client, con
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_a_key_expires_but_never_early(kv: Client) -> None:
+async def test_put_with_ttl_expires_the_key_but_never_early(kv: Client) -> None:
     async def lifetime(number: int) -> float:
         await asyncio.sleep(number * 0.3)  # at different ages of the shared lease
         began = now()
@@ -63,7 +63,7 @@ async def test_a_key_expires_but_never_early(kv: Client) -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("ttl", [None, HOUR])
-async def test_one_of_many_creates_wins(kv: Client, connect: Connect, ttl: int | None) -> None:
+async def test_exactly_one_concurrent_put_if_absent_wins(kv: Client, connect: Connect, ttl: int | None) -> None:
     clients = [kv, await connect()] * 5
     results = await asyncio.gather(*(one.put("k", str(n), ttl=ttl, if_absent=True) for n, one in enumerate(clients)))
     [(winner, result)] = [(n, result) for n, result in enumerate(results) if result is not None]
@@ -73,7 +73,7 @@ async def test_one_of_many_creates_wins(kv: Client, connect: Connect, ttl: int |
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("if_absent", [False, True])
-async def test_a_revoked_lease_is_replaced(kv: Client, if_absent: bool) -> None:
+async def test_put_with_ttl_replaces_a_revoked_shared_lease(kv: Client, if_absent: bool) -> None:
     await kv.put("k", "1", ttl=HOUR, if_absent=if_absent)
     await kv.revoke_lease((await kv.get("k")).lease_id)
     assert await kv.put("k", "2", ttl=HOUR, if_absent=if_absent)
@@ -85,7 +85,7 @@ async def test_a_revoked_lease_is_replaced(kv: Client, if_absent: bool) -> None:
     ("steps", "is_created"),
     [("", True), ("deliver", True), ("deliver overwrite", True), ("compete", False), ("compete deliver", False)],
 )
-async def test_a_create_recognizes_its_write_after_a_lost_response(
+async def test_put_if_absent_recognizes_its_own_write_after_a_lost_response(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch, steps: str, is_created: bool
 ) -> None:
     other = await connect()
@@ -106,7 +106,9 @@ async def test_a_create_recognizes_its_write_after_a_lost_response(
 
 
 @pytest.mark.asyncio
-async def test_a_retry_does_not_claim_the_write_of_another_call(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_put_if_absent_retry_does_not_claim_the_write_of_another_call(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert await kv.put("earlier", "1", ttl=HOUR, if_absent=True)
     lose_response(monkeypatch, b"earlier", lambda deliver: deliver())
     assert await kv.put("earlier", "1", ttl=HOUR, if_absent=True) is None
@@ -117,7 +119,7 @@ async def test_a_retry_does_not_claim_the_write_of_another_call(kv: Client, monk
 
 
 @pytest.mark.asyncio
-async def test_a_retry_does_not_claim_the_write_of_a_cancelled_call(
+async def test_put_if_absent_retry_does_not_claim_the_write_of_a_cancelled_call(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def cancel(deliver: Deliver) -> None:
@@ -132,7 +134,9 @@ async def test_a_retry_does_not_claim_the_write_of_a_cancelled_call(
 
 
 @pytest.mark.asyncio
-async def test_without_a_ttl_only_an_equal_value_stays_unknown(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_put_if_absent_without_ttl_has_an_unknown_outcome_only_for_an_equal_value(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lose_response(monkeypatch, b"seen", lambda deliver: deliver())
     with pytest.raises(OutcomeUnknownError, match="another client may have put it"):
         await kv.put("seen", "1", if_absent=True)
@@ -141,7 +145,7 @@ async def test_without_a_ttl_only_an_equal_value_stays_unknown(kv: Client, monke
 
 
 @pytest.mark.asyncio
-async def test_an_outage_is_an_error_without_effect() -> None:
+async def test_put_with_options_raises_a_definite_error_during_an_outage() -> None:
     async with Client(f"127.0.0.1:{refusing_port()}", timeout=0.1) as kv:
         puts = [kv.put("k", "v", ttl=HOUR, if_absent=n % 2 == 0) for n in range(6)]
         for error in await asyncio.gather(*puts, return_exceptions=True):
@@ -150,7 +154,7 @@ async def test_an_outage_is_an_error_without_effect() -> None:
             assert not isinstance(error, OutcomeUnknownError)
 
 
-def test_the_blocking_client(endpoint: str, namespace: str) -> None:
+def test_blocking_client_put_supports_ttl_and_if_absent(endpoint: str, namespace: str) -> None:
     with sync.Client(endpoint, namespace=namespace, timeout=30) as kv:
         assert kv.put("k", {"a": 1}, ttl=timedelta(hours=1), if_absent=True)
         assert kv.put("k", "2", ttl=HOUR, if_absent=True) is None

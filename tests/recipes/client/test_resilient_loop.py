@@ -22,18 +22,18 @@ def loop() -> Iterator[ResilientLoop]:
 
 
 @pytest.mark.parametrize("error", [TimeoutError("time limit"), TimeoutError(errno.ETIMEDOUT, "time limit")])
-def test_wakeup_raises_a_signal_handlers_os_error(loop: ResilientLoop, error: OSError) -> None:
+def test_resilient_loop_wakeup_raises_a_signal_handlers_os_error(loop: ResilientLoop, error: OSError) -> None:
     with patch.object(loop, "_csock", Mock(send=Mock(side_effect=error))), pytest.raises(TimeoutError):
         loop.call_soon_threadsafe(loop.stop)
 
 
-def test_wakeup_ignores_a_full_buffer(loop: ResilientLoop) -> None:
+def test_resilient_loop_wakeup_ignores_a_full_socket_buffer(loop: ResilientLoop) -> None:
     with patch.object(loop, "_csock", Mock(send=Mock(side_effect=BlockingIOError))):
         loop.call_soon_threadsafe(loop.stop)
     loop.run_until_stopped()
 
 
-def test_timers_ignore_an_exhausted_mock_of_the_clock(loop: ResilientLoop) -> None:
+def test_resilient_loop_timers_ignore_a_mocked_monotonic_clock(loop: ResilientLoop) -> None:
     clock = Mock(side_effect=[])
     real = time.monotonic
     thread = threading.get_ident()
@@ -48,7 +48,9 @@ def test_timers_ignore_an_exhausted_mock_of_the_clock(loop: ResilientLoop) -> No
     clock.assert_not_called()
 
 
-def test_loop_resumes_after_an_exception(loop: ResilientLoop, caplog: pytest.LogCaptureFixture) -> None:
+def test_resilient_loop_resumes_after_a_callback_raises_system_exit(
+    loop: ResilientLoop, caplog: pytest.LogCaptureFixture
+) -> None:
     later = Mock(side_effect=loop.stop)
     loop.call_soon(sys.exit)
     loop.call_soon(later)

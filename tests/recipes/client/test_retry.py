@@ -54,12 +54,12 @@ def failures(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         (SessionLostError("gone"), False, False),
     ],
 )
-def test_errors_are_classified(error, outage, transient):
+def test_retry_policy_classifies_errors_as_outage_transient_or_permanent(error, outage, transient):
     assert (is_outage(error), is_transient(error), may_pass(error)) == (outage, transient, transient)
 
 
 @pytest.mark.asyncio
-async def test_call_is_retried_until_success_and_a_full_store_warns_once(failures, caplog):
+async def test_retry_repeats_a_call_until_success_and_warns_once_for_a_full_store(failures, caplog):
     caplog.set_level(logging.INFO, __name__)
     assert await Retry(logger, "job").call(AsyncMock(side_effect=[DOWN, FULL, FULL, 7])) == 7
     assert failures == [1, 2, 3]
@@ -76,7 +76,7 @@ async def test_non_retryable_error_is_raised_without_backoff(failures, options, 
 
 
 @pytest.mark.asyncio
-async def test_a_success_resets_the_backoff_and_the_warning(failures, caplog):
+async def test_retry_resets_its_backoff_and_warning_after_a_success(failures, caplog):
     caplog.set_level(logging.INFO, __name__)
     retry = Retry(logger, "job", level=logging.WARNING)
     await retry.after(DOWN)
@@ -89,7 +89,7 @@ async def test_a_success_resets_the_backoff_and_the_warning(failures, caplog):
 
 @pytest.mark.parametrize("limit", ["stop", "seconds"])
 @pytest.mark.asyncio
-async def test_a_long_backoff_is_cut_short(monkeypatch, limit):
+async def test_retry_cuts_a_backoff_short_at_its_stop_event_or_time_limit(monkeypatch, limit):
     monkeypatch.setattr(policy, "backoff_seconds", lambda _, most: 1e6)
     stop = asyncio.Event()
     asyncio.get_running_loop().call_soon(stop.set)
@@ -99,7 +99,7 @@ async def test_a_long_backoff_is_cut_short(monkeypatch, limit):
 
 
 @pytest.mark.asyncio
-async def test_the_longest_backoff_can_be_set(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_retry_max_backoff_overrides_the_default_cap(monkeypatch: pytest.MonkeyPatch) -> None:
     limits = []
     monkeypatch.setattr(policy, "backoff_seconds", lambda _, most: limits.append(most) or 0.0)
     await policy.Retry(logging.getLogger("test"), "loop").backoff()

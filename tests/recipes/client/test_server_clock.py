@@ -103,7 +103,9 @@ async def test_local_clock_is_used_when_skew_is_small(kv: Client, shift: Callabl
 
 
 @pytest.mark.usefixtures("patience")
-async def test_over_tls_with_the_clients_certificates(tmp_path: Path, shift: Callable[[float], None]) -> None:
+async def test_server_clock_is_read_over_tls_with_the_clients_certificates(
+    tmp_path: Path, shift: Callable[[float], None]
+) -> None:
     certificates = Certificates(tmp_path)
     tls = Tls(ca=certificates.ca, cert=certificates.client_cert, key=certificates.client_key, server_name=SERVER_NAME)
     with SecureEtcd(certificates) as server:
@@ -116,7 +118,9 @@ async def test_over_tls_with_the_clients_certificates(tmp_path: Path, shift: Cal
             assert await error_of(kv) < 0.3
 
 
-async def test_the_median_of_the_members_decides(members: list[Member], shift: Callable[[float], None]) -> None:
+async def test_server_clock_uses_the_median_of_the_members_times(
+    members: list[Member], shift: Callable[[float], None]
+) -> None:
     async with await client_of(members, 0, -24 * HOUR, 0) as kv:
         shift(HOUR)
         assert await error_of(kv) < 0.3
@@ -133,7 +137,7 @@ async def test_concurrent_callers_share_one_time_sample(members: list[Member]) -
         assert members[0].asked == 1
 
 
-async def test_an_outage_leaves_the_last_known_time(
+async def test_server_clock_keeps_the_last_known_time_during_an_outage(
     members: list[Member], shift: Callable[[float], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with await client_of(members, 0) as kv:
@@ -146,7 +150,7 @@ async def test_an_outage_leaves_the_last_known_time(
         assert asking.call_count == 1
 
 
-async def test_without_http_the_own_clock_counts_with_one_warning(
+async def test_server_clock_falls_back_to_local_time_with_one_warning_without_http(
     shift: Callable[[float], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     shift(HOUR)

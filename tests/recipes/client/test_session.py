@@ -104,7 +104,7 @@ async def test_external_revocation_loses_the_session(kv: Client) -> None:
             await kv.put("k", "v", lease=session)
 
 
-async def test_short_outage_suspends_then_reconnects(endpoint: str, namespace: str) -> None:
+async def test_session_is_suspended_by_a_short_outage_then_reconnects(endpoint: str, namespace: str) -> None:
     async with (
         FaultProxy(endpoint) as proxy,
         Client(proxy.endpoint, namespace=namespace) as kv,
@@ -151,7 +151,9 @@ async def test_session_is_lost_no_later_than_the_server_expires_it(endpoint: str
         await session.close()
 
 
-async def test_failing_listener_does_not_affect_other_listeners(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_failing_session_listener_does_not_affect_other_listeners(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     async with Session(kv, ttl=10) as session:
 
         def fail(state: SessionState) -> None:
@@ -164,14 +166,14 @@ async def test_failing_listener_does_not_affect_other_listeners(kv: Client, capl
         assert "a listener failed" in caplog.text
 
 
-async def test_open_raises_when_the_cluster_is_unreachable(namespace: str) -> None:
+async def test_session_open_raises_when_the_cluster_is_unreachable(namespace: str) -> None:
     async with Client(f"127.0.0.1:{free_port()}", namespace=namespace) as kv:
         with pytest.raises(UnavailableError, match="is one running there"):
             await Session(kv).open(timeout=0.2)
 
 
 @pytest.mark.parametrize("moment", ["early", "late"])
-async def test_cancelled_at_every_await_leaves_no_lease(kv: Client, moment: Moment) -> None:
+async def test_session_open_cancelled_at_any_await_leaves_no_lease(kv: Client, moment: Moment) -> None:
     before = set(await kv.leases())
 
     async def check(number: int, outcome: str) -> None:
@@ -184,7 +186,7 @@ async def test_cancelled_at_every_await_leaves_no_lease(kv: Client, moment: Mome
 
 
 @pytest.mark.parametrize("moment", ["early", "late"])
-async def test_closing_cancelled_at_every_await_still_closes(kv: Client, moment: Moment) -> None:
+async def test_session_close_cancelled_at_any_await_still_revokes_the_lease(kv: Client, moment: Moment) -> None:
     before = set(await kv.leases())
 
     number = 0
@@ -204,13 +206,13 @@ async def test_closing_cancelled_at_every_await_still_closes(kv: Client, moment:
 
 
 @pytest.mark.parametrize("ttl", [0, 1, -5, 10**10])
-async def test_invalid_ttl_is_rejected(ttl: int) -> None:
+async def test_session_rejects_an_invalid_ttl(ttl: int) -> None:
     client = Client("127.0.0.1:1")
     with pytest.raises(ValueError, match="ttl"):
         Session(client, ttl=ttl)
 
 
-async def test_use_before_open_and_reopening_raise(kv: Client) -> None:
+async def test_session_raises_if_used_before_open_or_reopened(kv: Client) -> None:
     session = Session(kv)
     with pytest.raises(RuntimeError, match="not open"):
         _ = session.lease_id
@@ -219,7 +221,7 @@ async def test_use_before_open_and_reopening_raise(kv: Client) -> None:
             await session.open()
 
 
-async def test_open_backs_off_after_each_lost_response(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_session_open_backs_off_after_each_lost_response(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     steps: list[str] = []
     grant = kv.rpc.lease.grant
 
@@ -235,14 +237,14 @@ async def test_open_backs_off_after_each_lost_response(kv: Client, monkeypatch: 
         assert steps == ["grant", "pause", "grant", "pause", "grant"]
 
 
-async def test_an_event_is_true_when_it_is_set(kv: Client) -> None:
+async def test_session_lost_event_is_truthy_only_once_set(kv: Client) -> None:
     async with Session(kv) as session:
         events = [session.lost, sync.Event(session.lost)]
         assert not any(events)
     assert all(events)
 
 
-async def test_an_async_listener_is_run(kv: Client) -> None:
+async def test_session_awaits_an_async_listener_on_a_state_change(kv: Client) -> None:
     told: asyncio.Queue[SessionState] = asyncio.Queue()
     async with Session(kv, ttl=60) as session:
         session.add_listener(told.put)

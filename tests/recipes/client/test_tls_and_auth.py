@@ -56,7 +56,7 @@ async def test_mutual_tls_verifies_both_certificates(server: SecureEtcd, tls: Tl
 
 
 @pytest.mark.parametrize("source", ["Tls", "environment", "kvctl"])
-async def test_renewed_files_are_read_for_the_next_connection(
+async def test_client_reloads_renewed_tls_files_for_its_next_connection(
     server: SecureEtcd, certificates: Certificates, tmp_path: Path, source: str, monkeypatch, caplog
 ) -> None:
     stale = Certificates(tmp_path)  # of another CA: neither side accepts the other
@@ -171,7 +171,7 @@ async def test_auth_enforces_roles_and_renews_expired_tokens(server: SecureEtcd,
         await auth.disable()
 
 
-async def test_connections_do_not_write_to_the_context_that_their_threads_share(server: SecureEtcd, tls: Tls) -> None:
+async def test_client_connections_do_not_modify_their_shared_ssl_context(server: SecureEtcd, tls: Tls) -> None:
     async with Client(server.client_url, tls=tls, timeout=30, dial_timeout=30) as kv:
         with patch.object(ssl.SSLContext, "set_alpn_protocols") as written:
             async with Session(kv) as session:
@@ -180,7 +180,7 @@ async def test_connections_do_not_write_to_the_context_that_their_threads_share(
     written.assert_not_called()
 
 
-async def test_a_context_that_another_library_has_changed_still_connects(server: SecureEtcd, tls: Tls) -> None:
+async def test_client_connects_after_another_library_changes_its_ssl_context_alpn(server: SecureEtcd, tls: Tls) -> None:
     context = tls.context()
     context.check_hostname = False
     async with Client(server.client_url, tls=context, timeout=30) as kv:

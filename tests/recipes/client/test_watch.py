@@ -39,7 +39,7 @@ async def test_watch_yields_create_update_and_delete_events(kv: Client) -> None:
     assert deleted.previous.text == "2"
 
 
-async def test_from_a_revision_in_the_past(kv: Client) -> None:
+async def test_watch_from_a_past_revision_replays_earlier_events(kv: Client) -> None:
     first = await kv.put("k", "1")
     await kv.put("k", "2")
     async with kv.watch("k", start_revision=first.revision) as events:
@@ -55,7 +55,7 @@ async def test_watch_filters_puts_or_deletes(kv: Client) -> None:
         assert [event.text for event in await take(writes, 2)] == ["1", "2"]
 
 
-async def test_started_returns_the_start_revision(kv: Client) -> None:
+async def test_watcher_started_returns_the_start_revision(kv: Client) -> None:
     put = await kv.put("k", "1")
     events = kv.watch("k")
     assert await events.started() >= put.revision
@@ -66,7 +66,7 @@ async def test_started_returns_the_start_revision(kv: Client) -> None:
         await events.next(SECONDS)
 
 
-async def test_closing_wakes_the_reader(kv: Client) -> None:
+async def test_closing_a_watcher_ends_the_iteration_of_a_waiting_reader(kv: Client) -> None:
     events = kv.watch("k")
 
     async def read() -> list[WatchEvent]:
@@ -82,7 +82,7 @@ async def events_started(kv: Client) -> None:
     await kv.get("anything")  # a round trip
 
 
-async def test_a_dropped_watcher_ends_its_watch(kv: Client) -> None:
+async def test_unreferenced_watcher_cancels_its_watch(kv: Client) -> None:
     first = await kv.put("k", "1")
     async for _ in kv.watch("k", start_revision=first.revision):
         break
@@ -90,7 +90,7 @@ async def test_a_dropped_watcher_ends_its_watch(kv: Client) -> None:
     assert not kv._core.watches._subscriptions
 
 
-async def test_resumes_after_reconnects_without_gaps_or_duplicates(kv: Client, connect: Connect) -> None:
+async def test_watch_resumes_after_reconnects_without_gaps_or_duplicates(kv: Client, connect: Connect) -> None:
     writer = await connect()
     events = kv.watch("k/", prefix=True)
     await events.started()
@@ -113,7 +113,9 @@ async def test_resumes_after_reconnects_without_gaps_or_duplicates(kv: Client, c
     events.close()
 
 
-async def test_events_of_an_outage_are_delivered_after_it(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_watch_delivers_events_written_during_an_outage_after_reconnect(
+    endpoint: str, namespace: str, connect: Connect
+) -> None:
     writer = await connect()
     async with (
         FaultProxy(endpoint) as proxy,
@@ -131,7 +133,7 @@ async def test_events_of_an_outage_are_delivered_after_it(endpoint: str, namespa
         assert [event.text for event in await take(events, 2)] == ["2", "3"]
 
 
-async def test_failover_to_another_endpoint(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_watch_fails_over_to_another_endpoint(endpoint: str, namespace: str, connect: Connect) -> None:
     writer = await connect()
     async with (
         FaultProxy(endpoint) as one,
@@ -145,7 +147,9 @@ async def test_failover_to_another_endpoint(endpoint: str, namespace: str, conne
         assert two.connections >= 1
 
 
-async def test_compaction_while_disconnected_is_reported(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_watch_raises_compacted_error_after_compaction_while_disconnected(
+    endpoint: str, namespace: str, connect: Connect
+) -> None:
     writer = await connect()
     async with (
         FaultProxy(endpoint) as proxy,
@@ -165,7 +169,7 @@ async def test_compaction_while_disconnected_is_reported(endpoint: str, namespac
         assert caught.value.compact_revision == revision or (THROUGH_PROXY and caught.value.compact_revision == 0)
 
 
-async def test_a_start_that_was_compacted_is_reported(kv: Client) -> None:
+async def test_watch_from_a_compacted_revision_raises_compacted_error(kv: Client) -> None:
     old = await kv.put("k", "1")
     await kv.put("k", "2")
     await compact(kv)
@@ -205,7 +209,7 @@ async def test_watches_resume_a_few_at_a_time(kv: Client, connect: Connect, monk
         each.close()
 
 
-async def test_a_slow_reader_holds_bounded_memory_and_misses_nothing(
+async def test_slow_watch_reader_buffers_a_bounded_number_of_events_and_misses_none(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watcher, "QUEUE_EVENTS_MAX", 16)
@@ -222,7 +226,7 @@ async def test_a_slow_reader_holds_bounded_memory_and_misses_nothing(
     other.close()
 
 
-async def test_many_slow_readers_hold_bounded_memory_together(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_watch_readers_share_one_memory_limit(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watcher, "UNREAD_BYTES_MAX", 20 * watcher.EVENT_BYTES)
     readers = [kv.watch("k") for _ in range(10)]
     for reader in readers:

@@ -26,20 +26,20 @@ class Settings(BaseModel):
 
 @pytest.mark.parametrize("format", ["json", "yaml", "toml", None])
 @pytest.mark.parametrize("option", [{"validation_alias": "SIZE"}, {"serialization_alias": "SIZE"}, {"exclude": True}])
-def test_write_rejects_a_field_that_would_not_be_read_back(format: Any, option: dict[str, Any]) -> None:
+def test_binding_write_rejects_a_field_that_would_not_be_read_back(format: Any, option: dict[str, Any]) -> None:
     pool = create_model("Pool", size=(int, Field(default=4, **option)))
     model = create_model("App", pool=(pool, pool()))
     with pytest.raises(ConfigInvalidError, match=r"pool\.size would not be read back"):
         Binding("app", model, format).write(model(pool={"size": 50, "SIZE": 50}))
 
 
-def test_write_rejects_none_in_toml() -> None:
+def test_binding_write_rejects_none_in_toml() -> None:
     with pytest.raises(ConfigInvalidError, match="cannot represent None"):
         Binding("app", Settings, "toml").write(Settings(size=None))
 
 
 @pytest.mark.parametrize("value", [{"size": 8}, Settings().model_copy(update={"size": "8"})])
-def test_write_accepts_a_value_that_is_only_coerced(value: Any) -> None:
+def test_binding_write_accepts_a_value_that_is_only_coerced(value: Any) -> None:
     binding = Binding("app", Settings, "json")
     assert binding.read({b"": binding.write(value).encode()}) == Settings(size=8)
 
@@ -69,7 +69,9 @@ def test_write_accepts_a_value_that_is_only_coerced(value: Any) -> None:
         (int, "0644", 0o644),
     ],
 )
-def test_the_model_says_what_an_unquoted_yaml_scalar_is(kind: Any, written: str, meant: object) -> None:
+def test_binding_parses_an_unquoted_yaml_scalar_by_the_models_field_type(
+    kind: Any, written: str, meant: object
+) -> None:
     binding = Binding("app", create_model("App", at=(kind, ...)), "yaml")
     plain = read_document(f"at: {written}", "yaml")
     assert problems(plain, binding.schema(), is_yaml=True) == []
@@ -99,7 +101,7 @@ class Daemon(BaseModel):
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("default", [None, Daemon()])
-async def test_a_stored_leading_zero_costs_no_program_its_settings(
+async def test_hot_config_uses_and_reports_an_already_stored_yaml_leading_zero(
     kv: Client, default: Daemon | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     def program() -> HotConfig[Daemon]:
@@ -120,7 +122,7 @@ async def test_a_stored_leading_zero_costs_no_program_its_settings(
 
 
 @pytest.mark.asyncio
-async def test_a_new_leading_zero_is_rejected_by_running_and_starting_programs(kv: Client) -> None:
+async def test_new_yaml_leading_zero_is_rejected_by_running_and_starting_hot_configs(kv: Client) -> None:
     await kv.put("app.yaml", "retries: 3")
     async with HotConfig(kv, "app.yaml", model=Daemon) as running:
         await running.store.publish("retries: 010")
@@ -131,7 +133,9 @@ async def test_a_new_leading_zero_is_rejected_by_running_and_starting_programs(k
 
 
 @pytest.mark.asyncio
-async def test_a_guess_in_an_untyped_field_is_logged(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_hot_config_logs_an_ambiguous_yaml_scalar_in_an_untyped_field(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     await kv.put("app.yaml", "at: {country: no, version: 1.10, size: 1_000, debug: true}")
     async with HotConfig(kv, "app.yaml", model=create_model("App", at=(dict[str, Any], ...))):
         assert [record.getMessage().partition("value: ")[2].partition(";")[0] for record in caplog.records] == [
@@ -141,7 +145,7 @@ async def test_a_guess_in_an_untyped_field_is_logged(kv: Client, caplog: pytest.
 
 
 @pytest.mark.parametrize(("format", "line"), [("yaml", "size: 1"), ("toml", "size = 1")])
-def test_a_markdown_fence_is_named_in_every_format(format: Any, line: str) -> None:
+def test_config_error_names_a_markdown_fence_in_every_format(format: Any, line: str) -> None:
     with pytest.raises(ConfigInvalidError, match="is a Markdown fence"):
         Binding("app", Settings, format).read({b"": f"```{format}\n{line}\n```\n".encode()})
 
@@ -181,7 +185,7 @@ async def in_force(config: HotConfig[Settings], size: int) -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("tree", [False, True])
-async def test_deletion_is_reported_or_rejected_according_to_on_deleted(
+async def test_hot_config_on_deleted_selects_the_default_or_the_last_config(
     kv: Client, tree: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with config_of(kv, tree=tree) as plain, config_of(kv, tree=tree, on_deleted="keep") as keeping:
@@ -201,7 +205,7 @@ async def test_deletion_is_reported_or_rejected_according_to_on_deleted(
 
 
 @pytest.mark.asyncio
-async def test_the_cache_keeps_what_was_deleted_without_a_history(kv: Client, tmp_path: Path) -> None:
+async def test_hot_config_cache_keeps_a_deleted_config_that_has_no_history(kv: Client, tmp_path: Path) -> None:
     await kv.put("app", '{"size": 8}')
     for _ in range(3):
         async with config_of(kv, on_deleted="keep", cache=tmp_path / "cache") as config:
@@ -211,7 +215,7 @@ async def test_the_cache_keeps_what_was_deleted_without_a_history(kv: Client, tm
 
 
 @pytest.mark.asyncio
-async def test_an_aborted_release_is_no_deletion(kv: Client) -> None:
+async def test_hot_config_does_not_treat_an_aborted_rollout_as_a_deletion(kv: Client) -> None:
     async with config_of(kv, on_deleted="keep", labels={"ring": "first"}) as config:
         await config.stage(Settings(size=8), labels={"ring": "first"})
         await in_force(config, 8)
@@ -220,7 +224,7 @@ async def test_an_aborted_release_is_no_deletion(kv: Client) -> None:
 
 
 @pytest.mark.asyncio
-async def test_callbacks_survive_a_stray_cancellation_and_stop_after_close(kv: Client) -> None:
+async def test_config_callbacks_survive_a_stray_cancellation_and_stop_after_close(kv: Client) -> None:
     called: asyncio.Queue[str] = asyncio.Queue()
     async with config_of(kv) as config:
         with pytest.raises(TypeError, match=r"@config\.on_change\(\)"):
@@ -241,7 +245,7 @@ async def test_callbacks_survive_a_stray_cancellation_and_stop_after_close(kv: C
     assert called.empty()
 
 
-def test_a_blocking_callback_may_close_its_configuration(endpoint: str, namespace: str) -> None:
+def test_blocking_on_change_callback_may_close_its_hot_config(endpoint: str, namespace: str) -> None:
     closed = threading.Event()
     with sync.Client(endpoint, namespace=namespace, timeout=SECONDS) as kv:
         config = sync.HotConfig(kv, "app", model=Settings, default=Settings()).open()

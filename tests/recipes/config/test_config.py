@@ -32,7 +32,7 @@ class Plain:
     tags: list[str] = field(default_factory=list)
 
 
-async def test_update_changes_current_and_calls_on_change(kv: Client) -> None:
+async def test_hot_config_applies_a_stored_change_and_calls_on_change(kv: Client) -> None:
     await kv.put("config/app", '{"pool_size": 8}')
     async with HotConfig(kv, "config/app", model=Settings) as config:
         assert config.current.pool_size == 8
@@ -70,7 +70,7 @@ async def test_invalid_update_is_rejected_and_the_last_valid_config_stays(
         assert config.refused == 5
 
 
-async def test_publish_can_replace_a_rejected_version(kv: Client) -> None:
+async def test_hot_config_publish_can_replace_a_rejected_version(kv: Client) -> None:
     await kv.put("config/app", '{"pool_size": 8}')
     async with HotConfig(kv, "config/app", model=Settings) as config:
         await kv.put("config/app", '{"pool_size": 0}')
@@ -93,7 +93,7 @@ class Fragile(pydantic.BaseModel):
         return size
 
 
-async def test_validator_exception_rejects_only_that_update(kv: Client) -> None:
+async def test_config_validator_exception_rejects_only_that_update(kv: Client) -> None:
     await kv.put("c", '{"size": 1}')
     async with HotConfig(kv, "c", model=Fragile) as config, kv.watch("other") as events:
         await kv.put("c", '{"size": -1}')
@@ -141,7 +141,7 @@ async def test_open_without_a_valid_config_raises_unless_there_is_a_default(kv: 
         ("c", '{"pool_size": 7, "db": {"host": "h"}}'),
     ],
 )
-async def test_each_format_is_parsed_and_its_syntax_errors_are_rejected(kv: Client, key: str, document: str) -> None:
+async def test_hot_config_parses_each_format_and_rejects_its_syntax_errors(kv: Client, key: str, document: str) -> None:
     await kv.put(key, document)
     async with HotConfig(kv, key, model=Settings) as config:
         assert (config.current.pool_size, config.current.db.host) == (7, "h")
@@ -150,13 +150,13 @@ async def test_each_format_is_parsed_and_its_syntax_errors_are_rejected(kv: Clie
         assert error.reason
 
 
-async def test_model_may_be_a_dataclass(kv: Client) -> None:
+async def test_hot_config_accepts_a_dataclass_as_its_model(kv: Client) -> None:
     await kv.put("c", '{"size": 3, "tags": ["x"]}')
     async with HotConfig(kv, "c", model=Plain) as config:
         assert config.current == Plain(3, ["x"])
 
 
-async def test_a_tree_of_keys_is_read_at_one_revision(kv: Client) -> None:
+async def test_hot_config_reads_a_tree_of_keys_at_one_revision(kv: Client) -> None:
     await kv.txn(then=[Put("c/pool_size", "7"), Put("c/db/host", "h"), Put("c/db/pool_size", "9")])
     async with HotConfig(kv, "c", model=Settings, tree=True) as config:
         assert (config.current.pool_size, config.current.db) == (7, Database(host="h", pool_size=9))
@@ -180,7 +180,7 @@ async def test_a_tree_of_keys_is_read_at_one_revision(kv: Client) -> None:
         assert "both a value and a group" in (await config.wait_refused(timeout=SECONDS)).reason
 
 
-async def test_callbacks_run_in_order_may_call_the_client_and_may_fail(
+async def test_config_callbacks_run_in_order_may_call_the_client_and_may_fail(
     kv: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     await kv.put("c", '{"pool_size": 1}')
@@ -211,7 +211,7 @@ async def test_callbacks_run_in_order_may_call_the_client_and_may_fail(
         assert "a callback for pool_size failed" in caplog.text
 
 
-async def test_a_burst_is_applied_once(kv: Client) -> None:
+async def test_hot_config_debounces_a_burst_of_updates(kv: Client) -> None:
     await kv.put("c", '{"pool_size": 1}')
     async with HotConfig(kv, "c", model=Settings, debounce=0.1) as config:
         swaps: list[int] = []
@@ -224,7 +224,7 @@ async def test_a_burst_is_applied_once(kv: Client) -> None:
         assert len(swaps) < 10
 
 
-async def test_publish_validates_and_checks_the_expected_version(kv: Client, connect: Connect) -> None:
+async def test_hot_config_publish_validates_and_checks_the_expected_version(kv: Client, connect: Connect) -> None:
     other = await connect()
     async with (
         HotConfig(kv, "c", model=Settings, default=Settings()) as one,
@@ -242,7 +242,9 @@ async def test_publish_validates_and_checks_the_expected_version(kv: Client, con
         await one.wait_for(lambda settings: settings.pool_size == 10, timeout=SECONDS)
 
 
-async def test_catches_up_after_an_outage_with_compaction(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_hot_config_catches_up_after_an_outage_with_compaction(
+    endpoint: str, namespace: str, connect: Connect
+) -> None:
     other = await connect()
     await other.put("c", '{"pool_size": 1}')
     async with (
@@ -261,7 +263,7 @@ async def test_catches_up_after_an_outage_with_compaction(endpoint: str, namespa
         await config.wait_for(lambda settings: settings.pool_size == 4, timeout=SECONDS)
 
 
-async def test_resync_finds_a_change_that_the_watch_missed(kv: Client) -> None:
+async def test_hot_config_resync_finds_a_change_that_the_watch_missed(kv: Client) -> None:
     await kv.put("c", '{"pool_size": 1}')
     async with HotConfig(kv, "c", model=Settings, resync=0.05) as config:
         subscription = config._mirror._subscription
@@ -271,7 +273,7 @@ async def test_resync_finds_a_change_that_the_watch_missed(kv: Client) -> None:
         await config.wait_for(lambda settings: settings.pool_size == 2, timeout=SECONDS)
 
 
-async def test_invalid_arguments_and_use_before_open_raise(kv: Client) -> None:
+async def test_hot_config_raises_on_invalid_arguments_and_use_before_open(kv: Client) -> None:
     config = HotConfig(kv, "c", model=Settings, default=Settings())
     with pytest.raises(RuntimeError, match="not open"):
         _ = config.current

@@ -30,7 +30,7 @@ DOCUMENTS = {
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("key", DOCUMENTS)
-async def test_unicode_encodings_are_published_and_read(
+async def test_config_file_in_any_unicode_encoding_is_published_and_read(
     kv: Client, kvctl: Kvctl, tmp_path: Path, key: str, encoding: str
 ) -> None:
     path = tmp_path / key
@@ -49,7 +49,7 @@ async def test_unicode_encodings_are_published_and_read(
         assert newest.document == DOCUMENTS[key].replace("7", "8")
 
 
-async def test_byte_order_mark_is_stripped(kv: Client) -> None:
+async def test_byte_order_mark_is_stripped_from_a_config_document(kv: Client) -> None:
     store = ConfigStore(kv, "c")
     assert not (await store.check('\ufeff{"pool_size": 7}')).problems
     await store.publish('\ufeff{"pool_size": 7}')
@@ -63,7 +63,7 @@ async def test_byte_order_mark_is_stripped(kv: Client) -> None:
 
 @pytest.mark.parametrize("key", ["c.yaml", "c.toml"])
 @pytest.mark.parametrize("document", ["", "# nothing yet\n"])
-async def test_empty_document_uses_the_defaults(
+async def test_empty_config_document_uses_the_field_defaults(
     kv: Client, kvctl: Kvctl, key: str, document: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     await kvctl("config", "publish", key, stdin=document)
@@ -73,14 +73,16 @@ async def test_empty_document_uses_the_defaults(
     assert ("the document is empty, so every field has its default" in caplog.text) is (document == "")
 
 
-async def test_empty_json_is_rejected_with_advice(kv: Client, kvctl: Kvctl) -> None:
+async def test_empty_json_config_is_rejected_with_advice(kv: Client, kvctl: Kvctl) -> None:
     assert "the document is empty: use {} for JSON without fields" in await kvctl("config", "publish", "c", code=1)
     await kv.put("c", "")
     with pytest.raises(ConfigInvalidError, match=r"the document is empty: use {} for JSON without fields"):
         await HotConfig(kv, "c", model=Settings).open()
 
 
-async def test_legacy_encoding_is_rejected_with_advice(kv: Client, kvctl: Kvctl, tmp_path: Path) -> None:
+async def test_config_in_a_legacy_encoding_is_rejected_with_advice_to_use_utf8(
+    kv: Client, kvctl: Kvctl, tmp_path: Path
+) -> None:
     path = tmp_path / "c.yaml"
     path.write_bytes("pool_size: 7\nname: Café\n".encode("cp1252"))
     told = await kvctl("config", "publish", "c.yaml", str(path), code=1)
@@ -91,7 +93,9 @@ async def test_legacy_encoding_is_rejected_with_advice(kv: Client, kvctl: Kvctl,
         await HotConfig(kv, "c.yaml", model=Settings).open()
 
 
-async def test_file_extension_must_match_the_key_format(kv: Client, kvctl: Kvctl, tmp_path: Path) -> None:
+async def test_config_publish_rejects_a_file_extension_that_differs_from_the_key_format(
+    kv: Client, kvctl: Kvctl, tmp_path: Path
+) -> None:
     path = tmp_path / "app.YAML"
     path.write_text("pool_size: 7\n")
     told = await kvctl("config", "publish", "config/app", str(path), code=1)
@@ -101,12 +105,12 @@ async def test_file_extension_must_match_the_key_format(kv: Client, kvctl: Kvctl
     await kvctl("config", "publish", "config/app", str(path), "--format", "yaml")
 
 
-async def test_curly_quotes_are_named_in_the_error(kvctl: Kvctl) -> None:
+async def test_config_publish_error_names_curly_quotes(kvctl: Kvctl) -> None:
     told = await kvctl("config", "publish", "c", stdin="{\n\u201cpool_size\u201d: 7}", code=1)
     assert "line 2 has a curly quotation mark" in told
 
 
-async def test_variables_get_yaml_scalars_as_written(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_env_exports_yaml_scalars_as_written(kv: Client, kvctl: Kvctl) -> None:
     await kv.put("c.yaml", "a: no\nb: 1.10\nc: {d: 010, e: [1, 0.50]}\nf: True\ng: 2026-03-01T10:00:00Z\nh: null\n")
     assert (await kvctl("env", "c.yaml")).replace("export ", "").splitlines() == [
         "a=no",

@@ -39,12 +39,12 @@ def users(flag: Flag, count: int = 300) -> set[int]:
     return set(filter(flag.enabled_for, range(count)))
 
 
-def test_the_hash_is_pinned() -> None:
+def test_flag_bucketing_selects_a_pinned_set_of_users() -> None:
     assert users(Flag(True, 10, salt="a"), 60) == {7, 14, 17, 18, 34, 36}
     assert [Flag(True, percent, salt="a").enabled_for("zoë") for percent in (55.3, 55.31)] == [False, True]
 
 
-def test_flags_select_their_share_independently() -> None:
+def test_flags_with_different_salts_select_users_independently() -> None:
     settings = Binding("c", Model, "json").read({b"": b"{}"})
     a, b = users(settings.a, 100_000), users(settings.b, 100_000)
     assert len(a) == 10_079
@@ -52,13 +52,13 @@ def test_flags_select_their_share_independently() -> None:
     assert 900 <= len(a & b) <= 1_100
 
 
-def test_raising_the_percentage_only_adds_users() -> None:
+def test_raising_a_flag_percentage_only_adds_users() -> None:
     selected = [users(Flag(True, percent, salt="a")) for percent in (0, 5, 10.5, 50, 100)]
     assert selected[0] == set()
     assert selected[0] < selected[1] < selected[2] < selected[3] < selected[4] == set(range(300))
 
 
-def test_the_switch_beats_deny_which_beats_allow() -> None:
+def test_flag_off_overrides_its_lists_and_deny_overrides_allow() -> None:
     flag = Flag(True, 0, allow=[1, "2", UUID(int=3)], deny=["2"])
     assert [flag.enabled_for(one) for one in ("1", 2, UUID(int=3), 4, None)] == [True, False, True, False, False]
     assert not Flag(False, 100, allow=[1]).enabled_for(1)
@@ -69,7 +69,9 @@ def test_the_switch_beats_deny_which_beats_allow() -> None:
 
 @pytest.mark.parametrize("model", [Model, Data])
 @pytest.mark.parametrize("format", ["json", "yaml", "toml", None])
-def test_the_salt_is_the_path_however_a_flag_is_loaded(model: type[Model], format: DocumentFormat | None) -> None:
+def test_flag_salt_defaults_to_its_config_path_however_it_is_loaded(
+    model: type[Model], format: DocumentFormat | None
+) -> None:
     binding = Binding("c", model, format)
     stored = binding.read(raw_of(binding.write(model()), format))
     default = HotConfig(Client("127.0.0.1:2379"), "c", model=model, default=model())._default
@@ -81,7 +83,7 @@ def test_the_salt_is_the_path_however_a_flag_is_loaded(model: type[Model], forma
             assert users(flag) == users(Flag(True, 10, salt=path))
 
 
-def test_outside_a_configuration_the_salt_is_the_fields_name() -> None:
+def test_flag_salt_defaults_to_the_field_name_outside_a_config() -> None:
     class Own(pydantic.BaseModel):
         a: Flag = Flag(True, 10)
         b: Flag

@@ -92,16 +92,16 @@ def redactor_of(model: type = Settings) -> Redactor:
         "DB_PASSWORD=%s\nDEBUG=1",
     ],
 )
-def test_yaml_secret_is_hidden(document):
+def test_redactor_hides_a_yaml_secret(document):
     assert SECRET not in redactor_of().render(document.replace("%s", SECRET), "yaml")
 
 
-def test_short_secret_is_hidden_at_its_anchor_but_not_where_a_value_equals_it_by_chance():
+def test_redactor_hides_a_short_secret_at_its_anchor_but_not_an_equal_value():
     shown = redactor_of().render("url: &p '8'\ndb: {password: *p}\npassword_length: 8", "yaml")
     assert read_document(shown, "yaml") == {"url": "<secret>", "db": {"password": "<secret>"}, "password_length": 8}
 
 
-def test_other_fields_stay_visible():
+def test_redactor_leaves_non_secret_fields_visible():
     shown = redactor_of().render("base: &b {host: shared, port: 1, password: x}\ndb: {<<: *b}", "yaml")
     group = {"host": "shared", "port": 1, "password": "<secret>"}
     assert read_document(shown, "yaml") == {"base": group, "db": group}
@@ -111,28 +111,28 @@ def test_other_fields_stay_visible():
     ("format", "document"),
     [("toml", '# %s\n[db]\npassword = "%s"'), ("toml", 'DB_PASSWORD="%s"'), ("json", '\ufeff{"keys": ["%s"]}')],
 )
-def test_secret_is_hidden_in_other_formats(format, document):
+def test_redactor_hides_a_secret_in_formats_other_than_yaml(format, document):
     shown = redactor_of().render(document.replace("%s", SECRET), format)
     assert (SECRET in shown, "<secret>" in shown) == (False, True)
 
 
-def test_unparsable_document_is_shown_only_without_secret_fields():
+def test_redactor_shows_an_unparsable_document_only_if_no_field_is_secret():
     assert redactor_of().render("{", "json") == NOT_SHOWN
     assert Redactor().render("{", "json") == "{"
 
 
-def test_recursive_model_hides_a_dict_of_secrets():
+def test_redactor_hides_a_dict_of_secrets_in_a_recursive_model():
     document = json.dumps({"children": [{"children": [{"tokens": {"a": SECRET}}]}]})
     assert SECRET not in redactor_of(Node).render(document, "json")
 
 
-def test_changed_secret_is_marked():
+def test_redactor_marks_a_changed_secret():
     shown = redactor_of().render('{"keys": ["a", "c"]}', "json", before='{"keys": ["a", "b"]}')
     assert json.loads(shown) == {"keys": ["<secret>", "<secret, changed>"]}
 
 
 @pytest.mark.parametrize("value", ["*%s", "!%s", "!%s!x y", "!!%s", "'%s", "%s: x: y"])
-def test_yaml_error_does_not_quote_the_value(value):
+def test_yaml_syntax_error_does_not_quote_the_secret(value):
     with pytest.raises(ValueError, match="not YAML at line") as raised:
         read_document(f"password: {value % SECRET}", "yaml")
     assert SECRET not in str(raised.value)
@@ -156,7 +156,7 @@ def test_warnings_about_a_valid_document_do_not_quote_secrets():
 STORED = json.dumps({"db": {"password": "p"}, "replicas": [{"host": host, "password": host * 2} for host in "ab"]})
 
 
-def test_restore_keeps_secrets_with_their_list_items():
+def test_redactor_restore_keeps_secrets_with_their_list_items():
     edited = json.loads(redactor_of().render(STORED, "json"))
     edited["db"]["host"] = "new"
     del edited["replicas"][0]
@@ -165,6 +165,6 @@ def test_restore_keeps_secrets_with_their_list_items():
 
 
 @pytest.mark.parametrize("edited", [{"hmac": "<secret>"}, {"replicas": [{"host": "c", "password": "<secret>"}]}])
-def test_restore_rejects_a_placeholder_that_it_cannot_match(edited):
+def test_redactor_restore_rejects_an_ambiguous_placeholder(edited):
     with pytest.raises(ValueError, match="unclear which secret"):
         redactor_of().restore(json.dumps(edited), STORED, "json")

@@ -91,7 +91,7 @@ def test_schema_rejects_exactly_what_the_model_rejects(document: Json) -> None:
         assert problems(document, SCHEMA) == []
 
 
-def test_problems_include_the_field_path() -> None:
+def test_config_schema_problems_include_the_field_path() -> None:
     document: Json = {"others": {"a": {"size": 0}}, "db": {"size": 0}, "tags": ["a", 1]}
     assert problems(document, SCHEMA) == [
         "others.a.size: should be above 0",
@@ -100,7 +100,7 @@ def test_problems_include_the_field_path() -> None:
     ]
 
 
-def test_unknown_fields_are_found_with_suggestions() -> None:
+def test_unknown_config_fields_are_listed_with_spelling_suggestions() -> None:
     document: Json = {"db": {"hots": "a"}, "others": {"any name": {"sise": 1}}, "poll": 3, "something": 1, "pool": 2}
     assert unknown_fields(document, SCHEMA) == {
         ("db", "hots"): "host",
@@ -110,7 +110,7 @@ def test_unknown_fields_are_found_with_suggestions() -> None:
     }
 
 
-def test_recursive_schema_is_checked() -> None:
+def test_config_schema_check_validates_recursive_models() -> None:
     schema: dict[str, Json] = {
         "$defs": {"Node": {"type": "object", "properties": {"next": {"$ref": "#/$defs/Node"}}}},
         "$ref": "#/$defs/Node",

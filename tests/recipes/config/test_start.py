@@ -24,7 +24,7 @@ class Settings(pydantic.BaseModel):
     fee_percent: float = 1.0
 
 
-async def test_a_program_starts_with_the_newest_valid_version_of_the_history(kv: Client) -> None:
+async def test_hot_config_starts_with_the_newest_valid_version_in_the_history(kv: Client) -> None:
     store = ConfigStore(kv, "c")
     await store.publish('{"pool_size": 1}')
     good = await store.publish('{"pool_size": 2}')
@@ -44,7 +44,9 @@ async def test_a_program_starts_with_the_newest_valid_version_of_the_history(kv:
 
 @pytest.mark.parametrize("tree", [False, True])
 @pytest.mark.parametrize("compacted", [False, True])
-async def test_a_new_process_agrees_with_running_ones_after_plain_puts(kv: Client, tree: bool, compacted: bool) -> None:
+async def test_new_hot_config_loads_the_same_valid_version_as_running_ones_after_bad_puts(
+    kv: Client, tree: bool, compacted: bool
+) -> None:
     async def put(size: int) -> int:
         return (await (kv.put("c/pool_size", str(size)) if tree else kv.put("c", {"pool_size": size}))).revision
 
@@ -62,7 +64,7 @@ async def test_a_new_process_agrees_with_running_ones_after_plain_puts(kv: Clien
             assert (new.current.pool_size, new.version) == (running.current.pool_size, running.version) == (2, good)
 
 
-async def test_a_cache_that_is_newer_than_the_history_wins(kv: Client, tmp_path: Path) -> None:
+async def test_hot_config_start_prefers_a_cache_that_is_newer_than_the_history(kv: Client, tmp_path: Path) -> None:
     store = ConfigStore(kv, "c")
     await store.publish('{"pool_size": 1}')
     await kv.put("c", '{"pool_size": 2}')  # without an entry
@@ -77,7 +79,7 @@ async def test_a_cache_that_is_newer_than_the_history_wins(kv: Client, tmp_path:
             assert config.current.pool_size == 2
 
 
-async def test_a_program_starts_with_its_default_when_nothing_valid_is_stored(kv: Client) -> None:
+async def test_hot_config_starts_with_its_default_when_nothing_valid_is_stored(kv: Client) -> None:
     await kv.put("c", '{"pool_size": 0}')
     with pytest.raises(ConfigInvalidError):
         await HotConfig(kv, "c", model=Settings).open()
@@ -89,7 +91,7 @@ async def test_a_program_starts_with_its_default_when_nothing_valid_is_stored(kv
 
 
 @pytest.mark.parametrize("stored", ['{"pool_size": 7}', "{"])
-async def test_a_program_starts_with_its_default_while_no_server_can_be_reached(
+async def test_hot_config_starts_with_its_default_while_the_cluster_is_unreachable(
     endpoint: str, namespace: str, connect: Connect, monkeypatch: pytest.MonkeyPatch, stored: str
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "CACHED_START_SECONDS", 0.1)
@@ -109,7 +111,9 @@ async def test_a_program_starts_with_its_default_while_no_server_can_be_reached(
             assert (config.last_error is None) is (stored != "{")
 
 
-async def test_a_mistyped_field_is_reported(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_hot_config_reports_a_misspelled_field_with_a_suggestion(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     await kv.put("c", '{"fee_percnt": 3, "pool_size": 2}')
     async with HotConfig(kv, "c", model=Settings) as config:
         assert config.unknown_fields == {"fee_percnt": "fee_percent"}
@@ -124,20 +128,20 @@ class Aliased(pydantic.BaseModel):
     host: str = pydantic.Field(validation_alias=pydantic.AliasChoices("host", "server"))
 
 
-async def test_field_alias_is_not_an_unknown_field(kv: Client) -> None:
+async def test_hot_config_does_not_report_a_field_alias_as_unknown(kv: Client) -> None:
     await kv.put("c.yaml", "pool_size: 3\nserver: a")
     async with HotConfig(kv, "c.yaml", model=Aliased) as config:
         assert (config.current.size, config.current.host) == (3, "a")
         assert config.unknown_fields == {}
 
 
-async def test_callback_for_an_unknown_field_is_rejected(kv: Client) -> None:
+async def test_hot_config_on_change_rejects_an_unknown_field(kv: Client) -> None:
     config = HotConfig(kv, "c", model=Settings)
     with pytest.raises(ValueError, match="Settings has no field 'pool_sise': did you mean 'pool_size'"):
         config.on_change("pool_sise")
 
 
-async def test_a_program_that_may_only_read_starts_and_follows(endpoint: str, kv: Client) -> None:
+async def test_hot_config_keeps_its_value_when_it_cannot_write_schema_and_reports(endpoint: str, kv: Client) -> None:
     """The schema and refusals are told on the side; here the side is a client that is closed."""
     await kv.put("c", '{"pool_size": 2}')
     client = Client(endpoint, namespace=kv.namespace)

@@ -40,7 +40,7 @@ def pool(size: int) -> Settings:
     return Settings(pool_size=size)
 
 
-async def test_history_records_author_and_reason_of_every_change(kv: Client) -> None:
+async def test_config_history_records_author_and_reason_of_every_change(kv: Client) -> None:
     store = ConfigStore(kv, "c")
     assert await store.current() is None
     assert await store.history() == []
@@ -70,7 +70,7 @@ async def test_history_records_author_and_reason_of_every_change(kv: Client) -> 
         await store.rollback(1)
 
 
-async def test_two_editors_do_not_overwrite_each_other(kv: Client, connect: Connect) -> None:
+async def test_concurrent_config_publishes_with_expect_version_have_one_winner(kv: Client, connect: Connect) -> None:
     ann, bob = ConfigStore(kv, "c"), ConfigStore(await connect(), "c")
     seen = await ann.publish('{"size": 1}')
     results = await asyncio.gather(
@@ -105,7 +105,7 @@ async def test_txn_with_a_lost_response_commits_once(endpoint: str, namespace: s
         assert await kv.get("m") is None
 
 
-async def test_secrets_are_stored_but_never_shown(kv: Client) -> None:
+async def test_config_secrets_are_stored_but_hidden_in_diffs_and_output(kv: Client) -> None:
     async with HotConfig(kv, "c", model=Settings, default=Settings()) as config:
         first = await config.publish(Settings(db=Database(password=pydantic.SecretStr("hunter2")), token="t0p"))
         await config.wait_for(lambda now: now.db.password.get_secret_value() == "hunter2", timeout=SECONDS)
@@ -123,7 +123,9 @@ async def test_secrets_are_stored_but_never_shown(kv: Client) -> None:
     assert "password" in str(config.schema())
 
 
-async def test_invalid_document_is_rejected_before_it_is_stored(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_config_store_rejects_an_invalid_document_before_storing_it(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for key, document in (("c", "{"), ("c.yaml", "a: ]"), ("c.toml", "a =")):
         with pytest.raises(ConfigInvalidError, match="cannot be read"):
             await ConfigStore(kv, key).publish(document)
@@ -134,7 +136,9 @@ async def test_invalid_document_is_rejected_before_it_is_stored(kv: Client, monk
     assert not await kv.range("c", prefix=True)
 
 
-async def test_invalid_history_and_rollout_records_are_reported(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_config_store_reports_invalid_history_and_rollout_records(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     store = ConfigStore(kv, "c")
     version = await store.publish('{"size": 1}')
     for nonsense in ("{", "[]", "{}", '{"action": "dance"}'):
@@ -148,7 +152,7 @@ async def test_invalid_history_and_rollout_records_are_reported(kv: Client, capl
             await store.staged()
 
 
-async def test_history_is_bounded(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_config_history_keeps_only_the_newest_versions(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader, "HISTORY_VERSIONS", 3)
     store = ConfigStore(kv, "c")
     versions = [await store.publish(f'{{"size": {size}}}') for size in range(6)]
@@ -156,7 +160,7 @@ async def test_history_is_bounded(kv: Client, monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize("key", ["c", "c.yaml", "c.toml"])
-async def test_publish_round_trips_in_every_format(kv: Client, key: str) -> None:
+async def test_hot_config_publish_round_trips_in_every_format(kv: Client, key: str) -> None:
     wanted = Settings(name='é "quoted"\n', pool_size=7, db=Database(host="h", password=pydantic.SecretStr("\x7f")))
     async with HotConfig(kv, key, model=Settings, default=Settings()) as config:
         version = await config.publish(wanted)
@@ -164,7 +168,7 @@ async def test_publish_round_trips_in_every_format(kv: Client, key: str) -> None
         assert config.version == version
 
 
-async def test_tree_of_keys_can_be_published_and_rolled_back(kv: Client) -> None:
+async def test_config_tree_can_be_published_and_rolled_back(kv: Client) -> None:
     await kv.put("c/db/host", "h")
     await kv.put("c/token", "old")
     async with HotConfig(kv, "c", model=Settings, tree=True) as config:
@@ -217,7 +221,9 @@ async def test_canary_rollout_reaches_matching_instances_then_all_on_promote(kv:
         assert [entry.action for entry in await other.store.history()] == ["publish", "promote", "stage", "publish"]
 
 
-async def test_aborted_rollout_leaves_nothing_behind(kv: Client, connect: Connect) -> None:
+async def test_aborted_canary_rollout_restores_the_active_version_and_deletes_its_key(
+    kv: Client, connect: Connect
+) -> None:
     store = ConfigStore(kv, "c")
     version = await store.publish('{"pool_size": 1}')
     async with HotConfig(await connect(), "c", model=Settings, instance="host-1") as config:
@@ -264,7 +270,7 @@ async def test_invalid_canary_is_rejected_and_the_main_document_still_applies(kv
         assert config.last_error is None
 
 
-async def test_starts_from_the_cache_file_during_an_outage(
+async def test_hot_config_starts_from_the_cache_file_during_an_outage(
     endpoint: str, namespace: str, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "CACHED_START_SECONDS", 0.2)
@@ -295,7 +301,7 @@ async def test_starts_from_the_cache_file_during_an_outage(
             assert config.current.pool_size == 3
 
 
-async def test_promotion_during_an_outage_is_applied_after_reconnect(
+async def test_canary_promotion_during_an_outage_is_applied_after_reconnect(
     endpoint: str, namespace: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0.1)
@@ -319,7 +325,7 @@ async def test_promotion_during_an_outage_is_applied_after_reconnect(
         assert seen == [2]
 
 
-async def test_documents_survive_the_round_trip() -> None:
+async def test_write_document_and_read_document_round_trip_in_every_format() -> None:
     plain = {"a": [1, 2.5, True, "x"], "b": {"c d": {"e": "\\"}, "f": [{"g": 1}]}, "h": 1e300}
     for format in ("json", "yaml", "toml"):
         assert coerce_scalars(read_document(write_document(plain, format), format), {}) == plain  # type: ignore[arg-type]

@@ -77,7 +77,7 @@ def as_typed(value: object) -> str:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("key", ["c.json", "c.yaml", "c.toml", "tree"])
-async def test_every_editor_stores_the_value_that_was_meant(kv: Client, kvctl: Kvctl, key: str) -> None:
+async def test_every_config_editor_stores_values_with_their_intended_type(kv: Client, kvctl: Kvctl, key: str) -> None:
     rng = Random(key)
     is_tree = key == "tree"
     store = ConfigStore(kv, key, tree=is_tree)
@@ -99,7 +99,7 @@ async def test_every_editor_stores_the_value_that_was_meant(kv: Client, kvctl: K
 
 
 @pytest.mark.asyncio
-async def test_null_is_rejected_where_toml_would_turn_it_into_the_default(kv: Client, kvctl: Kvctl) -> None:
+async def test_config_set_rejects_null_in_toml(kv: Client, kvctl: Kvctl) -> None:
     await kv.put("c.toml", 'limit = 3\nnote = "x"\n')
     async with HotConfig(kv, "c.toml", model=Settings) as config:
         await schema_of(kv, "c.toml")
@@ -110,7 +110,7 @@ async def test_null_is_rejected_where_toml_would_turn_it_into_the_default(kv: Cl
 
 
 @pytest.mark.asyncio
-async def test_keys_with_dots_are_read_and_changed(kv: Client, kvctl: Kvctl) -> None:
+async def test_config_get_and_set_handle_keys_that_contain_dots(kv: Client, kvctl: Kvctl) -> None:
     await kv.put("c", '{"limits": {"api.example.com": 5}}')
     await kvctl("config", "set", "c", "limits.api.example.com=6", "--wait=0")
     assert (await kvctl("config", "get", "c", "limits.api.example.com")).strip() == "6"
@@ -130,7 +130,7 @@ def test_a_stored_nested_field_takes_precedence_over_a_key_with_dots() -> None:
 
 
 @pytest.mark.parametrize("fields", [{"timeout": "30"}, {"day": "31.1.2030"}, {"user": "7"}, {"address": "::1"}])
-def test_a_malformed_string_is_rejected_without_the_application(fields: dict[str, str]) -> None:
+def test_shared_schema_rejects_a_malformed_string_without_the_model(fields: dict[str, str]) -> None:
     (problem,) = problems(fields, Binding("c", Settings, "json").shared_schema())
     assert problem.startswith(f"{next(iter(fields))}: should be a")
 
@@ -153,7 +153,7 @@ def test_a_malformed_string_is_rejected_without_the_application(fields: dict[str
         (pydantic.IPvAnyAddress, "localhost", "::1"),
     ],
 )
-def test_a_typical_slip_is_rejected_without_the_application(kind: Any, wrong: Any, right: Any) -> None:
+def test_shared_schema_rejects_malformed_numbers_urls_dates_and_addresses(kind: Any, wrong: Any, right: Any) -> None:
     model = pydantic.create_model("Model", field=(kind, ...))
     schema = Binding("c", model, "json").shared_schema()
     (problem,) = problems({"field": wrong}, schema)
@@ -162,7 +162,7 @@ def test_a_typical_slip_is_rejected_without_the_application(kind: Any, wrong: An
     model.model_validate({"field": right})
 
 
-def test_strings_are_not_checked_for_a_model_with_its_own_parser() -> None:
+def test_shared_schema_skips_string_checks_for_a_model_with_its_own_parser() -> None:
     class Own(pydantic.BaseModel):
         timeout: Annotated[timedelta, pydantic.BeforeValidator(lambda text: 60 * int(text.removesuffix("m")))]
 
@@ -175,21 +175,21 @@ class Flags(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("user", ["+4915550100", "0123", "0x1f", "1_000", "no", "1.10", "22:30", "2030-01-31", "7"])
-def test_unquoted_ids_in_yaml_keep_their_spelling(user: str) -> None:
+def test_unquoted_flag_ids_in_yaml_keep_their_spelling(user: str) -> None:
     flag = f"{{enabled: true, deny: [{user}]}}"
     assert yaml.safe_load(flag)["deny"] != [user]
     flags = Binding("c", Flags, "yaml").read(raw_of(f"beta: {flag}\nnamed: {{x: {flag}}}", "yaml"))
     assert flags.beta.deny == flags.named["x"].deny == (user,)
 
 
-def test_a_typed_list_of_strings_keeps_its_trailing_zeros() -> None:
+def test_parse_value_keeps_trailing_zeros_in_a_list_of_strings() -> None:
     rules = rules_at(Binding("c", Flags, "yaml").shared_schema(), ("beta", "allow"))
     assert parse_value("[1.10]", rules, None) == ["1.10"]
     assert parse_value("[1.10]", [{"type": "array", "items": {"type": "number"}}], None) == [1.1]
 
 
 @pytest.mark.parametrize("listed", [str(USER), str(USER).upper(), USER.hex, f"{{{USER}}}", USER.urn])
-def test_a_listed_uuid_matches_in_any_spelling(listed: str) -> None:
+def test_flag_allow_and_deny_lists_match_a_uuid_in_any_spelling(listed: str) -> None:
     for user in (USER, str(USER), str(USER).upper(), listed):
         assert Flag(True, 0, allow=[listed]).enabled_for(user)
         assert not Flag(True, allow=[USER], deny=[listed]).enabled_for(user)

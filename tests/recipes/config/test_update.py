@@ -40,7 +40,9 @@ async def stored(kv: Client, key: str = "c") -> Any:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("tree", [False, True])
-async def test_twenty_concurrent_editors_lose_no_update(kv: Client, connect: Connect, tree: bool) -> None:
+async def test_concurrent_config_updates_of_different_fields_are_all_kept(
+    kv: Client, connect: Connect, tree: bool
+) -> None:
     clients = [await connect() for _ in range(4)]
     versions = await asyncio.gather(
         *(
@@ -64,7 +66,7 @@ async def test_twenty_concurrent_editors_lose_no_update(kv: Client, connect: Con
         ("c.toml", 'size = 2\nday = 2026-01-02\n\n[db]\npassword = "s3cret"\n'),
     ],
 )
-async def test_other_fields_stay_as_written(kv: Client, key: str, document: str) -> None:
+async def test_config_update_leaves_other_fields_as_written(kv: Client, key: str, document: str) -> None:
     await kv.put(key, document)
     config = HotConfig(kv, key, model=Settings)
     version = await config.update(size=3)
@@ -72,7 +74,7 @@ async def test_other_fields_stay_as_written(kv: Client, key: str, document: str)
     assert await config.update(size=3) == version
 
 
-def test_a_dict_changes_part_of_a_model_and_other_values_replace_the_field() -> None:
+def test_config_update_merges_a_dict_into_a_model_and_replaces_other_fields() -> None:
     before: Any = {"db": {"host": "a", "newer": 1}, "weights": {"a": 1}, "beta": {"allow": ["qa"], "newer": 2}}
     after: Any = Binding("c", Settings, "json").edit(
         before,
@@ -84,7 +86,9 @@ def test_a_dict_changes_part_of_a_model_and_other_values_replace_the_field() -> 
     assert (after["beta"]["allow"], after["beta"]["newer"]) == ([], 2)
 
 
-def test_what_is_not_stored_keeps_its_value_without_leaking_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_config_edit_keeps_unstored_defaults_without_storing_environment_values(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("PW", "s3cret")
     binding = Binding("c", Settings, "json")
     assert binding.edit({}, {"db.port": 2}, None) == {"db": {"host": "db", "port": 2}}
@@ -94,7 +98,7 @@ def test_what_is_not_stored_keeps_its_value_without_leaking_the_environment(monk
 
 
 @pytest.mark.asyncio
-async def test_an_invalid_update_stores_nothing(kv: Client) -> None:
+async def test_invalid_config_update_stores_nothing(kv: Client) -> None:
     config = HotConfig(kv, "c.toml", model=Settings)
     await kv.put("c.toml", "size = 2")
     for changes, reason in (
@@ -116,7 +120,7 @@ async def test_an_invalid_update_stores_nothing(kv: Client) -> None:
 
 
 @pytest.mark.asyncio
-async def test_an_update_reaches_the_canary_which_can_still_be_promoted(kv: Client) -> None:
+async def test_config_update_also_changes_the_canary_which_can_still_be_promoted(kv: Client) -> None:
     store = ConfigStore(kv, "c")
     await store.publish({"size": 1})
     async with HotConfig(kv, "c", model=Settings, labels={"zone": "a"}) as canary:
@@ -135,7 +139,7 @@ async def test_an_update_reaches_the_canary_which_can_still_be_promoted(kv: Clie
 
 
 @pytest.mark.asyncio
-async def test_targeted_instances_confirm_a_rollout(
+async def test_instances_targeted_by_a_canary_rollout_report_that_it_reached_them(
     kv: Client, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.config.hot_config.REACH_SECONDS", 0)
@@ -152,7 +156,7 @@ async def test_targeted_instances_confirm_a_rollout(
         assert not await kv.range("c@refused/", prefix=True)
 
 
-def test_blocking_code_updates_fields(endpoint: str, namespace: str) -> None:
+def test_blocking_hot_config_update_changes_nested_fields(endpoint: str, namespace: str) -> None:
     with (
         sync.Client(endpoint, namespace=namespace) as kv,
         sync.HotConfig(kv, "c", model=Settings, default=Settings(), tree=True) as config,

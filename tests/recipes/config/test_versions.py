@@ -42,7 +42,9 @@ class Newer(BaseModel):
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("options", [{"format": "json"}, {"format": "yaml"}, {"format": "toml"}, {"tree": True}])
-async def test_an_older_model_keeps_the_fields_of_a_newer_one(kv: Client, options: dict[str, Any]) -> None:
+async def test_config_publish_from_an_older_model_keeps_the_fields_of_a_newer_one(
+    kv: Client, options: dict[str, Any]
+) -> None:
     async with HotConfig(kv, "app", model=Newer, default=Newer(), **options) as newer:
         await newer.publish(Newer(rate=2, db=WeightedServer(weight=3)))
         async with HotConfig(kv, "app", model=Older, **options) as older:
@@ -55,7 +57,7 @@ async def test_an_older_model_keeps_the_fields_of_a_newer_one(kv: Client, option
             assert newer.current == Newer(limit=8, rate=2, db=WeightedServer(weight=3))
 
 
-def test_list_items_keep_unknown_fields_or_the_publish_is_rejected() -> None:
+def test_config_publish_keeps_unknown_fields_of_list_items_or_is_rejected() -> None:
     class Pool(BaseModel):
         servers: list[Server]
 
@@ -71,13 +73,13 @@ def test_list_items_keep_unknown_fields_or_the_publish_is_rejected() -> None:
         published("a", "c")
 
 
-def test_unknown_yaml_fields_stay_as_written() -> None:
+def test_binding_write_keeps_unknown_yaml_fields_as_written() -> None:
     stored = {b"": b"version: 1.10\ncountry: no\nzip: 01234\nquoted: '010'\n"}
     assert Binding("app", Server, "yaml").write(Server(), stored) == f"host: a\n{stored[b''].decode()}"
 
 
 @pytest.mark.asyncio
-async def test_a_model_that_forbids_extra_fields_repairs_typos_but_drops_no_known_field(kv: Client) -> None:
+async def test_strict_model_publish_drops_typos_but_no_field_of_another_version(kv: Client) -> None:
     class Strict(Older, extra="forbid"):
         pass
 
@@ -93,7 +95,7 @@ async def test_a_model_that_forbids_extra_fields_repairs_typos_but_drops_no_know
 
 
 @pytest.mark.asyncio
-async def test_the_stored_schema_knows_the_fields_of_every_version(kv: Client) -> None:
+async def test_stored_config_schema_merges_the_fields_of_every_model_version(kv: Client) -> None:
     class Renamed(BaseModel):
         maximum: int = 1000
 
@@ -113,7 +115,7 @@ async def test_the_stored_schema_knows_the_fields_of_every_version(kv: Client) -
 
 
 @pytest.mark.asyncio
-async def test_a_retired_field_is_no_longer_required_once_it_has_left_the_document(kv: Client) -> None:
+async def test_stored_schema_stops_requiring_a_retired_field_absent_from_the_document(kv: Client) -> None:
     class Retiring(Older):
         token: str
 
@@ -151,7 +153,7 @@ def _environment(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("_environment")
 @pytest.mark.parametrize("key", ["app", "app.yaml"])
-async def test_values_from_the_environment_are_neither_stored_nor_required(kv: Client, key: str) -> None:
+async def test_config_values_from_the_environment_are_neither_stored_nor_required(kv: Client, key: str) -> None:
     async with HotConfig(kv, key, model=FromEnvironment, default=FromEnvironment()) as config:
         await config.publish(FromEnvironment(pool=11, db={"host": "db1"}))
         await config.wait_for(lambda settings: settings.pool == 11, timeout=SECONDS)
@@ -167,7 +169,7 @@ async def test_values_from_the_environment_are_neither_stored_nor_required(kv: C
 
 
 @pytest.mark.usefixtures("_environment")
-def test_a_value_that_differs_from_the_environment_is_published_and_never_replaced_by_it() -> None:
+def test_binding_write_keeps_a_value_that_differs_from_the_environment() -> None:
     binding = Binding("app", FromEnvironment, "json")
     document = binding.write(FromEnvironment(token="shared"))
     assert json.loads(document) == {"token": "shared"}
@@ -175,7 +177,7 @@ def test_a_value_that_differs_from_the_environment_is_published_and_never_replac
 
 
 @pytest.mark.usefixtures("_environment")
-def test_a_plain_model_writes_its_constant_defaults_but_not_what_it_reads_from_the_environment() -> None:
+def test_binding_write_stores_constant_defaults_but_not_environment_defaults() -> None:
     class Plain(BaseModel):
         pool: int = 4
         tags: list[str] = Field(default_factory=list)
@@ -188,7 +190,9 @@ def test_a_plain_model_writes_its_constant_defaults_but_not_what_it_reads_from_t
 
 
 @pytest.mark.asyncio
-async def test_rejection_reports_are_bounded(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_config_store_keeps_only_the_newest_rejection_reports(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(reports, "REFUSALS_MAX", 3)
     await kv.put("app", "{")
     for number in range(5):

@@ -14,7 +14,7 @@ from tests.recipes.console.form_client import Form, FormClient
 pytestmark = pytest.mark.asyncio
 
 
-async def test_unknown_host_header_is_rejected(console: Console, ann: FormClient) -> None:
+async def test_console_rejects_an_unknown_host_header(console: Console, ann: FormClient) -> None:
     await ann.get("/", Host="somebody-elses.example")
     assert ann.status == 421
     assert "--allow-host somebody-elses.example" in ann.text
@@ -33,7 +33,7 @@ async def test_csp_forbids_external_resources_and_inline_scripts(ann: FormClient
     assert "HttpOnly" in ann.headers["Set-Cookie"]
 
 
-async def test_write_requires_xsrf_token_and_same_origin(kv: Client, ann: FormClient, namespace: str) -> None:
+async def test_console_write_requires_xsrf_token_and_same_origin(kv: Client, ann: FormClient, namespace: str) -> None:
     await kv.put("k", "one")
     await ann.get(f"/keys/edit?key={namespace}k")
     form = ann.form("/keys/edit")
@@ -80,7 +80,7 @@ async def test_read_only_console_rejects_writes(
     assert (await kv.get("k")).text == ("one" if reason else "two")  # type: ignore[union-attr]
 
 
-async def test_bad_urls_get_a_readable_error_page(ann: FormClient) -> None:
+async def test_console_shows_a_readable_error_page_for_a_bad_url(ann: FormClient) -> None:
     for path, status, words in (
         ("/nothing", 404, "Page not found"),
         ("/keys?key=a&revision=x", 400, "expected an integer"),

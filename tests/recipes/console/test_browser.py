@@ -72,7 +72,9 @@ def store(endpoint: str) -> Iterator[Client]:
         yield client
 
 
-def test_pages_update_live_and_keys_can_be_edited(browser: Browser, url: str, store: Client, namespace: str) -> None:
+def test_console_pages_update_live_and_keys_can_be_edited_in_a_browser(
+    browser: Browser, url: str, store: Client, namespace: str
+) -> None:
     store.put(f"{namespace}app", '{"size": 4}')
     browser.open(url)
     browser.see("Members", "leader")
@@ -127,7 +129,7 @@ def everything(node: EmbeddedNode, namespace: str) -> Iterator[Client]:
             yield kv
 
 
-def test_no_name_or_value_becomes_markup_or_widens_a_page(
+def test_console_never_renders_names_or_values_as_markup_or_widens_a_page(
     browser: Browser, console: Console, node: EmbeddedNode, everything: Client, namespace: str
 ) -> None:
     url = console(node.endpoint)
@@ -177,7 +179,7 @@ def test_no_name_or_value_becomes_markup_or_widens_a_page(
     assert browser.complaints() == []
 
 
-def test_a_failing_job_is_found_from_the_overview_and_cancelled(
+def test_console_overview_leads_to_a_failing_job_and_cancels_it(
     browser: Browser, url: str, endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
@@ -209,7 +211,7 @@ def test_a_failing_job_is_found_from_the_overview_and_cancelled(
 MARKUP = "return document.querySelectorAll('main img, main svg[onload], main [onerror]').length"
 
 
-def test_pages_show_what_programs_do_while_it_happens(
+def test_console_recipe_pages_update_live_in_a_browser(
     browser: Browser, console: Console, node: EmbeddedNode, namespace: str
 ) -> None:
     url = console(node.endpoint)
@@ -240,7 +242,7 @@ def test_pages_show_what_programs_do_while_it_happens(
     assert browser.complaints() == []
 
 
-def test_the_overview_leads_to_the_workers_and_to_draining(
+def test_console_overview_links_to_workers_and_to_draining_an_instance(
     browser: Browser, url: str, endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
@@ -272,7 +274,9 @@ class Settings(BaseModel):
     size: int = 1
 
 
-def test_overview_alerts_appear_and_clear(browser: Browser, url: str, store: Client, namespace: str) -> None:
+def test_console_overview_alerts_appear_and_clear_live(
+    browser: Browser, url: str, store: Client, namespace: str
+) -> None:
     shop = f"{namespace}shop/"
     kv = store.namespaced(shop)
     queue = Queue(kv, "mail", max_tries=1)
@@ -319,7 +323,9 @@ class DocumentedNginx(ServerProcess):
         return self.args
 
 
-def test_below_a_path_of_nginx(browser: Browser, console: Console, node: EmbeddedNode, namespace: str) -> None:
+def test_console_works_under_a_path_prefix_behind_nginx(
+    browser: Browser, console: Console, node: EmbeddedNode, namespace: str
+) -> None:
     program = installed("nginx") or pytest.skip("nginx is not installed")
     with DocumentedNginx(program, console(node.endpoint)) as nginx, Client(node.endpoint, timeout=30) as kv:
         browser.open(f"{nginx.client_url}/console")
@@ -335,7 +341,9 @@ def test_below_a_path_of_nginx(browser: Browser, console: Console, node: Embedde
         assert browser.complaints() == []
 
 
-def test_one_stream_serves_all_tabs(browser: Browser, console: Console, node: EmbeddedNode, namespace: str) -> None:
+def test_console_tabs_share_one_event_stream(
+    browser: Browser, console: Console, node: EmbeddedNode, namespace: str
+) -> None:
     """Browsers allow six connections to a server: with a stream for each tab the seventh would wait for ever."""
     url = console(node.endpoint)
     with Client(node.endpoint, timeout=30) as kv:
@@ -346,7 +354,7 @@ def test_one_stream_serves_all_tabs(browser: Browser, console: Console, node: Em
                 kv.put(f"{namespace}k", f"value {number}")
 
 
-def test_keyboard_focus_follows_navigation(browser: Browser, url: str, store: Client, namespace: str) -> None:
+def test_console_keyboard_focus_follows_navigation(browser: Browser, url: str, store: Client, namespace: str) -> None:
     store.put(f"{namespace}folder/key", "old")
     browser.open(f"{url}/keys?below={namespace}")
     with browser.far_away():
@@ -366,7 +374,7 @@ def test_keyboard_focus_follows_navigation(browser: Browser, url: str, store: Cl
     assert browser.focused == "<main>"
 
 
-def test_the_keyboard_stays_when_a_page_changes_around_it(
+def test_console_keeps_keyboard_focus_during_a_live_update(
     browser: Browser, url: str, store: Client, namespace: str
 ) -> None:
     store.put(f"{namespace}first key", "")
@@ -382,7 +390,7 @@ def test_the_keyboard_stays_when_a_page_changes_around_it(
     assert browser.focused == "Edit"
 
 
-def test_deleted_keys_come_back_on_a_phone(
+def test_console_undeletes_keys_at_phone_width(
     browser: Browser, console: Console, node: EmbeddedNode, namespace: str
 ) -> None:
     key = namespace + "long" * 30
@@ -397,7 +405,7 @@ def test_deleted_keys_come_back_on_a_phone(
         assert store.get(key).text == "precious"
 
 
-def test_the_menu_works_by_keyboard_on_a_phone(browser: Browser, url: str, namespace: str) -> None:
+def test_console_menu_works_by_keyboard_at_phone_width(browser: Browser, url: str, namespace: str) -> None:
     browser.open(f"{url}/services?in={namespace}", width=PHONE)
     assert not browser.find("//nav").is_displayed()
     browser.focus("Menu", within="header")

@@ -41,7 +41,7 @@ async def store(server: ServerProcess) -> AsyncIterator[Client]:
         yield client
 
 
-async def test_a_member_is_added_and_removed(root: FormClient) -> None:
+async def test_console_adds_and_removes_a_cluster_member(root: FormClient) -> None:
     await root.get("/members")
     peer = f"http://127.0.0.1:{free_port()}"
     form = next(form for form in root.forms("/members") if "member" not in form.fields)
@@ -60,7 +60,7 @@ async def test_a_member_is_added_and_removed(root: FormClient) -> None:
     assert "not started yet" not in root.text
 
 
-async def test_defragment_compact_and_snapshot_download(root: FormClient, store: Client) -> None:
+async def test_console_defragments_compacts_and_downloads_a_valid_snapshot(root: FormClient, store: Client) -> None:
     first = (await store.put("k", "1")).revision
     newest_revision = (await store.put("k", "2")).revision
     await root.get("/members")
@@ -79,7 +79,7 @@ async def test_defragment_compact_and_snapshot_download(root: FormClient, store:
     assert hashlib.sha256(copy[:-DIGEST_BYTES]).digest() == copy[-DIGEST_BYTES:]
 
 
-async def test_search_is_paginated(root: FormClient, store: Client) -> None:
+async def test_console_key_search_is_paginated(root: FormClient, store: Client) -> None:
     for start in range(0, 300, 100):
         await store.txn(
             then=[Put(f"many/{number:03d}", f"value of <b>{number}</b>") for number in range(start, start + 100)]
@@ -97,7 +97,7 @@ async def test_search_is_paginated(root: FormClient, store: Client) -> None:
     assert root.links("/keys?key=many/") == ["/keys?key=many/007"]
 
 
-async def test_users_and_roles_can_be_managed_before_auth_is_enabled(root: FormClient) -> None:
+async def test_console_manages_users_and_roles_before_auth_is_enabled(root: FormClient) -> None:
     await root.get("/users")
     assert "First create a user root" in root.text
     for fields in (

@@ -50,7 +50,7 @@ def is_there(address: str) -> bool:
     return True
 
 
-def test_the_console_comes_and_goes_with_the_node() -> None:
+def test_console_flag_serves_a_console_that_exits_with_its_node() -> None:
     with NodeProcess(args=["--console", "--console-listen=127.0.0.1:0"]) as node:
         address = address_of(node)
         assert get(address, "/keys")[0] == 200
@@ -94,7 +94,7 @@ def test_missing_client_certificate_error_names_the_flag(tmp_path: Path) -> None
         assert get(address_of(node), "/")[0] == 200
 
 
-def test_browsers_may_be_served_over_tls(tmp_path: Path, node: EmbeddedNode) -> None:
+def test_console_serves_https_with_secure_cookies(tmp_path: Path, node: EmbeddedNode) -> None:
     ca = TestAuthority(tmp_path)
     pair = ca.server()
     flags = ["--listen=127.0.0.1:0", f"--cert-file={pair.cert}", f"--key-file={pair.key}", "--open=false"]
@@ -121,7 +121,7 @@ def test_browsers_may_be_served_over_tls(tmp_path: Path, node: EmbeddedNode) -> 
         (["--cert-file=missing.crt", "--key-file=missing.key"], "missing.crt: no such file or directory"),
     ],
 )
-def test_unusable_certificate_is_reported(flags: list[str], words: str) -> None:
+def test_console_exits_with_an_error_for_an_unusable_certificate(flags: list[str], words: str) -> None:
     command = [sys.executable, "-m", "recipes.ctl", "console", "--listen=127.0.0.1:0", *flags]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS_MAX)
     assert ended.returncode != 0

@@ -18,7 +18,9 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 LEAP_DAY = "0 3 29 2 *"
 
 
-def test_a_job_is_run_now_and_its_traceback_is_shown(browser: Browser, url: str, endpoint: str, namespace: str) -> None:
+def test_console_run_now_triggers_a_cron_job_and_shows_its_traceback(
+    browser: Browser, url: str, endpoint: str, namespace: str
+) -> None:
     svc = sync.Service("shop", endpoints=endpoint, namespace=namespace, ttl=60)
 
     @svc.cron(LEAP_DAY, zone="Europe/Berlin")

@@ -39,7 +39,7 @@ async def test_undelete_restores_only_the_previewed_keys(ann: FormClient, kv: Cl
     assert found == {key: key for key in HOSTILE} | {b"theirs": b"newer"}
 
 
-async def test_older_deletions_are_paginated(
+async def test_console_paginates_older_deletions(
     ann: FormClient, kv: Client, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deleted, "DELETIONS", 1)

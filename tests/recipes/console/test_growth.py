@@ -58,7 +58,7 @@ async def warnings(endpoint: str, *arguments: str) -> str:
         ("topics", "topics.dead/orders/billing/{:08x}-1", "keeps 20 dead letters forever"),
     ],
 )
-async def test_unbounded_retention_causes_a_warning(
+async def test_console_and_kvctl_warn_about_unbounded_retention(
     kv: Client, ann: FormClient, endpoint: str, namespace: str, command: str, key: str, finding: str
 ) -> None:
     await kv.put("topics.groups/orders/billing/shards/0", '{"offset": 1, "tries": {}}')
@@ -72,7 +72,7 @@ async def test_unbounded_retention_causes_a_warning(
 
 
 @pytest.mark.asyncio
-async def test_an_abandoned_group_is_pointed_out_with_a_command_that_works(
+async def test_abandoned_consumer_group_warning_suggests_a_command_that_clears_it(
     kv: Client, ann: FormClient, endpoint: str, namespace: str
 ) -> None:
     topic, path = Topic(kv, "orders"), f"/?in={namespace}"
@@ -88,7 +88,7 @@ async def test_an_abandoned_group_is_pointed_out_with_a_command_that_works(
     await overview(ann, "has no member", has=False, path=path)
 
 
-def test_a_small_lag_counts_once_it_is_a_day_old() -> None:
+def test_memberless_group_with_a_small_lag_is_reported_only_after_a_day() -> None:
     cases = [(Lag(1, 7), 3600), (Lag(1, 7), 90_000), (Lag(), 90_000)]
     assert [len(list(growth.of_memberless_group("", "t", "g", *case))) for case in cases] == [0, 1, 0]
 
@@ -104,7 +104,9 @@ def test_a_small_lag_counts_once_it_is_a_day_old() -> None:
         (5000, 80, None, 500),
     ],
 )
-def test_when_history_is_checked(revision: int, used: int, report: SpaceReport | None, expected: int) -> None:
+def test_overdue_revision_depends_on_revision_count_usage_and_space_policy(
+    revision: int, used: int, report: SpaceReport | None, expected: int
+) -> None:
     assert overdue_revision(revision, used, 100, report, raft_index=2 * revision) == expected
 
 
@@ -123,7 +125,7 @@ RESTORED = 10**13
         (5000, 80, None, RESTORED + 2000),
     ],
 )
-def test_revisions_skipped_by_a_restore_are_not_history(
+def test_overdue_revision_ignores_revisions_skipped_by_a_restore(
     written: int, used: int, report: SpaceReport | None, expected: int
 ) -> None:
     assert overdue_revision(RESTORED + written, used, 100, report, raft_index=written + written // 5) == expected
@@ -159,7 +161,7 @@ async def fill_up(kv: Client) -> None:
 @pytest.mark.asyncio
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", ["genuine", "--space-policy=etcd"])
-async def test_a_cluster_that_never_compacts_and_then_is_full(kind: str) -> None:
+async def test_console_warns_of_a_never_compacted_cluster_and_then_of_a_full_one(kind: str) -> None:
     server = server_of(kind)
     async with looking_at(server) as (kv, ann):
         assert await warnings(server.endpoint, "endpoint", "status") == ""
@@ -176,7 +178,7 @@ async def test_a_cluster_that_never_compacts_and_then_is_full(kind: str) -> None
 
 @pytest.mark.asyncio
 @pytest.mark.processes
-async def test_a_default_kvserver_reports_pressure_and_an_alarm_that_clears() -> None:
+async def test_console_reports_space_pressure_and_a_self_clearing_alarm_on_kvserver() -> None:
     server = server_of("--space-policy=auto")
     async with looking_at(server) as (kv, ann):
         for _ in range(2 * MANY):
@@ -196,7 +198,7 @@ async def test_a_default_kvserver_reports_pressure_and_an_alarm_that_clears() ->
 
 @pytest.mark.asyncio
 @pytest.mark.processes
-async def test_a_small_disk_and_a_full_one_are_reported() -> None:
+async def test_endpoint_status_warns_about_a_small_disk_and_a_full_disk() -> None:
     with small_disk(30_000_000) as disk:
         server = NodeProcess(data_dir=disk / "data")
         async with looking_at(server) as (kv, ann):

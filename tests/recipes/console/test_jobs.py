@@ -22,7 +22,7 @@ async def fail(job) -> None:
             raise OSError(MARKUP)
 
 
-async def test_jobs_are_paged_and_filtered(kv: Client, ann: FormClient, namespace: str) -> None:
+async def test_console_paginates_jobs_and_filters_them_by_state(kv: Client, ann: FormClient, namespace: str) -> None:
     queue = Queue(kv, "mail")
     await queue.put_many([f"letter-{number}." for number in range(100)])
     await queue.put("the last letter")
@@ -43,7 +43,7 @@ async def test_jobs_are_paged_and_filtered(kv: Client, ann: FormClient, namespac
         assert ann.status == 400
 
 
-async def test_job_shows_its_traceback_as_text_and_is_cancelled_after_a_confirmation(
+async def test_job_page_escapes_the_traceback_and_cancels_after_confirmation(
     kv: Client, ann: FormClient, endpoint: str, namespace: str
 ) -> None:
     queue = Queue(kv, "mail", retry_delay=3600)
@@ -75,7 +75,9 @@ async def test_job_shows_its_traceback_as_text_and_is_cancelled_after_a_confirma
     revoke_all(endpoint)  # the receipt would outlast the test
 
 
-async def test_a_job_id_may_have_spaces_or_be_pasted_with_them(kv: Client, ann: FormClient, namespace: str) -> None:
+async def test_job_page_finds_an_id_that_has_spaces_or_is_pasted_with_them(
+    kv: Client, ann: FormClient, namespace: str
+) -> None:
     queue = Queue(kv, "mail")
     await queue.put("the padded letter", id="7 ")
     await queue.put("the plain letter", id="7")
@@ -84,7 +86,7 @@ async def test_a_job_id_may_have_spaces_or_be_pasted_with_them(kv: Client, ann: 
         assert value in ann.text
 
 
-async def test_topic_shows_tracebacks_as_text(kv: Client, ann: FormClient, namespace: str) -> None:
+async def test_topic_page_shows_tracebacks_html_escaped(kv: Client, ann: FormClient, namespace: str) -> None:
     topic = Topic(kv, "orders")
     await topic.publish("bad")
     async with topic.consume("billing", shards=1, replay=True, max_tries=2, retry_delay=0) as group:

@@ -38,7 +38,7 @@ async def test_overview_shows_cluster_health(ann: FormClient, top: str) -> None:
     assert "Everything" not in ann.body
 
 
-async def test_tree_opens_at_the_page_of_the_selected_key(kv: Client, ann: FormClient, top: str) -> None:
+async def test_console_key_tree_opens_at_the_page_of_the_selected_key(kv: Client, ann: FormClient, top: str) -> None:
     names = [f"{number:03}/x" for number in range(250)]
     for start in range(0, len(names), 100):
         await kv.txn(then=[Put(name, "") for name in names[start : start + 100]])
@@ -49,7 +49,7 @@ async def test_tree_opens_at_the_page_of_the_selected_key(kv: Client, ann: FormC
     assert "000/ 1 001/ 1" in ann.text
 
 
-async def test_keys_and_values_are_html_escaped(kv: Client, ann: FormClient, top: str) -> None:
+async def test_console_html_escapes_keys_and_values(kv: Client, ann: FormClient, top: str) -> None:
     for name in HOSTILE:
         await kv.put(name, name)
     page = await ann.get(f"/keys?below={quote(top)}")
@@ -67,7 +67,7 @@ async def test_keys_and_values_are_html_escaped(kv: Client, ann: FormClient, top
         assert "The value is unchanged" in ann.text
 
 
-async def test_edit_is_previewed_before_it_is_written(kv: Client, ann: FormClient, top: str) -> None:
+async def test_console_previews_a_key_edit_before_writing_it(kv: Client, ann: FormClient, top: str) -> None:
     lease = await kv.grant_lease(600)
     before = await kv.put("app", '{"size": 4, "name": "x"}', lease=lease)
     await ann.get(f"/keys?key={top}app")
@@ -85,7 +85,7 @@ async def test_edit_is_previewed_before_it_is_written(kv: Client, ann: FormClien
     await kv.revoke_lease(lease)
 
 
-async def test_concurrent_edit_shows_a_conflict(kv: Client, ann: FormClient, top: str) -> None:
+async def test_console_shows_a_conflict_for_a_concurrent_key_edit(kv: Client, ann: FormClient, top: str) -> None:
     await kv.put("app", "one")
     await ann.get(f"/keys/edit?key={top}app")
     await ann.send(ann.form("/keys/edit"), value="mine", step="review")
@@ -99,7 +99,7 @@ async def test_concurrent_edit_shows_a_conflict(kv: Client, ann: FormClient, top
     assert (await kv.get("app")).text == "mine"  # type: ignore[union-attr]
 
 
-async def test_review_warns_about_invalid_syntax(kv: Client, ann: FormClient, top: str) -> None:
+async def test_console_edit_preview_warns_about_invalid_syntax(kv: Client, ann: FormClient, top: str) -> None:
     await kv.put("a", '{"size": 4}')
     await kv.put("b.yaml", "size: 4")
     for name, text in (("a", '{"size": '), ("b.yaml", "size: [")):
@@ -109,7 +109,7 @@ async def test_review_warns_about_invalid_syntax(kv: Client, ann: FormClient, to
         assert "Write anyway" in ann.text
 
 
-async def test_old_version_of_a_deleted_key_can_be_restored(kv: Client, ann: FormClient, top: str) -> None:
+async def test_console_restores_an_old_version_of_a_deleted_key(kv: Client, ann: FormClient, top: str) -> None:
     first = await kv.put("app", "one")
     await kv.put("app", "two")
     await kv.delete("app")
@@ -123,7 +123,7 @@ async def test_old_version_of_a_deleted_key_can_be_restored(kv: Client, ann: For
     assert (await kv.get("app")).text == "one"  # type: ignore[union-attr]
 
 
-async def test_binary_values_are_edited_as_hex_and_line_endings_are_preserved(
+async def test_console_edits_binary_values_as_hex_and_preserves_line_endings(
     kv: Client, ann: FormClient, top: str
 ) -> None:
     await kv.put("bytes", b"\x00\xff")
@@ -140,7 +140,7 @@ async def test_binary_values_are_edited_as_hex_and_line_endings_are_preserved(
     assert (await kv.get("lines")).value == b"a\r\nc\r\n"  # type: ignore[union-attr]
 
 
-async def test_key_can_be_created_and_deleted(kv: Client, ann: FormClient, top: str) -> None:
+async def test_console_creates_and_deletes_a_key(kv: Client, ann: FormClient, top: str) -> None:
     await ann.get(f"/keys/edit?below={top}")
     await ann.send(ann.form("/keys/edit"), name="", value="x", step="review")
     assert "Enter a name for the key" in ann.text
@@ -156,7 +156,7 @@ async def test_key_can_be_created_and_deleted(kv: Client, ann: FormClient, top: 
     assert await kv.get("new") is None
 
 
-async def test_versions_go_back_to_the_compaction(kv: Client) -> None:
+async def test_key_version_history_pages_back_to_the_compact_revision(kv: Client) -> None:
     revisions = []
     for value in ("a", "b", None, "c", "d", None):
         revisions.append((await (kv.delete("k") if value is None else kv.put("k", value))).revision)

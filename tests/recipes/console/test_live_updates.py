@@ -23,7 +23,7 @@ from tests.recipes.console.form_client import FormClient
 pytestmark = pytest.mark.asyncio
 
 
-async def test_change_during_rendering_triggers_an_update(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_change_during_page_rendering_triggers_a_live_update(kv: Client, endpoint: str, namespace: str) -> None:
     await kv.put("k", "apricot")
     readings = 0
 
@@ -60,7 +60,7 @@ async def test_live_pages_report_an_outage_immediately(kv: Client, endpoint: str
         await visitors.close()
 
 
-async def test_the_overview_says_in_its_headline_that_the_cluster_is_unreachable(
+async def test_console_overview_headline_reports_an_unreachable_cluster(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with EmbeddedNode() as node, Console(Connection((node.endpoint,), timeout=600), Options(port=0)) as console:

@@ -17,7 +17,9 @@ from recipes.errors import DeadlineExceededError
 pytestmark = pytest.mark.asyncio
 
 
-async def test_leader_is_known_without_the_member_list(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_console_monitor_knows_the_leader_without_the_member_list(
+    endpoint: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def members(self: Cluster, *, timeout: float | None = None) -> None:
         raise DeadlineExceededError("too slow")
 
@@ -33,7 +35,9 @@ async def test_leader_is_known_without_the_member_list(endpoint: str, monkeypatc
         await monitor.close()
 
 
-async def test_no_page_is_served_before_the_first_poll(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_console_accepts_connections_only_after_its_first_member_poll(
+    endpoint: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     steps, start = [], Monitor.start
 
     async def poll(monitor: Monitor) -> None:

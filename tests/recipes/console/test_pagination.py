@@ -37,7 +37,9 @@ async def follow(ann: FormClient, page: str, label: str) -> str:
         ("/work?pool=p&", "work/p/workers/row{:03}"),
     ],
 )
-async def test_every_row_is_on_one_page(kv: Client, ann: FormClient, namespace: str, path: str, key: str) -> None:
+async def test_console_pagination_shows_each_row_on_exactly_one_page(
+    kv: Client, ann: FormClient, namespace: str, path: str, key: str
+) -> None:
     await fill(kv, map(key.format, range(103)))
     first = await ann.get(f"{path}in={quote(namespace)}")
     assert rows(ann) == list(range(100))
@@ -48,7 +50,7 @@ async def test_every_row_is_on_one_page(kv: Client, ann: FormClient, namespace: 
     assert rows(ann) == [100, 101, 102]
 
 
-async def test_dead_letters_of_a_later_page_can_be_dropped(kv: Client, ann: FormClient, namespace: str) -> None:
+async def test_console_drops_dead_letters_from_a_later_page(kv: Client, ann: FormClient, namespace: str) -> None:
     for number in range(102):
         await kv.put(f"queues/mail/dead/100/{number:03}", f"row{number:03}")
     await follow(ann, await ann.get(f"/queues?queue=mail&in={quote(namespace)}"), "Next")

@@ -39,7 +39,12 @@ def worker(endpoint: str, namespace: str) -> Iterator[None]:
             process.kill()
 
 
-def test_a_queue_is_found_paused_and_resumed(browser: Browser, url: str, endpoint: str, namespace: str) -> None:  # noqa: F811
+def test_console_flags_a_queue_without_a_worker_and_pauses_and_resumes_it(
+    browser: Browser,  # noqa: F811
+    url: str,  # noqa: F811
+    endpoint: str,
+    namespace: str,
+) -> None:
     with Client(endpoint, namespace=namespace, timeout=60) as kv:
         queue = Queue(kv, "shop.mail")
 

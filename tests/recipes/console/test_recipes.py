@@ -61,7 +61,7 @@ def look(ann: FormClient, namespace: str) -> Open:
     return look
 
 
-async def test_every_page_has_an_empty_state(look: Open) -> None:
+async def test_every_console_recipe_page_has_an_empty_state(look: Open) -> None:
     for path, words in (
         ("/services", "No service is registered here"),
         ("/locks", "No locks are held"),
@@ -75,7 +75,9 @@ async def test_every_page_has_an_empty_state(look: Open) -> None:
         assert words in await look(path)
 
 
-async def test_the_overview_says_what_needs_attention(kv: Client, ann: FormClient, look: Open, namespace: str) -> None:
+async def test_console_overview_alerts_on_dead_letters_and_services_that_are_not_up(
+    kv: Client, ann: FormClient, look: Open, namespace: str
+) -> None:
     queue = Queue(kv, "mail", max_tries=1)
     await queue.put("to ada")
     async with (
@@ -90,7 +92,9 @@ async def test_the_overview_says_what_needs_attention(kv: Client, ann: FormClien
         assert "1 service, 1 instance 1 queue" in page
 
 
-async def test_pages_name_the_namespaces_of_applications(endpoint: str, ann: FormClient, look: Open) -> None:
+async def test_console_pages_list_the_namespaces_that_applications_use(
+    endpoint: str, ann: FormClient, look: Open
+) -> None:
     async with (
         Client(endpoint, namespace="0-shop/", timeout=SECONDS) as shop,  # pages name the first ones of all tests'
         Registry(shop).register("web", "10.0.0.5:80", ttl=600),
@@ -136,7 +140,7 @@ async def test_services_page_shows_instances_and_their_status(kv: Client, look: 
         assert "of 10 min left" in page
 
 
-async def test_instance_can_be_drained_and_undrained(kv: Client, ann: FormClient, look: Open) -> None:
+async def test_console_drains_and_undrains_a_service_instance(kv: Client, ann: FormClient, look: Open) -> None:
     async with Registry(kv).register("web", "10.0.0.5:80", instance_id="a", ttl=600) as registration:
         await look("/services", service="web")
         await ann.send(ann.form("/services"), status="draining")
@@ -158,7 +162,7 @@ async def test_instance_can_be_drained_and_undrained(kv: Client, ann: FormClient
         assert ann.status == 400
 
 
-async def test_status_change_reports_an_outdated_library(
+async def test_console_drain_reports_an_instance_with_an_outdated_library(
     kv: Client, endpoint: str, namespace: str, released_code: Path, ann: FormClient, look: Open
 ) -> None:
     program = (
@@ -260,7 +264,7 @@ async def test_queues_page_shows_and_drops_dead_letters(kv: Client, ann: FormCli
         assert (await queue.stats()).ready == 2
 
 
-async def test_dead_letters_of_a_consumer_group(kv: Client, look: Open) -> None:
+async def test_topics_page_shows_the_dead_letters_of_a_consumer_group(kv: Client, look: Open) -> None:
     orders = Topic(kv, "orders")
     await orders.publish("order <1>")
     async with orders.consume("billing", shards=1, tries=1, ttl=600) as group:
@@ -270,7 +274,7 @@ async def test_dead_letters_of_a_consumer_group(kv: Client, look: Open) -> None:
     assert re.search(row, await look("/topics", topic="orders"))
 
 
-async def test_inboxes_are_shown_with_their_pool_and_not_as_queues(
+async def test_console_shows_worker_inboxes_with_their_pool_and_not_as_queues(
     kv: Client, look: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.inventory.queues.PAGE_KEYS", 2)
@@ -287,7 +291,7 @@ async def test_inboxes_are_shown_with_their_pool_and_not_as_queues(
 
 
 @pytest.mark.parametrize("first_is", ["published", "put"])
-async def test_a_rejected_configuration_shows_what_processes_use(
+async def test_config_page_shows_a_rejected_version_and_the_one_that_processes_kept(
     kv: Client, look: Open, monkeypatch: pytest.MonkeyPatch, first_is: str
 ) -> None:
     store = ConfigStore(kv, "config/app", secrets=[("pin",)])
@@ -311,7 +315,7 @@ async def test_a_rejected_configuration_shows_what_processes_use(
     assert "987654" not in page
 
 
-async def test_a_canary_rollout_shows_no_secrets(kv: Client, look: Open) -> None:
+async def test_config_page_hides_the_secrets_of_a_canary_rollout(kv: Client, look: Open) -> None:
     store = ConfigStore(kv, "config/app", secrets=[("pin",)])
     await store.publish({"pin": "old-pin"})
     await store.stage({"pin": "new-pin"}, percent=10)
@@ -328,7 +332,7 @@ async def test_cron_page_shows_exit_codes_and_output(kv: Client, look: Open) -> 
     assert "disk full" in await look("/timetables", job="backup", run=first)
 
 
-async def test_a_missed_run_is_shown(kv: Client, look: Open, namespace: str) -> None:
+async def test_console_shows_a_missed_cron_run(kv: Client, look: Open, namespace: str) -> None:
     await kv.put("fires.last/backup", "2026-01-01T03:00:00Z")
     await kv.put("fires/backup/2026-01-02T03:00:00Z", "- - missed")
     assert f"The last run of backup of {namespace} was missed" in await look("/")
@@ -375,7 +379,7 @@ class Flags:
     more: dict[str, Flag] = field(default_factory=dict)
 
 
-async def test_a_flag_has_a_switch_and_a_percentage(
+async def test_config_page_toggles_a_feature_flag_and_sets_its_percentage(
     kv: Client, ann: FormClient, look: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.console.pages.configurations.REFUSAL_SECONDS", 0.001)
@@ -396,7 +400,7 @@ async def test_a_flag_has_a_switch_and_a_percentage(
         assert ann.status == 404
 
 
-async def test_config_can_be_published_staged_and_rolled_back(kv: Client, ann: FormClient, look: Open) -> None:
+async def test_console_publishes_stages_and_rolls_back_a_config(kv: Client, ann: FormClient, look: Open) -> None:
     store = ConfigStore(kv, "config/app")
     first = await store.publish('{"size": 1}', who="ann", why="begin")
     assert "config/app" in await look("/configurations")

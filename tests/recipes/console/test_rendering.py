@@ -32,13 +32,13 @@ def test_single_line_json_round_trips_through_pretty_print(document: object, sty
 
 
 @given(st.binary(), st.binary())
-def test_any_key_round_trips_through_a_url(key: bytes, other: bytes) -> None:
+def test_any_key_round_trips_through_a_console_url(key: bytes, other: bytes) -> None:
     found = Query(address("/keys", {"key": key, "other": other}).partition("?")[2])
     assert (found.raw("key"), found.raw("other")) == (key, other)
 
 
 @given(st.binary())
-def test_every_value_can_be_shown(value: bytes) -> None:
+def test_console_renders_any_value_as_printable_text(value: bytes) -> None:
     shown = values.show(value)
     assert shown.html.replace("\n", "").replace("\t", "").isprintable()
     if shown.can_edit:
@@ -47,7 +47,7 @@ def test_every_value_can_be_shown(value: bytes) -> None:
         )
 
 
-def test_what_kubernetes_stores_is_shown_as_fields() -> None:
+def test_console_shows_a_kubernetes_protobuf_value_as_fields() -> None:
     message = values.KUBERNETES + b"\x0a\x09\x0a\x02v1\x12\x03Pod\x12\x02\x08\x01"
     shown = values.show(message)
     assert (shown.kind, shown.text) == ("protobuf", '1:\n  1: "v1"\n  2: "Pod"\n2:\n  1: 1')
@@ -61,7 +61,7 @@ def luminance(colour: str) -> float:
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_text_contrast_meets_wcag_aa(scheme: str) -> None:
+def test_console_text_contrast_meets_wcag_aa(scheme: str) -> None:
     """Level AA of WCAG 2 asks for 4.5 to 1."""
     light, _, dark = (FOLDER / "static" / "console.css").read_text().partition("@media (prefers-color-scheme: dark)")
     colours = dict(re.findall(r"--([\w-]+): (#[0-9a-f]{6})", light))

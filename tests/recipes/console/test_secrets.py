@@ -98,7 +98,7 @@ async def store_schema(kv: Client, key: str, model: type[pydantic.BaseModel] = S
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("key", "tree"), [*((key, "") for key in DOCUMENTS), ("app", "yes")])
-async def test_no_output_shows_the_password(
+async def test_config_secret_appears_in_no_kvctl_output_console_page_or_log(
     kv: Client, operator: Operator, caplog: pytest.LogCaptureFixture, tmp_path: Path, key: str, tree: str
 ) -> None:
     caplog.set_level(logging.DEBUG, "recipes")
@@ -164,7 +164,7 @@ async def test_no_output_shows_the_password(
     assert PASSWORD not in caplog.text
 
 
-async def test_a_field_is_secret_if_only_one_old_version_says_so(kv: Client, operator: Operator) -> None:
+async def test_config_field_is_hidden_if_only_one_old_version_marks_it_secret(kv: Client, operator: Operator) -> None:
     await ConfigStore(kv, "app", secrets=[("pin",)]).publish({"pin": "old"})
     for number in range(12):  # more than a page of the history
         await ConfigStore(kv, "app", secrets=[]).publish({"pin": f"{PASSWORD}-{number}"})
@@ -173,7 +173,7 @@ async def test_a_field_is_secret_if_only_one_old_version_says_so(kv: Client, ope
     assert PASSWORD not in repr(await ConfigStore(kv, "app").history())
 
 
-async def test_a_field_stays_secret_when_another_model_replaces_the_schema(kv: Client, operator: Operator) -> None:
+async def test_config_field_stays_secret_when_another_model_replaces_the_schema(kv: Client, operator: Operator) -> None:
     await kv.put("app", json.dumps({"db": {"password": PASSWORD}, "beta": {"enabled": True, "allow": [PASSWORD]}}))
     await store_schema(kv, "app")
     await store_schema(kv, "app", PlainSettings)

@@ -63,7 +63,7 @@ async def sign_in(url: str, user: str) -> FormClient:
     return person
 
 
-async def test_every_page_requires_sign_in(url: str) -> None:
+async def test_every_console_page_requires_sign_in_when_auth_is_enabled(url: str) -> None:
     stranger = FormClient(url)
     for path in ("/", "/keys", "/keys?key=secret", "/services", "/locks", "/members", "/users", "/search?for=a"):
         await stranger.get(path)
@@ -75,7 +75,7 @@ async def test_every_page_requires_sign_in(url: str) -> None:
     assert stranger.path == "/"
 
 
-async def test_pages_respect_the_roles_of_the_user(url: str) -> None:
+async def test_console_pages_show_only_keys_that_the_users_roles_may_read(url: str) -> None:
     root, ann, bob = await asyncio.gather(*(sign_in(url, user) for user in ("root", "ann", "bob")))
     assert "secret" in root.text
     for person in (ann, bob):
@@ -100,7 +100,7 @@ async def test_pages_respect_the_roles_of_the_user(url: str) -> None:
     assert "Cannot read" in root.text
 
 
-async def test_cancelling_a_job_takes_write_access_to_its_queue(url: str, guarded: ServerProcess) -> None:
+async def test_console_job_cancel_requires_write_access_to_the_queue(url: str, guarded: ServerProcess) -> None:
     async with Client(guarded.endpoint, user="ann", password="ann's", namespace="app/", timeout=30) as kv:
         await Queue(kv, "exports").put("report", id="7")
     for user, outcome in (("bob", "Permission denied"), ("ann", "was waiting, and is removed")):
@@ -111,7 +111,7 @@ async def test_cancelling_a_job_takes_write_access_to_its_queue(url: str, guarde
         assert outcome in person.text
 
 
-async def test_form_input_survives_signing_in_again(url: str, guarded: ServerProcess) -> None:
+async def test_console_form_input_survives_signing_in_again(url: str, guarded: ServerProcess) -> None:
     ann = await sign_in(url, "ann")
     await ann.get("/keys/edit?key=app/greeting")
     form = ann.form("/keys/edit")
@@ -129,7 +129,7 @@ async def test_form_input_survives_signing_in_again(url: str, guarded: ServerPro
         assert (await kv.get("app/greeting")).text == "typed <b>before</b>"  # type: ignore[union-attr]
 
 
-async def test_expired_token_is_renewed(url: str, guarded: ServerProcess) -> None:
+async def test_console_renews_an_expired_auth_token(url: str, guarded: ServerProcess) -> None:
     ann = await sign_in(url, "ann")
     await asyncio.to_thread(guarded.stop)
     await asyncio.to_thread(guarded.start)  # it keeps its tokens in memory
@@ -152,7 +152,7 @@ async def test_recipe_pages_are_limited_to_readable_namespaces(url: str, guarded
         assert "ann holds" in ann.text
 
 
-async def test_signing_in_below_a_path_stays_there(url: str) -> None:
+async def test_console_sign_in_redirect_and_cookie_keep_the_path_prefix(url: str) -> None:
     ann = FormClient(url)
     proxy = {"X-Forwarded-Prefix": "/console", "X-Forwarded-Proto": "https"}
     await ann.get("/keys?key=app/greeting", **proxy)
@@ -162,7 +162,9 @@ async def test_signing_in_below_a_path_stays_there(url: str) -> None:
     assert {"Path=/console/", "Secure"} <= set(answer.headers["Set-Cookie"].split("; "))
 
 
-async def test_catalog_respects_current_permissions(guarded: ServerProcess, namespace: str) -> None:
+async def test_console_catalog_drops_namespaces_that_the_user_may_no_longer_read(
+    guarded: ServerProcess, namespace: str
+) -> None:
     name = namespace.rstrip("/")  # of the user and the role; a second try has another
     async with Client(guarded.endpoint, user="root", password="root's", timeout=30) as root:
         await root.auth.add_role(name)

@@ -62,7 +62,7 @@ def team(cluster: GuardedCluster) -> Iterator[GuardedCluster]:  # noqa: F811
 
 
 @pytest.mark.slow
-def test_commands_list_what_the_role_may_read(team: GuardedCluster) -> None:
+def test_kvctl_lists_only_the_recipes_that_the_role_may_read(team: GuardedCluster) -> None:
     for recipe, command, _ in LISTS:
         if command is not None:
             listed, _ = team.run(f"{command} -w json", user="team")
@@ -73,7 +73,7 @@ def test_commands_list_what_the_role_may_read(team: GuardedCluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.asyncio
-async def test_pages_list_what_the_role_may_read(team: GuardedCluster) -> None:
+async def test_console_lists_only_the_recipes_that_the_role_may_read(team: GuardedCluster) -> None:
     async with Console(Connection((team.endpoint,), timeout=60), Options(port=0)) as console:
         ann = FormClient(console.url)
         await ann.get("/")

@@ -22,7 +22,7 @@ def expected(keys: list[bytes], below: bytes) -> list[Entry]:
     return [Entry(below + name, name, count) for name, count in found.items()]
 
 
-async def test_levels_match_a_plain_listing(kv: Client) -> None:
+async def test_key_tree_levels_match_a_plain_listing_of_all_keys(kv: Client) -> None:
     rng = random.Random(7)
     keys = [
         b"/".join(rng.choice((b"", b"a", b"ab", b"b\xff", b"c0", b"c", b"d-%d" % rng.randrange(40))) for _ in range(n))
@@ -54,7 +54,7 @@ async def test_levels_match_a_plain_listing(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("counted", [True, False])
-async def test_an_entry_is_shown_among_its_neighbours(kv: Client, counted: bool) -> None:
+async def test_key_tree_page_shows_the_selected_entry_among_its_neighbours(kv: Client, counted: bool) -> None:
     names = [f"{number:04}{'/x' * (number % 2)}" for number in range(3 * PAGE_ENTRIES)]
     for start in range(0, len(names), 100):
         await kv.txn(then=[Put(f"a/{name}", "") for name in names[start : start + 100]])

@@ -59,7 +59,7 @@ def kvctl(endpoint: str, namespace: str) -> Kvctl:
     return run
 
 
-async def test_services_lists_instances(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_services_lists_instances(kv: Client, kvctl: Kvctl) -> None:
     registry = Registry(kv)
     async with (
         registry.register("payments", "10.0.0.5:80", instance_id="a", metadata={"zone": "a"}, tags=["gpu"], ttl=600),
@@ -100,7 +100,7 @@ def shop(kv: Client, endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPa
     return svc
 
 
-async def test_workers_lists_running_processes(shop: Service, kvctl: Kvctl) -> None:
+async def test_kvctl_workers_lists_running_processes(shop: Service, kvctl: Kvctl) -> None:
     async with shop:
         await eventually(shop.workers)
         header, row = (await kvctl("workers")).splitlines()
@@ -144,14 +144,16 @@ async def test_a_drained_instance_stays_drained_until_undrain(kv: Client, shop: 
     assert "takes a service and the ID" in await kvctl("services", "drain", "shop", code=128)
 
 
-async def test_drain_says_that_it_ends_with_a_plain_registration(kv: Client, shop: Service, kvctl: Kvctl) -> None:
+async def test_kvctl_drain_of_a_plain_registration_says_it_ends_with_the_process(
+    kv: Client, shop: Service, kvctl: Kvctl
+) -> None:
     async with Registry(kv).register("drain", "10.0.0.6:80", instance_id="a", ttl=600) as registration:
         assert "or its process exits" in await kvctl("services", "drain", "drain", "a")
         assert registration.instance.status is Status.DRAINING
         assert "10.0.0.6:80" in await kvctl("services", "drain"), "without arguments, it is a service's name"
 
 
-async def test_locks_and_elections_list_their_holders(
+async def test_kvctl_locks_and_elections_list_their_holders(
     kv: Client, connect: Callable[[], Awaitable[Client]], kvctl: Kvctl
 ) -> None:
     async with Lock(kv, "jobs/nightly", ttl=600, owner="ann") as held:
@@ -174,7 +176,7 @@ async def test_locks_and_elections_list_their_holders(
         assert (leader["election"], leader["state"], leader["value"]) == ("reports", "leads", "10.0.0.5:80")
 
 
-async def test_topics_shows_offsets_and_group_lag(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_topics_shows_offsets_and_group_lag(kv: Client, kvctl: Kvctl) -> None:
     orders = Topic(kv, "orders")
     offsets = [await orders.publish(str(number), key="same") for number in range(5)]
     await orders.trim(through=offsets[0])
@@ -194,7 +196,7 @@ async def test_topics_shows_offsets_and_group_lag(kv: Client, kvctl: Kvctl) -> N
     assert sorted((one["waiting"], one["dead"]) for one in shards) == [(0, 0), (2, 1)]
 
 
-async def test_topics_counts_pending_messages_behind_handled_ones(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_topics_counts_pending_messages_behind_handled_ones(kv: Client, kvctl: Kvctl) -> None:
     orders = Topic(kv, "orders")
     for number in range(4):
         await orders.publish(str(number), key=str(number))
@@ -206,7 +208,7 @@ async def test_topics_counts_pending_messages_behind_handled_ones(kv: Client, kv
         assert (shard["waiting"], shard["offset"]) == (2, slow.message.offset - 1)
 
 
-async def test_topics_shows_lost_messages_and_deletes(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_topics_shows_lost_messages_and_deletes_a_topic(kv: Client, kvctl: Kvctl) -> None:
     async with Topic(kv, "orders").consume("billing", shards=1) as member:
         await kvctl("topics", "publish", "orders", "handled")
         await (await member.next(timeout=SECONDS)).done()
@@ -222,7 +224,7 @@ async def test_topics_shows_lost_messages_and_deletes(kv: Client, kvctl: Kvctl) 
     assert not await kv.range("", prefix=True)
 
 
-async def test_queue_shows_counts_and_dead_letters(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_queue_shows_counts_and_dead_letters(kv: Client, kvctl: Kvctl) -> None:
     await Queue(kv, "mail").put("later", delay=3600)
     jobs = Queue(kv, "mail-out", max_tries=1)
     await kvctl("queue", "push", "mail-out", "broken", "--header", "tenant=\x1b[2Jacme")
@@ -240,7 +242,7 @@ async def test_queue_shows_counts_and_dead_letters(kv: Client, kvctl: Kvctl) -> 
     assert "tenant=\\x1b[2Jacme" in await kvctl("queue", "dead", "mail-out")
 
 
-async def test_queue_table_counts_each_item_once(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_queue_table_counts_each_item_once(kv: Client, kvctl: Kvctl) -> None:
     queue = Queue(kv, "mail")
     await queue.put("running")
     async with queue.consumer(ttl=600) as consumer, await consumer.claim(timeout=SECONDS):
@@ -253,13 +255,15 @@ async def test_queue_table_counts_each_item_once(kv: Client, kvctl: Kvctl) -> No
         assert (record["due"], record["not_due"], record["ready"], record["delayed"]) == (3, 1, 3, 2)
 
 
-async def test_pause_and_resume_print_json(kvctl: Kvctl) -> None:
+async def test_kvctl_queue_pause_and_resume_print_json(kvctl: Kvctl) -> None:
     for command, paused, changed in (("pause", True, True), ("pause", True, False), ("resume", False, True)):
         printed = json.loads(await kvctl("queue", command, "mail", "-w", "json"))
         assert printed == {"queue": "mail", "paused": paused, "changed": changed}
 
 
-async def test_a_cut_list_of_dead_letters_says_how_to_see_the_rest(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_truncated_dead_letter_list_names_the_command_that_shows_the_rest(
+    kv: Client, endpoint: str, namespace: str
+) -> None:
     keys = [f"queues/mail/{DEAD}100/{number}" for number in range(DEAD_ITEMS_MAX + 1)]
     await kv.txn(then=[Put(key, "letter") for key in keys])
     out, err = io.BytesIO(), io.BytesIO()
@@ -269,7 +273,7 @@ async def test_a_cut_list_of_dead_letters_says_how_to_see_the_rest(kv: Client, e
     assert b"kvctl queue jobs mail --state dead" in err.getvalue()
 
 
-async def test_config_publishes_stages_and_rolls_back(kv: Client, kvctl: Kvctl, tmp_path: Path) -> None:
+async def test_kvctl_config_publishes_stages_and_rolls_back(kv: Client, kvctl: Kvctl, tmp_path: Path) -> None:
     document = tmp_path / "settings.json"
     document.write_text('{"size": 1}\n')
     assert (await kvctl("config", "publish", "c", str(document), "--why", "begin")).startswith("c: published, version ")
@@ -304,7 +308,7 @@ async def test_config_publishes_stages_and_rolls_back(kv: Client, kvctl: Kvctl, 
     assert "needs percent below 100" in await kvctl("config", "stage", "c", stdin="{}", code=128)
 
 
-async def test_unreachable_server_is_named_in_the_error(endpoint: str) -> None:
+async def test_kvctl_error_names_the_unreachable_endpoint(endpoint: str) -> None:
     err = io.BytesIO()
     nowhere = f"127.0.0.1:{refusing_port()}"
     arguments = ["services", "--endpoints", nowhere, "--command-timeout", "100ms"]
@@ -312,7 +316,7 @@ async def test_unreachable_server_is_named_in_the_error(endpoint: str) -> None:
     assert nowhere in err.getvalue().decode()
 
 
-async def test_queue_retry_requeues_dead_letters(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_queue_retry_requeues_dead_letters(kv: Client, kvctl: Kvctl) -> None:
     queue = Queue(kv, "mail", max_tries=1)
     names = await queue.put_many(["a", "b", "c"])
     async with queue.consumer(ttl=600) as jobs:
@@ -327,7 +331,7 @@ async def test_queue_retry_requeues_dead_letters(kv: Client, kvctl: Kvctl) -> No
     assert "requires a queue name" in await kvctl("queue", "retry", code=128)
 
 
-async def test_work_shows_workers_progress_and_inboxes(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_work_shows_workers_progress_and_inboxes(kv: Client, kvctl: Kvctl) -> None:
     work = Work(kv, "thumbnails")
     job_id = await work.submit("cat.png")
     async with work.worker("ada", data="4 cores") as ada, work.worker("bob"):
@@ -348,7 +352,7 @@ async def test_work_shows_workers_progress_and_inboxes(kv: Client, kvctl: Kvctl)
     assert "@" not in await kvctl("queue")
 
 
-async def test_once_lists_state_and_result(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_once_lists_state_and_result(kv: Client, kvctl: Kvctl) -> None:
     async with Once(kv, "migration-42") as once:
         once.set_result("3 tables")
     with pytest.raises(ZeroDivisionError):
@@ -362,7 +366,7 @@ async def test_once_lists_state_and_result(kv: Client, kvctl: Kvctl) -> None:
     assert len((await kvctl("once", "migration-42")).splitlines()) == 2
 
 
-async def test_cron_lists_jobs_and_runs(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_cron_lists_jobs_and_runs(kv: Client, kvctl: Kvctl) -> None:
     for job, retry in (("plain", False), ("report", True)):
         async with Cron(kv, job, 3600, late=3600, retry=retry) as cron:
             await cron.next(timeout=SECONDS)
@@ -384,7 +388,7 @@ async def test_cron_lists_jobs_and_runs(kv: Client, kvctl: Kvctl) -> None:
     assert [line.split()[0] for line in (await kvctl("cron")).splitlines()] == ["JOB", "cut", "plain", "report"]
 
 
-async def test_topics_retry_redelivers_dead_letters(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_topics_retry_redelivers_dead_letters(kv: Client, kvctl: Kvctl) -> None:
     topic = Topic(kv, "orders")
     for text in ("a", "b"):
         await topic.publish(text)

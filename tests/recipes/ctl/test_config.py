@@ -50,7 +50,9 @@ async def both_outputs(*arguments: str, stdin: str = "") -> tuple[str, str]:
 
 
 @pytest.mark.parametrize("key", ["c", "c.yaml", "c.toml"])
-async def test_document_that_violates_the_schema_is_not_stored(kv: Client, kvctl: Kvctl, key: str) -> None:
+async def test_config_publish_does_not_store_a_document_that_violates_the_schema(
+    kv: Client, kvctl: Kvctl, key: str
+) -> None:
     documents = {"c": '{"pool_size": %s}', "c.yaml": "pool_size: %s", "c.toml": "pool_size = %s"}
     async with HotConfig(kv, key, model=Settings, default=Settings()) as config:
         await schema_of(kv, key)
@@ -65,7 +67,7 @@ async def test_document_that_violates_the_schema_is_not_stored(kv: Client, kvctl
         assert config.refused == 1
 
 
-async def test_publish_reports_instances_that_reject_the_version(kv: Client, kvctl: Kvctl) -> None:
+async def test_config_publish_reports_instances_that_reject_the_version(kv: Client, kvctl: Kvctl) -> None:
     store = ConfigStore(kv, "c")
     async with (
         HotConfig(kv, "c", model=Settings, default=Settings(), instance="web-1") as one,
@@ -85,7 +87,7 @@ async def test_publish_reports_instances_that_reject_the_version(kv: Client, kvc
         assert not await kv.range("c@refused/", prefix=True)
 
 
-async def test_stage_promote_and_rollback_report_rejections(kv: Client, kvctl: Kvctl) -> None:
+async def test_config_stage_promote_and_rollback_report_rejections(kv: Client, kvctl: Kvctl) -> None:
     store = ConfigStore(kv, "c")
     refused = await store.publish('{"pool_size": 7}')
     await store.publish('{"pool_size": 1}')
@@ -98,7 +100,7 @@ async def test_stage_promote_and_rollback_report_rejections(kv: Client, kvctl: K
         assert config.current.pool_size == 1
 
 
-async def test_rejection_of_an_old_version_is_not_reported(kv: Client, connect: Connect) -> None:
+async def test_config_store_omits_rejections_of_a_superseded_version(kv: Client, connect: Connect) -> None:
     store = ConfigStore(kv, "c")
     async with HotConfig(await connect(), "c", model=Settings, default=Settings()) as config:
         bad = await store.publish('{"pool_size": 0}')
@@ -108,7 +110,9 @@ async def test_rejection_of_an_old_version_is_not_reported(kv: Client, connect: 
         assert await store.refusals() == []
 
 
-async def test_unknown_field_is_stored_with_a_warning(kv: Client, endpoint: str, namespace: str, kvctl: Kvctl) -> None:
+async def test_config_publish_stores_an_unknown_field_with_a_warning(
+    kv: Client, endpoint: str, namespace: str, kvctl: Kvctl
+) -> None:
     async with HotConfig(kv, "c", model=Settings, default=Settings()):
         await schema_of(kv, "c")
     options = ["--endpoints", endpoint, "--namespace", namespace, "--wait=1ms"]
@@ -118,7 +122,7 @@ async def test_unknown_field_is_stored_with_a_warning(kv: Client, endpoint: str,
     assert await kv.get("c") is not None
 
 
-async def test_the_stored_schema_has_no_secret(kv: Client) -> None:
+async def test_stored_config_schema_contains_no_secret_value(kv: Client) -> None:
     class Secretive(pydantic.BaseModel):
         token: str = pydantic.Field(default="s3cret", json_schema_extra={"writeOnly": True})
         logins: dict[str, str] = {"root": "s3cret"}
@@ -138,7 +142,7 @@ async def test_the_stored_schema_has_no_secret(kv: Client) -> None:
         ("c.yaml", "a: &a\n- size: 1\n  size: 2\nb: *a\n"),
     ],
 )
-async def test_duplicate_field_causes_a_warning(
+async def test_config_publish_warns_about_a_duplicate_field(
     kv: Client, endpoint: str, namespace: str, key: str, document: str
 ) -> None:
     options = ["--endpoints", endpoint, "--namespace", namespace]
@@ -146,7 +150,9 @@ async def test_duplicate_field_causes_a_warning(
     assert told == "warning: duplicate field 'size'; the last value is used\n"
 
 
-async def test_history_without_the_namespace_says_what_is_missing(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_config_history_of_a_missing_key_suggests_the_namespace_flag(
+    kv: Client, endpoint: str, namespace: str
+) -> None:
     await ConfigStore(kv, "c").publish("{}")
     _, told = await both_outputs("config", "history", "c", "--endpoints", endpoint)
     assert "no configuration at c: if the application uses a namespace, pass it with --namespace" in told
@@ -162,7 +168,9 @@ class Shop(pydantic.BaseModel):
     beta: Flag = Flag(allow=["qa"])
 
 
-async def test_fields_are_set_and_read(kv: Client, endpoint: str, namespace: str, kvctl: Kvctl) -> None:
+async def test_config_set_writes_typed_fields_and_config_get_hides_secrets(
+    kv: Client, endpoint: str, namespace: str, kvctl: Kvctl
+) -> None:
     options = ["--endpoints", endpoint, "--namespace", namespace, "--wait=0s"]
     assert "no configuration" in await kvctl("config", "get", "c.yaml", code=1)
     await kv.put("c.yaml", "token: s3cret  # rotate\nports: [1, 2]\n")
@@ -200,7 +208,7 @@ class Pool(pydantic.BaseModel):
         (["size=8", "db.port=1", "db.host=h"], False),
     ],
 )
-async def test_the_first_set_warns_only_if_it_leaves_fields_out(
+async def test_first_config_set_warns_only_if_it_leaves_fields_out(
     kv: Client, endpoint: str, namespace: str, fields: list[str], warns: bool
 ) -> None:
     async with HotConfig(kv, "c", model=Pool, default=Pool(size=2)):
@@ -210,7 +218,9 @@ async def test_the_first_set_warns_only_if_it_leaves_fields_out(
     assert ("c was not stored before" in err) is warns
 
 
-async def test_publish_lists_its_changes_and_stage_its_reach(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_config_publish_lists_changes_and_stage_warns_if_it_reaches_no_instance(
+    kv: Client, endpoint: str, namespace: str
+) -> None:
     options = ["--endpoints", endpoint, "--namespace", namespace, "--wait=1ms"]
     await kv.put("c", '{"release": "1", "ports": [1], "token": "s3cret"}')
     async with HotConfig(kv, "c", model=Shop):

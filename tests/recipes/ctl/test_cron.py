@@ -71,7 +71,7 @@ async def listed(kvctl: Kvctl, *arguments: str) -> list[dict[str, Any]]:
     return json.loads(await kvctl("cron", *arguments, "-w", "json"))
 
 
-async def test_a_job_is_listed_before_its_first_run_and_after_its_last_worker(make, kv: Client, kvctl: Kvctl):
+async def test_cron_job_is_listed_before_its_first_run_and_after_its_last_worker(make, kv: Client, kvctl: Kvctl):
     async with make(lambda: None, zone="Europe/Berlin"):
         await declared(kv)
         (job,) = await listed(kvctl)
@@ -92,7 +92,7 @@ async def test_a_job_is_listed_before_its_first_run_and_after_its_last_worker(ma
     assert await listed(kvctl) == []
 
 
-async def test_a_loop_over_a_cron_is_listed_with_its_latest_schedule(kv: Client, kvctl: Kvctl):
+async def test_iterated_cron_is_listed_with_its_latest_schedule_but_cannot_be_triggered(kv: Client, kvctl: Kvctl):
     for zone in ("Asia/Tokyo", "UTC"):
         async with Cron(kv, "report", LEAP_DAY, zone=zone) as cron:
             waiting = asyncio.create_task(anext(cron, None))
@@ -105,7 +105,7 @@ async def test_a_loop_over_a_cron_is_listed_with_its_latest_schedule(kv: Client,
     assert "cannot be triggered: use Cron.run" in await kvctl("cron", "trigger", "report", code=1)
 
 
-async def test_a_failed_manual_run_has_a_traceback_and_alerts_while_declared(
+async def test_failed_manual_cron_run_has_a_traceback_and_alerts_while_declared(
     make, kv: Client, kvctl: Kvctl, endpoint, namespace
 ):
     fires: list[Fire] = []
@@ -133,7 +133,7 @@ async def test_a_failed_manual_run_has_a_traceback_and_alerts_while_declared(
     assert await kv.get("fires.last/report") is None
 
 
-async def test_a_skipped_run_does_not_hide_the_outcome_of_the_run_that_it_overlapped(make, kv: Client, kvctl: Kvctl):
+async def test_skipped_cron_run_does_not_hide_the_outcome_of_the_run_it_overlapped(make, kv: Client, kvctl: Kvctl):
     may_fail = asyncio.Event()
 
     async def report() -> None:
@@ -152,7 +152,7 @@ async def test_a_skipped_run_does_not_hide_the_outcome_of_the_run_that_it_overla
         assert (await listed(kvctl))[0]["outcome"] == "failed"
 
 
-async def test_an_abandoned_run_keeps_its_last_error(kv: Client):
+async def test_abandoned_cron_run_keeps_its_last_error(kv: Client):
     async def report(fire: Fire) -> None:
         raise OSError(f"attempt {fire.tries}")
 
@@ -174,7 +174,7 @@ async def test_an_abandoned_run_keeps_its_last_error(kv: Client):
         ("allow", ("running", "running"), ("ended", "ended")),
     ],
 )
-async def test_a_manual_run_follows_the_overlap_policy(make, kv: Client, endpoint, overlap, during, after):
+async def test_cron_trigger_follows_the_overlap_policy(make, kv: Client, endpoint, overlap, during, after):
     may_end = asyncio.Event()
 
     async def report() -> None:
@@ -197,7 +197,7 @@ async def test_a_manual_run_follows_the_overlap_policy(make, kv: Client, endpoin
 
 
 @pytest.mark.parametrize("request_with", [b"/triggers/2", b"fires.claims/report/2"], ids=["request", "claim"])
-async def test_a_lost_response_does_not_repeat_a_manual_run(make, kv: Client, monkeypatch, request_with):
+async def test_cron_trigger_with_a_lost_response_runs_the_job_once(make, kv: Client, monkeypatch, request_with):
     fires: list[Fire] = []
 
     async def report(fire: Fire) -> None:
@@ -218,14 +218,14 @@ async def test_a_lost_response_does_not_repeat_a_manual_run(make, kv: Client, mo
     assert len(fires) == 1
 
 
-async def test_a_request_that_no_worker_takes_is_withdrawn(kv: Client):
+async def test_cron_trigger_that_no_worker_accepts_is_withdrawn(kv: Client):
     await kv.put("fires.workers/report/a-worker-of-0.4.0", "")
     with pytest.raises(NotTriggeredError, match="the request was withdrawn: upgrade them"):
         await trigger(kv, "report", 0.01)
     assert not await kv.range("fires.schedule/", prefix=True)
 
 
-async def test_a_job_whose_workers_are_gone_alerts_once_a_run_is_overdue(kv: Client, kvctl: Kvctl, endpoint, namespace):
+async def test_cron_job_without_workers_alerts_once_a_run_is_overdue(kv: Client, kvctl: Kvctl, endpoint, namespace):
     declaration = {"schedule": 60, "zone": "UTC", "late": 60, "overlap": "skip", "since": time.time() - 600}
     await kv.put("fires.schedule/report/declared/a", declaration)
     async with exporting(endpoint, namespace) as exported:
@@ -234,7 +234,7 @@ async def test_a_job_whose_workers_are_gone_alerts_once_a_run_is_overdue(kv: Cli
     assert [(one["state"], one["outcome"]) for one in await listed(kvctl)] == [("no worker", "missed")]
 
 
-async def test_stored_schedules_are_listed_triggered_and_deleted(kv: Client, kvctl: Kvctl, endpoint, namespace):
+async def test_kvctl_cron_lists_triggers_and_deletes_stored_schedules(kv: Client, kvctl: Kvctl, endpoint, namespace):
     svc = Service("shop", endpoints=endpoint, namespace=namespace, ttl=60)
     headers = []
 
@@ -288,7 +288,7 @@ svc.serve()
 
 @pytest.mark.slow
 @pytest.mark.processes
-async def test_one_of_two_processes_runs_each_manual_run(kv: Client, kvctl: Kvctl, endpoint, namespace):
+async def test_each_cron_trigger_runs_on_exactly_one_of_two_workers(kv: Client, kvctl: Kvctl, endpoint, namespace):
     workers = [await asyncio.create_subprocess_exec(sys.executable, "-c", WORKER, endpoint, namespace) for _ in "ab"]
     try:
         await declared(kv, 2)

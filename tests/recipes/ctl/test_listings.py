@@ -25,7 +25,7 @@ def groups(command: Command) -> Iterator[Command]:
 
 
 @pytest.mark.parametrize("group", list(groups(build())), ids=lambda group: group.path)
-def test_an_unknown_subcommand_is_an_error(group: Command) -> None:
+def test_kvctl_rejects_an_unknown_subcommand(group: Command) -> None:
     out, err = io.BytesIO(), io.BytesIO()
     words = [*group.path.split()[1:], "frobnicate", "this", f"--endpoints=127.0.0.1:{refusing_port()}"]
     assert main(words, io.BytesIO(), out, err, {}) != 0
@@ -34,7 +34,7 @@ def test_an_unknown_subcommand_is_an_error(group: Command) -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_mistyped_subcommand_gets_a_suggestion(kv: Client, kvctl: Kvctl) -> None:  # noqa: F811
+async def test_kvctl_suggests_a_correction_for_a_mistyped_subcommand(kv: Client, kvctl: Kvctl) -> None:  # noqa: F811
     assert "Did you mean this?\n\tpause" in await kvctl("queue", "pasue", "mail", code=128)
     assert "Did you mean this?\n\thistory" in await kvctl("config", "histroy", "app", code=1)
     assert 'run "kvctl queue" for the list' in await kvctl("queue", "list", code=1)
@@ -43,14 +43,14 @@ async def test_a_mistyped_subcommand_gets_a_suggestion(kv: Client, kvctl: Kvctl)
 
 
 @pytest.mark.asyncio
-async def test_every_list_has_json(kvctl: Kvctl) -> None:  # noqa: F811
+async def test_every_kvctl_listing_prints_an_empty_json_array_when_nothing_matches(kvctl: Kvctl) -> None:  # noqa: F811
     lists = ["services", "topics", "queue", "work", "once", "cron", "locks", "elections", "config list"]
     for words in [*lists, *(f"{command} absent" for command in lists), "topics dead a b", "config history a"]:
         assert json.loads(await kvctl(*words.split(), "-w", "json")) == [], words
 
 
 @pytest.mark.asyncio
-async def test_config_list(kv: Client, kvctl: Kvctl) -> None:  # noqa: F811
+async def test_config_list_shows_each_config_key_as_document_or_tree(kv: Client, kvctl: Kvctl) -> None:  # noqa: F811
     await ConfigStore(kv, "config/shop").publish('{"price": 1}', who="ann", why="a test")
     await ConfigStore(kv, "deep/er/tree", tree=True).publish('{"size": 1}', who="ann", why="a test")
     await kv.put("people/ann@example.org", "not a configuration")
@@ -65,7 +65,7 @@ async def test_config_list(kv: Client, kvctl: Kvctl) -> None:  # noqa: F811
 
 
 @pytest.mark.asyncio
-async def test_locks_omits_the_keys_of_other_recipes(kv: Client, namespace: str, kvctl: Kvctl) -> None:  # noqa: F811
+async def test_kvctl_locks_omits_the_keys_of_other_recipes(kv: Client, namespace: str, kvctl: Kvctl) -> None:  # noqa: F811
     svc = Service("shop", namespace=namespace, ttl=600)
     svc._connection.override(kv._core.config)  # for its long timeout
     handled, leads = asyncio.Event(), asyncio.Event()

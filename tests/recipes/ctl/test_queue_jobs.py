@@ -28,7 +28,7 @@ async def fail(job) -> None:
             raise OSError(CONTROL)
 
 
-async def test_jobs_are_listed_once_by_state_and_page(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_queue_jobs_lists_each_job_once_by_state_and_page(kv: Client, kvctl: Kvctl) -> None:
     queue = Queue(kv, "mail")
     dead = await queue.put("dead")
     running = [await queue.put("running"), await queue.put("running", id="custom")]
@@ -57,7 +57,7 @@ async def test_jobs_are_listed_once_by_state_and_page(kv: Client, kvctl: Kvctl) 
         assert r"no\x1b[2J route" in table
 
 
-async def test_page_takes_a_few_small_requests_whatever_the_backlog(kv: Client, monkeypatch) -> None:
+async def test_job_listing_page_takes_a_few_small_requests_whatever_the_backlog(kv: Client, monkeypatch) -> None:
     queue = Queue(kv, "mail")
     for _ in range(5):
         await queue.put_many(["x" * 1000] * 100)
@@ -82,7 +82,7 @@ async def test_page_takes_a_few_small_requests_whatever_the_backlog(kv: Client, 
     assert sum(sizes) < 50_000
 
 
-async def test_one_job_is_shown_with_its_next_retry_and_traceback(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_queue_jobs_shows_one_job_with_its_next_retry_and_traceback(kv: Client, kvctl: Kvctl) -> None:
     queue = Queue(kv, "mail", retry_delay=3600)
     job_id = await queue.put({"to": "ada"}, headers={"tenant": "acme"})
     async with queue.consumer() as jobs:
@@ -98,7 +98,7 @@ async def test_one_job_is_shown_with_its_next_retry_and_traceback(kv: Client, kv
     assert "a finished or cancelled job leaves no record" in await kvctl("queue", "jobs", "mail", "gone", code=1)
 
 
-async def test_cancel_stops_a_running_task_and_fails_if_there_is_nothing_to_cancel(
+async def test_kvctl_queue_cancel_stops_a_running_task_and_fails_for_a_missing_job(
     kv: Client, kvctl: Kvctl, endpoint: str, namespace: str, monkeypatch
 ) -> None:
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
@@ -136,11 +136,11 @@ async def test_cancel_stops_a_running_task_and_fails_if_there_is_nothing_to_canc
         ("cancel mail", "requires a queue name and a job ID"),
     ],
 )
-async def test_bad_arguments(kvctl: Kvctl, command: str, error: str) -> None:
+async def test_kvctl_queue_exits_with_a_usage_error_on_bad_arguments(kvctl: Kvctl, command: str, error: str) -> None:
     assert error in await kvctl("queue", *shlex.split(command), code=128)
 
 
-async def test_subscription_shows_tracebacks_of_retries_and_dead_letters(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_topics_shows_tracebacks_of_retries_and_dead_letters(kv: Client, kvctl: Kvctl) -> None:
     topic = Topic(kv, "orders")
     await topic.publish("bad")
     async with topic.consume("billing", shards=1, replay=True, max_tries=2, retry_delay=0) as group:

@@ -41,7 +41,7 @@ def kvctl(project: Path, service: str, *arguments: str, **variables: str) -> sub
     )
 
 
-def test_serve_runs_a_task_that_imports_models(tmp_path: Path) -> None:
+def test_kvctl_serve_runs_a_task_that_imports_django_models(tmp_path: Path) -> None:
     with EmbeddedNode() as node, Client(node.endpoint, timeout=30) as kv:
         Queue(kv, "site.work").put({})
         arguments = ["serve", "service:svc", f"--endpoints={node.endpoint}"]
@@ -53,7 +53,7 @@ def test_serve_runs_a_task_that_imports_models(tmp_path: Path) -> None:
             assert output == "contenttypes.ContentType\n", worker.stderr.read()
 
 
-def test_the_module_may_choose_the_settings(tmp_path: Path) -> None:
+def test_grant_service_lets_the_service_module_set_django_settings(tmp_path: Path) -> None:
     service = 'import os\nos.environ.setdefault("DJANGO_SETTINGS_MODULE", "settings")\n' + SERVICE
     output, errors = kvctl(tmp_path, service, "role", "grant-service", "site", "service:svc", "--dry-run").communicate()
     assert "site.work" in output, errors
@@ -67,7 +67,7 @@ def test_the_module_may_choose_the_settings(tmp_path: Path) -> None:
     ],
     ids=["no settings", "early import"],
 )
-def test_an_import_that_needs_django_names_the_fix(
+def test_kvctl_names_the_fix_when_a_service_import_needs_django_setup(
     tmp_path: Path, service: str, variables: dict[str, str], fix: str
 ) -> None:
     process = kvctl(tmp_path, service, "serve", "service:svc", **variables)

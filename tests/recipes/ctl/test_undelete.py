@@ -86,7 +86,7 @@ def folder(server: EmbeddedNode | GenuineEtcd, namespace: str) -> Iterator[Folde
         yield Folder(server.endpoint, namespace, kv)
 
 
-def test_last_deletion_is_previewed_and_undone_after_confirmation(
+def test_undelete_previews_the_last_deletion_and_restores_it_after_confirmation(
     folder: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lost_keys, "FIRST_WINDOW_REVISIONS", 1)
@@ -112,7 +112,7 @@ def test_last_deletion_is_previewed_and_undone_after_confirmation(
     assert "Nothing to bring back" in folder.kvctl("undelete @")
 
 
-def test_one_change_is_undone_with_what_it_overwrote(folder: Folder) -> None:
+def test_undelete_last_change_also_restores_overwritten_values(folder: Folder) -> None:
     folder.put(a="1", b="2", c="3")
     mistake = folder.kv.txn(then=[Put("a", "x"), Put("b", "x"), Delete("c")]).revision
     last = folder.put(b="newer")
@@ -124,14 +124,14 @@ def test_one_change_is_undone_with_what_it_overwrote(folder: Folder) -> None:
     assert folder.state() == {"a": "1", "b": "newer", "c": "3"}
 
 
-def test_the_last_deletion_is_undone_with_the_rest_of_its_txn(folder: Folder) -> None:
+def test_undelete_reverts_the_whole_txn_of_the_last_deletion(folder: Folder) -> None:
     folder.put(a="1", b="2")
     folder.kv.txn(then=[Put("a", "x"), Delete("b")])
     folder.kvctl("undelete @ -y")
     assert folder.state() == {"a": "1", "b": "2"}
 
 
-def test_routine_deletions_by_recipes_are_not_undone(folder: Folder) -> None:
+def test_undelete_skips_routine_deletions_by_recipes(folder: Folder) -> None:
     queue, topic = Queue(folder.kv, "mail", retry_delay=0), Topic(folder.kv, "orders")
     queue.put("lost")
     mistake = folder.wipe()
@@ -151,7 +151,7 @@ def test_routine_deletions_by_recipes_are_not_undone(folder: Folder) -> None:
     assert [item.text for item in folder.kv.range("queues/mail/ready/", prefix=True)] == ["lost"]
 
 
-def test_messages_and_versions_come_back_in_their_order(folder: Folder) -> None:
+def test_undelete_restores_topic_messages_and_config_versions_in_order(folder: Folder) -> None:
     topic, store = Topic(folder.kv, "orders"), ConfigStore(folder.kv, "app")
     for number in range(6):
         topic.publish(str(number))
@@ -164,7 +164,7 @@ def test_messages_and_versions_come_back_in_their_order(folder: Folder) -> None:
     assert store.current().why == "5"
 
 
-def test_oversized_key_is_reported_and_the_rest_are_restored(folder: Folder) -> None:
+def test_undelete_reports_an_oversized_key_and_restores_the_rest(folder: Folder) -> None:
     large = "a" * 1000
     folder.put(**{large: "x" * (3 * 2**19 - 1500)}, b="2")
     folder.wipe()
@@ -173,7 +173,9 @@ def test_oversized_key_is_reported_and_the_rest_are_restored(folder: Folder) -> 
 
 
 @pytest.mark.parametrize("source", ["history", "file"])
-def test_leases_and_newer_values_are_respected(folder: Folder, source: str, tmp_path: Path) -> None:
+def test_undelete_skips_expired_leases_and_keeps_newer_values_by_default(
+    folder: Folder, source: str, tmp_path: Path
+) -> None:
     kv = folder.kv
     living, ended = kv.grant_lease(600), kv.grant_lease(600)
     for key in ("living", f"lock/{living:x}", "queues/q/claims/1"):
@@ -193,7 +195,7 @@ def test_leases_and_newer_values_are_respected(folder: Folder, source: str, tmp_
     assert folder.state() == {"a": "1", "b": "2", "c": "new"}
 
 
-def test_keys_changed_during_the_prompt_are_not_overwritten(folder: Folder) -> None:
+def test_undelete_does_not_overwrite_keys_changed_during_the_prompt(folder: Folder) -> None:
     folder.kv.put("leased", "", lease=(lease := folder.kv.grant_lease(600)))
     revision = folder.put(a="1", b="2", c="3", d="4")
     folder.wipe()
@@ -226,7 +228,7 @@ def test_undelete_shows_progress_and_can_resume_after_ctrl_c(folder: Folder, mon
     assert folder.state() == whole
 
 
-def test_compacted_history_is_named_and_what_is_left_of_it_is_used(folder: Folder) -> None:
+def test_undelete_reports_compacted_history_and_uses_what_remains(folder: Folder) -> None:
     revision = folder.put(a="1")
     folder.kv.compact(folder.wipe())
     for flags in ("", "--last-change", f"--rev {revision}", f"--change {revision + 1}"):
@@ -238,7 +240,7 @@ def test_compacted_history_is_named_and_what_is_left_of_it_is_used(folder: Folde
     assert folder.state() == {"b": "2"}
 
 
-def test_a_backup_is_read_and_compared_unless_it_is_damaged(folder: Folder, tmp_path: Path) -> None:
+def test_snapshot_get_and_diff_read_a_backup_unless_it_is_damaged(folder: Folder, tmp_path: Path) -> None:
     old, new = tmp_path / "old.db", tmp_path / "new.db"
     revision = folder.put(a="0")
     folder.put(a="1", b="precious", c="3")
@@ -264,7 +266,7 @@ def test_a_backup_is_read_and_compared_unless_it_is_damaged(folder: Folder, tmp_
     assert "b" not in folder.state()
 
 
-def test_before_flag_works_on_kvserver_and_is_rejected_on_etcd(folder: Folder, server: object) -> None:
+def test_undelete_before_works_on_kvserver_and_is_rejected_on_etcd(folder: Folder, server: object) -> None:
     revision = folder.put(a="1")
     if isinstance(server, GenuineEtcd):
         assert "does not record revision times" in folder.kvctl("undelete @ --before 1s -y", 1)
@@ -289,7 +291,7 @@ def test_before_flag_works_on_kvserver_and_is_rejected_on_etcd(folder: Folder, s
     assert folder.state() == {"a": "1"}
 
 
-def test_a_user_needs_only_the_prefix_and_types_the_password_once() -> None:
+def test_undelete_needs_access_only_to_the_prefix_and_asks_for_the_password_once() -> None:
     with EmbeddedNode() as node, Client(node.endpoint, namespace="app/", timeout=60) as kv:
         folder = Folder(node.endpoint, "app/", kv)
         folder.put(a="1")
@@ -303,7 +305,7 @@ def test_a_user_needs_only_the_prefix_and_types_the_password_once() -> None:
 
 
 @pytest.mark.parametrize("line", ["", "a b", "a --rev 0", "a --from ''", "a --before ''", "a --rev 3 --last-change"])
-def test_invalid_arguments_are_usage_errors(line: str) -> None:
+def test_undelete_exits_with_a_usage_error_on_invalid_arguments(line: str) -> None:
     assert (
         main(
             ["undelete", *shlex.split(line), f"--endpoints=127.0.0.1:{refusing_port()}"],
@@ -317,7 +319,7 @@ def test_invalid_arguments_are_usage_errors(line: str) -> None:
 
 
 @not_on_windows("cannot change the time zone of a process")
-def test_ambiguous_time_is_rejected(request: pytest.FixtureRequest) -> None:
+def test_parse_moment_rejects_an_ambiguous_time(request: pytest.FixtureRequest) -> None:
     request.addfinalizer(time.tzset)
     evening = datetime(2026, 7, 1, 20, tzinfo=UTC).timestamp()
     with pytest.MonkeyPatch.context() as patch:

@@ -105,7 +105,7 @@ def test_request_errors_do_not_count_toward_ejection(error: Exception) -> None:
     assert not Ejection().counts(error)
 
 
-def test_custom_failure_filter_replaces_the_default() -> None:
+def test_custom_ejection_failure_filter_replaces_the_default() -> None:
     assert not Ejection(errors=(KeyError,)).counts(ConnectionResetError())
     assert Ejection(errors=(KeyError,)).counts(KeyError())
     strict = Ejection(is_failure=lambda error: "quota" in str(error))

@@ -24,7 +24,7 @@ def test_weighted_random_picks_in_proportion_to_weight() -> None:
     assert 850 < picks["2"] < 950
 
 
-def test_two_choices_takes_the_less_busy_one_and_never_the_busiest_of_all() -> None:
+def test_power_of_two_choices_prefers_less_busy_instances_and_skips_the_busiest() -> None:
     strategy = TwoChoices(random.Random(7))
     busy = {"1": 5, "3": 9}
     picks = Counter(strategy.pick([SMALL, LARGE, THIRD], busy).id for _ in range(300))
@@ -57,7 +57,7 @@ def test_zone_first_prefers_the_local_zone_and_falls_back() -> None:
 
 @pytest.mark.parametrize("count", [100, 1000])
 @pytest.mark.parametrize("make", [RoundRobin, WeightedRandom, TwoChoices, lambda: ZoneFirst("a", WeightedRandom())])
-def test_pick_does_not_scan_all_instances(make: Callable[[], Strategy], count: int) -> None:
+def test_load_balancer_pick_does_not_scan_all_instances(make: Callable[[], Strategy], count: int) -> None:
     looks = 0
 
     class Noted(Instance):

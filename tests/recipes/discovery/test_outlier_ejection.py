@@ -83,6 +83,6 @@ def test_ejections_start_and_expire_for_an_unchanged_instance_list() -> None:
     assert outliers.keep(instances) == (SMALL, THIRD)
 
 
-def test_async_is_failure_is_rejected() -> None:
+def test_ejection_rejects_an_async_is_failure_function() -> None:
     with pytest.raises(TypeError, match="is_failure=sleep is an async function"):
         Ejection(is_failure=asyncio.sleep)

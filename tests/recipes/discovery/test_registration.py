@@ -28,7 +28,7 @@ async def addresses(view: Discovery, *expected: str) -> None:
     )
 
 
-async def test_a_program_starts_while_no_server_can_be_reached_and_registers_when_one_can(
+async def test_registration_opens_during_an_outage_and_registers_afterwards(
     kv: Client, endpoint: str, namespace: str
 ) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=0.3) as client:
@@ -47,7 +47,7 @@ async def test_a_program_starts_while_no_server_can_be_reached_and_registers_whe
             await addresses(view, "a:1")
 
 
-async def test_view_opens_empty_during_an_outage_and_fills_afterwards(
+async def test_discovery_view_opens_empty_during_an_outage_and_fills_afterwards(
     kv: Client, endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "CACHED_START_SECONDS", 0.1)
@@ -64,7 +64,7 @@ async def test_view_opens_empty_during_an_outage_and_fills_afterwards(
             assert view.stale_seconds == 0
 
 
-async def test_pending_health_check_does_not_block_open(kv: Client) -> None:
+async def test_pending_health_check_does_not_block_registration_open(kv: Client) -> None:
     serving = asyncio.Event()
 
     async def answers() -> bool:
@@ -82,7 +82,7 @@ async def test_pending_health_check_does_not_block_open(kv: Client) -> None:
         assert registration.state is RegistrationState.CLOSED
 
 
-async def test_passing_check_registers_before_open_returns(kv: Client) -> None:
+async def test_passing_health_check_registers_the_instance_before_open_returns(kv: Client) -> None:
     async def passes() -> bool:
         return True
 
@@ -90,7 +90,7 @@ async def test_passing_check_registers_before_open_returns(kv: Client) -> None:
         assert await kv.get("services/web/1") is not None
 
 
-async def test_close_marks_the_instance_draining_before_removing_it(kv: Client, connect: Connect) -> None:
+async def test_registration_close_marks_the_instance_draining_before_removing_it(kv: Client, connect: Connect) -> None:
     registry = Registry(await connect())
     seen: list[tuple[str, Status]] = []
     async with Registry(kv).discover("web") as view:
@@ -101,7 +101,7 @@ async def test_close_marks_the_instance_draining_before_removing_it(kv: Client, 
     assert seen == [("changed", Status.DRAINING), ("removed", Status.DRAINING)]
 
 
-async def test_cancellation_ends_the_drain_and_deregisters(kv: Client) -> None:
+async def test_cancelling_registration_close_ends_the_drain_and_deregisters(kv: Client) -> None:
     registration = await Registry(kv).register("web", "a:1", instance_id="1", drain=3600).open()
     async with Registry(kv).discover("web") as view:
         leaving = asyncio.ensure_future(registration.close())
@@ -193,7 +193,9 @@ async def test_forked_child_cannot_change_the_parent_registration(endpoint: str,
     assert last == ["registered", ["parent:1"]]
 
 
-async def test_timeouts_are_honoured_during_an_outage(endpoint: str, namespace: str, kv: Client) -> None:
+async def test_registration_open_and_close_honour_timeouts_during_an_outage(
+    endpoint: str, namespace: str, kv: Client
+) -> None:
     loop = asyncio.get_running_loop()
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace) as client:
         registration = await Registry(client).register("web", "a:1", ttl=3, drain=3600).open()
@@ -212,7 +214,9 @@ async def test_timeouts_are_honoured_during_an_outage(endpoint: str, namespace: 
             await addresses(view)
 
 
-async def test_a_record_that_a_restored_store_lacks_is_written_again(endpoint: str, namespace: str, kv: Client) -> None:
+async def test_registration_rewrites_its_record_when_a_restored_store_lacks_it(
+    endpoint: str, namespace: str, kv: Client
+) -> None:
     async with (
         FaultProxy(endpoint) as proxy,
         Client(proxy.endpoint, namespace=namespace) as client,

@@ -66,7 +66,7 @@ async def test_registered_instance_is_stored_and_discovered(kv: Client) -> None:
     assert not await kv.range("services/", prefix=True)
 
 
-async def test_view_reports_added_changed_and_removed_instances(kv: Client, connect: Connect) -> None:
+async def test_discovery_view_reports_added_changed_and_removed_instances(kv: Client, connect: Connect) -> None:
     changes: list[InstanceChange] = []
     async with Registry(kv).discover("payments") as view:
         view.on_change(changes.append)
@@ -96,7 +96,7 @@ async def test_view_reports_added_changed_and_removed_instances(kv: Client, conn
     assert [change.revision for change in changes] == sorted(change.revision for change in changes)
 
 
-async def test_registers_again_after_its_lease_was_lost(kv: Client, connect: Connect) -> None:
+async def test_instance_registers_again_after_its_lease_is_lost(kv: Client, connect: Connect) -> None:
     async with (
         Registry(await connect()).register("s", "a:1", instance_id="1") as registration,
         Registry(kv).discover("s") as view,
@@ -117,7 +117,7 @@ async def test_registers_again_after_its_lease_was_lost(kv: Client, connect: Con
         assert item.lease_id == registration.session.lease_id
 
 
-async def test_registers_again_after_its_key_is_deleted(kv: Client, connect: Connect) -> None:
+async def test_instance_registers_again_after_its_key_is_deleted(kv: Client, connect: Connect) -> None:
     async with (
         Registry(await connect()).register("s", "a:1", instance_id="1") as registration,
         kv.watch("services/s/1") as events,
@@ -132,7 +132,7 @@ async def test_registers_again_after_its_key_is_deleted(kv: Client, connect: Con
             assert again.item.lease_id == session.lease_id
 
 
-async def test_restores_its_record_after_it_is_overwritten(kv: Client, connect: Connect) -> None:
+async def test_registration_restores_its_record_after_it_is_overwritten(kv: Client, connect: Connect) -> None:
     async with (
         Registry(await connect()).register("s", "a:1", instance_id="1"),
         kv.watch("services/s/1") as events,
@@ -142,7 +142,9 @@ async def test_restores_its_record_after_it_is_overwritten(kv: Client, connect: 
         assert json.loads((await events.next(SECONDS)).value)["address"] == "a:1"
 
 
-async def test_leaves_a_record_to_a_process_that_took_over_its_id(kv: Client, connect: Connect) -> None:
+async def test_registration_close_keeps_the_record_of_a_process_that_took_over_its_id(
+    kv: Client, connect: Connect
+) -> None:
     old = await Registry(await connect()).register("s", "old:1", instance_id="1").open()
     async with Registry(kv).discover("s") as view:
         new = await Registry(kv).register("s", "new:1", instance_id="1").open()
@@ -154,7 +156,7 @@ async def test_leaves_a_record_to_a_process_that_took_over_its_id(kv: Client, co
         await addresses(view)
 
 
-async def test_a_dead_instance_is_gone_when_its_ttl_has_passed(kv: Client, connect: Connect) -> None:
+async def test_dead_instance_leaves_discovery_when_its_ttl_expires(kv: Client, connect: Connect) -> None:
     registration = await Registry(await connect()).register("s", "a:1", ttl=2).open()
     async with Registry(kv).discover("s") as view:
         await addresses(view, "a:1")
@@ -169,7 +171,7 @@ async def test_a_dead_instance_is_gone_when_its_ttl_has_passed(kv: Client, conne
     await registration.close()
 
 
-async def test_the_view_survives_outages_and_says_how_old_it_is(
+async def test_discovery_view_keeps_instances_during_an_outage_and_reports_staleness(
     endpoint: str, namespace: str, connect: Connect
 ) -> None:
     registry = Registry(await connect())
@@ -193,7 +195,7 @@ async def test_the_view_survives_outages_and_says_how_old_it_is(
             await view.wait_for(lambda view: view.stale_seconds == 0, timeout=SECONDS)
 
 
-async def test_the_view_relists_after_compaction_with_nothing_missed_or_doubled(
+async def test_discovery_view_relists_after_compaction_without_gaps_or_duplicates(
     endpoint: str, namespace: str, connect: Connect
 ) -> None:
     other = await connect()
@@ -225,7 +227,7 @@ async def test_the_view_relists_after_compaction_with_nothing_missed_or_doubled(
     await stays.close()
 
 
-async def test_an_instance_that_left_at_the_compacted_revision_is_gone(
+async def test_discovery_view_drops_an_instance_removed_at_the_compact_revision(
     endpoint: str, namespace: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0.1)
@@ -245,7 +247,7 @@ async def test_an_instance_that_left_at_the_compacted_revision_is_gone(
         await addresses(view)
 
 
-async def test_a_record_that_cannot_be_read_is_left_out(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_discovery_view_skips_and_counts_invalid_records(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
     await kv.put("services/s/bad", "{")
     await kv.put("services/s/odd", '{"metadata": {}}')
     await kv.put("services/s/good", '{"address": "a:1", "unknown": 1}')
@@ -265,7 +267,7 @@ async def test_discover_filters_by_tags(kv: Client) -> None:
         assert [instance.address for instance in view.instances] == ["a:1"]
 
 
-async def test_round_robin_and_borrow(kv: Client) -> None:
+async def test_view_pick_is_round_robin_and_borrow_counts_as_outstanding(kv: Client) -> None:
     registry = Registry(kv)
     async with (
         registry.register("s", "a:1", instance_id="1"),
@@ -285,7 +287,7 @@ async def test_round_robin_and_borrow(kv: Client) -> None:
         assert {view.pick(strategy=least).id for _ in range(20)} == {"3"}
 
 
-async def test_update_waits_for_the_server(kv: Client) -> None:
+async def test_registration_update_returns_after_the_record_is_stored(kv: Client) -> None:
     async with Registry(kv).register("s", "a:1", instance_id="1") as registration:
         await registration.update(metadata={"load": "0.5"}, weight=3, tags=["x"], version="2")
         item = await kv.get("services/s/1")
@@ -295,7 +297,7 @@ async def test_update_waits_for_the_server(kv: Client) -> None:
         assert (stored.metadata, stored.weight, stored.tags, stored.version) == ({"load": "0.5"}, 3, ("x",), "2")
 
 
-async def test_dropped_connections_change_nothing(kv: Client, connect: Connect) -> None:
+async def test_registration_and_discovery_view_survive_dropped_connections(kv: Client, connect: Connect) -> None:
     client = await connect()
     changes: list[str] = []
     async with Registry(client).register("s", "a:1", ttl=60) as registration, Registry(kv).discover("s") as view:
@@ -308,7 +310,7 @@ async def test_dropped_connections_change_nothing(kv: Client, connect: Connect) 
         assert set(changes) == {"changed"}  # a live instance is never away
 
 
-async def test_cancelled_open_leaves_no_record(kv: Client) -> None:
+async def test_cancelled_registration_open_leaves_no_record(kv: Client) -> None:
     for steps in range(12):
         registration = Registry(kv).register("s", "a:1")
         task: asyncio.Task[Registration] = asyncio.ensure_future(registration.open())
@@ -328,7 +330,7 @@ async def test_cancelled_open_leaves_no_record(kv: Client) -> None:
         (("s", ""), "address is empty"),
     ],
 )
-async def test_invalid_arguments_are_rejected(kv: Client, arguments: tuple[str, str], message: str) -> None:
+async def test_register_rejects_invalid_arguments(kv: Client, arguments: tuple[str, str], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Registry(kv).register(*arguments)
     with pytest.raises(ValueError, match="weight=0"):
@@ -337,9 +339,7 @@ async def test_invalid_arguments_are_rejected(kv: Client, arguments: tuple[str, 
         Registry(kv).register("s", "a:1", ttl=1)
 
 
-async def test_a_failing_health_check_takes_the_instance_out_and_a_passing_one_brings_it_back(
-    kv: Client, connect: Connect
-) -> None:
+async def test_instance_is_deregistered_while_its_health_check_fails(kv: Client, connect: Connect) -> None:
     answers = {"healthy": False}
     asked = asyncio.Event()
 
@@ -369,7 +369,7 @@ async def test_a_failing_health_check_takes_the_instance_out_and_a_passing_one_b
         await addresses(view)
 
 
-async def test_a_view_opens_from_its_file_while_no_server_can_be_reached(
+async def test_discovery_view_opens_from_its_cache_file_during_an_outage(
     endpoint: str, namespace: str, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "CACHED_START_SECONDS", 0.2)
@@ -397,7 +397,7 @@ async def test_a_view_opens_from_its_file_while_no_server_can_be_reached(
                     assert view.stale_seconds == 0
 
 
-async def test_records_for_go_are_those_of_its_endpoints_manager(kv: Client) -> None:
+async def test_registry_go_format_writes_records_of_the_go_endpoints_manager(kv: Client) -> None:
     registry = Registry(kv, format="grpc-naming")
     # As written by Go's manager for target "prod/payments", once with a struct as metadata, once without any.
     await kv.put("prod/payments/10.0.0.9:80", '{"Op":0,"Addr":"10.0.0.9:80","Metadata":null}')
@@ -425,7 +425,7 @@ async def test_records_for_go_are_those_of_its_endpoints_manager(kv: Client) -> 
     assert len(await kv.range("prod/", prefix=True)) == 2
 
 
-async def test_records_for_coredns(kv: Client) -> None:
+async def test_registry_writes_and_reads_records_in_the_coredns_format(kv: Client) -> None:
     registry = Registry(kv, format="skydns")
     await kv.put("/skydns/local/example/payments/x1", '{"host":"10.0.0.9","port":80,"text":"by hand"}')
     async with (
@@ -455,14 +455,14 @@ async def test_records_for_coredns(kv: Client) -> None:
         ("consul", "s", "a:1", "1", 'must be "native", "grpc-naming" or "skydns"'),
     ],
 )
-async def test_value_that_the_format_cannot_represent_is_rejected(
+async def test_register_rejects_a_value_that_the_record_format_cannot_represent(
     kv: Client, format: FormatName, service: str, address: str, instance_id: str, message: str
 ) -> None:
     with pytest.raises(ValueError, match=message):
         Registry(kv, format=format).register(service, address, instance_id=instance_id)
 
 
-async def test_failing_instances_are_ejected(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_discovery_view_ejects_an_instance_whose_calls_fail(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
     registry = Registry(kv)
     async with (
         registry.register("s", "good:1", instance_id="1"),
@@ -487,7 +487,7 @@ async def test_failing_instances_are_ejected(kv: Client, caplog: pytest.LogCaptu
         assert view.pick().address == "good:1"
 
 
-async def test_pick_filters_by_tags(kv: Client) -> None:
+async def test_discovery_view_pick_filters_by_tags(kv: Client) -> None:
     registry = Registry(kv)
     async with (
         registry.register("s", "a:1", tags=["gpu", "eu"]),
@@ -500,6 +500,6 @@ async def test_pick_filters_by_tags(kv: Client) -> None:
             view.pick(tags=["us"])
 
 
-async def test_records_survive_the_round_trip() -> None:
+async def test_native_record_format_round_trips_an_instance() -> None:
     instance = Instance("s", "1", "a:1", {"k": "v"}, 1.5, ("t",), "1.0", Status.DRAINING)
     assert Native().decode("s", "1", Native().encode(instance, 10) or b"") == instance

@@ -21,7 +21,9 @@ from tests.support.waiting import eventually
 Start = Callable[..., Backend]
 
 
-def test_its_own_retry_adds_no_attempt_but_outer_middleware_can_retry(cluster: sync.Client, backend: Start) -> None:
+def test_aiohttp_builtin_retry_adds_no_attempt_but_outer_middleware_can_retry(
+    cluster: sync.Client, backend: Start
+) -> None:
     crashing = backend("drop")
     register(cluster, *[crashing.address] * 8)
 
@@ -44,7 +46,7 @@ def test_its_own_retry_adds_no_attempt_but_outer_middleware_can_retry(cluster: s
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("queued", "waited", "counts"), [(9, 1, False), (1, 9, True)])
-async def test_total_counts_against_an_instance_only_if_it_had_most_of_the_time(
+async def test_aiohttp_total_timeout_ejects_only_an_instance_that_had_most_of_the_time(
     cluster: sync.Client,
     backend: Start,
     monkeypatch: pytest.MonkeyPatch,
@@ -78,7 +80,7 @@ async def test_total_counts_against_an_instance_only_if_it_had_most_of_the_time(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("is_reading", [True, False])
-async def test_total_counts_for_a_stalled_body_but_not_for_a_slow_consumer(
+async def test_aiohttp_total_timeout_ejects_for_a_stalled_body_but_not_a_slow_consumer(
     cluster: sync.Client,
     backend: Start,
     monkeypatch: pytest.MonkeyPatch,
@@ -97,7 +99,7 @@ async def test_total_counts_for_a_stalled_body_but_not_for_a_slow_consumer(
     assert ("ejecting" in caplog.text) == is_reading
 
 
-def test_a_retry_waits_for_its_own_100_continue(cluster: sync.Client, backend: Start) -> None:
+def test_aiohttp_retry_waits_for_its_own_100_continue(cluster: sync.Client, backend: Start) -> None:
     good = backend()
     register(cluster, backend("drop").address, good.address)
     with calling("aiohttp", cluster) as caller:
@@ -107,7 +109,7 @@ def test_a_retry_waits_for_its_own_100_continue(cluster: sync.Client, backend: S
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("limit", ["connect", "total"])
-async def test_a_pool_that_fills_during_inner_middleware_does_not_count(
+async def test_aiohttp_pool_that_fills_during_inner_middleware_ejects_no_instance(
     cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, limit: str
 ) -> None:
     monkeypatch.setattr("recipes.integrations.aiohttp.now", lambda: 0.0)
@@ -127,7 +129,7 @@ async def test_a_pool_that_fills_during_inner_middleware_does_not_count(
 
 
 @pytest.mark.asyncio
-async def test_a_timeout_of_inner_middleware_before_sending_does_not_count(
+async def test_aiohttp_inner_middleware_timeout_before_sending_ejects_no_instance(
     cluster: sync.Client, backend: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def fetch_token(request: Any, handler: Any) -> Any:
@@ -139,7 +141,7 @@ async def test_a_timeout_of_inner_middleware_before_sending_does_not_count(
     assert "ejecting" not in caplog.text
 
 
-def test_calls_fail_over_without_the_internals_of_aiohttp(
+def test_aiohttp_calls_fail_over_when_its_private_api_is_unavailable(
     cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.routing.aiohttp_internals.TIMER", "renamed")

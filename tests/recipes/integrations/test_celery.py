@@ -87,7 +87,7 @@ def intercept_next_txn(scheduler: Any, intercept: Callable[..., Any]) -> None:
     scheduler._client = SimpleNamespace(get=client.get, txn=txn)
 
 
-def test_an_interval_starts_when_the_first_process_sees_it(fleet: Fleet) -> None:
+def test_celery_beat_interval_starts_when_the_first_scheduler_sees_it(fleet: Fleet) -> None:
     first = fleet.start({"poll": 60, "sweep": 90})
     assert fleet.advance(40, first) == []
     second = fleet.start({"poll": 60, "sweep": 90})
@@ -97,7 +97,7 @@ def test_an_interval_starts_when_the_first_process_sees_it(fleet: Fleet) -> None
     assert fleet.advance(30, first, second) == ["poll"]
 
 
-def test_the_loser_of_a_race_sends_nothing_and_keeps_its_other_entries(fleet: Fleet) -> None:
+def test_celery_beat_that_loses_a_claim_sends_nothing_and_keeps_other_entries(fleet: Fleet) -> None:
     loser = fleet.start({"daily": 24 * HOUR, "later": 25 * HOUR})
 
     async def lose(send: Callable[[], Any]) -> Any:
@@ -112,7 +112,7 @@ def test_the_loser_of_a_race_sends_nothing_and_keeps_its_other_entries(fleet: Fl
 
 
 @pytest.mark.parametrize("applied", ["before the error", "during the retry", "never"])
-def test_a_claim_without_a_response_is_sent_once(fleet: Fleet, applied: str) -> None:
+def test_celery_beat_sends_a_task_once_when_its_claim_response_is_lost(fleet: Fleet, applied: str) -> None:
     unlucky, other = fleet.start({"poll": 60}), fleet.start({"poll": 60})
     delayed = []
 
@@ -137,7 +137,9 @@ def test_a_claim_without_a_response_is_sent_once(fleet: Fleet, applied: str) -> 
     assert fleet.advance(30, unlucky, other) == ["poll"]
 
 
-def test_an_outage_warns_once_and_is_caught_up_once(fleet: Fleet, caplog: pytest.LogCaptureFixture) -> None:
+def test_celery_beat_warns_once_in_an_outage_and_catches_up_once(
+    fleet: Fleet, caplog: pytest.LogCaptureFixture
+) -> None:
     scheduler = fleet.start({"poll": 60})
     client, error = scheduler._client, UnavailableError(Code.UNAVAILABLE, "no leader")
 
@@ -156,14 +158,14 @@ def test_an_outage_warns_once_and_is_caught_up_once(fleet: Fleet, caplog: pytest
     assert fleet.advance(1, scheduler) == ["poll"]
 
 
-def test_skewed_clocks_send_a_time_once(fleet: Fleet) -> None:
+def test_celery_beats_with_skewed_clocks_send_each_run_once(fleet: Fleet) -> None:
     fast, slow = (fleet.start({"report": crontab(0, 13)}, skew=skew) for skew in (2, -2))
     assert fleet.advance(HOUR - 2, fast, slow) == ["report"]
     assert fleet.advance(4, slow, fast) == []
     assert fleet.advance(24 * HOUR, slow, fast) == ["report"]
 
 
-def test_a_crontab_is_in_the_time_zone_of_the_application(fleet: Fleet) -> None:
+def test_celery_beat_crontab_uses_the_time_zone_of_the_application(fleet: Fleet) -> None:
     first, second = (fleet.start({"report": crontab(0, 9)}, timezone="America/New_York") for _ in range(2))
     assert fleet.advance(2 * HOUR - 1, first, second) == []
     assert fleet.advance(1, first, second) == ["report"]
@@ -172,7 +174,9 @@ def test_a_crontab_is_in_the_time_zone_of_the_application(fleet: Fleet) -> None:
 
 
 @pytest.mark.parametrize(("hour", "zone"), [(15, "UTC"), (13, "Atlantic/South_Georgia")])
-def test_a_changed_time_that_has_passed_today_is_not_sent_again(fleet: Fleet, hour: int, zone: str) -> None:
+def test_celery_beat_does_not_resend_a_crontab_changed_to_an_earlier_time_today(
+    fleet: Fleet, hour: int, zone: str
+) -> None:
     assert fleet.advance(HOUR, fleet.start({"report": crontab(0, 13)})) == ["report"]
     fleet.advance(3 * HOUR)
     changed = fleet.start({"report": crontab(0, hour)}, timezone=zone)  # 15:00 UTC either way
@@ -180,7 +184,7 @@ def test_a_changed_time_that_has_passed_today_is_not_sent_again(fleet: Fleet, ho
     assert fleet.advance(1, changed) == ["report"]
 
 
-def test_a_changed_time_is_not_sent_early_after_a_second_restart(fleet: Fleet) -> None:
+def test_celery_beat_does_not_send_a_changed_crontab_early_after_a_second_restart(fleet: Fleet) -> None:
     assert fleet.advance(HOUR, fleet.start({"report": crontab(0, 13)})) == ["report"]
     fleet.advance(6 * HOUR)
     fleet.start({"report": crontab(0, 17)})  # at 19:00
@@ -190,7 +194,7 @@ def test_a_changed_time_is_not_sent_early_after_a_second_restart(fleet: Fleet) -
     assert fleet.advance(1, restarted) == ["report"]
 
 
-def test_a_changed_interval_starts_at_the_change_and_survives_a_restart(fleet: Fleet) -> None:
+def test_celery_beat_changed_interval_starts_at_the_change_and_survives_a_restart(fleet: Fleet) -> None:
     fleet.start({"poll": 24 * HOUR})
     fleet.advance(5 * HOUR)
     fleet.start({"poll": 2 * HOUR})
@@ -200,7 +204,9 @@ def test_a_changed_interval_starts_at_the_change_and_survives_a_restart(fleet: F
     assert fleet.advance(1, restarted) == ["poll"]
 
 
-def test_a_process_without_its_broker_leaves_the_run_to_another(fleet: Fleet, caplog: pytest.LogCaptureFixture) -> None:
+def test_celery_beat_without_its_broker_leaves_the_run_to_another_scheduler(
+    fleet: Fleet, caplog: pytest.LogCaptureFixture
+) -> None:
     cut_off, healthy = fleet.start({"poll": 60}), fleet.start({"poll": 60})
     cut_off.app.conf.broker_write_url = f"amqp://127.0.0.1:{refusing_port()}"
     assert fleet.advance(60, cut_off) == []
@@ -212,7 +218,7 @@ def test_a_process_without_its_broker_leaves_the_run_to_another(fleet: Fleet, ca
 
 
 @pytest.mark.parametrize("strategy", ["round-robin", "shuffle"])
-def test_any_of_the_failover_brokers_is_enough(fleet: Fleet, strategy: str) -> None:
+def test_celery_beat_sends_if_any_failover_broker_is_reachable(fleet: Fleet, strategy: str) -> None:
     scheduler = fleet.start({"poll": 60}, broker_failover_strategy=strategy)
     down = f"amqp://127.0.0.1:{refusing_port()}"
     scheduler.app.conf.broker_write_url = f"{down};{down}"
@@ -221,7 +227,7 @@ def test_any_of_the_failover_brokers_is_enough(fleet: Fleet, strategy: str) -> N
     assert fleet.advance(1, scheduler) == ["poll"]
 
 
-def test_a_restart_catches_up_once_and_does_not_delay_an_interval(fleet: Fleet) -> None:
+def test_celery_beat_restart_catches_up_once_and_does_not_delay_an_interval(fleet: Fleet) -> None:
     entries = {"report": crontab(0, 13), "weekly": 7 * 24 * HOUR}
     fleet.start(entries)
     fleet.advance(3 * 24 * HOUR)
@@ -230,7 +236,7 @@ def test_a_restart_catches_up_once_and_does_not_delay_an_interval(fleet: Fleet) 
     assert fleet.advance(1, fleet.start({"weekly": entries["weekly"]})) == ["weekly"]
 
 
-def test_a_removed_entry_is_deleted_once_no_process_sends_it(fleet: Fleet, store: Client) -> None:
+def test_celery_beat_deletes_a_removed_entry_once_no_scheduler_sends_it(fleet: Fleet, store: Client) -> None:
     old, new = fleet.start({"old/name": 60}), fleet.start({"new": 24 * HOUR})
     assert fleet.advance(2 * HOUR, old, new) == ["old/name"]
     assert [each.key for each in store.range("", prefix=True)] == ["new", "old/name"]
@@ -238,12 +244,12 @@ def test_a_removed_entry_is_deleted_once_no_process_sends_it(fleet: Fleet, store
     assert [each.key for each in store.range("", prefix=True)] == ["new"]
 
 
-def test_backend_cleanup_is_sent_once(fleet: Fleet) -> None:
+def test_two_celery_beats_send_backend_cleanup_once(fleet: Fleet) -> None:
     first, second = (fleet.start({}, result_expires=HOUR) for _ in range(2))
     assert fleet.advance(16 * HOUR, first, second) == ["celery.backend_cleanup"]
 
 
-def test_a_bad_record_or_schedule_affects_nothing_else(fleet: Fleet, store: Client) -> None:
+def test_celery_beat_keeps_sending_despite_a_bad_record_or_schedule(fleet: Fleet, store: Client) -> None:
     class Broken(schedule):
         def is_due(self, last_run_at: datetime) -> None:
             raise ZeroDivisionError
@@ -253,7 +259,7 @@ def test_a_bad_record_or_schedule_affects_nothing_else(fleet: Fleet, store: Clie
     assert fleet.advance(60, scheduler) == ["poll"]
 
 
-def test_applications_with_other_names_do_not_share_entries(fleet: Fleet, store: Client) -> None:
+def test_celery_beats_with_different_names_do_not_share_entries(fleet: Fleet, store: Client) -> None:
     assert fleet.start({"poll": 60}, lazy=True).info.endswith(f"{fleet.namespace}beats/shop/")
     assert store.get("poll") is None
     shop, staging = fleet.start({"poll": 60}), fleet.start({"poll": 60}, recipes_beat_name="staging")

@@ -69,12 +69,14 @@ def unary(request: pytest.FixtureRequest, cluster: sync.Client) -> Iterator[Unar
         runner.run(pool.close())
 
 
-def test_a_failed_connect_is_retried_for_any_method(unary: Unary, cluster: sync.Client, server: Start) -> None:
+def test_grpc_failed_connect_is_retried_for_any_method(unary: Unary, cluster: sync.Client, server: Start) -> None:
     register(cluster, f"127.0.0.1:{refusing_port()}", server().address)
     assert unary("Reserve", b"1") == b"1"
 
 
-def test_unavailable_is_retried_only_if_idempotent(unary: Unary, cluster: sync.Client, server: Start) -> None:
+def test_grpc_unavailable_is_retried_only_for_idempotent_methods(
+    unary: Unary, cluster: sync.Client, server: Start
+) -> None:
     file = descriptor_pb2.FileDescriptorProto(name="stock.proto", package="t", message_type=[{"name": "M"}])
     declared = file.service.add(name="Stock").method.add(name="Declared", input_type=".t.M", output_type=".t.M")
     declared.options.idempotency_level = descriptor_pb2.MethodOptions.IDEMPOTENT
@@ -87,7 +89,7 @@ def test_unavailable_is_retried_only_if_idempotent(unary: Unary, cluster: sync.C
     assert (bad.received, good.received) == ([b"1", b"2", b"3"], [b"1", b"2"])
 
 
-def test_a_retry_has_the_metadata_of_an_iterator(cluster: sync.Client, server: Start) -> None:
+def test_grpc_retry_resends_metadata_that_was_passed_as_an_iterator(cluster: sync.Client, server: Start) -> None:
     register(cluster, server(Code.UNAVAILABLE).address, server().address)
     with Channel(cluster, "payments", idempotent=["Get"]) as channel:
         _, call = channel.unary_unary("/t.Stock/Get").with_call(b"1", metadata=iter([("x-user", "ada")]))
@@ -95,7 +97,7 @@ def test_a_retry_has_the_metadata_of_an_iterator(cluster: sync.Client, server: S
 
 
 @pytest.mark.asyncio
-async def test_each_async_attempt_starts_from_the_metadata_as_it_was_passed(
+async def test_each_async_grpc_attempt_starts_from_the_callers_original_metadata(
     cluster: sync.Client, server: Start
 ) -> None:
     class AddToken(grpc.aio.UnaryUnaryClientInterceptor):
@@ -113,20 +115,22 @@ async def test_each_async_attempt_starts_from_the_metadata_as_it_was_passed(
             assert sorted(await call.trailing_metadata()) == [("x-token", "t"), ("x-user", "ada")]
 
 
-def test_other_statuses_are_not_retried(unary: Unary, cluster: sync.Client, server: Start) -> None:
+def test_grpc_internal_status_is_not_retried(unary: Unary, cluster: sync.Client, server: Start) -> None:
     register(cluster, server(grpc.StatusCode.INTERNAL).address, server().address)
     with pytest.raises(grpc.RpcError) as info:
         unary("Get", b"1")
     assert info.value.code() is grpc.StatusCode.INTERNAL
 
 
-def test_no_instance_is_unavailable_and_names_the_service(unary: Unary) -> None:
+def test_grpc_call_without_instances_is_unavailable_and_names_the_service(unary: Unary) -> None:
     with pytest.raises(grpc.RpcError, match="service 'payments' has no available instance") as info:
         unary("Get", b"1")
     assert info.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
-def test_blocking_streams_futures_and_departed_instances(cluster: sync.Client, server: Start) -> None:
+def test_blocking_grpc_channel_serves_streams_and_disconnects_departed_instances(
+    cluster: sync.Client, server: Start
+) -> None:
     register(cluster, server().address)
     with sync.Registry(cluster).discover("payments") as view, Channel(cluster, view) as channel:
         assert list(channel.unary_stream("/t.Stock/Split")(b"a b")) == [b"a", b"b"]
@@ -144,7 +148,9 @@ def test_blocking_streams_futures_and_departed_instances(cluster: sync.Client, s
 
 
 @pytest.mark.asyncio
-async def test_async_streams_and_cancellation(cluster: sync.Client, server: Start) -> None:
+async def test_async_grpc_channel_serves_streams_and_releases_a_cancelled_call(
+    cluster: sync.Client, server: Start
+) -> None:
     register(cluster, server().address)
     async with AsyncChannel(cluster, "payments") as channel:
         assert [part async for part in channel.unary_stream("/t.Stock/Split")(b"a b")] == [b"a", b"b"]
@@ -168,7 +174,7 @@ def certificate(ca: trustme.CA) -> Any:
     return grpc.ssl_server_credentials([(leaf.private_key_pem.bytes(), leaf.cert_chain_pems[0].bytes())])
 
 
-def test_certificates_are_verified_against_the_service_name(cluster: sync.Client, server: Start) -> None:
+def test_grpc_certificates_are_verified_against_the_service_name(cluster: sync.Client, server: Start) -> None:
     ca = trustme.CA()
     secure = server(None, certificate(ca))
     register(cluster, secure.address)
@@ -184,7 +190,9 @@ def test_certificates_are_verified_against_the_service_name(cluster: sync.Client
     assert secure.received == [b"1"]
 
 
-def test_a_failed_handshake_keeps_its_reason(unary: Unary, cluster: sync.Client, server: Start) -> None:
+def test_grpc_error_includes_the_reason_for_a_failed_tls_handshake(
+    unary: Unary, cluster: sync.Client, server: Start
+) -> None:
     untrusted = server(None, certificate(trustme.CA()))
     register(cluster, f"https://{untrusted.address}")
     with pytest.raises(grpc.RpcError, match="service 'payments': attempted") as info:
@@ -193,7 +201,7 @@ def test_a_failed_handshake_keeps_its_reason(unary: Unary, cluster: sync.Client,
 
 
 @pytest.mark.parametrize("scheme", ["https", "grpcs", "sftp"])
-def test_no_plaintext_is_sent_unless_the_scheme_allows_it(
+def test_grpc_sends_no_plaintext_unless_the_registered_scheme_allows_it(
     unary: Unary, cluster: sync.Client, server: Start, scheme: str
 ) -> None:
     skipped = server()
@@ -202,20 +210,20 @@ def test_no_plaintext_is_sent_unless_the_scheme_allows_it(
     assert skipped.received == []
 
 
-def test_a_registered_scheme_uses_the_given_credentials(cluster: sync.Client, server: Start) -> None:
+def test_grpcs_address_uses_the_channel_credentials(cluster: sync.Client, server: Start) -> None:
     ca = trustme.CA()
     register(cluster, f"grpcs://{server(None, certificate(ca)).address}")
     with Channel(cluster, "payments", credentials=grpc.ssl_channel_credentials(ca.cert_pem.bytes())) as channel:
         assert channel.unary_unary("/t.Stock/Get")(b"1") == b"1"
 
 
-def test_an_unknown_scheme_is_named(unary: Unary, cluster: sync.Client) -> None:
+def test_grpc_error_names_a_registered_address_with_an_unknown_scheme(unary: Unary, cluster: sync.Client) -> None:
     register(cluster, f"sftp://127.0.0.1:{refusing_port()}")
     with pytest.raises(grpc.RpcError, match=r"the registered address 'sftp://.*' is not usable"):
         unary("Get", b"1")
 
 
-def test_futures_and_streams_move_on_after_a_failed_connect(cluster: sync.Client, server: Start) -> None:
+def test_grpc_futures_and_streams_fail_over_after_a_failed_connect(cluster: sync.Client, server: Start) -> None:
     register(cluster, f"127.0.0.1:{refusing_port()}", server().address)
     with Channel(cluster, "payments") as channel:
         for _ in range(2):
@@ -225,7 +233,7 @@ def test_futures_and_streams_move_on_after_a_failed_connect(cluster: sync.Client
             assert list(channel.stream_stream("/t.Stock/Chat")(iter([b"a", b"b"]))) == [b"a", b"b"]
 
 
-def test_a_call_moves_on_before_the_subscription_reports_a_stopped_instance(
+def test_grpc_call_fails_over_before_connectivity_reports_a_stopped_instance(
     cluster: sync.Client, server: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.routing.grpc_blocking_connection.STATE_DELAY_SECONDS_MAX", 60)
@@ -236,7 +244,7 @@ def test_a_call_moves_on_before_the_subscription_reports_a_stopped_instance(
         assert channel.unary_unary("/t.Stock/Reserve")(b"1") == b"1"
 
 
-def test_a_pending_future_neither_blocks_nor_sees_later_changes_to_its_request(
+def test_pending_grpc_future_neither_blocks_nor_sees_later_changes_to_its_request(
     cluster: sync.Client, server: Start
 ) -> None:
     register(cluster, f"127.0.0.1:{refusing_port()}")
@@ -256,7 +264,7 @@ def test_a_pending_future_neither_blocks_nor_sees_later_changes_to_its_request(
 
 
 @pytest.mark.asyncio
-async def test_wait_for_ready_waits_for_a_registration(cluster: sync.Client, server: Start) -> None:
+async def test_grpc_wait_for_ready_waits_for_an_instance_to_register(cluster: sync.Client, server: Start) -> None:
     async with AsyncChannel(cluster, "payments") as channel:
         call = channel.unary_unary("/t.Stock/Reserve")(b"1", wait_for_ready=True)
         await eventually(lambda: channel._destination.resolver.find("payments"))
@@ -264,7 +272,7 @@ async def test_wait_for_ready_waits_for_a_registration(cluster: sync.Client, ser
         assert await call == b"1"
 
 
-def test_a_hanging_connect_moves_on(
+def test_grpc_call_fails_over_from_a_hanging_connect(
     unary: Unary, cluster: sync.Client, server: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.routing.grpc_call.CONNECT_SECONDS_MAX", 0.05)
@@ -287,7 +295,7 @@ kv.close()
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_process_exits_with_an_open_channel(
+def test_process_exits_cleanly_with_an_unclosed_grpc_channel(
     cluster: sync.Client, node: EmbeddedNode, namespace: str, server: Start
 ) -> None:
     register(cluster, server().address)
@@ -319,7 +327,7 @@ def broken_requests() -> Iterator[bytes]:
     raise OSError("cannot read the upload")
 
 
-def test_only_the_instances_failures_count_when_blocking(cluster: sync.Client, outcomes: Outcomes) -> None:
+def test_blocking_grpc_counts_only_instance_failures_toward_ejection(cluster: sync.Client, outcomes: Outcomes) -> None:
     finished = threading.Event()
     with Channel(cluster, outcomes.view) as channel:
         join = channel.stream_unary("/t.Stock/Join")
@@ -345,7 +353,9 @@ def test_only_the_instances_failures_count_when_blocking(cluster: sync.Client, o
 
 
 @pytest.mark.asyncio
-async def test_only_the_instances_failures_count_when_async(cluster: sync.Client, outcomes: Outcomes) -> None:
+async def test_async_grpc_counts_only_instance_failures_toward_ejection(
+    cluster: sync.Client, outcomes: Outcomes
+) -> None:
     async with AsyncChannel(cluster, outcomes.view) as channel:
         join = channel.stream_unary("/t.Stock/Join")
         assert await channel.unary_unary("/t.Stock/Hang")(b"", timeout=0).code() is Code.DEADLINE_EXCEEDED
@@ -360,7 +370,9 @@ async def test_only_the_instances_failures_count_when_async(cluster: sync.Client
         await eventually(lambda: outcomes.failures == [True, True])
 
 
-def test_failing_call_credentials_do_not_count(cluster: sync.Client, outcomes: Outcomes, server: Start) -> None:
+def test_failing_grpc_call_credentials_do_not_count_toward_ejection(
+    cluster: sync.Client, outcomes: Outcomes, server: Start
+) -> None:
     ca = trustme.CA()
     secure = server(None, certificate(ca))
     register(cluster, secure.address)
@@ -372,7 +384,7 @@ def test_failing_call_credentials_do_not_count(cluster: sync.Client, outcomes: O
     assert outcomes.failures == []
 
 
-def test_a_deadline_counts_only_if_the_caller_waited_in_vain() -> None:
+def test_grpc_deadline_blames_the_instance_only_if_the_caller_was_waiting_for_it() -> None:
     unary = Progress(3600, streams_requests=False, streams_responses=False)
     assert unary.deadline_failure() is Failure.DEADLINE_EXCEEDED
     stream = Progress(3600, streams_requests=False, streams_responses=True)

@@ -275,12 +275,14 @@ async def async_compare(cluster: sync.Client, address: str, observe: Callable[[A
     "scenario",
     [four_kinds, with_call, deadlines, cancellation, abandoned_stream, callers_errors, readiness, interceptors],
 )
-def test_blocking_calls_agree(cluster: sync.Client, server: Server, scenario: Any) -> None:
+def test_blocking_channel_calls_behave_like_plain_grpcio(cluster: sync.Client, server: Server, scenario: Any) -> None:
     compare(cluster, server.address, lambda channel: list(scenario(channel, server)))
 
 
 @pytest.mark.parametrize("scenario", [four_kinds, interceptors, waiting_for_ready])
-def test_blocking_calls_to_a_closed_port_agree(cluster: sync.Client, server: Server, scenario: Any) -> None:
+def test_blocking_channel_calls_to_a_closed_port_fail_like_plain_grpcio(
+    cluster: sync.Client, server: Server, scenario: Any
+) -> None:
     compare(cluster, f"127.0.0.1:{refusing_port()}", lambda channel: list(scenario(channel, server)))
 
 
@@ -297,7 +299,9 @@ def test_blocking_calls_to_a_closed_port_agree(cluster: sync.Client, server: Ser
         async_unreachable,
     ],
 )
-async def test_async_calls_agree(cluster: sync.Client, server: Server, scenario: Any) -> None:
+async def test_async_channel_calls_behave_like_plain_grpcio(
+    cluster: sync.Client, server: Server, scenario: Any
+) -> None:
     address = f"127.0.0.1:{refusing_port()}" if scenario is async_unreachable else server.address
     await async_compare(cluster, address, lambda channel: drain(scenario(channel, server)))
 
@@ -307,7 +311,7 @@ async def drain(observations: AsyncIterator[object]) -> list[object]:
 
 
 @pytest.mark.asyncio
-async def test_async_interceptors_agree(cluster: sync.Client, server: Server) -> None:
+async def test_async_channel_interceptors_behave_like_plain_grpcio(cluster: sync.Client, server: Server) -> None:
     class Fallback(grpc.aio.UnaryUnaryClientInterceptor):
         async def intercept_unary_unary(self, continuation: Any, details: Any, request: Any) -> Any:
             call = await continuation(details, request)
@@ -320,7 +324,7 @@ async def test_async_interceptors_agree(cluster: sync.Client, server: Server) ->
         assert await async_compare(cluster, address, observe, interceptors=[Fallback()]) == expected
 
 
-def test_closing_cancels_running_and_waiting_calls(cluster: sync.Client, server: Server) -> None:
+def test_grpc_channel_close_cancels_running_and_waiting_calls(cluster: sync.Client, server: Server) -> None:
     for address in (server.address, f"127.0.0.1:{refusing_port()}"):
         register(cluster, address)
         for channel in (grpc.insecure_channel(address, NO_PROXY), Channel(cluster, "payments")):
@@ -333,7 +337,9 @@ def test_closing_cancels_running_and_waiting_calls(cluster: sync.Client, server:
 
 
 @pytest.mark.asyncio
-async def test_closing_waits_for_the_grace_period(cluster: sync.Client, server: Server) -> None:
+async def test_async_grpc_channel_close_lets_calls_finish_within_the_grace_period(
+    cluster: sync.Client, server: Server
+) -> None:
     register(cluster, server.address)
     channel = AsyncChannel(cluster, "payments")
     call = start(channel, "unary_unary", b"a")
@@ -364,7 +370,9 @@ def children(spans: InMemorySpanExporter, parent: Any) -> list[Any]:
 
 
 @pytest.mark.parametrize("is_up", [True, False])
-def test_opentelemetry_agrees(cluster: sync.Client, server: Server, spans: InMemorySpanExporter, is_up: bool) -> None:
+def test_blocking_channel_is_traced_by_opentelemetry_like_plain_grpcio(
+    cluster: sync.Client, server: Server, spans: InMemorySpanExporter, is_up: bool
+) -> None:
     def observe(channel: Any) -> list[object]:
         with trace.get_tracer("app").start_as_current_span("request") as parent:
             seen = [
@@ -381,7 +389,9 @@ def test_opentelemetry_agrees(cluster: sync.Client, server: Server, spans: InMem
 
 
 @pytest.mark.asyncio
-async def test_async_opentelemetry_agrees(cluster: sync.Client, server: Server, spans: InMemorySpanExporter) -> None:
+async def test_async_channel_is_traced_by_opentelemetry_like_plain_grpcio(
+    cluster: sync.Client, server: Server, spans: InMemorySpanExporter
+) -> None:
     async def observe(channel: Any) -> list[object]:
         seen = []
         with trace.get_tracer("app").start_as_current_span("request") as parent:
@@ -401,7 +411,7 @@ def parameters(function: Any) -> list[object]:
 
 
 @pytest.mark.parametrize(("ours", "api"), [(Channel, grpc), (AsyncChannel, grpc.aio)])
-def test_signatures_are_those_of_grpcio(cluster: sync.Client, ours: Any, api: Any) -> None:
+def test_channel_method_signatures_match_grpcio(cluster: sync.Client, ours: Any, api: Any) -> None:
     channel = ours(cluster, "payments")
     pairs = [(channel, api.Channel)]
     for kind in KINDS:

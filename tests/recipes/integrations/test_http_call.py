@@ -29,7 +29,7 @@ def caller(library: str, cluster: sync.Client) -> Iterator[Caller]:
         yield opened
 
 
-def test_calls_are_balanced_and_keep_their_url(caller: Caller, cluster: sync.Client, backend: Start) -> None:
+def test_http_calls_are_load_balanced_and_keep_their_url(caller: Caller, cluster: sync.Client, backend: Start) -> None:
     one, other = backend(), backend()
     register(cluster, one.address, other.address)
     assert [caller.send("GET", URL) for _ in range(2)] == [(200, one.address, URL), (200, other.address, URL)]
@@ -38,7 +38,7 @@ def test_calls_are_balanced_and_keep_their_url(caller: Caller, cluster: sync.Cli
     assert other.received[-1] == ("POST", "payments", "/target", b"body")
 
 
-def test_a_failed_connect_is_retried_for_any_method_and_body(
+def test_http_failed_connect_is_retried_for_any_method_and_body(
     caller: Caller, cluster: sync.Client, backend: Start
 ) -> None:
     good = backend()
@@ -48,7 +48,7 @@ def test_a_failed_connect_is_retried_for_any_method_and_body(
 
 
 @pytest.mark.parametrize("failure", ["drop", "truncate"])
-def test_a_later_failure_is_retried_only_if_repeatable(
+def test_http_failure_after_sending_is_retried_only_for_a_repeatable_request(
     caller: Caller, cluster: sync.Client, backend: Start, failure: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.integrations.aiohttp.BODY_WAIT_SECONDS", 60)
@@ -63,7 +63,7 @@ def test_a_later_failure_is_retried_only_if_repeatable(
     assert [(method, body) for method, *_, body in good.received] == [("PUT", b"body"), ("GET", b""), ("GET", b"")]
 
 
-def test_a_stale_connection_to_the_only_instance_is_replaced(
+def test_stale_http_connection_to_the_only_instance_is_replaced(
     caller: Caller, cluster: sync.Client, backend: Start
 ) -> None:
     only = backend()
@@ -74,12 +74,14 @@ def test_a_stale_connection_to_the_only_instance_is_replaced(
     assert only.peers[0] == only.peers[1] != only.peers[2]
 
 
-def test_503_is_returned_and_ejects_but_500_does_not(caller: Caller, cluster: sync.Client, backend: Start) -> None:
+def test_http_503_is_returned_and_ejects_the_instance_but_500_does_not_eject(
+    caller: Caller, cluster: sync.Client, backend: Start
+) -> None:
     register(cluster, backend("503").address, backend("500").address)
     assert [caller.send("GET", URL)[0] for _ in range(13)] == [503, 500] * 5 + [500] * 3
 
 
-def test_other_hosts_pass_through_and_missing_services_are_named(caller: Caller, backend: Start) -> None:
+def test_http_client_passes_other_hosts_through_and_names_a_missing_service(caller: Caller, backend: Start) -> None:
     direct = backend()
     assert caller.send("GET", f"http://{direct.address}/")[1] == direct.address
     assert caller.send("GET", f"http://{direct.address.replace('127.0.0.1', 'legacy')}/")[1] == direct.address
@@ -90,7 +92,7 @@ def test_other_hosts_pass_through_and_missing_services_are_named(caller: Caller,
     assert "DNS" not in str(info.value)
 
 
-def test_the_environment_s_proxy_is_used_only_for_other_hosts(
+def test_http_proxy_from_the_environment_is_used_only_for_non_service_hosts(
     caller: Caller, cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     proxy, instance = backend(), backend()
@@ -100,7 +102,9 @@ def test_the_environment_s_proxy_is_used_only_for_other_hosts(
     assert caller.send("GET", "http://elsewhere.invalid/")[1] == proxy.address
 
 
-def test_a_streamed_response_is_outstanding_until_closed(library: str, cluster: sync.Client, backend: Start) -> None:
+def test_streamed_http_response_counts_as_outstanding_until_closed(
+    library: str, cluster: sync.Client, backend: Start
+) -> None:
     register(cluster, backend().address)
     view = sync.Registry(cluster).discover("payments", strategy=LeastOutstanding())
     with view, calling(library, cluster, [view]) as caller:
@@ -111,7 +115,7 @@ def test_a_streamed_response_is_outstanding_until_closed(library: str, cluster: 
         assert view._inner._outstanding == {}
 
 
-def test_a_short_response_can_be_streamed(
+def test_streaming_a_short_http_response_does_not_wait_for_its_stalled_body(
     caller: Caller, cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.integrations.aiohttp.BODY_WAIT_SECONDS", 0.01)
@@ -122,7 +126,7 @@ def test_a_short_response_can_be_streamed(
     assert len(stalling.received) == 1
 
 
-def test_a_truncated_download_counts(
+def test_truncated_http_download_counts_toward_ejection(
     library: str, cluster: sync.Client, backend: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     register(cluster, backend("truncate").address)
@@ -132,7 +136,7 @@ def test_a_truncated_download_counts(
     assert "ejecting" in caplog.text
 
 
-def test_the_application_decides_which_errors_count_except_for_its_own(
+def test_custom_ejection_filter_sees_http_errors_but_not_the_callers_own_errors(
     library: str, cluster: sync.Client, backend: Start
 ) -> None:
     def failing() -> Iterator[bytes]:
@@ -150,7 +154,7 @@ def test_the_application_decides_which_errors_count_except_for_its_own(
     assert asked == [dropped.value]
 
 
-def test_a_port_in_the_url_is_honoured_and_does_not_count(
+def test_port_in_a_service_url_is_honoured_and_its_failures_eject_no_instance(
     library: str, cluster: sync.Client, backend: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     application = backend("503")
@@ -184,7 +188,7 @@ def test_tls_is_used_if_the_url_or_the_registered_address_asks_for_it(
     assert [host for _, host, *_ in secure.received] == ["payments", "billing"]
 
 
-def test_certificates_are_verified_against_the_service_name(
+def test_https_certificates_are_verified_against_the_service_name(
     library: str, cluster: sync.Client, backend: Start, tmp_path: Path
 ) -> None:
     ca = trustme.CA()
@@ -200,7 +204,7 @@ def test_certificates_are_verified_against_the_service_name(
 
 
 @pytest.mark.parametrize(("named", "other"), [("search", "payments"), ("search", "plain"), ("plain", "payments")])
-def test_a_connection_is_reused_only_for_the_name_that_it_was_verified_for(
+def test_https_connection_is_reused_only_for_the_name_it_was_verified_for(
     library: str, cluster: sync.Client, backend: Start, tmp_path: Path, named: str, other: str
 ) -> None:
     ca = trustme.CA()
@@ -236,7 +240,7 @@ def test_proxy_credentials_reach_only_the_proxy(
     assert proxy.proxy_credentials == ["Basic YWRhOnNlY3JldA=="] * 2
 
 
-def test_only_calls_to_services_carry_the_trace_context(
+def test_only_http_calls_to_services_carry_the_trace_context(
     library: str, cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service = backend()
@@ -250,7 +254,7 @@ def test_only_calls_to_services_carry_the_trace_context(
     assert (int(traced.split("-")[2], 16), direct) == (span.get_span_context().span_id, None)
 
 
-def test_the_callers_own_baggage_and_trace_context_are_kept(
+def test_http_call_keeps_the_callers_own_baggage_and_trace_headers(
     library: str, cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service = backend()

@@ -16,7 +16,9 @@ from tests.recipes.integrations.conftest import register
 
 @pytest.mark.parametrize("library", ["httpx", "httpx2"])
 @pytest.mark.parametrize("has_inner_transport", [False, True])
-def test_an_http2_connection_serves_one_service(cluster: sync.Client, library: str, has_inner_transport: bool) -> None:
+def test_httpx_http2_connection_is_reused_only_for_the_same_service(
+    cluster: sync.Client, library: str, has_inner_transport: bool
+) -> None:
     httpx = import_module(library)
     ca = trustme.CA()
     leaf = ca.issue_cert("search")

@@ -37,7 +37,7 @@ def session_for(cluster: sync.Client) -> Iterator[Open]:
     view.close()
 
 
-def test_files_and_buffers_are_uploaded_unchanged(session_for: Open, backend: Start) -> None:
+def test_requests_adapter_uploads_files_and_buffers_unchanged(session_for: Open, backend: Start) -> None:
     good = backend()
     session = session_for(f"127.0.0.1:{refusing_port()}", good.address)
     for body in (io.BytesIO(b"body"), io.StringIO("body"), bytearray(b"body"), memoryview(b"body")):
@@ -45,7 +45,9 @@ def test_files_and_buffers_are_uploaded_unchanged(session_for: Open, backend: St
     assert [body for *_, body in good.received] == [b"body"] * 8
 
 
-def test_an_unreadable_file_does_not_count(session_for: Open, backend: Start, caplog: pytest.LogCaptureFixture) -> None:
+def test_requests_unreadable_upload_file_does_not_count_toward_ejection(
+    session_for: Open, backend: Start, caplog: pytest.LogCaptureFixture
+) -> None:
     class Unreadable(io.BytesIO):
         def read(self, size: int | None = -1) -> bytes:
             raise OSError("the disk failed")
@@ -55,14 +57,18 @@ def test_an_unreadable_file_does_not_count(session_for: Open, backend: Start, ca
     assert "ejecting" not in caplog.text
 
 
-def test_a_truncated_raw_stream_counts(session_for: Open, backend: Start, caplog: pytest.LogCaptureFixture) -> None:
+def test_requests_truncated_raw_stream_counts_toward_ejection(
+    session_for: Open, backend: Start, caplog: pytest.LogCaptureFixture
+) -> None:
     response = session_for(backend("truncate").address).get(URL, stream=True)
     with response, pytest.raises(urllib3.exceptions.ProtocolError):
         response.raw.read()
     assert "ejecting" in caplog.text
 
 
-def test_an_earlier_failed_connect_does_not_make_a_post_look_unsent(session_for: Open, backend: Start) -> None:
+def test_requests_adapter_does_not_resend_a_sent_post_after_an_earlier_failed_connect(
+    session_for: Open, backend: Start
+) -> None:
     good = backend()
     session = session_for(backend("drop").address, good.address)
     try:
@@ -73,7 +79,7 @@ def test_an_earlier_failed_connect_does_not_make_a_post_look_unsent(session_for:
     assert good.received == []
 
 
-def test_exhausted_status_retries_of_urllib3_are_not_repeated(session_for: Open, backend: Start) -> None:
+def test_requests_adapter_does_not_repeat_exhausted_urllib3_status_retries(session_for: Open, backend: Start) -> None:
     failing = backend("503")
     session = session_for(failing.address, backend().address)
     session.get_adapter(URL).max_retries = urllib3.Retry(1, status_forcelist=[503])
@@ -82,14 +88,14 @@ def test_exhausted_status_retries_of_urllib3_are_not_repeated(session_for: Open,
     assert len(failing.received) == 2
 
 
-def test_a_redirect_is_followed_although_its_body_is_unreadable(session_for: Open, backend: Start) -> None:
+def test_requests_adapter_follows_a_redirect_with_an_undecodable_body(session_for: Open, backend: Start) -> None:
     instance = backend()
     session = session_for(instance.address)
     for base in (f"http://{instance.address}/", URL):
         assert session.get(f"{base}not-gzip/moved").url == f"{base}target"
 
 
-def test_an_abandoned_stream_stops_counting_as_outstanding(cluster: sync.Client, backend: Start) -> None:
+def test_abandoned_requests_stream_stops_counting_as_outstanding(cluster: sync.Client, backend: Start) -> None:
     register(cluster, backend().address)
     with sync.Registry(cluster).discover("payments") as view, requests.Session() as session:
         session.mount("http://", Adapter(cluster, services=[view]))
@@ -102,7 +108,7 @@ def test_an_abandoned_stream_stops_counting_as_outstanding(cluster: sync.Client,
         until(lambda: view._inner._outstanding == {})
 
 
-def test_a_refused_post_moves_on_without_the_traceback(
+def test_requests_adapter_fails_over_a_refused_post_without_traceback_inspection(
     session_for: Open, backend: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.integrations.requests.raised_in", lambda *_: False)

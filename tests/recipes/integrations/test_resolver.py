@@ -39,7 +39,7 @@ class Call(Attempts):
         return OSError(message)
 
 
-def test_the_budget_allows_a_burst_then_a_fifth_of_the_calls_plus_ten_per_second() -> None:
+def test_retry_budget_allows_a_burst_then_a_fifth_of_calls_plus_ten_per_second() -> None:
     time = 0.0
     budget = RetryBudget(lambda: time)
     assert sum(budget.withdraw() for _ in range(1000)) == 100
@@ -55,7 +55,7 @@ def test_the_budget_allows_a_burst_then_a_fifth_of_the_calls_plus_ten_per_second
     assert sum(budget.withdraw() for _ in range(1000)) == 100
 
 
-def test_attempts_end_at_the_limit_or_with_the_budget(cluster: sync.Client) -> None:
+def test_service_call_retries_stop_at_the_attempt_limit_or_the_retry_budget(cluster: sync.Client) -> None:
     register(cluster, *(f"127.0.0.1:{port}" for port in range(1, 6)))
     resolver = Resolver(cluster)
     upstream = resolver.resolve_blocking("payments")
@@ -79,7 +79,7 @@ def test_attempts_end_at_the_limit_or_with_the_budget(cluster: sync.Client) -> N
 
 
 @pytest.mark.asyncio
-async def test_pick_avoids_excluded_instances(kv: Client) -> None:
+async def test_discovery_view_pick_avoids_excluded_instances(kv: Client) -> None:
     registry = Registry(kv)
     one, other = (Instance("payments", name, "127.0.0.1:1") for name in "ab")
     async with (
@@ -95,7 +95,7 @@ async def test_pick_avoids_excluded_instances(kv: Client) -> None:
 
 
 @pytest.mark.asyncio
-async def test_unknown_hosts_are_watched_within_a_limit_and_services_stay(kv: Client) -> None:
+async def test_resolver_bounds_its_watches_of_unknown_hosts_and_keeps_services(kv: Client) -> None:
     resolver = Resolver(kv)
     assert [await resolver.resolve(host) for host in ("localhost", "a.example", "::1", "")] == [None] * 4
     first, second = await asyncio.gather(resolver.resolve("payments"), resolver.resolve("payments"))
@@ -113,7 +113,7 @@ async def test_unknown_hosts_are_watched_within_a_limit_and_services_stay(kv: Cl
 
 
 @pytest.mark.asyncio
-async def test_a_rejected_view_is_reported_and_requested_again(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_resolver_reports_a_rejected_view_and_reopens_it(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     resolver = Resolver(kv, ["payments"])
     with monkeypatch.context() as patch:
         patch.setattr("recipes._core.prefix_mirror.list_range", Mock(side_effect=ClientError(7, "permission denied")))
@@ -130,7 +130,9 @@ async def test_a_rejected_view_is_reported_and_requested_again(kv: Client, monke
     await resolver.close()
 
 
-def test_without_a_cluster_other_hosts_still_work(backend: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_http_calls_to_non_service_hosts_work_while_the_cluster_is_unreachable(
+    backend: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("recipes._core.prefix_mirror.CACHED_START_SECONDS", 0.01)
     legacy = backend().address.replace("127.0.0.1", "legacy")
     with sync.Service("orders", endpoints=f"127.0.0.1:{refusing_port()}") as svc:
@@ -140,7 +142,7 @@ def test_without_a_cluster_other_hosts_still_work(backend: Start, monkeypatch: p
             http.get("http://payments/")
 
 
-def test_an_async_service_s_client_outlives_restarts_and_event_loops(
+def test_async_service_httpx_client_survives_restarts_and_new_event_loops(
     node: EmbeddedNode, namespace: str, cluster: sync.Client, backend: Start
 ) -> None:
     svc = Service("orders", endpoints=node.endpoint, namespace=namespace)
@@ -159,7 +161,7 @@ def test_an_async_service_s_client_outlives_restarts_and_event_loops(
         assert asyncio.run(run()) == instance.address
 
 
-def test_a_plain_integration_follows_a_service_s_client_that_reconnects(
+def test_httpx_transport_on_a_service_client_works_after_that_client_reconnects(
     node: EmbeddedNode, namespace: str, cluster: sync.Client, backend: Start
 ) -> None:
     svc = sync.Service("orders", endpoints=node.endpoint, namespace=namespace)
@@ -173,7 +175,7 @@ def test_a_plain_integration_follows_a_service_s_client_that_reconnects(
 
 @pytest.mark.processes
 @needs_fork
-def test_a_forked_child_has_its_own_connections_and_a_live_view(
+def test_forked_child_gets_its_own_http_connections_and_a_live_discovery_view(
     node: EmbeddedNode, namespace: str, cluster: sync.Client, backend: Start
 ) -> None:
     first, second = backend(), backend()
@@ -204,7 +206,7 @@ with svc:
 """
 
 
-def test_blocking_calls_do_not_visit_the_event_loop(
+def test_blocking_http_calls_do_not_use_the_background_loop(
     cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     register(cluster, backend().address)
@@ -215,7 +217,9 @@ def test_blocking_calls_do_not_visit_the_event_loop(
             assert http.get("http://payments/").status_code == 200
 
 
-def test_mistakes_are_rejected_with_the_fix(cluster: sync.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_http_integrations_reject_wrong_arguments_and_name_the_fix(
+    cluster: sync.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(TypeError, match="needs a blocking client"):
         Adapter(cluster._inner)
     with pytest.raises(TypeError, match="pass a list of names"):

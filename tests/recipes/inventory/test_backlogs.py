@@ -55,7 +55,9 @@ BACKLOGS = (
 
 
 @pytest.mark.asyncio
-async def test_catalog_keeps_no_backlog_keys(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_inventory_catalog_counts_backlogs_without_keeping_their_keys(
+    kv: Client, endpoint: str, namespace: str
+) -> None:
     await fill(kv, (shape.format(number) for shape in BACKLOGS for number in range(MANY)))
     await kv.put("topics.groups/orders/billing/shards/0", ShardProgress(1).encode())
     async with Lock(kv, "plain/0150", ttl=600), exporting(endpoint, namespace) as exported:
@@ -78,7 +80,7 @@ async def test_catalog_keeps_no_backlog_keys(kv: Client, endpoint: str, namespac
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("streams", [True, False])
-async def test_a_scan_yields_each_key_once_unless_it_is_skipped(kv: Client, streams: bool) -> None:
+async def test_inventory_scan_yields_each_key_once_unless_it_is_skipped(kv: Client, streams: bool) -> None:
     keys = [f"{folder}/{number:03}" for folder in "abc" for number in range(100)]
     await fill(kv, keys)
     kv.rpc.streams_ranges = streams
@@ -96,7 +98,7 @@ async def test_a_scan_yields_each_key_once_unless_it_is_skipped(kv: Client, stre
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("handled", [0, 150, 195])
-async def test_lags_are_exact_whether_they_fit_a_page_or_not(kv: Client, handled: int) -> None:
+async def test_consumer_group_lag_is_exact_whether_or_not_it_fits_a_page(kv: Client, handled: int) -> None:
     keys, rng = TopicKeys("orders"), random.Random(7)
     hashes = [rng.getrandbits(32) for _ in range(200)]
     offsets = []
@@ -114,7 +116,7 @@ async def test_lags_are_exact_whether_they_fit_a_page_or_not(kv: Client, handled
 
 
 @pytest.mark.asyncio
-async def test_the_oldest_waiting_item_is_found_behind_claims_and_priorities(kv: Client) -> None:
+async def test_oldest_waiting_queue_item_is_found_behind_claims_and_priorities(kv: Client) -> None:
     queue = Queue(kv, "mail")
     await queue.put("claimed", priority=200)
     async with queue.consumer(ttl=600) as jobs:
@@ -128,7 +130,7 @@ async def test_the_oldest_waiting_item_is_found_behind_claims_and_priorities(kv:
 
 
 @pytest.mark.asyncio
-async def test_only_many_keys_without_expiry_are_unbounded(kv: Client) -> None:
+async def test_count_retained_flags_only_many_keys_without_a_lease_as_unbounded(kv: Client) -> None:
     await fill(kv, (f"few/{number}" for number in range(PAGE - 1)))
     await fill(kv, (f"many/{number}" for number in range(PAGE)))
     lease = await kv.grant_lease(600)
@@ -161,7 +163,7 @@ async def test_namespaces_are_found_without_reading_every_key(monkeypatch: pytes
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("keys_per_lease", [0, 10**9], ids=["by leases", "by a scan"])
-async def test_locks_are_found_among_many_keys(
+async def test_inventory_finds_locks_among_many_unrelated_keys(
     kv: Client, monkeypatch: pytest.MonkeyPatch, keys_per_lease: int
 ) -> None:
     monkeypatch.setattr(locks, "SCAN_KEYS_MAX", PAGE)
@@ -173,7 +175,7 @@ async def test_locks_are_found_among_many_keys(
         assert await locks.queues(kv, "b/") == []
 
 
-def test_old_revisions_keep_their_age_within_two_percent() -> None:
+def test_estimated_age_of_old_revisions_is_accurate_within_two_percent() -> None:
     timeline, end = Timeline(), 200_000
     for second in range(end + 1):
         timeline.saw(second + 1, second)

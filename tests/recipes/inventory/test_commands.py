@@ -38,7 +38,7 @@ def shop() -> Iterator[str]:
         yield node.endpoint
 
 
-def test_an_unknown_name_gets_a_suggestion() -> None:
+def test_kvctl_queue_suggests_a_similar_name_for_an_unknown_queue() -> None:
     with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv:
         Queue(kv, "fulfilment-service.ship").put("order 7")
         for command in (["ship"], ["retry", "ship"], ["fulfillment-service.ship"]):
@@ -48,7 +48,7 @@ def test_an_unknown_name_gets_a_suggestion() -> None:
             assert not kvctl(node.endpoint, "queue", *command)[1]
 
 
-def test_an_empty_list_names_the_namespace(shop: str) -> None:
+def test_empty_kvctl_listing_suggests_the_namespace_that_has_entries(shop: str) -> None:
     advice = "under shop/: use --namespace shop/ or set KVCTL_NAMESPACE\n"
     assert kvctl(shop, "services") == ("SERVICE  INSTANCES  UP\n", f"2 services {advice}")
     assert kvctl(shop, "services", "web")[1] == f"web is {advice}"
@@ -62,7 +62,7 @@ def test_an_empty_list_names_the_namespace(shop: str) -> None:
         assert kvctl(shop, *quiet)[1] == ""
 
 
-def test_the_namespace_comes_from_the_environment_unless_the_flag_is_given(shop: str) -> None:
+def test_kvctl_namespace_comes_from_the_environment_unless_the_flag_is_given(shop: str) -> None:
     assert "payments" in kvctl(shop, "services", KVCTL_NAMESPACE="shop/")[0]
     assert "mail" in kvctl(shop, "queue", KVCTL_NAMESPACE="shop/")[0]
     assert "payments" not in kvctl(shop, "services", "--namespace=", KVCTL_NAMESPACE="shop/")[0]
@@ -71,7 +71,7 @@ def test_the_namespace_comes_from_the_environment_unless_the_flag_is_given(shop:
 ITEMS = 'recipes_queue_items{name="mail",prefix="shop/",state="waiting"} 1.0'
 
 
-def test_metrics_are_printed_once(shop: str) -> None:
+def test_kvctl_metrics_without_listen_prints_once_and_exits(shop: str) -> None:
     assert ITEMS in kvctl(shop, "metrics")[0]
     assert ITEMS not in kvctl(shop, "metrics", "--namespace=other/")[0]
     assert "expected an address and a port" in kvctl(shop, "metrics", "--listen=here", code=128)[1]
@@ -80,7 +80,7 @@ def test_metrics_are_printed_once(shop: str) -> None:
 
 
 @pytest.mark.processes
-def test_scrapes_read_no_keys(shop: str) -> None:
+def test_kvctl_metrics_scrapes_do_not_read_the_store(shop: str) -> None:
     def fetch(url: str) -> str:
         with urlopen(url, timeout=60) as answer:
             return answer.read().decode()

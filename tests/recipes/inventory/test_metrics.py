@@ -145,7 +145,7 @@ async def test_a_group_is_reported_before_and_after_it_loses_messages(
     await exported.reach("group_lost_messages", 0)
 
 
-async def test_a_service_is_remembered_for_a_day_after_its_last_instance(kv: Client, exported: Exported) -> None:
+async def test_service_metrics_remain_for_a_day_after_the_last_instance_leaves(kv: Client, exported: Exported) -> None:
     await kv.put("services/other/url", "somebody else's")
     async with Registry(kv).register("web", "10.0.0.5:80", instance_id="eu/1", ttl=600):
         await exported.reach("service_instances", 1, state="up")
@@ -169,7 +169,9 @@ async def test_lock_held_seconds_count_from_the_handover(kv: Client, exported: E
     await exported.reach("locks", 0)
 
 
-async def test_existing_keys_are_included_at_startup(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_metrics_exporter_includes_keys_that_existed_before_it_started(
+    kv: Client, endpoint: str, namespace: str
+) -> None:
     await kv.put("orders/694d77aa9e38260f", "has no lease")
     await Queue(kv.namespaced(b"\xff/"), "mail").put("to ada")
     async with (
@@ -184,7 +186,9 @@ async def test_existing_keys_are_included_at_startup(kv: Client, endpoint: str, 
         assert exported.values("queue_items", prefix=f"{namespace}\\xff/", state="waiting") == [1]
 
 
-async def test_item_age_predates_the_exporter_on_kvserver(node: EmbeddedNode, namespace: str) -> None:
+async def test_queue_age_metric_includes_time_before_the_exporter_started_on_kvserver(
+    node: EmbeddedNode, namespace: str
+) -> None:
     async def is_older() -> bool:
         began = time.time()
         async with exporting(node.endpoint, namespace) as exported:
@@ -220,7 +224,7 @@ class Settings(BaseModel):
     size: int = 1
 
 
-async def test_config_rejections_count_until_the_version_is_removed(kv: Client, exported: Exported) -> None:
+async def test_config_rejection_metric_counts_until_the_version_is_removed(kv: Client, exported: Exported) -> None:
     store = ConfigStore(kv, "app")
     await store.publish('{"size": 2}')
     async with (
@@ -237,7 +241,7 @@ async def test_config_rejections_count_until_the_version_is_removed(kv: Client, 
 
 
 @pytest.mark.processes
-async def test_outage_is_reported_and_a_replaced_store_is_relisted() -> None:
+async def test_metrics_exporter_reports_an_outage_and_relists_a_replaced_store() -> None:
     with NodeProcess() as node:
         async with Client(node.endpoint, timeout=SECONDS) as kv, exporting(node.endpoint, "") as exported:
             for _ in range(3):

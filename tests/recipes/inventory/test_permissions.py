@@ -92,7 +92,7 @@ EXAMPLES = [
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("recipe", "name", "own"), EXAMPLES)
-async def test_the_example_runs_with_these_permissions_alone(
+async def test_each_example_runs_with_its_recipe_grant_and_fails_with_less(
     guarded: NodeProcess, recipe: str, name: str, own: list[str]
 ) -> None:
     granted = [*permissions.permissions(recipe, name), *(Permission("readwrite", key.encode()) for key in own)]
@@ -106,7 +106,7 @@ async def test_the_example_runs_with_these_permissions_alone(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("recipe", "name", "own"), EXAMPLES)
-async def test_the_example_runs_with_a_prefix_grant(
+async def test_each_example_runs_with_a_prefix_grant(
     guarded: NodeProcess, recipe: str, name: str, own: list[str]
 ) -> None:
     namespace = f"prefix-{recipe}/"
@@ -182,7 +182,7 @@ async def test_cron_schedules_change_with_one_warning_under_a_role_of_0_4_0(
     ],
     ids=["queue", "pool", "topic", "group"],
 )
-async def test_deleting_needs_no_permission_on_the_queue_of_the_hook(
+async def test_recipe_delete_needs_no_permission_on_the_dead_letter_hook_queue(
     guarded: NodeProcess, recipe: str, key: str, hook: str, create: Callable[[Client, str], Queue | Work | Topic]
 ) -> None:
     granted = permissions.permissions(recipe, "old")
@@ -320,7 +320,7 @@ async def test_recipe_runs_with_a_prefix_grant(
 
 
 @pytest.mark.asyncio
-async def test_config_prefix_and_name_together_allow_reports_but_no_edits(guarded: NodeProcess) -> None:
+async def test_config_prefix_and_name_grants_together_allow_reports_but_no_edits(guarded: NodeProcess) -> None:
     granted = [*permissions.permissions("config", "both/"), *permissions.permissions("config", "both/app")]
     async with as_user(guarded, granted) as kv, HotConfig(kv, "both/app", model=Settings, default=Settings()) as config:
         await eventually(lambda: kv.get("both/app@schema"))
@@ -357,7 +357,7 @@ def documented_access(recipe: str, name: str, key: str) -> str:
 @pytest.mark.asyncio
 @pytest.mark.parametrize("name", ["app", "app@", "app/"])
 @pytest.mark.parametrize("recipe", permissions.RECIPES)
-async def test_a_grant_allows_exactly_what_the_reference_says(guarded: NodeProcess, recipe: str, name: str) -> None:
+async def test_grant_recipe_allows_exactly_the_documented_access(guarded: NodeProcess, recipe: str, name: str) -> None:
     namespace = f"exact-{next(_numbers)}/"
     role = f"user{next(_numbers)}"
     async with Client(guarded.endpoint, user="root", password="root") as root:
@@ -387,7 +387,7 @@ async def test_a_grant_allows_exactly_what_the_reference_says(guarded: NodeProce
     assert found == {key: outcomes[documented_access(recipe, name, key)] for key in keys}
 
 
-def test_an_empty_name_is_rejected() -> None:
+def test_recipe_permissions_reject_an_empty_name() -> None:
     with pytest.raises(ValueError, match="the name is empty"):
         permissions.permissions("config-editor", "", namespace="shop/")
 
@@ -409,7 +409,7 @@ async def test_celery_beat_runs_with_its_permissions_alone(guarded: NodeProcess)
 
 
 @pytest.mark.asyncio
-async def test_expiring_keys_of_other_ranges_do_not_deny_a_put(guarded: NodeProcess) -> None:
+async def test_put_with_ttl_is_not_denied_by_expiring_keys_outside_the_users_range(guarded: NodeProcess) -> None:
     """Users who log in by certificate have no name in the client, so they compute the same shared leases."""
     async with (
         Client(guarded.endpoint, user="root", password="root") as root,
@@ -437,7 +437,7 @@ def test_trailing_slash_grants_the_whole_prefix() -> None:
         permissions.permissions("locks", "x")
 
 
-def test_reference_matches_the_granted_permissions() -> None:
+def test_permissions_reference_matches_what_grant_recipe_grants() -> None:
     documented = {
         recipe: [(access, pattern.removesuffix("..").replace("<name>", "{}")) for access, pattern in rows]
         for recipe, rows in REFERENCE.items()

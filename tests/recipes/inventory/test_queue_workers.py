@@ -33,7 +33,12 @@ def alerts(metrics: Exported) -> list[str]:
     return [one.what for one in recipe_alerts(metrics.survey, "", time.time() + HOUR)]
 
 
-async def test_ready_items_need_a_worker(kv: Client, kvctl: Kvctl, exported: Exported, namespace: str) -> None:  # noqa: F811
+async def test_queue_with_ready_items_and_no_consumer_is_reported_as_having_no_worker(
+    kv: Client,
+    kvctl: Kvctl,  # noqa: F811
+    exported: Exported,  # noqa: F811
+    namespace: str,
+) -> None:
     await Queue(kv, "later").put("a", delay=24 * HOUR)
     mail = Queue(kv, "mail")
     await mail.put_many(["a", "b"])
@@ -57,7 +62,7 @@ async def test_ready_items_need_a_worker(kv: Client, kvctl: Kvctl, exported: Exp
     await exported.reach("queue_paused", 0, 0)
 
 
-async def test_a_consumer_between_two_items_counts(
+async def test_consumer_between_two_claims_counts_as_a_queue_worker(
     kv: Client,
     exported: Exported,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
@@ -76,7 +81,7 @@ async def test_a_consumer_between_two_items_counts(
 
 
 @pytest.mark.slow
-async def test_a_service_that_is_busy_with_another_task_counts(
+async def test_service_busy_with_another_task_counts_as_a_queue_worker(
     namespace: str,
     kv: Client,
     kvctl: Kvctl,  # noqa: F811

@@ -30,7 +30,7 @@ def dry_run(service: str, *flags: str) -> dict[str, str]:
     return {one["keys"].removeprefix(app.NAMESPACE): one["access"] for one in json.loads(out)}
 
 
-def test_a_subscriber_writes_only_its_own_group() -> None:
+def test_grant_service_lets_a_subscriber_write_only_its_own_group() -> None:
     granted = dry_run("billing")
     assert granted["topics/events/.."] == granted["services/orders/.."] == granted["config/billing"] == "read"
     written = [keys for keys, access in granted.items() if access != "read"]
@@ -38,13 +38,13 @@ def test_a_subscriber_writes_only_its_own_group() -> None:
     assert [keys for keys in written if "billing" not in keys] == []
 
 
-def test_flags_add_grants_and_the_stronger_access_wins() -> None:
+def test_grant_service_flags_add_grants_and_the_stronger_access_wins() -> None:
     granted = dry_run("billing", "--publish=events", "--call=billing,mail", "--read=a/", "--read=b/", "--write=b/")
     assert granted["topics/events/.."] == granted["services/billing/.."] == granted["b/.."] == "readwrite"
     assert granted["services/mail/.."] == granted["a/.."] == "read"
 
 
-def test_a_lock_without_a_fixed_prefix_is_not_granted() -> None:
+def test_grant_service_skips_a_lock_without_a_fixed_prefix_with_a_warning() -> None:
     out, err = kvctl(NO_CLUSTER, "role", "grant-service", "r", f"{MODULE}:unbounded", "--dry-run")
     assert out == "ACCESS  KEYS  NEEDED_BY\nDry run: nothing was granted\n"
     assert err.startswith("warning: lock {name} is not granted")
@@ -61,11 +61,11 @@ def test_a_lock_without_a_fixed_prefix_is_not_granted() -> None:
         (f"r {MODULE}:orders --write a/,", "--write: the prefix is empty"),
     ],
 )
-def test_invalid_arguments(words: str, problem: str) -> None:
+def test_grant_service_exits_with_a_usage_error_on_invalid_arguments(words: str, problem: str) -> None:
     assert problem in kvctl(NO_CLUSTER, "role", "grant-service", "--dry-run", *words.split(), code=128)[1]
 
 
-def test_granting_again_changes_nothing_and_narrows_nothing(cluster: GuardedCluster) -> None:  # noqa: F811
+def test_grant_service_is_idempotent_and_never_narrows_a_role(cluster: GuardedCluster) -> None:  # noqa: F811
     cluster.run(f"role grant-service again {MODULE}:orders --dry-run")
     cluster.run("role get again", code=1)
     cluster.run("role add again")
@@ -93,7 +93,7 @@ def denials(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.asyncio
-async def test_two_services_run_with_their_own_roles(
+async def test_two_services_run_with_granted_roles_and_cannot_read_each_others_keys(
     cluster: GuardedCluster,  # noqa: F811
     denials: list[str],
     monkeypatch: pytest.MonkeyPatch,

@@ -46,7 +46,7 @@ async def test_the_store_and_a_catalog_list_the_same_workers(make, kv: Client, e
     assert worker.handlers == (HandlerInfo("cron", "shop.report", "default", 1, None, "0 3 29 2 *", "Europe/Berlin"),)
 
 
-async def test_foreign_values_hide_no_worker(kv: Client):
+async def test_worker_listing_skips_malformed_records(kv: Client):
     record = {"host": "a", "pid": 1, "version": "9", "started": 0, "pools": [], "state": "paused", "new": 1}
     values = ["{", "[]", "null", json.dumps(record | {"pid": "1"}), json.dumps(record | {"started": 2**62})]
     for number, value in enumerate(values):

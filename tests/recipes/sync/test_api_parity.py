@@ -30,7 +30,7 @@ ASYNC_ONLY = {"from_thread", "lifespan"}
 PROXIES = [name for name in recipes.__all__ if getattr(recipes.sync, name) is not getattr(recipes, name)]
 
 
-def test_sync_exports_the_same_names() -> None:
+def test_sync_package_exports_the_same_names_as_recipes() -> None:
     assert set(recipes.sync.__all__) == {*recipes.__all__, "Event"}
     with pytest.raises(AttributeError, match="nonsense"):
         _ = recipes.sync.nonsense
@@ -62,7 +62,7 @@ def parameters(function: object) -> list[tuple[str, object, object]]:
 
 
 @pytest.mark.parametrize("name", PROXIES)
-def test_proxies_have_the_same_members_and_parameters(name: str) -> None:
+def test_blocking_proxies_have_the_members_and_parameters_of_their_async_classes(name: str) -> None:
     original, proxy = getattr(recipes, name), getattr(recipes.sync, name)
     assert issubclass(proxy, BlockingProxy) or name == "Service"
     assert inspect.getdoc(proxy)
@@ -76,7 +76,7 @@ def test_proxies_have_the_same_members_and_parameters(name: str) -> None:
             assert parameters(twin) == parameters(value), f"{name}.{key}"
 
 
-def test_public_signatures_contain_no_any() -> None:
+def test_blocking_proxy_public_signatures_do_not_use_the_any_type() -> None:
     for name in PROXIES:
         source = Path(inspect.getfile(getattr(recipes.sync, name))).read_text()
         public = [line for line in source.splitlines() if not line.lstrip().startswith(("from typing ", "_inner: "))]
@@ -91,12 +91,12 @@ def test_generated_proxies_are_up_to_date(tmp_path: Path) -> None:
     assert not stale, f"signatures changed: run {Path(sys.executable).name} -m tests.codegen"
 
 
-def test_event_wraps_an_asyncio_event() -> None:
+def test_blocking_event_wraps_an_asyncio_event() -> None:
     assert not Event(asyncio.Event()).is_set()
 
 
 @pytest.mark.parametrize("name", PROXIES)
-def test_proxies_inherit_as_their_originals_do(name: str) -> None:
+def test_blocking_proxies_mirror_the_inheritance_of_their_async_classes(name: str) -> None:
     original, proxy = getattr(recipes, name), getattr(recipes.sync, name)
     inherited = [kind.__name__ for kind in proxy.__mro__ if kind not in (BlockingProxy, Wrapper)]
     # A mixin has no proxy of its own: its members are generated into each class.

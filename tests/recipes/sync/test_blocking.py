@@ -44,7 +44,7 @@ from recipes.sync.bridge import call, run
 SECONDS = 60
 
 
-def test_client_supports_put_get_txn_and_scan(client: Client) -> None:
+def test_blocking_client_supports_put_get_txn_and_scan(client: Client) -> None:
     client.put("k", "v")
     item = client.get("k")
     assert item is not None
@@ -59,7 +59,7 @@ def test_client_supports_put_get_txn_and_scan(client: Client) -> None:
         client.put("k", 7)  # type: ignore[arg-type]
 
 
-def test_a_watch_is_an_iterator(client: Client) -> None:
+def test_blocking_watch_is_an_iterator_of_events(client: Client) -> None:
     with client.watch("w/", prefix=True) as events:
         for number in range(3):
             client.put(f"w/{number}", str(number))
@@ -84,7 +84,7 @@ def test_threads_sharing_an_iterator_get_each_item_once(client: Client) -> None:
     assert sorted(key for part in parts for key in part) == [f"jobs/{number:02}" for number in range(40)]
 
 
-def test_concurrent_readers_of_one_watcher_raise(client: Client) -> None:
+def test_concurrent_readers_of_one_blocking_watcher_raise(client: Client) -> None:
     with client.watch("w/", prefix=True) as events, ThreadPoolExecutor(2) as pool:
         first, second = (pool.submit(events.next) for _ in range(2))
         refused = next(as_completed([first, second], timeout=SECONDS))
@@ -94,7 +94,7 @@ def test_concurrent_readers_of_one_watcher_raise(client: Client) -> None:
         assert ({first, second} - {refused}).pop().result(SECONDS).key == "w/1"
 
 
-def test_threads_exclude_each_other(client: Client) -> None:
+def test_blocking_lock_is_mutually_exclusive_between_threads(client: Client) -> None:
     inside = []
 
     def work(number: int) -> int:
@@ -122,7 +122,7 @@ def test_reentrant_lock_is_owned_by_a_thread(client: Client) -> None:
     assert lock.held is None
 
 
-def test_held_state_is_readable_while_the_loop_is_blocked(client: Client) -> None:
+def test_lock_held_state_is_readable_while_the_background_loop_is_blocked(client: Client) -> None:
     """A signal's handler may interrupt the holder of a lock, of ``logging`` say, for which the loop waits."""
     stuck, go_on = threading.Event(), threading.Event()
 
@@ -150,7 +150,7 @@ def test_held_state_is_readable_while_the_loop_is_blocked(client: Client) -> Non
                 go_on.set()
 
 
-def test_swapped_arguments_raise_type_error(client: Client) -> None:
+def test_blocking_lock_raises_type_error_for_swapped_client_and_name(client: Client) -> None:
     with pytest.raises(TypeError, match="pass the client first, then the name"):
         Lock("jobs", client)  # type: ignore[arg-type]
 
@@ -173,7 +173,7 @@ def test_threads_can_share_a_lock_object(client: Client) -> None:
         lock.acquire()
 
 
-def test_loss_notifies_listeners_and_raises_when_the_body_ends(client: Client) -> None:
+def test_blocking_lock_loss_notifies_listeners_and_raises_on_exit(client: Client) -> None:
     told: list[SessionState] = []
     done = threading.Event()
 
@@ -267,7 +267,7 @@ def test_mixing_async_and_blocking_clients_raises_type_error(client: Client, end
     asyncio.run(mixed())
 
 
-def test_result_types_cannot_be_constructed_directly() -> None:
+def test_blocking_held_lock_cannot_be_constructed_directly() -> None:
     from recipes.sync import HeldLock
 
     with pytest.raises(TypeError, match="returned by the recipes"):
@@ -340,7 +340,7 @@ def test_queue_and_cache_work_from_blocking_code(client: Client) -> None:
             assert next(changes).kind == "removed"
 
 
-def test_a_handler_that_exits_fails_its_item_and_nothing_else(client: Client) -> None:
+def test_system_exit_in_a_blocking_queue_handler_fails_only_its_item(client: Client) -> None:
     queue = Queue(client, "mail", max_tries=1)
     queue.put("bad")
     queue.put("good")

@@ -25,7 +25,7 @@ from tests.support.processes import NodeProcess
 SECONDS = 60
 
 
-def test_hung_listener_delays_no_other() -> None:
+def test_hung_blocking_listener_does_not_delay_other_listeners() -> None:
     hang, told = threading.Event(), threading.Event()
     slow = as_listener(lambda: hang.wait(SECONDS))
     for _ in range(3):
@@ -56,7 +56,7 @@ def test_listener_calls_are_ordered_and_never_concurrent() -> None:
     assert told == [list(range(50))] * functions
 
 
-def test_work_reuses_a_thread_but_not_its_context(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocking_handlers_reuse_a_thread_but_not_its_context_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "IDLE_SECONDS", SECONDS)
     tenant = contextvars.ContextVar("tenant", default="")
 
@@ -72,7 +72,7 @@ def test_work_reuses_a_thread_but_not_its_context(monkeypatch: pytest.MonkeyPatc
     assert not thread.is_alive()
 
 
-def test_work_inherits_no_lock_of_the_work_before(client: Client) -> None:
+def test_blocking_handler_inherits_no_lock_from_the_previous_handler(client: Client) -> None:
     lock = Lock(client, "jobs", ttl=60, reentrant=True)
     assert run(as_handler(lambda: lock.try_acquire() is not None and lock.held is not None)())
     assert run(as_handler(lock.try_acquire)()) is None
@@ -80,7 +80,9 @@ def test_work_inherits_no_lock_of_the_work_before(client: Client) -> None:
 
 
 @pytest.mark.parametrize("reentrant", [True, False])
-def test_tasks_of_a_loop_inside_work_are_separate_holders(endpoint: str, namespace: str, reentrant: bool) -> None:
+def test_asyncio_tasks_inside_a_blocking_handler_are_separate_lock_holders(
+    endpoint: str, namespace: str, reentrant: bool
+) -> None:
     async def contend() -> None:
         async with recipes.Client(endpoint, namespace=namespace, timeout=SECONDS) as kv:
             lock = recipes.Lock(kv, "ledger", ttl=60, reentrant=reentrant)
@@ -90,7 +92,7 @@ def test_tasks_of_a_loop_inside_work_are_separate_holders(endpoint: str, namespa
     run(as_handler(lambda: asyncio.run(contend()))())
 
 
-def test_threads_that_copy_the_context_of_work_are_separate_holders(client: Client) -> None:
+def test_threads_that_copy_a_handlers_context_are_separate_lock_holders(client: Client) -> None:
     lock = Lock(client, "ledger", ttl=60, reentrant=True)
 
     def handle() -> None:
@@ -101,7 +103,7 @@ def test_threads_that_copy_the_context_of_work_are_separate_holders(client: Clie
     run(as_handler(handle)())
 
 
-def test_work_inherits_nothing_of_work_that_failed() -> None:
+def test_blocking_handler_inherits_no_thread_locals_from_a_failed_handler() -> None:
     local = threading.local()
 
     def fail() -> None:
@@ -113,7 +115,7 @@ def test_work_inherits_nothing_of_work_that_failed() -> None:
     assert run(as_handler(lambda: dict(vars(local)))()) == {}
 
 
-def test_work_never_waits_for_a_thread_while_idle_ones_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocking_handlers_never_wait_for_a_thread_while_idle_threads_exit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threads, "IDLE_SECONDS", 0.0005)
     meet = as_handler(threading.Barrier(20, timeout=SECONDS).wait)
 
@@ -189,7 +191,7 @@ time.sleep(60)
 @pytest.mark.processes
 @pytest.mark.parametrize("call", ["kv.put('k', 'v')", "Lock(kv, 'jobs', ttl=60).acquire()"])
 @needs_signals
-def test_ctrl_c_ends_a_call_while_the_servers_are_silent(call: str) -> None:
+def test_ctrl_c_interrupts_a_blocking_call_to_an_unresponsive_server(call: str) -> None:
     with NodeProcess() as node:
         command = [sys.executable, "-c", INTERRUPTED.format(call=call), node.endpoint]
         with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, text=True, bufsize=1) as process:

@@ -10,13 +10,13 @@ from recipes.testing import compact, drop_connection, expire_session, pause_sess
 SECONDS = 30
 
 
-def test_an_expired_session_loses_its_lock(client: Client) -> None:
+def test_expire_session_makes_a_blocking_lock_lose_its_hold(client: Client) -> None:
     with pytest.raises(SessionLostError), Lock(client, "jobs", ttl=600) as held:
         expire_session(held.session)
     assert not client.txn(when=[held.guard()])
 
 
-def test_a_session_is_renewed_only_while_it_is_not_paused(client: Client) -> None:
+def test_blocking_session_is_renewed_only_while_it_is_not_paused(client: Client) -> None:
     with Session(client, ttl=600) as session:
         pause_session(session)
         client.revoke_lease(session)
@@ -27,7 +27,7 @@ def test_a_session_is_renewed_only_while_it_is_not_paused(client: Client) -> Non
         assert session.lost.wait(SECONDS)
 
 
-def test_a_dropped_connection_is_replaced(client: Client) -> None:
+def test_blocking_client_reconnects_after_drop_connection(client: Client) -> None:
     client.put("k", "v")
     connection = client._inner._core.channel._connection
     drop_connection(client)
@@ -35,7 +35,7 @@ def test_a_dropped_connection_is_replaced(client: Client) -> None:
     assert connection.closed
 
 
-def test_compact_discards_earlier_revisions(client: Client) -> None:
+def test_compact_helper_discards_earlier_revisions_for_a_blocking_client(client: Client) -> None:
     first = client.put("k", "1")
     assert client.put("k", "2").revision == compact(client)
     with pytest.raises(CompactedError):

@@ -38,7 +38,7 @@ Lock(kv, "a").acquire()
 """
 
 
-def test_patching_after_the_first_call_is_reported(node: EmbeddedNode, namespace: str) -> None:
+def test_gevent_patching_after_a_client_started_warns_once(node: EmbeddedNode, namespace: str) -> None:
     pytest.importorskip("gevent")
     program = [sys.executable, "-c", PATCHED_TOO_LATE, node.endpoint, namespace]
     done = subprocess.run(program, capture_output=True, text=True, timeout=100)
@@ -57,7 +57,7 @@ assert get_hub_if_exists() is not None
 """
 
 
-def test_a_caller_has_its_hub_before_a_loop_can_race_it_for_the_first_one() -> None:
+def test_gevent_caller_creates_its_hub_before_a_background_loop_starts() -> None:
     pytest.importorskip("gevent")
     done = subprocess.run([sys.executable, "-c", FIRST_HUB], capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr
@@ -105,7 +105,7 @@ handler()
 
 
 @pytest.mark.slow
-def test_lookups_listeners_and_handlers_work_after_a_late_patch(node: EmbeddedNode, namespace: str) -> None:
+def test_lookups_listeners_and_handlers_work_after_a_late_gevent_patch(node: EmbeddedNode, namespace: str) -> None:
     pytest.importorskip("gevent")
     program = [sys.executable, "-c", USED_BEFORE_AND_AFTER_PATCHING, node.endpoint, namespace]
     done = subprocess.run(program, capture_output=True, text=True, timeout=100)
@@ -121,30 +121,32 @@ def run_scenario(node: EmbeddedNode, namespace: str, scenario: str, *unpatched: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("unpatched", ["thread", "thread select", "socket", "select", "time", "queue", "all"])
-def test_locks_handlers_and_forks_work_with_partial_patches(node: EmbeddedNode, namespace: str, unpatched: str) -> None:
+def test_locks_handlers_and_forks_work_with_partial_gevent_patches(
+    node: EmbeddedNode, namespace: str, unpatched: str
+) -> None:
     run_scenario(node, namespace, "everyday_use", *unpatched.split())
 
 
-def test_native_threads_may_call_before_and_after_greenlets(node: EmbeddedNode, namespace: str) -> None:
+def test_native_threads_can_use_a_client_before_and_after_greenlets(node: EmbeddedNode, namespace: str) -> None:
     run_scenario(node, namespace, "native_threads")
 
 
-def test_a_signal_handler_in_the_hub_stops_a_queue_and_a_service(node: EmbeddedNode, namespace: str) -> None:
+def test_signal_handler_in_the_gevent_hub_stops_a_queue_and_a_service(node: EmbeddedNode, namespace: str) -> None:
     run_scenario(node, namespace, "stop_in_hub")
 
 
 @pytest.mark.slow
-def test_a_call_that_would_block_the_hub_forever_names_the_fix(node: EmbeddedNode, namespace: str) -> None:
+def test_call_that_would_deadlock_the_gevent_hub_raises_and_names_the_fix(node: EmbeddedNode, namespace: str) -> None:
     run_scenario(node, namespace, "deadlock_in_hub")
 
 
-def test_alarms_reach_the_caller_and_later_calls_work(node: EmbeddedNode, namespace: str) -> None:
+def test_alarm_signals_under_gevent_reach_the_caller_and_later_calls_work(node: EmbeddedNode, namespace: str) -> None:
     run_scenario(node, namespace, "alarms")
 
 
-def test_an_interrupted_pool_loses_no_handler_or_listener_call(node: EmbeddedNode, namespace: str) -> None:
+def test_interrupted_gevent_pool_loses_no_handler_or_listener_call(node: EmbeddedNode, namespace: str) -> None:
     run_scenario(node, namespace, "interrupted_pools")
 
 
-def test_an_exit_that_lands_in_a_handler_ends_the_program(node: EmbeddedNode, namespace: str) -> None:
+def test_exit_signal_during_a_handler_ends_a_gevent_program(node: EmbeddedNode, namespace: str) -> None:
     run_scenario(node, namespace, "exit_in_handler")

@@ -63,7 +63,7 @@ print("parent")
 
 
 @needs_fork
-def test_held_locks_stay_with_the_parent(client: Client, endpoint: str) -> None:
+def test_locks_held_at_a_fork_stay_with_the_parent(client: Client, endpoint: str) -> None:
     arguments = [SCRIPT, endpoint, client.namespace.decode()]
     done = subprocess.run([sys.executable, "-c", *arguments], capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout) == (0, "child\nparent\n"), done.stderr

@@ -58,7 +58,7 @@ BLOCKS: dict[str, Callable[[Client], Any]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", BLOCKS)
-def test_an_interrupted_block_leaves_nothing_held(kv: Client, name: str) -> None:
+def test_interrupt_anywhere_in_a_with_block_leaves_no_recipe_held(kv: Client, name: str) -> None:
     enter_and_leave(BLOCKS[name](kv))
     for point in each_point():
         manager = BLOCKS[name](kv)
@@ -79,7 +79,7 @@ CALLS: dict[str, tuple[Callable[[Client], Any], str, str]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
-def test_a_call_that_raises_holds_nothing(kv: Client, name: str) -> None:
+def test_interrupted_blocking_acquire_holds_nothing(kv: Client, name: str) -> None:
     create, acquire, end = CALLS[name]
     attrgetter(end)(getattr(create(kv), acquire)())()
     results = []
@@ -114,7 +114,7 @@ def test_an_interrupt_frees_only_its_own_permit_of_a_shared_semaphore(kv: Client
 
 
 @pytest.mark.slow
-def test_an_interrupted_reentry_keeps_the_outer_hold(kv: Client) -> None:
+def test_interrupted_lock_reentry_keeps_the_outer_hold(kv: Client) -> None:
     lock = sync.Lock(kv, "x", ttl=TTL, reentrant=True)
     with lock as held:
         for point in each_point():
@@ -124,7 +124,7 @@ def test_an_interrupted_reentry_keeps_the_outer_hold(kv: Client) -> None:
 
 
 @pytest.mark.slow
-def test_an_interrupted_release_completes_or_has_not_begun(kv: Client) -> None:
+def test_interrupted_lock_release_completes_or_has_not_begun(kv: Client) -> None:
     lock = sync.Lock(kv, "x", ttl=TTL)
     for point in each_point():
         lock.acquire()
@@ -161,7 +161,7 @@ def test_an_interrupt_neither_loses_nor_acknowledges_a_job(kv: Client) -> None:
 
 
 @pytest.mark.slow
-def test_an_interrupt_never_records_an_operation_that_did_not_run(kv: Client) -> None:
+def test_interrupted_once_never_records_an_operation_that_did_not_run(kv: Client) -> None:
     names = map(str, itertools.count())
     runs = 0
 
@@ -181,7 +181,7 @@ def test_an_interrupt_never_records_an_operation_that_did_not_run(kv: Client) ->
 
 
 @pytest.mark.slow
-def test_an_interrupted_locked_function_releases(node: EmbeddedNode, namespace: str, kv: Client) -> None:
+def test_interrupted_locked_function_releases_its_lock(node: EmbeddedNode, namespace: str, kv: Client) -> None:
     svc = sync.Service("x", endpoints=node.endpoint, namespace=namespace, ttl=TTL)
 
     @svc.locked("report")
@@ -195,7 +195,7 @@ def test_an_interrupted_locked_function_releases(node: EmbeddedNode, namespace: 
             until(lambda: not any("report/" in key for key in leased(kv)), point.__repr__)
 
 
-def test_entering_without_a_with_statement_keeps_the_lock(kv: Client) -> None:
+def test_lock_entered_without_a_with_statement_stays_held(kv: Client) -> None:
     lock = sync.Lock(kv, "x", ttl=TTL)
     looked_up = lock.__exit__
     held = lock.__enter__()
@@ -226,7 +226,9 @@ def test_a_generator_that_moves_to_another_thread_releases_its_own_permit(kv: Cl
 @pytest.mark.slow
 @pytest.mark.parametrize("moment", ["early", "late"])
 @pytest.mark.asyncio
-async def test_a_cancelled_task_frees_only_its_own_permit(node: EmbeddedNode, namespace: str, moment: Moment) -> None:
+async def test_cancelled_task_frees_only_its_own_semaphore_permit(
+    node: EmbeddedNode, namespace: str, moment: Moment
+) -> None:
     async def cycle() -> None:
         async with shared:
             await asyncio.sleep(0)
@@ -249,7 +251,7 @@ async def test_a_cancelled_task_frees_only_its_own_permit(node: EmbeddedNode, na
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["with", "start"])
-def test_an_interrupt_leaves_no_service_running(node: EmbeddedNode, namespace: str, how: str) -> None:
+def test_interrupted_service_start_leaves_no_service_running(node: EmbeddedNode, namespace: str, how: str) -> None:
     with suppress(ImportError):  # the start does more beside a server, which other tests may or may not have imported
         import_module("uvicorn")
 
@@ -274,7 +276,7 @@ def test_an_interrupt_leaves_no_service_running(node: EmbeddedNode, namespace: s
         until(is_stopped, point.__repr__)
 
 
-def test_entering_a_running_service_does_not_stop_it(node: EmbeddedNode, namespace: str) -> None:
+def test_entering_a_running_service_raises_and_does_not_stop_it(node: EmbeddedNode, namespace: str) -> None:
     svc = sync.Service("x", endpoints=node.endpoint, namespace=namespace)
     with svc:
         with pytest.raises(RuntimeError, match="already running"):
@@ -283,7 +285,7 @@ def test_entering_a_running_service_does_not_stop_it(node: EmbeddedNode, namespa
 
 
 @pytest.mark.slow
-def test_an_interrupted_plain_function_of_an_async_service_releases(
+def test_interrupted_plain_locked_function_of_an_async_service_releases_its_lock(
     node: EmbeddedNode, namespace: str, kv: Client
 ) -> None:
     svc = recipes.Service("x", endpoints=node.endpoint, namespace=namespace, ttl=TTL)

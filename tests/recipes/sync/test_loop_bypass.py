@@ -75,7 +75,7 @@ def without_loop(action: Callable[[], object]) -> None:
     until(stayed)
 
 
-def test_a_busy_client_needs_no_loop_and_one_more_connection(behind: Client, proxy: FaultProxy) -> None:
+def test_busy_blocking_client_bypasses_the_loop_with_one_extra_connection(behind: Client, proxy: FaultProxy) -> None:
     large = "x" * 300_000
     behind.put("large", large)
     without_loop(lambda: behind.put("k", "v"))
@@ -85,7 +85,7 @@ def test_a_busy_client_needs_no_loop_and_one_more_connection(behind: Client, pro
     assert proxy.connections == 2
 
 
-def test_the_connection_closes_when_idle_and_with_the_client(
+def test_direct_connection_closes_when_idle_and_with_the_client(
     proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(direct_connection, "IDLE_SECONDS", 0.05)
@@ -99,7 +99,7 @@ def test_the_connection_closes_when_idle_and_with_the_client(
         kv.get("k")
 
 
-def test_a_busy_client_keeps_its_main_connection_in_use(behind: Client) -> None:
+def test_busy_blocking_client_still_sends_some_calls_on_its_main_connection(behind: Client) -> None:
     channel = behind._inner._channel
     assert channel._connection is not None
     assert channel._direct._current is not None
@@ -110,7 +110,7 @@ def test_a_busy_client_keeps_its_main_connection_in_use(behind: Client) -> None:
     assert channel._connection.last_call == before + 2  # one call: a client's stream IDs are odd
 
 
-def test_a_connection_that_ended_while_idle_fails_no_write(behind: Client, proxy: FaultProxy) -> None:
+def test_direct_connection_that_dropped_while_idle_fails_no_write(behind: Client, proxy: FaultProxy) -> None:
     connection = behind._inner._channel._direct._idle[0]
     port = connection.wire.socket.getsockname()[1]
     (writer,) = (pair[0] for pair in proxy._pairs if pair[0].get_extra_info("peername")[1] == port)
@@ -120,7 +120,7 @@ def test_a_connection_that_ended_while_idle_fails_no_write(behind: Client, proxy
     without_loop(lambda: behind.put("k", "v"))
 
 
-def test_a_failed_connect_costs_no_call(proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_direct_connect_does_not_fail_the_call(proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch) -> None:
     dial = Mock(wraps=direct_connection._DirectConnection)
     monkeypatch.setattr(direct_connection, "_DirectConnection", dial)
     with Client(proxy.endpoint, timeout=SECONDS) as kv:
@@ -132,7 +132,7 @@ def test_a_failed_connect_costs_no_call(proxy: FaultProxy, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("ending", ["response", "disconnect", "drop_connection", "close"])
-def test_a_write_in_flight_is_sent_once(
+def test_write_in_flight_on_a_direct_connection_is_never_resent(
     behind: Client, client: Client, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch, patience: float, ending: str
 ) -> None:
     if patience and ending in ("drop_connection", "close"):
@@ -153,7 +153,7 @@ def test_a_write_in_flight_is_sent_once(
     assert [item.version for item in client.range("k")] == [1]
 
 
-def test_a_read_is_retried_until_its_deadline(
+def test_read_on_a_direct_connection_is_retried_until_its_deadline(
     behind: Client, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch, patience: float
 ) -> None:
     monkeypatch.setattr(direct_connection, "WAIT_SECONDS", patience)
@@ -173,7 +173,7 @@ def test_a_read_is_retried_until_its_deadline(
     bridge.call(proxy.restore)
 
 
-def test_fails_over_from_a_silent_server(node: EmbeddedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_direct_connection_fails_over_from_a_silent_server(node: EmbeddedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("recipes.client.health_check.CHECK_SECONDS", 0.1)
     with (
         bridge.Within(FaultProxy(node.endpoint)) as one,
@@ -189,7 +189,7 @@ def test_fails_over_from_a_silent_server(node: EmbeddedNode, monkeypatch: pytest
         bridge.call(silent.restore)
 
 
-def test_tls_and_token_renewal(tmp_path: Path) -> None:
+def test_direct_connection_works_over_tls_and_renews_its_auth_token(tmp_path: Path) -> None:
     files = Certificates(tmp_path)
     tls = Tls(ca=files.ca, cert=files.client_cert, key=files.client_key, server_name=SERVER_NAME)
     with (
@@ -208,7 +208,7 @@ def test_tls_and_token_renewal(tmp_path: Path) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_a_forked_child_leaves_the_connection_alone(etcd: Any) -> None:
+def test_forked_child_does_not_disturb_the_parents_direct_connection(etcd: Any) -> None:
     with Client(etcd.endpoint, timeout=SECONDS) as kv:
         without_loop(lambda: kv.get("k"))
         connection = kv._inner._channel._direct._idle[0]
@@ -219,7 +219,7 @@ def test_a_forked_child_leaves_the_connection_alone(etcd: Any) -> None:
         assert kv._inner._channel._direct._idle == [connection]
 
 
-def test_waking_the_loop_does_not_swallow_a_handlers_error() -> None:
+def test_background_post_does_not_swallow_a_signal_handlers_error() -> None:
     loop = Mock(call_soon_threadsafe=Mock(side_effect=RuntimeError("from a handler")), is_closed=lambda: False)
     with (
         patch.object(background, "_background", Mock(wraps=background._background, started=(loop, None))),
@@ -228,7 +228,7 @@ def test_waking_the_loop_does_not_swallow_a_handlers_error() -> None:
         background.post(id, None)
 
 
-def test_close_ends_the_connection_despite_a_traceback(proxy: FaultProxy) -> None:
+def test_client_close_closes_a_direct_connection_that_is_still_referenced(proxy: FaultProxy) -> None:
     with Client(proxy.endpoint, timeout=SECONDS) as kv:
         without_loop(lambda: kv.get("k"))
         connection = kv._inner._channel._direct._idle[0]  # as the traceback of a server's error would keep it
@@ -244,7 +244,7 @@ WRITES: dict[str, Callable[[Client], object]] = {
 
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize("busy", [True, False], ids=["on the calling thread", "on the loop"])
-def test_a_write_waits_for_the_threads_interrupted_write(
+def test_blocking_write_waits_for_the_same_threads_interrupted_write(
     behind: Client, client: Client, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch, write: str, busy: bool
 ) -> None:
     monkeypatch.setattr(direct_connection, "BUSY_CALLS", 1000)  # connecting again would wait for the held responses
@@ -277,7 +277,7 @@ def test_a_write_waits_for_the_threads_interrupted_write(
 
 @pytest.mark.slow
 @ignores_unstarted_coroutines
-def test_an_interrupt_anywhere_in_a_write_keeps_the_order(node: EmbeddedNode, namespace: str) -> None:
+def test_interrupt_anywhere_in_a_blocking_write_preserves_write_order(node: EmbeddedNode, namespace: str) -> None:
     with Client(node.endpoint, namespace=namespace, timeout=SECONDS) as kv:
         for point in each_point(stride=2):
             bridge.call(
@@ -290,7 +290,7 @@ def test_an_interrupt_anywhere_in_a_write_keeps_the_order(node: EmbeddedNode, na
 
 
 @pytest.mark.slow
-def test_a_signal_handler_may_call_and_lock_anywhere(node: EmbeddedNode, namespace: str) -> None:
+def test_signal_handler_can_put_and_lock_at_any_point_of_a_blocking_call(node: EmbeddedNode, namespace: str) -> None:
     def handle() -> None:
         with Lock(kv, "other", ttl=60):
             kv.put("handled", "")

@@ -46,7 +46,7 @@ if "waiting" in sys.argv:
 
 @pytest.mark.parametrize("where", INTERRUPTED)
 @needs_signals
-def test_ctrl_c_leaves_nothing_behind(client: Client, endpoint: str, where: str) -> None:
+def test_ctrl_c_on_a_blocking_script_leaves_no_key_or_lease_behind(client: Client, endpoint: str, where: str) -> None:
     before = set(client.leases())
     arguments = [SCRIPT.format(action=INTERRUPTED[where]), endpoint, client.namespace.decode(), where]
     with (
@@ -177,7 +177,9 @@ with Partitioner(kv, "billing", partitions=3, ttl=600) as partitioner:
 
 @pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM])
 @needs_signals
-def test_a_signal_ends_the_work_on_partitions(client: Client, endpoint: str, stop: signal.Signals) -> None:
+def test_sigterm_or_sigint_stops_a_partitioner_and_releases_its_claims(
+    client: Client, endpoint: str, stop: signal.Signals
+) -> None:
     arguments = [PARTITIONS, endpoint, client.namespace.decode()]
     with subprocess.Popen([sys.executable, "-c", *arguments], stdout=PIPE, stderr=PIPE, text=True) as process:
         try:
@@ -234,7 +236,7 @@ print("parent")
 
 
 @needs_fork
-def test_claimed_job_belongs_to_the_claiming_process(client: Client, endpoint: str) -> None:
+def test_job_claimed_before_a_fork_stays_with_the_parent(client: Client, endpoint: str) -> None:
     arguments = [INHERITED, endpoint, client.namespace.decode()]
     done = subprocess.run([sys.executable, "-c", *arguments], capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout) == (0, "child\nparent\n"), done.stderr

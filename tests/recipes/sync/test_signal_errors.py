@@ -33,7 +33,7 @@ def interrupt(*_: object) -> None:
     signal.raise_signal(signal.SIGUSR1)
 
 
-def test_the_direct_connection_does_not_take_it_for_a_socket_error() -> None:
+def test_direct_connection_does_not_treat_a_signal_error_as_a_socket_error() -> None:
     class Connection:
         def lost(self, error: Exception | None) -> None:
             raise AssertionError(error)
@@ -44,7 +44,7 @@ def test_the_direct_connection_does_not_take_it_for_a_socket_error() -> None:
         transport.write(b"request")
 
 
-def test_tracing_does_not_contain_it() -> None:
+def test_trace_context_injection_does_not_swallow_a_signal_handlers_error() -> None:
     with (
         patch.object(telemetry, "tracer"),
         patch("opentelemetry.propagate.inject", interrupt),
@@ -53,7 +53,7 @@ def test_tracing_does_not_contain_it() -> None:
         telemetry.inject_context({})
 
 
-def test_a_call_to_a_service_is_not_retried_even_if_its_library_wraps_it() -> None:
+def test_service_call_does_not_retry_a_wrapped_signal_handler_error() -> None:
     def send() -> None:
         try:
             interrupt()
@@ -73,7 +73,7 @@ def test_a_call_to_a_service_is_not_retried_even_if_its_library_wraps_it() -> No
         send()
 
 
-def test_a_keepalive_hub_does_not_take_it_for_a_closed_loop() -> None:
+def test_keepalive_hub_does_not_treat_a_signal_error_as_a_closed_loop() -> None:
     loop = Mock(call_soon_threadsafe=Mock(side_effect=RuntimeError("time limit")), is_closed=lambda: False)
     with pytest.raises(RuntimeError, match="time limit"):
         KeepaliveHub(Mock(), loop).add(Mock())

@@ -128,11 +128,13 @@ USES: dict[str, Callable[[Client, Letter], object]] = {
 
 
 @pytest.mark.parametrize("use", USES)
-def test_models_are_read_and_written_off_the_loop(client: Client, letter: Letter, use: str) -> None:
+def test_blocking_recipes_validate_and_serialize_models_off_the_event_loop(
+    client: Client, letter: Letter, use: str
+) -> None:
     USES[use](client, letter)
 
 
-def test_leases_are_renewed_while_a_condition_blocks(client: Client) -> None:
+def test_leases_are_renewed_while_a_wait_for_predicate_blocks(client: Client) -> None:
     """Conditions, strategies and logging handlers do run on the loop of the blocking recipes."""
     with Session(client, ttl=6) as session, Cache(client, "k/") as cache:
         clock = session._inner._clock
@@ -148,7 +150,7 @@ def test_leases_are_renewed_while_a_condition_blocks(client: Client) -> None:
         session.check()
 
 
-def test_a_change_during_a_slow_validation_is_applied_after_it(client: Client) -> None:
+def test_config_change_during_a_slow_validation_is_applied_after_it(client: Client) -> None:
     entered, go_on = threading.Semaphore(0), threading.Semaphore(0)
 
     class Slow(BaseModel):
