@@ -61,7 +61,7 @@ class AsyncCallable:
 
 
 @pytest.mark.parametrize("timeout", [None, SECONDS])
-async def test_a_handler_of_each_kind_runs_once(timeout: float | None) -> None:
+async def test_handler_runs_async_plain_and_future_returning_callables_once(timeout: float | None) -> None:
     done: list[int] = []
 
     async def note(item: int) -> None:
@@ -77,7 +77,7 @@ async def test_a_handler_of_each_kind_runs_once(timeout: float | None) -> None:
 
 
 @pytest.mark.parametrize("function", [generator, async_generator])
-async def test_a_generator_never_counts_as_done(function: Callable[[object], object]) -> None:
+async def test_handler_rejects_a_generator_function_with_type_error(function: Callable[[object], object]) -> None:
     with pytest.raises(TypeError, match="generator function"):
         Handler(partial(function))
     with pytest.raises(TypeError, match="generator function"):
@@ -92,7 +92,7 @@ async def test_outer_cancellation_is_not_a_handler_failure(timeout: float | None
 
 
 @pytest.mark.parametrize("wrapped", [False, True])
-async def test_an_exit_by_a_signal_still_ends_the_worker(wrapped: bool) -> None:
+async def test_handler_propagates_system_exit_raised_by_a_signal_handler(wrapped: bool) -> None:
     leave = partial(lambda number, frame: sys.exit()) if wrapped else lambda *_: sys.exit()
     before = signal.signal(signal.SIGTERM, leave)
     try:
@@ -102,7 +102,7 @@ async def test_an_exit_by_a_signal_still_ends_the_worker(wrapped: bool) -> None:
         signal.signal(signal.SIGTERM, before)
 
 
-async def test_timeout_applies_when_handler_cleanup_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_handler_timeout_applies_even_if_its_cleanup_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(callables, "UNWIND_SECONDS", 0.01)
     meeting = asyncio.Barrier(2)
 
@@ -117,7 +117,7 @@ async def test_timeout_applies_when_handler_cleanup_hangs(monkeypatch: pytest.Mo
     await meeting.wait()
 
 
-async def test_an_async_listener_is_run() -> None:
+async def test_call_listener_runs_an_async_listener_in_the_background() -> None:
     heard: asyncio.Queue[int] = asyncio.Queue()
     call_listener("a listener", heard.put, 7)
     assert await asyncio.wait_for(heard.get(), SECONDS) == 7
@@ -131,7 +131,7 @@ async def test_serial_executor_continues_after_a_listener_calls_exit() -> None:
     assert await asyncio.to_thread(heard.wait, SECONDS)
 
 
-async def test_early_stop_ends_only_loops_already_started() -> None:
+async def test_stoppable_stop_ends_pending_runs_but_not_later_ones() -> None:
     loops = Stoppable()
     started = asyncio.gather(loops.run(hangs(1)), loops.run(hangs(2)))
     loops.stop()
@@ -195,7 +195,7 @@ async def test_blocking_worker_rejects_async_handlers_and_abandons_a_hung_thread
 
 
 @pytest.mark.parametrize("kind", ["queue", "work", "group", "cron"])
-async def test_a_stop_before_run_is_kept(kv: Client, kind: str) -> None:
+async def test_worker_run_returns_if_stop_was_called_before_it(kv: Client, kind: str) -> None:
     worker = recipes.Cron(kv, "report", "@yearly") if kind == "cron" else runner(recipes, kv, kind)[0]
     worker.stop()
     await asyncio.wait_for(worker.run(hangs), SECONDS)
@@ -204,7 +204,7 @@ async def test_a_stop_before_run_is_kept(kv: Client, kind: str) -> None:
 # the other recipes
 
 
-async def test_a_coroutine_behind_a_lambda_is_run_for_a_blocking_recipe(endpoint: str) -> None:
+async def test_sync_stm_awaits_a_coroutine_returned_by_a_lambda(endpoint: str) -> None:
     with sync.Client(endpoint) as kv:
         assert sync.STM(kv).run(lambda _: asyncio.sleep(0, "ran")) == "ran"
 
@@ -217,7 +217,7 @@ async def test_stm_and_health_checks_accept_plain_functions(kv: Client) -> None:
         await view.wait_for(timeout=SECONDS)
 
 
-async def test_wait_for_rejects_an_async_predicate(kv: Client) -> None:
+async def test_view_wait_for_rejects_an_async_predicate(kv: Client) -> None:
     config = recipes.HotConfig(kv, "config", model=dict, default={})
     for view in (Cache(kv, "k/"), Group(kv, "g").view(), Registry(kv).discover("api"), config):
         async with view:
@@ -225,7 +225,7 @@ async def test_wait_for_rejects_an_async_predicate(kv: Client) -> None:
                 await view.wait_for(hangs)
 
 
-async def test_a_stray_cancellation_in_the_work_on_a_partition_is_its_failure(kv: Client) -> None:
+async def test_partitioner_run_raises_runtime_error_for_a_stray_cancellation(kv: Client) -> None:
     async with asyncio.timeout(SECONDS), Partitioner(kv, "shards", 1, settle=0) as member:
         with pytest.raises(RuntimeError, match="CancelledError"):
             await member.run(meets_cancellation)

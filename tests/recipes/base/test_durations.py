@@ -45,7 +45,7 @@ def test_every_parameter_in_seconds_takes_a_timedelta(package: str) -> None:
 
 
 @pytest.mark.asyncio
-async def test_recipes_work_with_timedeltas(kv: Client) -> None:
+async def test_recipes_accept_timedeltas_as_durations(kv: Client) -> None:
     long, short = timedelta(seconds=30), timedelta(milliseconds=10)
     async with (
         recipes.Registry(kv).register("api", "127.0.0.1:1", ttl=long, check_interval=long, drain=short),

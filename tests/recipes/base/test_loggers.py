@@ -22,7 +22,7 @@ class Job:
         return FORGED
 
 
-def test_a_field_of_the_applications_factory_wins(caplog):
+def test_log_record_factory_field_overrides_the_librarys_extra_field(caplog):
     standard = logging.getLogRecordFactory()
 
     def factory(*args, **kwargs):
@@ -48,24 +48,24 @@ def test_a_field_of_the_applications_factory_wins(caplog):
         (f"100% of {FORGED}", (), f"100% of {ESCAPED}"),
     ],
 )
-def test_message_is_escaped(caplog, template, arguments, expected):
+def test_logger_escapes_control_characters_in_messages(caplog, template, arguments, expected):
     logger.warning(template, *arguments)
     assert caplog.messages == [expected]
 
 
-def test_escaped_record_keeps_its_template_and_logger_name(caplog):
+def test_escaped_log_record_keeps_its_template_and_logger_name(caplog):
     logger.warning("job %s failed", FORGED, extra={"job_id": FORGED, "attempt": 2})
     (record,) = caplog.records
     assert (record.name, record.msg, record.job_id, record.attempt) == ("recipes.example", "job %s failed", ESCAPED, 2)
 
 
-def test_ordinary_record_is_unchanged():
+def test_log_record_that_needs_no_escaping_is_unchanged():
     error = ValueError("größe")
     record = logger.makeRecord(logger.name, logging.ERROR, "", 0, "%s", (error,), (ValueError, error, None))
     assert (record.args, record.exc_text) == ((error,), None)
 
 
-def test_argument_that_cannot_be_printed_does_not_raise_in_the_caller():
+def test_unprintable_log_argument_does_not_raise_in_the_caller():
     class Broken:
         def __str__(self):
             raise RuntimeError("broken")
@@ -76,7 +76,7 @@ def test_argument_that_cannot_be_printed_does_not_raise_in_the_caller():
 
 
 @pytest.mark.parametrize("is_grouped", [False, True])
-def test_traceback_keeps_its_frames_and_escapes_error_texts(caplog, is_grouped):
+def test_logged_traceback_keeps_its_frames_and_escapes_error_texts(caplog, is_grouped):
     cause = ValueError(FORGED)
     cause.add_note(FORGED)
     error = ExceptionGroup(FORGED, [cause]) if is_grouped else OSError(FORGED)

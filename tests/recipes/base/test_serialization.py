@@ -51,7 +51,7 @@ LETTER = Letter("Zoë", date(2026, 1, 2))
 
 
 @pytest.mark.parametrize("value", [LETTER, Order(orderId=7), WrittenOtherwise(size=5), RootModel[set[int]]({1, 9})])
-def test_model_round_trips_alone_and_in_a_list(value: Any) -> None:
+def test_serialized_model_round_trips_alone_and_in_a_list(value: Any) -> None:
     assert parse_model(to_value(value), type(value)) == value
     assert parse_model(to_value([value]), list[type(value)]) == [value]
 
@@ -72,7 +72,7 @@ def test_untyped_and_excluded_fields_serialize_without_error() -> None:
         (None, "not NoneType"),
     ],
 )
-def test_lossy_serialization_is_rejected(value: Any, said: str) -> None:
+def test_to_value_rejects_values_that_would_serialize_lossily(value: Any, said: str) -> None:
     with pytest.raises((TypeError, ValueError), match=said) as refusal:
         to_value(value)
     assert "s3cret" not in str(refusal.value)
@@ -111,21 +111,21 @@ Door, Shop = Enum("Door", {"OPEN": 1}), Enum("Shop", {"OPEN": 1})
         (Door | Shop, Shop.OPEN, "Shop is read as Door"),
     ],
 )
-def test_ambiguous_union_member_is_rejected(kind: Any, action: object, said: str) -> None:
+def test_to_value_rejects_an_ambiguous_union_member(kind: Any, action: object, said: str) -> None:
     command = create_model("Command", action=(kind, ...))(action=action)
     for value in (command, [command]):
         with pytest.raises(ValueError, match=said):
             to_value(value)
 
 
-def test_a_subclass_in_a_field_of_its_base_class_is_written_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_to_value_warns_once_about_a_subclass_in_a_base_class_field(caplog: pytest.LogCaptureFixture) -> None:
     command = create_model("Command", actions=(list[Delete], ...))(actions=[SoftDelete(account=7)])
     assert to_value(command) == to_value(command) == b'{"actions":[{"account":7}]}'
     assert caplog.text.count("a SoftDelete is read back as its base class Delete") == 1
 
 
 @pytest.mark.skipif(VERSION.startswith("2.9."), reason="pydantic 2.9 does not accept a Box as a Box[Any]")
-def test_distinguishable_union_members_round_trip() -> None:
+def test_distinguishable_union_members_round_trip_through_json() -> None:
     item = TypeVar("item")
 
     class Box(BaseModel, Generic[item]):
@@ -146,7 +146,7 @@ def test_programs_without_models_do_not_load_pydantic() -> None:
 
 
 @pytest.mark.asyncio
-async def test_recipes_take_and_give_models(kv: Client) -> None:
+async def test_topic_stm_and_config_store_serialize_structured_values(kv: Client) -> None:
     topic = Topic(kv, "letters")
     await topic.publish(LETTER)
     async with topic.subscribe(replay=True) as subscriber:

@@ -22,7 +22,7 @@ def _expire_receipts(kv: Client, endpoint: str) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("name", [None, "order-7"])
-async def test_all_effects_once_or_none(kv: Client, name: str | None) -> None:
+async def test_txn_applies_prepared_put_and_publish_once_or_not_at_all(kv: Client, name: str | None) -> None:
     queue, topic = Queue(kv, "ship"), Topic(kv, "orders", keep_seconds=3600)
     ship = await queue.prepare_put({"order": 7}, id=name, headers={"a": "b"})
     event = await topic.prepare_publish_many(["paid", "booked"], key="7", id=name, headers={"a": "b"})
@@ -48,7 +48,7 @@ async def test_all_effects_once_or_none(kv: Client, name: str | None) -> None:
     assert (await queue.pop(), await topic.messages()) == (None, [])
 
 
-async def test_an_operation_expires_with_its_receipt(kv: Client, endpoint: str) -> None:
+async def test_prepared_operation_is_rejected_after_its_receipt_lease_expires(kv: Client, endpoint: str) -> None:
     queue, topic = Queue(kv, "ship"), Topic(kv, "orders", keep_seconds=3600)
     operations = [await queue.prepare_put("a"), await topic.prepare_publish("a")]
     await kv.txn(then=operations)
@@ -62,7 +62,7 @@ async def test_an_operation_expires_with_its_receipt(kv: Client, endpoint: str) 
     assert ((await queue.stats()).ready, len(await topic.messages())) == (1, 1)
 
 
-async def test_ids_are_shared_with_put_and_publish(kv: Client) -> None:
+async def test_prepared_operations_deduplicate_against_plain_put_and_publish_ids(kv: Client) -> None:
     queue, topic = Queue(kv, "ship"), Topic(kv, "orders")
     await queue.put("first", id="7")
     await topic.publish("first", id="7", headers={})
@@ -70,7 +70,7 @@ async def test_ids_are_shared_with_put_and_publish(kv: Client) -> None:
     assert ((await queue.stats()).ready, [one.text for one in await topic.messages()]) == (1, ["first"])
 
 
-async def test_an_operation_that_found_a_duplicate_is_not_applied_by_a_retry(kv: Client) -> None:
+async def test_prepared_put_that_found_a_duplicate_is_not_applied_by_a_retry(kv: Client) -> None:
     queue = Queue(kv, "ship")
     await queue.put("first", id="7")
     ship = await queue.prepare_put("second", id="7")
@@ -81,7 +81,7 @@ async def test_an_operation_that_found_a_duplicate_is_not_applied_by_a_retry(kv:
     assert await queue.pop() is None
 
 
-async def test_a_full_queue_rejects_only_new_operations(kv: Client) -> None:
+async def test_full_queue_rejects_prepare_put_unless_it_repeats_an_id(kv: Client) -> None:
     queue = Queue(kv, "ship", max_items=1)
     await kv.txn(then=[ship := await queue.prepare_put("a")])
     with pytest.raises(QueueFullError):
@@ -90,7 +90,7 @@ async def test_a_full_queue_rejects_only_new_operations(kv: Client) -> None:
     assert (await queue.stats()).ready == 1
 
 
-async def test_an_ack_hands_off_to_another_namespace(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_job_ack_commits_prepared_puts_to_another_namespace(kv: Client, endpoint: str, namespace: str) -> None:
     orders = Queue(kv, "orders")
     await orders.put("7")
     async with Client(endpoint, namespace=f"{namespace}depot/", timeout=SECONDS) as other, orders.consumer() as jobs:
@@ -112,7 +112,7 @@ async def test_prepared_operations_respect_max_items_and_retention(kv: Client) -
     assert [one.text for one in await topic.messages()] == ["c", "d", "e"]
 
 
-async def test_a_blocking_txn_keeps_the_namespace_of_an_operation(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_sync_txn_keeps_the_namespace_of_a_prepared_operation(kv: Client, endpoint: str, namespace: str) -> None:
     with sync.Client(endpoint, namespace=namespace, timeout=SECONDS) as own, sync.Client(endpoint) as other:
         other.txn(then=[sync.Queue(own, "ship").prepare_put("a")], timeout=SECONDS)
     assert (await Queue(kv, "ship").stats()).ready == 1
@@ -137,7 +137,9 @@ def options(number: str, variant: str) -> dict[str, Any]:
 
 @pytest.mark.parametrize("variant", ["plain", "id", "headers", "mixed", "delay"])
 @pytest.mark.parametrize("prefetch", [0, 5])
-async def test_items_arrive_in_the_order_of_preparation(kv: Client, variant: str, prefetch: int) -> None:
+async def test_queue_items_of_one_txn_arrive_in_the_order_of_preparation(
+    kv: Client, variant: str, prefetch: int
+) -> None:
     queue = Queue(kv, "steps")
     operations = [await queue.prepare_put(number, **options(number, variant)) for number in NUMBERS]
     await kv.txn(then=operations[::-1])
@@ -189,7 +191,7 @@ async def test_a_consumer_group_gets_the_messages_of_one_key_in_the_order_of_pre
     assert received == NUMBERS
 
 
-async def test_expiring_messages_can_be_published_at_any_depth(kv: Client) -> None:
+async def test_prepared_publish_with_keep_seconds_works_in_nested_txns(kv: Client) -> None:
     topic = Topic(kv, "steps", keep_seconds=3600)
     a, b, c, d, e, f = [await topic.prepare_publish(text) for text in "abcdef"]
     false = [Version("missing") > 0]
@@ -200,7 +202,7 @@ async def test_expiring_messages_can_be_published_at_any_depth(kv: Client) -> No
     assert max(item.mod_revision for item in buckets) == published.revision
 
 
-async def test_the_time_bucket_records_a_txn_only_if_it_published(kv: Client) -> None:
+async def test_topic_retention_bucket_is_updated_only_by_a_txn_that_published(kv: Client) -> None:
     topic = Topic(kv, "steps", keep_seconds=3600)
     await topic.publish("first", id="duplicate")
     operations = [await topic.prepare_publish("a", id=f"new-{number}") for number in range(29)]

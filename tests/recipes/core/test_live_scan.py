@@ -28,7 +28,9 @@ def compact_after_each_txn(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(Client.scan.__kwdefaults__, "page_keys", 2)
 
 
-async def test_queue_retry_survives_compaction(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_queue_dead_letter_retry_completes_despite_compaction(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     queue = Queue(kv, "mail", max_tries=1)
     await queue.put_many(["x"] * LETTERS)
     async with queue.consumer() as jobs:
@@ -38,7 +40,9 @@ async def test_queue_retry_survives_compaction(kv: Client, monkeypatch: pytest.M
     assert await queue.retry() == LETTERS
 
 
-async def test_group_retry_survives_compaction(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_consumer_group_dead_letter_retry_completes_despite_compaction(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     topic = Topic(kv, "orders")
     await topic.publish_many(["x"] * LETTERS)
     async with topic.consume("billing", shards=1) as group:

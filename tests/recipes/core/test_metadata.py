@@ -31,7 +31,7 @@ def is_since(time: datetime | None, start: datetime) -> bool:
 
 
 @pytest.mark.parametrize("name", [None, "order-7"])
-async def test_an_item_keeps_its_headers_and_time(kv: Client, name: str | None) -> None:
+async def test_queue_item_keeps_headers_and_enqueue_time_through_retries(kv: Client, name: str | None) -> None:
     queue, start = Queue(kv, "mail", max_tries=4), datetime.now(UTC)
     await queue.put(VALUE, id=name, headers=HEADERS)
     async with queue.consumer() as dying:
@@ -57,7 +57,7 @@ async def test_an_item_keeps_its_headers_and_time(kv: Client, name: str | None) 
     assert await keys_of(kv, "queues/") == []
 
 
-async def test_without_headers_nothing_more_is_stored(kv: Client) -> None:
+async def test_put_and_publish_without_headers_store_no_extra_metadata(kv: Client) -> None:
     queue, topic, start = Queue(kv, "mail"), Topic(kv, "orders"), datetime.now(UTC)
     await queue.put_many(["a", "b"], headers={})
     await topic.publish("a", key="customer/7")
@@ -70,7 +70,7 @@ async def test_without_headers_nothing_more_is_stored(kv: Client) -> None:
     assert all(is_since(time, start) for time in (item.enqueued_at, short.published_at, long.published_at))
 
 
-async def test_a_custom_id_has_a_time_only_with_a_headers_argument(kv: Client) -> None:
+async def test_item_with_a_custom_id_has_a_timestamp_only_if_headers_are_passed(kv: Client) -> None:
     queue, topic = Queue(kv, "mail"), Topic(kv, "orders")
     for name, headers in (("a", None), ("b", {})):
         await queue.put("", id=name, headers=headers)
@@ -79,7 +79,7 @@ async def test_a_custom_id_has_a_time_only_with_a_headers_argument(kv: Client) -
     assert [bool(item and item.enqueued_at) for item in (await queue.pop(), await queue.pop())] == [False, True]
 
 
-async def test_largest_batch_fits_with_the_largest_headers(kv: Client) -> None:
+async def test_put_many_and_publish_many_accept_maximum_batches_with_maximum_headers(kv: Client) -> None:
     headers = {"h": "x" * (HEADER_BYTES_MAX - 2)}
     queue, topic = Queue(kv, "mail", max_items=100), Topic(kv, "orders")
     ids = await queue.put_many(["a"] * 100, headers=headers)
@@ -99,7 +99,9 @@ async def test_largest_batch_fits_with_the_largest_headers(kv: Client) -> None:
         ([("a", "b")], TypeError, "expected a dict"),
     ],
 )
-async def test_invalid_headers_are_rejected(kv: Client, headers: Any, error: type[Exception], text: str) -> None:
+async def test_put_submit_and_publish_reject_invalid_headers(
+    kv: Client, headers: Any, error: type[Exception], text: str
+) -> None:
     for send in (Queue(kv, "mail").put, Work(kv, "pool").submit, Topic(kv, "orders").publish):
         with pytest.raises(error, match=text):
             await send("a", headers=headers)
@@ -115,7 +117,7 @@ async def test_a_reassigned_job_keeps_its_headers(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("name", [None, "order-7"])
-async def test_a_message_keeps_its_headers_key_and_time(kv: Client, name: str | None) -> None:
+async def test_message_keeps_headers_key_and_publish_time_through_retries(kv: Client, name: str | None) -> None:
     topic, start = Topic(kv, "orders"), datetime.now(UTC)
     async with topic.subscribe() as subscriber:
         await topic.publish(VALUE, key="a/b@c?", id=name, headers=HEADERS)
@@ -136,13 +138,15 @@ async def test_a_message_keeps_its_headers_key_and_time(kv: Client, name: str | 
 
 
 @pytest.mark.parametrize("first", [None, {"try": "1"}])
-async def test_an_id_is_a_duplicate_whatever_its_headers(kv: Client, first: dict[str, str] | None) -> None:
+async def test_publish_deduplicates_by_id_regardless_of_headers(kv: Client, first: dict[str, str] | None) -> None:
     topic = Topic(kv, "orders")
     offsets = {await topic.publish("a", id="7", headers=headers) for headers in (first, {"try": "2"}, None)}
     assert [(one.offset, one.headers) for one in await topic.messages()] == [(*offsets, first or {})]
 
 
-async def test_a_lost_response_and_a_trim_cause_no_duplicate(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_publish_with_headers_is_not_repeated_after_a_lost_response_and_a_trim(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     topic = Topic(kv, "orders")
 
     async def meanwhile(deliver: Deliver) -> None:

@@ -167,7 +167,9 @@ async def test_every_attempt_continues_the_producers_trace(
 
 
 @pytest.mark.parametrize("kind", ["queue", "pool", "topic"])
-def test_blocking_handlers_run_in_their_span(node: EmbeddedNode, namespace: str, spans: Spans, kind: str) -> None:
+def test_blocking_handlers_run_inside_their_tracing_span(
+    node: EmbeddedNode, namespace: str, spans: Spans, kind: str
+) -> None:
     seen: list[int] = []
 
     def handler(item: object) -> None:
@@ -184,7 +186,9 @@ def test_blocking_handlers_run_in_their_span(node: EmbeddedNode, namespace: str,
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("kind", ["queue", "topic"])
-async def test_an_own_loop_has_the_span_inside_the_with_block(kv: Client, spans: Spans, kind: str) -> None:
+async def test_async_with_on_a_job_or_delivery_makes_its_process_span_current(
+    kv: Client, spans: Spans, kind: str
+) -> None:
     seen: list[int] = []
     send, consumer = producer_and_consumer(recipes, kv, kind)
     with span("request"):
@@ -201,7 +205,7 @@ async def test_an_own_loop_has_the_span_inside_the_with_block(kv: Client, spans:
 
 
 @pytest.mark.parametrize("kind", ["queue", "topic"])
-def test_a_blocking_loop_has_the_span_inside_the_with_block(
+def test_blocking_with_on_a_job_or_delivery_makes_its_process_span_current(
     node: EmbeddedNode, namespace: str, spans: Spans, kind: str
 ) -> None:
     seen: list[int] = []
@@ -252,7 +256,9 @@ async def test_a_services_plain_handlers_continue_the_trace(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("kind", ["queue", "topic"])
-async def test_a_hand_off_and_its_dead_letter_hook_are_in_the_trace(connect: Connect, spans: Spans, kind: str) -> None:
+async def test_prepared_send_and_its_dead_letter_hook_continue_the_trace(
+    connect: Connect, spans: Spans, kind: str
+) -> None:
     kv = await connect()  # the lease of the receipt outlives the test
     queue, topic = Queue(kv, "orders", max_tries=1), Topic(kv, "orders")
     with span("request"):
@@ -274,7 +280,7 @@ class UnprintableError(Exception):
 
 
 @pytest.mark.asyncio
-async def test_every_way_to_fail_marks_the_span(kv: Client, spans: Spans) -> None:
+async def test_every_kind_of_job_failure_sets_the_span_status_to_error(kv: Client, spans: Spans) -> None:
     async def handler(job: Job) -> None:
         if job.text == "reject":
             async with job:  # entered a second time
@@ -320,7 +326,7 @@ async def test_tracing_keeps_the_callers_headers_and_never_exceeds_their_limit(k
 
 
 @pytest.mark.asyncio
-async def test_forwarded_headers_get_the_context_of_the_new_send(kv: Client, spans: Spans) -> None:
+async def test_forwarded_headers_get_the_trace_context_of_the_new_send(kv: Client, spans: Spans) -> None:
     orders, invoices = Queue(kv, "orders"), Queue(kv, "invoices")
     await orders.put("order", headers={"tenant": "a"})
     async with orders.consumer() as jobs, await anext(jobs) as job:
@@ -332,7 +338,9 @@ async def test_forwarded_headers_get_the_context_of_the_new_send(kv: Client, spa
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("spell", [str.lower, str.title])
-async def test_a_stored_trace_context_is_kept_and_linked(kv: Client, spans: Spans, spell: Callable[[str], str]) -> None:
+async def test_callers_traceparent_header_is_kept_and_linked_from_the_send_span(
+    kv: Client, spans: Spans, spell: Callable[[str], str]
+) -> None:
     stored = {"traceparent": f"00-{7:032x}-{8:016x}-01", "tracestate": "vendor=1", "baggage": "order=7"}
     own = {spell(name): value for name, value in stored.items()}
     queue = Queue(kv, "outbox")
@@ -351,13 +359,13 @@ async def test_a_stored_trace_context_is_kept_and_linked(kv: Client, spans: Span
 
 
 @pytest.mark.parametrize("own", [",".join(f"k{number}=1" for number in range(180)), f"k={'v' * 8188}"], ids=len)
-def test_baggage_is_not_extended_beyond_what_receivers_accept(own: str) -> None:
+def test_trace_baggage_is_not_extended_beyond_what_receivers_accept(own: str) -> None:
     assert additions({"baggage": own}, {"baggage": "user=ada"}, has_context=False) == {"baggage": own}
 
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("broken", ["inject", "extract", "start_span", "end"])
-async def test_a_failing_propagator_or_tracer_fails_nothing(
+async def test_failing_propagator_or_tracer_is_logged_once_and_fails_no_job(
     node: EmbeddedNode, namespace: str, spans: Spans, broken: str, monkeypatch: pytest.MonkeyPatch, caplog
 ) -> None:
     def fail(*_: object, **__: object) -> None:
@@ -425,7 +433,9 @@ class Settings:
     reason="this exporter mislabels a metric whose series have different attributes",
 )
 @pytest.mark.asyncio
-async def test_a_prometheus_scrape_shows_the_metrics(kv: Client, endpoint: str, namespace: str, scrape: Scrape) -> None:
+async def test_prometheus_scrape_shows_the_recipe_metrics(
+    kv: Client, endpoint: str, namespace: str, scrape: Scrape
+) -> None:
     def values(name: str, **labels: str) -> list[float]:
         return [value for found, value in scrape().get(name, []) if found.items() >= labels.items()]
 
@@ -463,7 +473,7 @@ async def test_a_prometheus_scrape_shows_the_metrics(kv: Client, endpoint: str, 
 
 
 @pytest.mark.asyncio
-async def test_an_sdk_without_bucket_advice_still_measures(
+async def test_opentelemetry_sdk_without_bucket_advice_still_records_histograms(
     node: EmbeddedNode, scrape: Scrape, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create = Meter.create_histogram
@@ -473,7 +483,7 @@ async def test_an_sdk_without_bucket_advice_still_measures(
 
 
 @pytest.mark.asyncio
-async def test_the_api_without_a_provider_adds_no_header_and_no_key(kv: Client) -> None:
+async def test_opentelemetry_api_without_a_provider_adds_no_header_or_key(kv: Client) -> None:
     remote = trace.SpanContext(1, 1, is_remote=True)
     with trace.use_span(trace.NonRecordingSpan(remote)):
         await Queue(kv, "orders").put("order")
@@ -483,7 +493,7 @@ async def test_the_api_without_a_provider_adds_no_header_and_no_key(kv: Client) 
 
 
 @pytest.mark.processes
-def test_opentelemetry_is_not_imported(node: EmbeddedNode) -> None:
+def test_using_locks_and_queues_does_not_import_opentelemetry(node: EmbeddedNode) -> None:
     program = """
 import sys
 from recipes.sync import Client, Lock, Queue

@@ -16,7 +16,7 @@ def traceback_of(function: Callable[[], object]) -> str:
     pytest.fail("the function did not raise")
 
 
-def test_starts_at_the_handler_and_has_no_local_variables():
+def test_stored_traceback_starts_at_the_handler_and_omits_local_variables():
     def charge():
         password = "swordfish".upper()
         return 1 + connect(password)
@@ -33,7 +33,7 @@ def test_starts_at_the_handler_and_has_no_local_variables():
     assert "^" not in "".join(lines)
 
 
-def test_long_message_does_not_displace_the_frames():
+def test_stored_traceback_keeps_its_frames_despite_a_long_error_message():
     def parse():
         raise ValueError("x" * 1_000_000)
 
@@ -44,7 +44,7 @@ def test_long_message_does_not_displace_the_frames():
     assert "ValueError: xxx" in text
 
 
-def test_long_chain_keeps_the_root_cause_and_the_final_error():
+def test_truncated_traceback_keeps_the_root_cause_and_the_final_error():
     def wrap(depth=100):
         if not depth:
             raise OSError("root cause")
@@ -60,7 +60,7 @@ def test_long_chain_keeps_the_root_cause_and_the_final_error():
     assert text.endswith("RuntimeError: layer 100")
 
 
-def test_survives_broken_exceptions_and_lone_surrogates():
+def test_format_traceback_handles_broken_exceptions_and_lone_surrogates():
     class BrokenError(Exception):
         def __str__(self):
             raise TypeError

@@ -77,12 +77,14 @@ async def most_claims(recipe: Queue | Work, items: int) -> int:
 
 
 @pytest.mark.parametrize("kind", [Queue, Work])
-async def test_quick_handlers_fill_a_bounded_buffer(kv: Client, kind: type[Queue | Work]) -> None:
+async def test_adaptive_prefetch_fills_a_bounded_buffer_for_quick_handlers(
+    kv: Client, kind: type[Queue | Work]
+) -> None:
     await fill(Queue(kv, "mail"), ITEMS)
     assert JOBS_MAX <= await most_claims(kind(kv, "mail"), 100) <= 1 + ADAPTIVE_ITEMS_MAX
 
 
-async def test_the_buffer_is_bounded_in_bytes(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_adaptive_prefetch_buffer_is_bounded_in_bytes(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prefetch_policy, "ADAPTIVE_BYTES_MAX", 4000)
     queue = Queue(kv, "mail")
     await queue.put_many(["x" * 1000] * 100)
@@ -101,7 +103,7 @@ async def test_no_prefetch_for_slow_handlers_short_backlog_or_single_attempt(
 
 
 @HEADERS
-async def test_a_batch_needs_no_second_request(
+async def test_prefetching_worker_needs_no_separate_txn_to_record_attempts(
     kv: Client, txns: list[str], monkeypatch: pytest.MonkeyPatch, headers: dict[str, str] | None
 ) -> None:
     monkeypatch.setattr(worker_loop, "LINGER_SECONDS", 3600)
@@ -134,7 +136,7 @@ async def test_no_item_waits_behind_a_slow_one_while_another_worker_is_idle(kv: 
 
 
 @pytest.mark.usefixtures("_buffers_expire")
-async def test_a_handler_that_blocks_the_event_loop_does_not_block_the_buffer(
+async def test_prefetched_items_are_released_while_a_handler_blocks_the_event_loop(
     kv: Client, endpoint: str, namespace: str
 ) -> None:
     queue, started, taken = Queue(kv, "mail"), list[str](), list[tuple[str, int]]()
@@ -161,7 +163,7 @@ async def test_a_handler_that_blocks_the_event_loop_does_not_block_the_buffer(
 
 
 @pytest.mark.usefixtures("_buffers_expire")
-async def test_a_blocked_event_loop_does_not_hold_the_items_of_an_unread_response(
+async def test_unread_claims_are_released_while_the_workers_event_loop_is_blocked(
     kv: Client, endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue, original, blocked = Queue(kv, "mail"), Channel.unary, list[bool]()
@@ -189,7 +191,9 @@ async def test_a_blocked_event_loop_does_not_hold_the_items_of_an_unread_respons
 
 @pytest.mark.usefixtures("_buffers_expire")
 @HEADERS
-async def test_one_worker_keeps_the_order_across_a_release(kv: Client, headers: dict[str, str] | None) -> None:
+async def test_queue_worker_keeps_item_order_after_releasing_its_prefetch_buffer(
+    kv: Client, headers: dict[str, str] | None
+) -> None:
     queue = Queue(kv, "mail")
     for first in range(0, ITEMS, 100):
         await queue.put_many([str(number) for number in range(first, first + 100)], headers=headers)
@@ -204,7 +208,7 @@ async def test_one_worker_keeps_the_order_across_a_release(kv: Client, headers: 
     assert not await kv.range("", prefix=True)
 
 
-async def test_stop_releases_the_buffer_in_batches(kv: Client, txns: list[str]) -> None:
+async def test_queue_stop_releases_the_prefetch_buffer_in_batches(kv: Client, txns: list[str]) -> None:
     queue, started = Queue(kv, "mail"), []
     ids = await fill(queue, ITEMS)
 
@@ -224,7 +228,7 @@ async def test_stop_releases_the_buffer_in_batches(kv: Client, txns: list[str]) 
     assert await attempts(queue, 2) == [("81", 1), ("82", 1)]
 
 
-async def test_an_urgent_item_waits_for_at_most_one_buffer(kv: Client) -> None:
+async def test_urgent_item_waits_for_at_most_one_prefetch_buffer(kv: Client) -> None:
     queue = Queue(kv, "mail")
     await fill(queue, 400)
 
@@ -260,7 +264,7 @@ async def test_prefetched_items_count_as_claimed_and_towards_max_items(kv: Clien
 
 @pytest.mark.parametrize("prefetch", [None, 64])
 @pytest.mark.parametrize("evidence", ["count", "ack", "nack"])
-async def test_a_worker_starts_no_item_that_it_knows_it_has_lost(
+async def test_queue_worker_skips_prefetched_items_whose_claims_it_knows_are_lost(
     kv: Client, prefetch: int | None, evidence: str
 ) -> None:
     queue, started = Queue(kv, "mail"), list[Job]()
@@ -343,7 +347,9 @@ def run_on(host: Host, queue: Queue, handler: Callable[[Job], Awaitable[None]], 
 
 
 @pytest.mark.parametrize("prefetch", [0, None])
-async def test_queues_share_a_process_limit_and_none_starves(kv: Client, prefetch: int | None) -> None:
+async def test_queue_workers_share_the_process_concurrency_limit_without_starvation(
+    kv: Client, prefetch: int | None
+) -> None:
     dispatcher, names = Dispatcher(2), ["mail", "sms", "push"]
     queues, order, running, most_running = [Queue(kv, name) for name in names], list[str](), set[Job](), 0
     for queue in queues:
@@ -367,7 +373,7 @@ async def test_queues_share_a_process_limit_and_none_starves(kv: Client, prefetc
     assert dispatcher.running == 0
 
 
-async def test_a_worker_claims_only_what_the_process_can_start_and_holds_no_slot_while_idle(kv: Client) -> None:
+async def test_queue_worker_claims_only_for_free_slots_and_holds_none_while_idle(kv: Client) -> None:
     dispatcher, queue, counts = Dispatcher(3), Queue(kv, "mail"), []
     other = dispatcher.lane()
 

@@ -20,7 +20,7 @@ def contended(*, prefetch: int = 0) -> Candidates:
 
 
 @pytest.mark.parametrize(("prefetch", "choices"), [(0, CHOICES), (19, PREFETCH_CHOICES)])
-def test_a_batch_starts_at_the_head_and_spreads_its_spares_over_the_choices(prefetch: int, choices: int) -> None:
+def test_contended_claim_batch_starts_at_the_queue_head_with_spread_fallbacks(prefetch: int, choices: int) -> None:
     candidates = contended(prefetch=prefetch)
     batches = [candidates.chains(19) for _ in range(500)]
     assert all([chain[0] for chain in chains] == FREE[:19] for chains in batches)
@@ -28,7 +28,7 @@ def test_a_batch_starts_at_the_head_and_spreads_its_spares_over_the_choices(pref
     assert candidates.to_read(19) == choices
 
 
-def test_a_contended_scan_is_reused_after_a_win_while_it_is_fresh(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_contended_queue_scan_is_reused_after_a_won_claim_until_it_is_stale(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "now", lambda: 0.0)
     candidates = contended()
     chains = candidates.chains(1)
@@ -39,12 +39,12 @@ def test_a_contended_scan_is_reused_after_a_win_while_it_is_fresh(monkeypatch: p
     assert not candidates.suffice(1)
 
 
-def test_a_consumer_that_is_growing_to_full_batches_leaves_no_gaps() -> None:
+def test_consumer_with_full_prefetch_claims_consecutive_items_despite_contention() -> None:
     assert contended(prefetch=JOBS_MAX).chains(9) == [[place] for place in FREE[:9]]
 
 
 @pytest.mark.parametrize(("prefetch", "is_crowded"), [(JOBS_MAX - 1, False), (JOBS_MAX, True)])
-def test_losing_the_head_twice_crowds_out_only_a_consumer_of_full_batches(prefetch: int, is_crowded: bool) -> None:
+def test_two_lost_claim_races_mark_only_a_full_batch_consumer_as_crowded(prefetch: int, is_crowded: bool) -> None:
     candidates = contended()
     chains = candidates.chains(1)
     candidates.record_txn(chains, {chains[0][-1]}, 3)

@@ -46,7 +46,9 @@ async def crash(queue: Queue, count: int) -> None:
 
 
 @pytest.mark.processes
-async def test_only_the_item_that_kills_its_process_is_dead_lettered(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_only_the_queue_item_that_kills_its_process_is_dead_lettered(
+    kv: Client, endpoint: str, namespace: str
+) -> None:
     mail, printing = Queue(kv, "mail"), Queue(kv, "print")
     await mail.put_many(["before", "poison", "after"])
     await printing.put_many(["a", "b", "c"])
@@ -73,7 +75,9 @@ async def test_only_the_item_that_kills_its_process_is_dead_lettered(kv: Client,
 
 
 @pytest.mark.parametrize("kind", [Queue, Work])
-async def test_suspects_run_alone_and_other_items_together(kv: Client, kind: type[Queue | Work]) -> None:
+async def test_worker_runs_crash_suspects_alone_and_other_retries_concurrently(
+    kv: Client, kind: type[Queue | Work]
+) -> None:
     queue, recipe = Queue(kv, "mail"), kind(kv, "mail")
     await queue.put_many(["suspect"] * 3)
     await crash(queue, 3)
@@ -96,7 +100,7 @@ async def test_suspects_run_alone_and_other_items_together(kv: Client, kind: typ
     assert company[2:] == [("suspect", 2, 1)] * 3
 
 
-async def test_the_suspects_of_one_claim_wait_concurrently(kv: Client) -> None:
+async def test_crash_suspects_claimed_together_wait_for_isolation_concurrently(kv: Client) -> None:
     queue, waiting = Queue(kv, "mail"), []
     await queue.put_many(["suspect"] * 3)
     await crash(queue, 3)
@@ -109,7 +113,7 @@ async def test_the_suspects_of_one_claim_wait_concurrently(kv: Client) -> None:
     assert waiting[0] == 3  # otherwise each would wait for a long job in turn
 
 
-async def test_suspects_that_wait_at_a_stop_lose_no_attempt_and_stay_suspects(kv: Client) -> None:
+async def test_queue_stop_releases_waiting_crash_suspects_without_using_an_attempt(kv: Client) -> None:
     queue = Queue(kv, "mail")
     ids = await queue.put_many(["a", "b"])
     await crash(queue, 2)
@@ -127,7 +131,7 @@ async def test_suspects_that_wait_at_a_stop_lose_no_attempt_and_stay_suspects(kv
         assert (job.id, job.tries, job._is_suspect) == (ids[1], 2, True)
 
 
-async def test_a_suspect_that_waits_for_another_job_does_not_deadlock(
+async def test_crash_suspect_that_awaits_another_job_does_not_deadlock_its_worker(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(crash_isolation, "ISOLATION_SECONDS", 0.05)
@@ -147,7 +151,9 @@ async def test_a_suspect_that_waits_for_another_job_does_not_deadlock(
 
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform == "win32", reason="needs a POSIX shell")
-async def test_kvctl_runs_suspects_alone(kv: Client, endpoint: str, namespace: str, tmp_path: Path) -> None:
+async def test_kvctl_queue_work_runs_crash_suspects_one_at_a_time(
+    kv: Client, endpoint: str, namespace: str, tmp_path: Path
+) -> None:
     queue = Queue(kv, "mail")
     await queue.put_many(["x"] * 3)
     await crash(queue, 3)

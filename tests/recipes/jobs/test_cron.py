@@ -54,11 +54,11 @@ def times(expression: str, start: datetime, count: int) -> list[str]:
         ("@midnight", ["02 00:00", "03 00:00", "04 00:00", "05 00:00"]),
     ],
 )
-def test_expression_yields_the_expected_times(expression: str, expected: list[str]) -> None:
+def test_cron_expression_yields_the_expected_times(expression: str, expected: list[str]) -> None:
     assert [found[:8] for found in times(expression, datetime(2026, 1, 1, tzinfo=BERLIN), 4)] == expected
 
 
-def test_schedule_handles_dst_transitions() -> None:
+def test_cron_daily_time_fires_once_across_a_dst_transition() -> None:
     spring, autumn = datetime(2026, 3, 28, 12, tzinfo=BERLIN), datetime(2026, 10, 24, 12, tzinfo=BERLIN)
     assert times("30 2 * * *", spring, 2) == ["29 03:30+0200", "30 02:30+0200"]
     assert times("30 2 * * *", autumn, 2) == ["25 02:30+0200", "26 02:30+0100"]
@@ -77,7 +77,7 @@ def test_schedule_handles_dst_transitions() -> None:
         ("0 0 31 feb *", "never matches"),
     ],
 )
-def test_invalid_expressions_are_rejected(expression: str, reason: str) -> None:
+def test_invalid_cron_expressions_are_rejected(expression: str, reason: str) -> None:
     with pytest.raises(ValueError, match=reason):
         CronExpression(expression)
 
@@ -90,7 +90,7 @@ def test_invalid_expressions_are_rejected(expression: str, reason: str) -> None:
     st.integers(1, 72),
 )
 @settings(max_examples=50, deadline=None)
-def test_expression_matches_a_brute_force_scan(
+def test_cron_expression_times_match_a_brute_force_scan(
     zone_name: str, minutes: set[int], hours: set[int], start: datetime, span_hours: int
 ) -> None:
     """Compares with looking at every minute; what comes in addition are times of an hour that a change left out."""
@@ -114,11 +114,11 @@ def test_expression_matches_a_brute_force_scan(
     assert schedule.latest(start, end) == (max(found) if found else None)
 
 
-def test_next_finds_a_leap_day_on_a_sunday() -> None:
+def test_cron_expression_finds_a_leap_day_on_a_sunday() -> None:
     assert CronExpression("0 0 29 feb */7").next(datetime(2033, 1, 1, tzinfo=UTC)).year == 2060
 
 
-def test_intervals_are_aligned_to_the_epoch() -> None:
+def test_cron_intervals_are_aligned_to_the_unix_epoch() -> None:
     assert Every(90).next(datetime(1970, 1, 1, 0, 1, 30, tzinfo=UTC)) == datetime(1970, 1, 1, 0, 3, tzinfo=UTC)
     with pytest.raises(ValueError, match="every=0"):
         Every(0)
@@ -152,7 +152,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 @pytest.mark.asyncio
-async def test_each_scheduled_time_is_claimed_by_one_process(kv: Client, connect: Connect, clock: Clock) -> None:
+async def test_each_cron_time_is_claimed_by_exactly_one_process(kv: Client, connect: Connect, clock: Clock) -> None:
     taken: list[Fire] = []
     woken = asyncio.Event()
 
@@ -179,7 +179,7 @@ async def test_each_scheduled_time_is_claimed_by_one_process(kv: Client, connect
 
 
 @pytest.mark.asyncio
-async def test_latest_missed_run_is_caught_up_within_late(kv: Client, clock: Clock) -> None:
+async def test_cron_catches_up_a_missed_run_only_within_the_late_limit(kv: Client, clock: Clock) -> None:
     clock.now = datetime(2026, 1, 1, 3, 0, 30, tzinfo=UTC)
     fire = await Cron(kv, "report", "* * * * *", late=300).next(timeout=SECONDS)
     assert fire.time == datetime(2026, 1, 1, 3, 0, tzinfo=UTC)
@@ -190,7 +190,9 @@ async def test_latest_missed_run_is_caught_up_within_late(kv: Client, clock: Clo
 
 
 @pytest.mark.asyncio
-async def test_slow_clock_does_not_repeat_an_old_run(kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cron_with_a_slow_clock_does_not_repeat_an_old_run(
+    kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(cron_module, "HISTORY_FIRES", 2)
     cron = Cron(kv, "report", 60)
     for minute in range(5):
@@ -204,7 +206,7 @@ async def test_slow_clock_does_not_repeat_an_old_run(kv: Client, clock: Clock, m
 
 
 @pytest.mark.asyncio
-async def test_run_claimed_by_a_cancelled_call_goes_to_the_next_call(kv: Client, clock: Clock) -> None:
+async def test_cron_run_claimed_by_a_cancelled_next_goes_to_the_following_call(kv: Client, clock: Clock) -> None:
     clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
     cron = Cron(kv, "report", 3600)
     async with kv.watch("fires/report/", prefix=True) as events:
@@ -217,7 +219,7 @@ async def test_run_claimed_by_a_cancelled_call_goes_to_the_next_call(kv: Client,
 
 
 @pytest.mark.asyncio
-async def test_invalid_arguments_are_rejected(kv: Client) -> None:
+async def test_cron_rejects_an_invalid_name_or_late_limit(kv: Client) -> None:
     with pytest.raises(ValueError, match="job name 'a/b'"):
         Cron(kv, "a/b", 60)
     with pytest.raises(ValueError, match="late=0"):
@@ -230,7 +232,7 @@ async def until_ends(process: asyncio.subprocess.Process) -> None:
 
 
 @pytest.mark.asyncio
-async def test_premature_claims_of_a_fast_clock_are_removed(kv: Client, clock: Clock) -> None:
+async def test_cron_removes_future_runs_claimed_by_a_process_with_a_fast_clock(kv: Client, clock: Clock) -> None:
     clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
     assert (await Cron(kv, "report", "0 3 * * *").next(timeout=SECONDS)).time.day == 1
     clock.now += timedelta(days=365)
@@ -250,7 +252,7 @@ async def test_premature_claims_of_a_fast_clock_are_removed(kv: Client, clock: C
 
 
 @pytest.mark.asyncio
-async def test_premature_claim_is_removed_before_its_time_arrives(kv: Client, clock: Clock) -> None:
+async def test_cron_removes_a_premature_claim_so_the_run_fires_on_time(kv: Client, clock: Clock) -> None:
     """A clock that was a day ahead took tomorrow's time; once that has come, nobody could tell."""
     clock.now = datetime(2026, 1, 2, 3, 0, 1, tzinfo=UTC)
     await Cron(kv, "report", "0 3 * * *").next(timeout=SECONDS)
@@ -264,7 +266,7 @@ async def test_premature_claim_is_removed_before_its_time_arrives(kv: Client, cl
 
 
 @pytest.mark.asyncio
-async def test_premature_claims_are_kept_without_server_time(kv: Client, clock: Clock) -> None:
+async def test_cron_keeps_premature_claims_when_the_server_time_is_unknown(kv: Client, clock: Clock) -> None:
     await kv.put("fires.last/report", "2026-01-02T03:00:00Z")  # who is right?
     clock.is_told = False
     clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
@@ -276,7 +278,7 @@ async def test_premature_claims_are_kept_without_server_time(kv: Client, clock: 
 
 @pytest.mark.asyncio
 @not_through_proxy("need not tell the time")
-async def test_skewed_clock_is_ignored_after_an_initial_outage(
+async def test_cron_uses_server_time_over_a_skewed_clock_after_an_initial_outage(
     endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(server_clock, "time", SimpleNamespace(time=lambda: datetime.now(UTC).timestamp() + 86_400))
@@ -294,7 +296,7 @@ async def test_skewed_clock_is_ignored_after_an_initial_outage(
 
 
 @pytest.mark.asyncio
-async def test_unfinished_run_is_retried_by_another_process(kv: Client, connect: Connect, clock: Clock) -> None:
+async def test_unfinished_cron_run_is_retried_by_another_process(kv: Client, connect: Connect, clock: Clock) -> None:
     clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
     first, second = [Cron(await connect(), "report", "0 3 * * *", retry=True) for _ in range(2)]
     fire = await first.next(timeout=SECONDS)
@@ -315,7 +317,7 @@ async def test_unfinished_run_is_retried_by_another_process(kv: Client, connect:
 
 
 @pytest.mark.asyncio
-async def test_next_iteration_completes_the_previous_run(kv: Client, connect: Connect, clock: Clock) -> None:
+async def test_cron_iteration_marks_the_previous_run_as_done(kv: Client, connect: Connect, clock: Clock) -> None:
     clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
     days = []
     async with Cron(kv, "report", "0 3 * * *", retry=True) as cron:
@@ -334,7 +336,9 @@ async def test_next_iteration_completes_the_previous_run(kv: Client, connect: Co
 
 
 @pytest.mark.asyncio
-async def test_run_is_abandoned_after_max_attempts(kv: Client, clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
+async def test_cron_run_is_abandoned_after_max_attempts(
+    kv: Client, clock: Clock, caplog: pytest.LogCaptureFixture
+) -> None:
     clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
     for tries in range(1, 6):
         cron = Cron(kv, "report", "0 3 * * *", retry=True)
@@ -370,7 +374,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 @pytest.mark.asyncio
-async def test_run_of_a_killed_process_is_retried(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_cron_run_of_a_killed_process_is_retried(kv: Client, endpoint: str, namespace: str) -> None:
     schedule = daily_an_hour_ago()
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", WORKER, endpoint, namespace, schedule, stdout=asyncio.subprocess.PIPE
@@ -418,7 +422,7 @@ for child in children:
 
 @pytest.mark.asyncio
 @needs_fork
-async def test_forked_children_claim_each_run_once(endpoint: str, namespace: str) -> None:
+async def test_forked_children_claim_each_cron_run_once(endpoint: str, namespace: str) -> None:
     schedule = daily_an_hour_ago()
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-W", "ignore", "-c", FORKING, endpoint, namespace, schedule, stdout=asyncio.subprocess.PIPE
@@ -436,18 +440,20 @@ async def test_forked_children_claim_each_run_once(endpoint: str, namespace: str
         ("0 0 1 */18 *", r"once every year.*fire\.time"),
     ],
 )
-def test_step_larger_than_its_field_warns(expression: str, said: str) -> None:
+def test_cron_step_larger_than_its_field_warns(expression: str, said: str) -> None:
     with pytest.warns(UserWarning, match=said):
         Cron(Client("127.0.0.1:0"), "report", expression)
 
 
-def test_step_equal_to_its_field_does_not_warn() -> None:
+def test_cron_step_equal_to_its_field_does_not_warn() -> None:
     assert not CronExpression("*/60 */24 * */12 */7").surprises
 
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("noticed_by", ["the dropped timetable", "the failed task"])
-async def test_run_of_a_failed_bare_loop_is_retried(kv: Client, clock: Clock, noticed_by: str) -> None:
+async def test_cron_run_is_retried_when_a_loop_without_async_with_raises(
+    kv: Client, clock: Clock, noticed_by: str
+) -> None:
     clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
     kept = Cron(kv, "report", "0 3 * * *", retry=True) if noticed_by == "the failed task" else None
 
@@ -514,7 +520,7 @@ async def machines(kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.asyncio
-async def test_overlapping_run_is_skipped_and_a_failure_ends_only_its_run(machines: Machines) -> None:
+async def test_cron_skips_an_overlapping_run_and_continues_after_a_failed_one(machines: Machines) -> None:
     machines.start()
     first = await machines.begins(1)
     machines.clock.now += timedelta(days=1)
@@ -528,7 +534,7 @@ async def test_overlapping_run_is_skipped_and_a_failure_ends_only_its_run(machin
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("too_long", [False, True])
-async def test_overlap_wait_delays_a_run_until_it_is_late(
+async def test_cron_overlap_wait_delays_a_run_and_skips_it_once_too_late(
     machines: Machines, monkeypatch: pytest.MonkeyPatch, too_long: bool
 ) -> None:
     waits = asyncio.Event()
@@ -548,7 +554,7 @@ async def test_overlap_wait_delays_a_run_until_it_is_late(
 
 
 @pytest.mark.asyncio
-async def test_overlap_allow_runs_concurrently(machines: Machines) -> None:
+async def test_cron_overlap_allow_starts_runs_concurrently(machines: Machines) -> None:
     machines.start(overlap="allow")
     for day in (1, 2, 3):
         await machines.begins(day)
@@ -557,7 +563,7 @@ async def test_overlap_allow_runs_concurrently(machines: Machines) -> None:
 
 
 @pytest.mark.asyncio
-async def test_failed_run_is_retried_after_backoff_without_overlap(machines: Machines) -> None:
+async def test_failed_cron_run_is_retried_after_backoff_without_overlap(machines: Machines) -> None:
     machines.start(retry=True, retry_delay=timedelta(hours=25))
     (await machines.begins(1)).set_exception(ConnectionError())
     await machines.show("waiting")
@@ -572,14 +578,14 @@ async def test_failed_run_is_retried_after_backoff_without_overlap(machines: Mac
 
 
 @pytest.mark.asyncio
-async def test_run_that_always_times_out_is_abandoned(machines: Machines) -> None:
+async def test_cron_run_that_always_times_out_is_abandoned(machines: Machines) -> None:
     machines.start(retry=True, retry_delay=0, timeout=0.01)
     await machines.show("given up")
     assert machines.begun.qsize() == 5
 
 
 @pytest.mark.asyncio
-async def test_run_is_cancelled_and_retried_after_session_loss(kv: Client, machines: Machines) -> None:
+async def test_cron_run_is_cancelled_and_retried_after_session_loss(kv: Client, machines: Machines) -> None:
     machines.start(retry=True, ttl=10)  # the next renewal finds the loss
     first = await machines.begins(1)
     (claim,) = await kv.range("fires.claims/", prefix=True)
@@ -607,7 +613,7 @@ def losses(monkeypatch: pytest.MonkeyPatch) -> list[OutcomeUnknownError]:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("retry", [False, True])
-async def test_lost_claim_response_uses_no_attempt(
+async def test_cron_claim_with_a_lost_response_uses_no_extra_attempt(
     kv: Client, clock: Clock, losses: list[OutcomeUnknownError], retry: bool
 ) -> None:
     clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
@@ -622,7 +628,7 @@ async def test_lost_claim_response_uses_no_attempt(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("session_lasts", [False, True])
-async def test_run_happens_once_despite_a_lost_claim_response(
+async def test_cron_runs_once_despite_a_lost_claim_response(
     machines: Machines, losses: list[OutcomeUnknownError], monkeypatch: pytest.MonkeyPatch, session_lasts: bool
 ) -> None:
     if not session_lasts:
@@ -635,7 +641,7 @@ async def test_run_happens_once_despite_a_lost_claim_response(
 
 
 @pytest.mark.asyncio
-async def test_run_that_starts_between_check_and_claim_is_not_overlapped(
+async def test_cron_skips_its_run_if_another_starts_between_overlap_check_and_claim(
     kv: Client, machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begin = ActiveRuns.begin

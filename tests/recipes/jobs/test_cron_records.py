@@ -57,7 +57,7 @@ async def look_once(cron: Cron) -> None:
 # missed runs
 
 
-async def test_missed_run_is_reported_once_and_can_still_be_caught_up(
+async def test_missed_cron_run_is_reported_once_and_can_still_be_caught_up(
     kv: Client, clock: Clock, kvctl: Kvctl, caplog: pytest.LogCaptureFixture
 ) -> None:
     clock.now = day(1)
@@ -79,7 +79,7 @@ async def test_missed_run_is_reported_once_and_can_still_be_caught_up(
     assert await states(kv) == [(1, ""), (2, "")]
 
 
-async def test_times_before_a_caught_up_run_are_recorded_as_missed(
+async def test_cron_records_times_before_a_caught_up_run_as_missed(
     kv: Client, clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     cron = Cron(kv, "report", NIGHTLY)
@@ -91,7 +91,7 @@ async def test_times_before_a_caught_up_run_are_recorded_as_missed(
     assert "runs from 2026-01-03T03:00:00Z to 2026-01-04T03:00:00Z" in message
 
 
-async def test_a_missed_run_is_reported_when_the_cluster_is_reachable_again(
+async def test_missed_cron_run_is_reported_when_the_cluster_is_reachable_again(
     kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     report = MissedRuns.report
@@ -109,7 +109,7 @@ async def test_a_missed_run_is_reported_when_the_cluster_is_reachable_again(
     assert await states(kv) == [(1, ""), (2, "missed")]
 
 
-async def test_neither_a_new_job_nor_the_runs_of_other_processes_were_missed(
+async def test_cron_reports_no_missed_run_for_a_new_job_or_runs_of_other_processes(
     kv: Client, clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     clock.now = day(1, hour=9)
@@ -122,7 +122,7 @@ async def test_neither_a_new_job_nor_the_runs_of_other_processes_were_missed(
 
 
 @pytest.mark.parametrize("newcomer_looks", ["during the wait", "just before the skip"])
-async def test_expired_wait_is_recorded_as_skipped_even_if_marked_missed(
+async def test_cron_run_whose_overlap_wait_expires_is_recorded_skipped_not_missed(
     kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch, newcomer_looks: str
 ) -> None:
     skip = Cron._skip
@@ -152,7 +152,7 @@ async def test_expired_wait_is_recorded_as_skipped_even_if_marked_missed(
     assert await states(kv) == [(1, "running"), (2, "skipped")]
 
 
-async def test_a_job_that_is_always_missed_keeps_a_bounded_history(
+async def test_cron_history_stays_bounded_when_every_run_is_missed(
     kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cron_module, "HISTORY_FIRES", 12)
@@ -175,7 +175,9 @@ class UnprintableError(Exception):
 
 
 @pytest.mark.parametrize("failure", ["unprintable", "unstorable", "too large"])
-async def test_whatever_a_handler_fails_with_is_one_failed_attempt(kv: Client, clock: Clock, failure: str) -> None:
+async def test_cron_retries_after_an_unprintable_error_or_unstorable_value(
+    kv: Client, clock: Clock, failure: str
+) -> None:
     clock.now = day(1)
     cron = Cron(kv, "report", NIGHTLY, retry=True, ttl=600)
 
@@ -193,7 +195,9 @@ async def test_whatever_a_handler_fails_with_is_one_failed_attempt(kv: Client, c
 
 
 @pytest.mark.parametrize("output", ["x" * 1_700_000, "x" * (3 << 20), "\ud800"], ids=["large", "huge", "no-text"])
-async def test_a_run_whose_report_cannot_be_stored_has_ended(kv: Client, clock: Clock, output: str) -> None:
+async def test_cron_run_is_recorded_as_ended_even_if_its_report_cannot_be_stored(
+    kv: Client, clock: Clock, output: str
+) -> None:
     clock.now = day(1)
     cron = ProgramCron(kv, "report", NIGHTLY, retry=True, ttl=600)
 
@@ -205,7 +209,7 @@ async def test_a_run_whose_report_cannot_be_stored_has_ended(kv: Client, clock: 
     assert await states(kv) == [(1, "ended")]
 
 
-async def test_full_store_does_not_repeat_a_finished_run_and_delays_the_next(
+async def test_cron_on_a_full_store_repeats_no_finished_run_and_delays_the_next(
     kv: Client, machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     txn, refused = Client.txn, []
@@ -228,7 +232,7 @@ async def test_full_store_does_not_repeat_a_finished_run_and_delays_the_next(
     await machines.show("ended")  # after a rejection, its record takes the place of the oldest
 
 
-async def test_a_late_cleanup_spares_the_claim_of_the_next_attempt(kv: Client) -> None:
+async def test_late_cron_claim_cleanup_keeps_the_next_attempts_claim(kv: Client) -> None:
     earlier = await kv.put("fires.claims/report/t", "first attempt")
     await kv.put("fires.claims/report/t", "second attempt")
     await ActiveRuns(kv, "report", "me", 10, retry=False).drop_claim("t", earlier.revision)
@@ -238,9 +242,7 @@ async def test_a_late_cleanup_spares_the_claim_of_the_next_attempt(kv: Client) -
 # deleting
 
 
-async def test_delete_removes_everything_of_a_job_and_nothing_of_its_neighbours(
-    kv: Client, clock: Clock, kvctl: Kvctl
-) -> None:
+async def test_cron_delete_removes_all_keys_of_its_job_and_no_others(kv: Client, clock: Clock, kvctl: Kvctl) -> None:
     clock.now = day(1)
     for name in ("report", "report2", "report.old"):
         with pytest.raises(ConnectionError):
@@ -257,7 +259,7 @@ async def test_delete_removes_everything_of_a_job_and_nothing_of_its_neighbours(
     assert "job name 'a/'" in await kvctl("cron", "delete", "a/", code=128)
 
 
-async def test_delete_is_rejected_while_a_worker_waits(kv: Client, machines: Machines, kvctl: Kvctl) -> None:
+async def test_cron_delete_is_rejected_while_a_worker_is_listed(kv: Client, machines: Machines, kvctl: Kvctl) -> None:
     machines.start()
     (await machines.begins(1)).set_result(None)
     await machines.show("ended")
@@ -268,7 +270,7 @@ async def test_delete_is_rejected_while_a_worker_waits(kv: Client, machines: Mac
     assert await Cron(kv, "report", NIGHTLY).delete() == 3
 
 
-async def test_a_run_does_not_bring_back_a_job_that_was_deleted_by_force(kv: Client, clock: Clock) -> None:
+async def test_active_cron_run_does_not_recreate_a_force_deleted_job(kv: Client, clock: Clock) -> None:
     clock.now = day(1)
     async with Cron(kv, "report", NIGHTLY, retry=True) as cron:
         fire = await cron.next(timeout=SECONDS)
@@ -286,7 +288,7 @@ async def no_keys(kv: Client, prefix: str) -> bool:
 # stopping
 
 
-async def test_a_blocking_run_that_outlasts_drain_and_succeeds_is_not_repeated(
+async def test_blocking_cron_run_that_succeeds_after_the_drain_timeout_is_not_repeated(
     kv: Client, endpoint: str, namespace: str, clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     def work() -> None:

@@ -45,7 +45,7 @@ async def claims_nothing(cron: Cron) -> None:
 @pytest.mark.parametrize(
     ("schedule", "zone"), [(MORNING, "UTC"), ("0 3,6 * * *", "UTC"), (NIGHTLY, "America/Sao_Paulo"), (21_600, "UTC")]
 )
-async def test_a_time_before_the_change_is_neither_missed_nor_caught_up(
+async def test_cron_time_before_a_schedule_change_is_neither_missed_nor_caught_up(
     kv: Client, clock: Clock, caplog: pytest.LogCaptureFixture, schedule: str | int, zone: str, late: float
 ) -> None:
     clock.now = day(1)
@@ -56,7 +56,7 @@ async def test_a_time_before_the_change_is_neither_missed_nor_caught_up(
     assert (await states(kv), cron_messages(caplog)) == ([(1, "")], [])
 
 
-async def test_a_time_after_the_change_is_missed_and_caught_up_by_later_processes(kv: Client, clock: Clock) -> None:
+async def test_cron_time_after_a_schedule_change_counts_as_missed_and_is_caught_up(kv: Client, clock: Clock) -> None:
     clock.now = day(1)
     await Cron(kv, "report", NIGHTLY).next(timeout=SECONDS)
     clock.now = day(1, hour=4)
@@ -67,7 +67,7 @@ async def test_a_time_after_the_change_is_missed_and_caught_up_by_later_processe
     assert (await Cron(kv, "report", MORNING, late=PATIENT).next(timeout=SECONDS)).time.hour == 6
 
 
-async def test_a_worker_of_the_old_release_that_moves_up_keeps_the_change(kv: Client, clock: Clock) -> None:
+async def test_cron_worker_with_the_old_schedule_keeps_the_recorded_schedule_change(kv: Client, clock: Clock) -> None:
     clock.now = day(1)
     await Cron(kv, "report", NIGHTLY).next(timeout=SECONDS)
     clock.now = day(1, hour=4)
@@ -77,7 +77,7 @@ async def test_a_worker_of_the_old_release_that_moves_up_keeps_the_change(kv: Cl
     assert (await Cron(kv, "report", MORNING, late=PATIENT).next(timeout=SECONDS)).time.hour == 6
 
 
-async def test_a_rollback_is_a_change_too(kv: Client, clock: Clock) -> None:
+async def test_cron_schedule_rollback_counts_as_a_schedule_change(kv: Client, clock: Clock) -> None:
     clock.now = day(1)
     await Cron(kv, "report", NIGHTLY).next(timeout=SECONDS)
     clock.now = day(2, hour=2)
@@ -87,7 +87,7 @@ async def test_a_rollback_is_a_change_too(kv: Client, clock: Clock) -> None:
     assert await states(kv) == [(1, "")]
 
 
-async def test_two_schedules_run_side_by_side_and_a_common_time_runs_once(
+async def test_two_schedules_of_one_cron_job_coexist_and_run_a_common_time_once(
     kv: Client, clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     clock.now = day(1)
@@ -107,7 +107,7 @@ async def test_two_schedules_run_side_by_side_and_a_common_time_runs_once(
 
 
 @pytest.mark.parametrize(("schedule", "expected"), [(MORNING, []), (NIGHTLY, [(2, "missed")])])
-async def test_after_a_run_of_0_4_0_the_latest_time_shows_the_change(
+async def test_cron_infers_a_schedule_change_from_the_last_run_recorded_by_0_4_0(
     kv: Client, clock: Clock, schedule: str, expected: list[tuple[int, str]]
 ) -> None:
     time = "2026-01-01T03:00:00Z"
@@ -117,7 +117,7 @@ async def test_after_a_run_of_0_4_0_the_latest_time_shows_the_change(
     assert await states(kv) == [(1, "ended"), *expected]
 
 
-async def test_delete_removes_the_time_of_the_change(kv: Client, clock: Clock) -> None:
+async def test_cron_delete_removes_the_schedule_change_record(kv: Client, clock: Clock) -> None:
     clock.now = day(1)
     await Cron(kv, "report", NIGHTLY).next(timeout=SECONDS)
     await claims_nothing(Cron(kv, "report", MORNING))

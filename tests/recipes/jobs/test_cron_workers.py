@@ -117,7 +117,7 @@ def count_clock_reads(clock: Clock) -> list[None]:
 # the list
 
 
-async def test_only_a_few_of_many_workers_check_a_time(kv: Client, fleet: Fleet) -> None:
+async def test_only_a_few_of_many_cron_workers_check_each_scheduled_time(kv: Client, fleet: Fleet) -> None:
     lists = [WorkerList(kv, "fires.workers/report/list/", 600, fleet.host, what="report") for _ in range(30)]
     fleet.tasks += [asyncio.create_task(one.stay_listed()) for one in lists]
 
@@ -136,7 +136,7 @@ async def test_only_a_few_of_many_workers_check_a_time(kv: Client, fleet: Fleet)
         await eventually(has_settled)
 
 
-async def test_a_worker_off_duty_sends_nothing_at_a_scheduled_time(
+async def test_off_duty_cron_worker_sends_no_request_at_a_scheduled_time(
     kv: Client, fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(WorkerList, "turn", lambda *_: None)
@@ -153,7 +153,7 @@ async def test_a_worker_off_duty_sends_nothing_at_a_scheduled_time(
     assert len([name for name, _ in requests if name != "range"]) <= 2  # its entry, and the watch of its predecessors
 
 
-async def test_a_worker_on_duty_sends_nothing_between_scheduled_times(
+async def test_on_duty_cron_worker_sends_no_request_between_scheduled_times(
     kv: Client, fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     requests = record_requests(kv, monkeypatch)
@@ -170,7 +170,7 @@ async def test_a_worker_on_duty_sends_nothing_between_scheduled_times(
 
 
 @pytest.mark.parametrize("hung", range(1, ON_DUTY + 2))
-async def test_a_worker_steps_in_for_hung_ones_and_evicts_them(
+async def test_cron_worker_takes_over_from_hung_workers_and_evicts_them(
     kv: Client, fleet: Fleet, monkeypatch: pytest.MonkeyPatch, hung: int
 ) -> None:
     monkeypatch.setattr(worker_list, "secrets", SimpleNamespace(token_hex=lambda size: "ff" * size))
@@ -189,13 +189,13 @@ async def test_a_worker_steps_in_for_hung_ones_and_evicts_them(
     assert own in await fleet.keys()
 
 
-async def test_an_evicted_worker_rejoins(kv: Client, fleet: Fleet) -> None:
+async def test_evicted_cron_worker_rejoins_the_worker_list(kv: Client, fleet: Fleet) -> None:
     await fleet.add()
     await kv.delete(WORKERS, prefix=True)
     await fleet.has_workers(1)
 
 
-async def test_a_delayed_entry_is_not_orphaned_by_an_eviction(
+async def test_evicted_cron_worker_reuses_the_key_of_its_unconfirmed_list_entry(
     kv: Client, fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put = Client.put
@@ -215,7 +215,7 @@ async def test_a_delayed_entry_is_not_orphaned_by_an_eviction(
 
 
 @pytest.mark.parametrize("is_shared", [True, False])
-async def test_a_draining_worker_leaves_the_list_before_its_run_ends(fleet: Fleet, is_shared: bool) -> None:
+async def test_draining_cron_worker_leaves_the_worker_list_before_its_run_ends(fleet: Fleet, is_shared: bool) -> None:
     fleet.may_end.clear()
     await fleet.add(host=fleet.host if is_shared else STANDALONE)
     await fleet.run_on(1)
@@ -227,7 +227,7 @@ async def test_a_draining_worker_leaves_the_list_before_its_run_ends(fleet: Flee
 # slots
 
 
-async def test_a_worker_without_a_slot_claims_nothing_and_steps_aside(fleet: Fleet) -> None:
+async def test_cron_worker_without_a_free_slot_claims_nothing_and_leaves_the_list(fleet: Fleet) -> None:
     dispatcher = Dispatcher(limit=1)
     other_handler = dispatcher.lane()
     await other_handler.acquire()
@@ -241,7 +241,7 @@ async def test_a_worker_without_a_slot_claims_nothing_and_steps_aside(fleet: Fle
     assert dispatcher.running == 0
 
 
-async def test_a_retry_needs_a_slot_too(kv: Client, fleet: Fleet) -> None:
+async def test_cron_retry_waits_for_a_free_concurrency_slot(kv: Client, fleet: Fleet) -> None:
     dispatcher = Dispatcher(limit=1)
     other_handler = dispatcher.lane()
     await other_handler.acquire()
@@ -262,7 +262,7 @@ def is_claim(parts: dict[str, Any]) -> bool:
     return any(isinstance(one, Put) and str(one.key).startswith(CLAIMS) for one in parts.get("then", ()))
 
 
-async def test_runs_and_workers_use_the_shared_lease_and_leave_it_alive(kv: Client, fleet: Fleet) -> None:
+async def test_cron_workers_use_the_shared_lease_and_do_not_revoke_it(kv: Client, fleet: Fleet) -> None:
     session = await fleet.session.live()
     fleet.may_end.clear()
     await fleet.add(2)
@@ -277,7 +277,7 @@ async def test_runs_and_workers_use_the_shared_lease_and_leave_it_alive(kv: Clie
     assert not session.lost.is_set()
 
 
-async def test_workers_recover_from_a_lost_session(kv: Client, fleet: Fleet) -> None:
+async def test_cron_worker_rejoins_and_retries_its_run_after_session_loss(kv: Client, fleet: Fleet) -> None:
     fleet.may_end.clear()
     await fleet.add(retry=True)
     await fleet.run_on(1)
@@ -286,7 +286,7 @@ async def test_workers_recover_from_a_lost_session(kv: Client, fleet: Fleet) -> 
     await fleet.has_workers(1)
 
 
-async def test_a_worker_that_is_stopped_during_its_claim_runs_the_time(
+async def test_cron_worker_stopped_during_its_claim_still_completes_the_run(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(workers, "CLAIM_GRACE_SECONDS", SECONDS)
@@ -306,7 +306,7 @@ async def test_a_worker_that_is_stopped_during_its_claim_runs_the_time(
 
 
 @pytest.mark.parametrize("arrives", ["before the worker gives up", "afterwards"])
-async def test_a_claim_with_an_unknown_outcome_is_not_orphaned(
+async def test_cron_claim_with_an_unknown_outcome_is_released_or_voided(
     kv: Client, fleet: Fleet, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, arrives: str
 ) -> None:
     txn = Client.txn
@@ -332,7 +332,7 @@ async def test_a_claim_with_an_unknown_outcome_is_not_orphaned(
     await fleet.run_on(2)
 
 
-async def test_a_claim_is_released_although_the_outcome_cannot_be_recorded(
+async def test_cron_claim_is_released_even_if_the_outcome_cannot_be_recorded(
     kv: Client, fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     denied = []

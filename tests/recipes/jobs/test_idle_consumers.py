@@ -53,7 +53,7 @@ async def add_consumer(stack: AsyncExitStack, kv: Client) -> asyncio.Future[obje
     return await stack.enter_async_context(running(jobs.claim()))
 
 
-async def test_idle_consumers_and_candidates_send_nothing(kv: Client, connect: Connect, monkeypatch):
+async def test_idle_consumers_and_election_candidates_send_no_requests(kv: Client, connect: Connect, monkeypatch):
     idle, polling = await connect(), await connect()
     costs, clock = Costs(monkeypatch, idle), Costs(monkeypatch, polling)
     monkeypatch.setattr(contender, "POLL_SECONDS", 0.01)
@@ -76,7 +76,7 @@ async def test_idle_consumers_and_candidates_send_nothing(kv: Client, connect: C
         assert len(watchers) == FRONT
 
 
-async def test_joining_a_long_list_reads_only_a_few_entries(kv: Client, connect: Connect, monkeypatch):
+async def test_consumer_joining_a_long_wait_list_reads_only_a_few_entries(kv: Client, connect: Connect, monkeypatch):
     joining = await connect()
     costs = Costs(monkeypatch, joining)
     async with AsyncExitStack() as stack:
@@ -86,7 +86,7 @@ async def test_joining_a_long_list_reads_only_a_few_entries(kv: Client, connect:
         assert costs.keys == FRONT
 
 
-async def test_a_consumer_that_has_moved_to_the_front_bypasses_the_first(kv: Client, monkeypatch):
+async def test_consumer_that_moves_up_the_wait_list_bypasses_a_stalled_first_waiter(kv: Client, monkeypatch):
     monkeypatch.setattr(idle_consumers, "CHECK_SECONDS", TTL)
     async with AsyncExitStack() as stack:
         _, *between = await add_stalled(stack, kv, FRONT + 3)
@@ -98,7 +98,7 @@ async def test_a_consumer_that_has_moved_to_the_front_bypasses_the_first(kv: Cli
         await asyncio.wait_for(claim, SECONDS_MAX)
 
 
-async def test_a_consumer_further_back_bypasses_a_front_that_is_all_stalled(kv: Client, monkeypatch):
+async def test_consumer_far_back_in_the_wait_list_bypasses_stalled_waiters(kv: Client, monkeypatch):
     monkeypatch.setattr(idle_consumers, "CHECK_SECONDS", 0.01)
     async with AsyncExitStack() as stack:
         await add_stalled(stack, kv, FRONT + 1)
@@ -108,7 +108,7 @@ async def test_a_consumer_further_back_bypasses_a_front_that_is_all_stalled(kv: 
         await asyncio.wait_for(claim, SECONDS_MAX)
 
 
-async def test_a_polling_waiter_does_not_search_the_queue_again(kv: Client, monkeypatch):
+async def test_polling_lock_waiter_reads_only_its_predecessors_key(kv: Client, monkeypatch):
     monkeypatch.setattr(contender, "POLL_SECONDS", 0.01)
     reads, read = [], contender.Contender._read
     monkeypatch.setattr(contender.Contender, "_read", lambda *args: reads.extend(args[1].success) or read(*args))
@@ -133,11 +133,11 @@ async def resign_during_outage(endpoint: str, monkeypatch: pytest.MonkeyPatch) -
         await leadership.resign()
 
 
-async def test_a_candidate_notices_a_compacted_resignation(endpoint: str, monkeypatch):
+async def test_election_candidate_notices_a_resignation_compacted_during_an_outage(endpoint: str, monkeypatch):
     await resign_during_outage(endpoint, monkeypatch)
 
 
 @pytest.mark.slow
-async def test_a_candidate_notices_a_compacted_resignation_on_old_etcd(monkeypatch):
+async def test_election_candidate_notices_a_compacted_resignation_on_old_etcd(monkeypatch):
     with GenuineEtcd(release=OLD) as server:
         await resign_during_outage(server.endpoint, monkeypatch)

@@ -20,22 +20,22 @@ def after(seconds: float, jobs: int = 100, *, concurrency: int = 1, max_tries: i
     ("seconds", "concurrency", "size"),
     [(0.0, 1, ADAPTIVE_ITEMS_MAX), (0.006, 1, 33), (0.014, 3, 42), (0.11, 1, 1), (0.11, 10, 18), (0.2, 100, 0)],
 )
-def test_buffer_is_filled_to_200_ms_of_work_unless_handlers_are_slow(
+def test_prefetch_buffer_holds_200_ms_of_work_unless_handlers_are_slow(
     seconds: float, concurrency: int, size: int
 ) -> None:
     assert after(seconds, concurrency=concurrency).size(BACKLOG) == size
 
 
 @pytest.mark.parametrize("jobs", [0, 1, 7])
-def test_buffer_grows_with_each_quick_job(jobs: int) -> None:
+def test_prefetch_buffer_grows_with_each_quick_job(jobs: int) -> None:
     assert after(0.0001, jobs).size(BACKLOG) == GROWTH * jobs
 
 
-def test_target_is_known_after_one_quick_job() -> None:
+def test_prefetch_target_reaches_its_maximum_after_one_quick_job() -> None:
     assert [after(0.0001, jobs).target(BACKLOG) for jobs in (0, 1)] == [0, ADAPTIVE_ITEMS_MAX]
 
 
-def test_one_slow_job_restarts_the_growth_without_distorting_the_average() -> None:
+def test_one_slow_job_resets_prefetch_growth_without_distorting_the_average() -> None:
     policy = after(0.0001)
     policy.record(10)
     assert policy.size(BACKLOG) == 0
@@ -43,14 +43,14 @@ def test_one_slow_job_restarts_the_growth_without_distorting_the_average() -> No
     assert policy.size(BACKLOG) == GROWTH
 
 
-def test_buffer_shrinks_when_handlers_slow_down() -> None:
+def test_prefetch_buffer_shrinks_when_handlers_slow_down() -> None:
     policy = after(0.0001)
     for _ in range(4):
         policy.record(0.1)
     assert policy.size(BACKLOG) <= 8
 
 
-def test_large_items_shrink_the_buffer_immediately_and_small_ones_restore_it_gradually() -> None:
+def test_prefetch_buffer_shrinks_immediately_for_large_items_and_regrows_gradually() -> None:
     policy = after(0.0001)
     sizes = []
     for claim in ([1_000_000] * 3, [], [0], [0], [0], [0]):
@@ -60,20 +60,20 @@ def test_large_items_shrink_the_buffer_immediately_and_small_ones_restore_it_gra
 
 
 @pytest.mark.parametrize(("backlog", "size"), [(0, 0), (SHORT_BACKLOG, 0), (SHORT_BACKLOG + 3, 3)])
-def test_a_short_backlog_is_left_to_other_workers(backlog: int, size: int) -> None:
+def test_prefetch_leaves_a_short_backlog_to_other_workers(backlog: int, size: int) -> None:
     assert after(0.0001).size(backlog) == size
 
 
-def test_buffer_is_refilled_when_a_quarter_is_left() -> None:
+def test_prefetch_buffer_is_refilled_when_a_quarter_is_left() -> None:
     assert [after(0.001).batch(size) for size in (1, 8, 60)] == [1, 6, 45]
 
 
-def test_nothing_is_prefetched_with_a_single_attempt() -> None:
+def test_nothing_is_prefetched_when_max_tries_is_one() -> None:
     assert after(0.0001, max_tries=1).size(BACKLOG) == 0
 
 
 @pytest.mark.parametrize("prefetch", [0, 8])
-def test_explicit_prefetch_is_fixed_and_never_expires(prefetch: int) -> None:
+def test_explicit_prefetch_has_a_fixed_size_and_no_hold_timeout(prefetch: int) -> None:
     policy = PrefetchPolicy(prefetch, 1, 1)
     policy.record(10)
     assert (policy.size(0), policy.hold_seconds) == (prefetch, None)

@@ -38,7 +38,7 @@ def after_first_read(monkeypatch: pytest.MonkeyPatch, action: Callable[[], Await
     monkeypatch.setattr(Channel, "unary", unary)
 
 
-async def test_concurrent_puts_share_two_requests_per_group(kv: Client, meter: Meter) -> None:
+async def test_concurrent_queue_puts_are_batched_into_two_requests_per_group(kv: Client, meter: Meter) -> None:
     puts = (Queue(kv, "mail").put(str(n), priority=n, headers={"n": str(n)}) for n in range(101))
     ids = await asyncio.gather(*puts)
     assert meter.requests == 2 * 3  # three groups
@@ -48,13 +48,13 @@ async def test_concurrent_puts_share_two_requests_per_group(kv: Client, meter: M
     assert (await Queue(kv, "mail").stats()).ready == 98
 
 
-async def test_queues_and_namespaces_do_not_share_a_group(kv: Client) -> None:
+async def test_puts_to_different_queues_or_namespaces_are_not_batched_together(kv: Client) -> None:
     queues = [Queue(kv, "mail"), Queue(kv, "post"), Queue(kv.namespaced("other/"), "mail")]
     await asyncio.gather(*map(Queue.put, queues, TEXTS))
     assert [await take_all(queue) for queue in queues] == [[text] for text in TEXTS]
 
 
-async def test_a_put_never_uses_a_read_that_began_before_it(
+async def test_batched_queue_put_is_ordered_after_puts_that_finished_before_it(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue, other, late = Queue(kv, "mail"), Queue(await connect(), "mail"), []
@@ -72,7 +72,9 @@ async def test_a_put_never_uses_a_read_that_began_before_it(
 
 
 @pytest.mark.parametrize("arrives", ["before the retry", "after the retry"])
-async def test_a_group_is_put_once(kv: Client, monkeypatch: pytest.MonkeyPatch, arrives: str) -> None:
+async def test_batched_queue_puts_are_stored_once_despite_a_lost_response(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, arrives: str
+) -> None:
     queue, taken = Queue(kv, "mail"), []
 
     async def meanwhile(deliver: Deliver) -> None:
@@ -88,7 +90,9 @@ async def test_a_group_is_put_once(kv: Client, monkeypatch: pytest.MonkeyPatch, 
     assert sorted(taken + await take_all(queue)) == TEXTS
 
 
-async def test_each_put_of_a_group_reports_its_own_outcome(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_each_batched_queue_put_reports_its_own_outcome_after_a_lost_response(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     queue, popped = Queue(kv, "mail"), []
 
     async def meanwhile(deliver: Deliver) -> None:
@@ -102,14 +106,14 @@ async def test_each_put_of_a_group_reports_its_own_outcome(kv: Client, monkeypat
     assert sum(isinstance(outcome, str) for outcome in outcomes) == len(await take_all(queue)) == 2
 
 
-async def test_a_voided_group_is_retried(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_queue_put_batch_voided_by_the_fence_key_is_retried(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     queue = Queue(kv, "mail")
     after_first_read(monkeypatch, lambda: kv.put(queue._store.fence_key, ""))
     await asyncio.gather(*map(queue.put, TEXTS))
     assert sorted(await take_all(queue)) == TEXTS
 
 
-async def test_a_failed_read_fails_every_put(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_read_fails_every_queue_put_in_the_batch(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     async def deny() -> None:
         raise ClientError(Code.PERMISSION_DENIED, "denied")
 
@@ -120,7 +124,9 @@ async def test_a_failed_read_fails_every_put(kv: Client, monkeypatch: pytest.Mon
     assert await take_all(queue) == []
 
 
-async def test_a_forbidden_put_does_not_fail_its_group(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_forbidden_queue_put_does_not_fail_the_rest_of_its_batch(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     queue, original = Queue(kv, "mail"), Channel.unary
 
     async def unary(self: Channel, path: bytes, message: bytes, *args: Any, **options: Any) -> bytes:
@@ -135,7 +141,7 @@ async def test_a_forbidden_put_does_not_fail_its_group(kv: Client, monkeypatch: 
 
 
 @pytest.mark.parametrize(("count", "size"), [(129, 1), (2, 1_000_000)])
-async def test_a_group_above_the_server_limits_is_split(
+async def test_queue_put_batch_above_the_server_limits_is_split(
     kv: Client, monkeypatch: pytest.MonkeyPatch, count: int, size: int
 ) -> None:
     monkeypatch.setattr(group_commit, "GROUP_ITEMS_MAX", count)
@@ -147,7 +153,7 @@ async def test_a_group_above_the_server_limits_is_split(
 
 @pytest.mark.parametrize("cancelled", [1, 3])
 @pytest.mark.parametrize("moment", ["before the read", "during the read"])
-async def test_a_cancelled_put_leaves_its_group(
+async def test_cancelled_queue_put_is_dropped_from_its_batch(
     kv: Client, monkeypatch: pytest.MonkeyPatch, cancelled: int, moment: str
 ) -> None:
     async def cancel() -> None:

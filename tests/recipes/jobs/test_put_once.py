@@ -23,7 +23,7 @@ async def take_all(queue: Queue) -> list[str]:
 @pytest.mark.parametrize("name", [None, "order-7"])
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("arrives", ["before the retry", "after the retry", "never"])
-async def test_items_are_put_once(
+async def test_put_many_stores_items_once_despite_a_lost_response(
     kv: Client, monkeypatch: pytest.MonkeyPatch, name: str | None, count: int, arrives: str
 ) -> None:
     queue, taken = Queue(kv, "mail"), []
@@ -41,7 +41,9 @@ async def test_items_are_put_once(
     assert taken + await take_all(queue) == ["to ada"] * count
 
 
-async def test_a_late_request_is_voided_by_a_repeat_with_its_id(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_repeating_a_queue_put_with_its_id_voids_the_delayed_original_request(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     queue = Queue(kv, "mail")
 
     async def meanwhile(deliver: Deliver) -> None:
@@ -58,7 +60,7 @@ async def test_a_late_request_is_voided_by_a_repeat_with_its_id(kv: Client, monk
     assert await take_all(queue) == []
 
 
-async def test_a_put_that_another_producer_voided_is_repeated(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_queue_put_voided_by_another_producer_is_retried(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     queue = Queue(kv, "mail")
 
     async def fence_first(delay: float) -> int:
@@ -71,7 +73,7 @@ async def test_a_put_that_another_producer_voided_is_repeated(kv: Client, monkey
 
 
 @pytest.mark.parametrize("outcome", ["popped", "dead letter", "result"])
-async def test_after_a_compaction_a_put_is_recognised_or_reported_but_not_repeated(
+async def test_submit_with_a_lost_response_is_not_duplicated_after_compaction(
     kv: Client, monkeypatch: pytest.MonkeyPatch, outcome: str
 ) -> None:
     work = Work(kv, "mail")

@@ -90,7 +90,7 @@ async def test_consumer_claims_guards_and_acks_a_job(kv: Client) -> None:
     assert [key.split("/")[2] for key in await keys(kv)] == ["delayed"]
 
 
-async def test_items_are_ordered_by_priority_then_due_time(kv: Client, clock: Clock) -> None:
+async def test_queue_items_are_ordered_by_priority_then_due_time(kv: Client, clock: Clock) -> None:
     queue = Queue(kv, "mail")
     await queue.put("late", priority=200)
     await queue.put_many(["first", "second"])
@@ -106,7 +106,7 @@ async def test_items_are_ordered_by_priority_then_due_time(kv: Client, clock: Cl
     assert found == ["urgent", "due", "due later", "first", "second", "third", "late"]
 
 
-async def test_claim_waits_until_an_item_is_due(kv: Client) -> None:
+async def test_claim_waits_until_a_delayed_item_is_due(kv: Client) -> None:
     queue = Queue(kv, "mail")
     async with queue.consumer() as jobs:
         waiting = asyncio.ensure_future(jobs.claim())
@@ -123,7 +123,7 @@ async def test_claim_waits_until_an_item_is_due(kv: Client) -> None:
         await again.ack()
 
 
-async def test_delays_use_the_server_clock(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_queue_delays_use_the_server_clock(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     an_hour_ago = SimpleNamespace(time=lambda: time.time() - 3600)
     monkeypatch.setattr(server_clock, "time", an_hour_ago)  # this machine's clock
     monkeypatch.setattr(server_clock, "SAMPLE_TIMEOUT_SECONDS", SECONDS)
@@ -135,7 +135,7 @@ async def test_delays_use_the_server_clock(kv: Client, monkeypatch: pytest.Monke
         await (await jobs.claim(timeout=SECONDS)).ack()
 
 
-async def test_retry_backoff_grows_exponentially(kv: Client, clock: Clock) -> None:
+async def test_queue_retry_backoff_grows_exponentially(kv: Client, clock: Clock) -> None:
     queue = Queue(kv, "mail")
     await queue.put("to ada")
     async with queue.consumer() as jobs:
@@ -185,7 +185,7 @@ async def test_item_is_dead_lettered_after_max_tries(kv: Client) -> None:
     assert await queue.dead_letters() == []
 
 
-async def test_cancelled_body_releases_the_job_without_using_an_attempt(kv: Client) -> None:
+async def test_cancelled_job_block_releases_the_job_without_using_an_attempt(kv: Client) -> None:
     queue = Queue(kv, "mail", max_tries=1)
     await queue.put("x")
     async with queue.consumer() as jobs:
@@ -264,7 +264,7 @@ async def test_a_killed_consumer_loses_its_job_to_another(kv: Client, endpoint: 
         await job.ack()
 
 
-async def test_ack_writes_once_despite_a_lost_response(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_job_ack_writes_once_despite_a_lost_response(endpoint: str, namespace: str, connect: Connect) -> None:
     observer = await connect()
     await Queue(observer, "mail").put("x")
     async with (
@@ -286,7 +286,7 @@ async def test_ack_writes_once_despite_a_lost_response(endpoint: str, namespace:
     assert await keys(observer) == []
 
 
-async def test_claim_succeeds_despite_a_lost_response(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_queue_claim_succeeds_despite_a_lost_response(endpoint: str, namespace: str, connect: Connect) -> None:
     observer = await connect()
     async with (
         FaultProxy(endpoint) as proxy,
@@ -319,7 +319,9 @@ async def test_claim_succeeds_despite_a_lost_response(endpoint: str, namespace: 
 
 @pytest.mark.parametrize("moment", ["early", "late"])
 @pytest.mark.parametrize("waits", [False, True])
-async def test_cancelled_claim_leaves_nothing_behind(kv: Client, connect: Connect, moment: Moment, waits: bool) -> None:
+async def test_cancelled_queue_claim_leaves_no_key_or_watch(
+    kv: Client, connect: Connect, moment: Moment, waits: bool
+) -> None:
     observer = await connect()
     queue = Queue(kv, "mail", max_tries=1)
     base = set(await kv.leases())
@@ -402,7 +404,7 @@ async def test_session_expiry_during_claim_loses_no_item(kv: Client, connect: Co
         assert number >= 3
 
 
-async def test_timeout_leaves_nothing_behind(kv: Client) -> None:
+async def test_timed_out_queue_claim_leaves_no_key(kv: Client) -> None:
     async with Queue(kv, "mail").consumer() as jobs:
         with pytest.raises(AcquireTimeoutError, match=r"queue 'mail' had no job available in 0.1 s"):
             await jobs.claim(timeout=0.1)
@@ -410,7 +412,7 @@ async def test_timeout_leaves_nothing_behind(kv: Client) -> None:
         assert await keys(kv) == []
 
 
-async def test_fifty_waiting_consumers_cost_few_calls_an_item(
+async def test_fifty_waiting_consumers_cost_few_requests_per_item(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = 0
@@ -463,7 +465,7 @@ async def test_waiting_claim_survives_compaction_during_an_outage(
 
 @pytest.mark.parametrize("delay", [0, 1])
 @pytest.mark.parametrize("meanwhile", ["nothing", "popped", "finished", "failed for good", "never stored"])
-async def test_put_with_unknown_outcome_is_idempotent_by_id(
+async def test_queue_put_with_unknown_outcome_is_idempotent_by_id(
     kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch, meanwhile: str, delay: float
 ) -> None:
     queue = Queue(kv, "mail", max_tries=1)
@@ -514,7 +516,7 @@ async def test_repeated_put_after_compaction_warns_and_enqueues_again(
     assert await queue.pop() is not None
 
 
-async def test_put_deduplicates_by_id(kv: Client) -> None:
+async def test_queue_put_deduplicates_by_id(kv: Client) -> None:
     queue = Queue(kv, "mail", max_tries=1)
     for _ in range(2):
         assert await queue.put("to ada", id="letter 7") == "letter 7"
@@ -559,7 +561,7 @@ async def test_job_json_parses_into_a_model(kv: Client) -> None:
         assert (await jobs.claim(timeout=SECONDS)).item.json(Parcel).grams == 7
 
 
-async def test_models_are_put_as_json(kv: Client) -> None:
+async def test_queue_put_serializes_models_as_json(kv: Client) -> None:
     queue = Queue(kv, "mail")
     await queue.put(Letter("ada"))
     await queue.put_many([Parcel(to="bob", grams=7), [1]])
@@ -571,7 +573,7 @@ async def test_models_are_put_as_json(kv: Client) -> None:
 
 @pytest.mark.parametrize("name", [None, "letter"])
 @pytest.mark.parametrize("state", ["ready", "delayed", "released", "to be tried again", "revived"])
-async def test_an_item_that_waits_can_be_cancelled(
+async def test_queue_cancel_removes_only_waiting_items(
     kv: Client, monkeypatch: pytest.MonkeyPatch, state: str, name: str | None
 ) -> None:
     monkeypatch.setattr(queue_search, "PAGE_KEYS", 2)
@@ -592,7 +594,7 @@ async def test_an_item_that_waits_can_be_cancelled(
         assert {key.rpartition("/")[2] for key in await keys(kv)} == set(ids)
 
 
-async def test_closing_ends_the_readers(kv: Client) -> None:
+async def test_closing_a_queue_consumer_ends_its_iterators(kv: Client) -> None:
     jobs = await Queue(kv, "mail").consumer().open()
 
     async def read() -> list[Job]:
@@ -605,13 +607,13 @@ async def test_closing_ends_the_readers(kv: Client) -> None:
     assert await keys(kv) == []
 
 
-async def test_queue_is_isolated_from_names_that_it_prefixes(kv: Client) -> None:
+async def test_queue_does_not_see_items_of_a_queue_whose_name_it_prefixes(kv: Client) -> None:
     await Queue(kv, "q2").put("x")
     assert await Queue(kv, "q").pop() is None
     assert await Queue(kv, "q").stats() == QueueStats(0, 0, 0, 0, 0)
 
 
-async def test_malformed_keys_are_ignored(kv: Client) -> None:
+async def test_queue_pop_ignores_malformed_keys(kv: Client) -> None:
     await kv.put("queues/mail/ready/nonsense", "")
     queue = Queue(kv, "mail")
     await queue.put("x")
@@ -620,7 +622,7 @@ async def test_malformed_keys_are_ignored(kv: Client) -> None:
     assert item.text == "x"
 
 
-async def test_invalid_arguments_are_rejected(kv: Client) -> None:
+async def test_queue_rejects_invalid_arguments(kv: Client) -> None:
     with pytest.raises(ValueError, match="without slashes"):
         Queue(kv, "a/b")
     with pytest.raises(ValueError, match="max_tries=0"):
@@ -684,7 +686,7 @@ class Model:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_random_operations_match_the_reference_model(kv: Client, clock: Clock, seed: int) -> None:
+async def test_queue_matches_the_reference_model_under_random_operations(kv: Client, clock: Clock, seed: int) -> None:
     rng = random.Random(seed)
     queue = Queue(kv, "mail", max_tries=3)
     model = Model(clock, 3)
@@ -724,7 +726,7 @@ async def test_random_operations_match_the_reference_model(kv: Client, clock: Cl
         assert {item.id for item in await queue.dead_letters()} == model.dead
 
 
-async def test_each_item_is_finished_once_and_never_claimed_concurrently(kv: Client, connect: Connect) -> None:
+async def test_each_queue_item_is_finished_once_and_never_claimed_concurrently(kv: Client, connect: Connect) -> None:
     rng = random.Random(11)
     working: dict[str, Job] = {}
     finished: dict[str, int] = {}

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.asyncio
 SECONDS = 60
 
 
-async def test_unfinished_items_count_and_dead_letters_do_not(kv: Client) -> None:
+async def test_max_items_counts_unfinished_items_but_not_dead_letters(kv: Client) -> None:
     queue = Queue(kv, "mail", max_items=3)
     await Queue(kv, "mail").put("from a producer without a bound")
     await queue.put("later", delay=3600)
@@ -37,7 +37,7 @@ async def test_unfinished_items_count_and_dead_letters_do_not(kv: Client) -> Non
 
 
 @pytest.mark.parametrize(("most", "batch"), [(30, 1), (450, 100), (450, 7)])
-async def test_concurrent_producers_fill_it_exactly(kv: Client, most: int, batch: int) -> None:
+async def test_concurrent_producers_fill_a_queue_exactly_to_max_items(kv: Client, most: int, batch: int) -> None:
     stored: list[str] = []
 
     async def produce(count: int) -> None:
@@ -50,12 +50,12 @@ async def test_concurrent_producers_fill_it_exactly(kv: Client, most: int, batch
     assert len(stored) == (await Queue(kv, "mail").stats()).ready == most
 
 
-async def test_producers_do_not_conflict_below_the_limit(kv: Client, meter: Meter) -> None:
+async def test_concurrent_producers_need_no_retries_below_max_items(kv: Client, meter: Meter) -> None:
     await asyncio.gather(*(Queue(kv, "mail", max_items=1000).put("x") for _ in range(50)))
     assert meter.requests == 2 * 50
 
 
-async def test_a_repeated_put_is_no_error_in_a_full_queue(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_duplicate_put_succeeds_in_a_full_queue(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     queue = Queue(kv, "mail", max_items=2)
     await queue.put("x", id="named")
     lose_response(monkeypatch, b"to ada", lambda deliver: deliver())
@@ -64,7 +64,7 @@ async def test_a_repeated_put_is_no_error_in_a_full_queue(kv: Client, monkeypatc
     assert (await queue.stats()).ready == 2
 
 
-async def test_a_pool_and_each_inbox_are_bounded(kv: Client) -> None:
+async def test_max_items_bounds_a_work_pool_and_each_worker_inbox(kv: Client) -> None:
     work = Work(kv, "mail", max_items=1)
     for worker in (None, "ada"):
         await work.submit("x", worker=worker)

@@ -31,7 +31,7 @@ async def fill(work: Work) -> None:
     await Queue(work._client, f"on_dead_letter.{work.name}").put("a pending call")
 
 
-async def test_a_pool_is_deleted_whole_and_its_neighbours_stay(kv: Client) -> None:
+async def test_work_pool_delete_removes_all_its_keys_and_no_others(kv: Client) -> None:
     for name in ("mail2", "mail.eu", "mailA", "mai"):
         await fill(Work(kv, name))
     await Queue(kv, "on_dead_letter.mail@billing").put("belongs to a consumer group")
@@ -52,7 +52,7 @@ async def test_deleting_a_pool_leaves_a_lock_of_a_similar_name_held(kv: Client) 
     assert await all_keys(kv) == {"work/mail/status"}
 
 
-async def test_a_queue_is_deleted_whole_and_its_neighbours_stay(kv: Client) -> None:
+async def test_queue_delete_removes_all_its_keys_and_no_others(kv: Client) -> None:
     await fill(Work(kv, "mail"))
     await Queue(kv, "mail2").put("x")
     before = await all_keys(kv)
@@ -61,7 +61,7 @@ async def test_a_queue_is_deleted_whole_and_its_neighbours_stay(kv: Client) -> N
     assert await all_keys(kv) == before - own
 
 
-async def test_a_claimed_item_needs_force_and_cannot_be_settled_afterwards(kv: Client) -> None:
+async def test_queue_delete_needs_force_while_a_job_is_claimed_and_voids_the_claim(kv: Client) -> None:
     queue = Queue(kv, "mail")
     await queue.put("x")
     async with queue.consumer() as jobs:
@@ -75,7 +75,9 @@ async def test_a_claimed_item_needs_force_and_cannot_be_settled_afterwards(kv: C
 
 
 @pytest.mark.parametrize("kind", [Queue, Work])
-async def test_idle_workers_need_force_and_keep_running(kv: Client, kind: type[Queue | Work]) -> None:
+async def test_queue_delete_needs_force_with_idle_workers_which_keep_running(
+    kv: Client, kind: type[Queue | Work]
+) -> None:
     queue, recipe = Queue(kv, "mail"), kind(kv, "mail")
     handled: asyncio.Queue[Job | WorkJob] = asyncio.Queue()
 
@@ -95,7 +97,7 @@ async def test_idle_workers_need_force_and_keep_running(kv: Client, kind: type[Q
 
 
 @pytest.mark.parametrize(("group", "kind"), [("queue", "queue"), ("work", "pool")])
-async def test_kvctl_delete_reports_removed_keys(
+async def test_kvctl_delete_of_a_queue_or_pool_reports_the_removed_key_count(
     kv: Client, endpoint: str, namespace: str, group: str, kind: str
 ) -> None:
     async def delete(*arguments: str, code: int = 0) -> str:

@@ -110,7 +110,7 @@ async def working(
 
 @pytest.mark.parametrize("backlog", [400, 4000])
 @pytest.mark.parametrize(("slots", "requests_max"), [(1, 1.1), (200, 0.15)])
-async def test_worker_cost_and_memory_are_independent_of_the_backlog(
+async def test_queue_worker_requests_and_memory_are_independent_of_the_backlog(
     kv: Client, meter: Meter, backlog: int, slots: int, requests_max: float
 ) -> None:
     queue = Queue(kv, f"mail{backlog}x{slots}")
@@ -129,7 +129,7 @@ async def test_worker_cost_and_memory_are_independent_of_the_backlog(
 
 
 @pytest.mark.parametrize(("workers", "requests_max"), [(8, 2), (80, 4)])
-async def test_cost_per_item_is_bounded_with_many_workers(
+async def test_requests_per_queue_item_are_bounded_with_many_workers(
     kv: Client, meter: Meter, workers: int, requests_max: int
 ) -> None:
     await fill(Queue(kv, "mail"), 1000)
@@ -146,7 +146,9 @@ async def test_cost_per_item_is_bounded_with_many_workers(
 
 
 @pytest.mark.parametrize(("claims", "consumers"), [(100, 5), (1000, 40)])
-async def test_cost_per_item_is_bounded_with_many_claims(kv: Client, meter: Meter, claims: int, consumers: int) -> None:
+async def test_requests_per_queue_item_are_bounded_with_many_open_claims(
+    kv: Client, meter: Meter, claims: int, consumers: int
+) -> None:
     ids = await fill(Queue(kv, "mail"), claims + 200)
     for first in range(0, claims, 100):
         await kv.txn(then=[Put(f"queues/mail/claims/{one}", "busy") for one in ids[first : first + 100]])
@@ -163,7 +165,7 @@ async def test_cost_per_item_is_bounded_with_many_claims(kv: Client, meter: Mete
 
 
 @pytest.mark.parametrize("seed", range(2))
-async def test_a_scan_with_a_bookmark_finds_what_a_full_listing_does(
+async def test_queue_scan_from_a_bookmark_finds_the_same_items_as_a_full_listing(
     kv: Client, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     for name, small in (("UNMARKED_CLAIMS", 1), ("LONG_BACKLOG", 5), ("REACH", 1)):
@@ -201,7 +203,7 @@ async def test_a_scan_with_a_bookmark_finds_what_a_full_listing_does(
     assert marked, "bookmarks were used"
 
 
-async def test_urgent_and_nacked_items_precede_cached_candidates(kv: Client, connect: Connect) -> None:
+async def test_worker_claims_urgent_and_nacked_items_before_cached_candidates(kv: Client, connect: Connect) -> None:
     queue, producer = Queue(kv, "mail", retry_delay=0), Queue(await connect(), "mail")
     await fill(queue, 5)
 
@@ -215,7 +217,7 @@ async def test_urgent_and_nacked_items_precede_cached_candidates(kv: Client, con
         assert [job.text for job in await following(7)] == ["0", "1", "urgent", "2", "2", "3", "4"]
 
 
-async def test_a_worker_claims_no_more_than_it_has_slots_for(kv: Client) -> None:
+async def test_worker_without_prefetch_claims_no_more_than_its_concurrency(kv: Client) -> None:
     queue = Queue(kv, "mail")
     await fill(queue, 200)
     claimed = []
@@ -254,7 +256,7 @@ async def test_lost_claim_response_loses_no_item_or_attempt(
     assert not await kv.range("", prefix=True)
 
 
-async def test_a_job_that_was_lost_is_not_acknowledged_with_the_others(kv: Client) -> None:
+async def test_batched_ack_skips_a_job_whose_claim_was_lost(kv: Client) -> None:
     queue = Queue(kv, "mail")
     await fill(queue, 3)
     together = asyncio.Barrier(3)
@@ -270,7 +272,7 @@ async def test_a_job_that_was_lost_is_not_acknowledged_with_the_others(kv: Clien
     assert not await kv.range("", prefix=True)
 
 
-async def test_a_handler_that_hangs_has_failed_and_frees_its_slot(kv: Client) -> None:
+async def test_queue_handler_timeout_fails_the_job_and_frees_its_slot(kv: Client) -> None:
     queue = Queue(kv, "mail", max_tries=1)
     await fill(queue, 2)
 

@@ -20,7 +20,7 @@ SECONDS = 60
 
 
 @pytest.mark.parametrize("slots", [1, 4])
-async def test_one_worker_keeps_the_order_while_items_are_cancelled(kv: Client, slots: int) -> None:
+async def test_queue_worker_keeps_the_order_while_items_are_cancelled(kv: Client, slots: int) -> None:
     queue = Queue(kv, "mail")
     ids = await fill(queue, 120)
     order = []
@@ -37,7 +37,9 @@ async def test_one_worker_keeps_the_order_while_items_are_cancelled(kv: Client, 
     assert len(order) < 100
 
 
-async def test_priority_holds_among_many_due_items(kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_queue_claims_by_priority_among_many_due_delayed_items(
+    kv: Client, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(delayed_items, "SEGMENT_KEYS", 7)
     monkeypatch.setattr(delayed_items, "PAGE_KEYS", 20)
     rng, queue = random.Random(0), Queue(kv, "mail", max_tries=100)
@@ -67,7 +69,7 @@ async def test_priority_holds_among_many_due_items(kv: Client, clock: Clock, mon
                 clock.now += 1
 
 
-async def test_an_urgent_item_that_is_written_after_its_due_time(kv: Client, clock: Clock) -> None:
+async def test_urgent_delayed_item_written_after_its_due_time_is_popped_first(kv: Client, clock: Clock) -> None:
     queue = Queue(kv, "mail")
     await queue.put_many(["newsletter"] * 50, delay=1)
     clock.now += 3
@@ -79,7 +81,7 @@ async def test_an_urgent_item_that_is_written_after_its_due_time(kv: Client, clo
     assert item.text == "alarm"
 
 
-async def test_due_items_of_one_priority_are_scanned_once(kv: Client, clock: Clock, meter: Meter) -> None:
+async def test_worker_scans_due_delayed_items_of_one_priority_only_once(kv: Client, clock: Clock, meter: Meter) -> None:
     queue = Queue(kv, "mail")
     for _ in range(5):
         await queue.put_many(["x"] * 100, delay=1)
@@ -93,7 +95,9 @@ async def test_due_items_of_one_priority_are_scanned_once(kv: Client, clock: Clo
 
 
 @pytest.mark.parametrize("api", ["run", "claim"])
-async def test_idle_worker_bypasses_stalled_waiters(kv: Client, monkeypatch: pytest.MonkeyPatch, api: str) -> None:
+async def test_idle_queue_worker_bypasses_and_evicts_stalled_waiters(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, api: str
+) -> None:
     monkeypatch.setattr(idle_consumers, "STALL_SECONDS", 0.02)
     queue = Queue(kv, "mail")
     async with Session(kv, ttl=600) as blocked, Session(kv, ttl=600) as killed:

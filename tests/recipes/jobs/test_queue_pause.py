@@ -30,7 +30,9 @@ async def claimed_reaches(queue: Queue, count: int) -> None:
     await eventually(has_count)
 
 
-async def test_a_claim_from_a_scan_before_the_pause_is_rejected(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_paused_queue_rejects_a_claim_based_on_an_earlier_scan(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(candidates, "SCAN_TTL_SECONDS", TTL)
     queue, started, proceed = Queue(kv, "mail"), [], asyncio.Event()
     await queue.put_many(["a", "b", "c"])
@@ -51,7 +53,7 @@ async def test_a_claim_from_a_scan_before_the_pause_is_rejected(kv: Client, monk
         await eventually(lambda: started == ["a", "b", "c"])
 
 
-async def test_a_busy_worker_releases_its_fixed_buffer(kv: Client) -> None:
+async def test_queue_pause_makes_a_busy_worker_release_its_prefetched_items(kv: Client) -> None:
     queue, attempts, proceed = Queue(kv, "mail"), [], asyncio.Event()
     await queue.put_many([str(number) for number in range(6)])
 
@@ -86,7 +88,7 @@ async def test_new_consumers_get_nothing_until_the_queue_is_resumed(kv: Client) 
             assert (await asyncio.wait_for(claim, SECONDS_MAX)).text == "a"
 
 
-async def test_producers_do_not_wake_a_paused_consumer(
+async def test_puts_to_a_paused_queue_cause_no_consumer_txn(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     events, followed = [], []
@@ -111,7 +113,7 @@ async def test_items_can_be_moved_out_of_a_paused_queue(kv: Client) -> None:
     assert await Queue(kv, "mail").hand_over(Queue(kv, "spare")) == 1
 
 
-async def test_pausing_again_keeps_the_first_record(kv: Client) -> None:
+async def test_pausing_a_paused_queue_keeps_the_first_pause_record(kv: Client) -> None:
     assert await pause(kv, "mail", "ann") is None
     first = (await read_counts(kv, "mail")).pause
     assert await pause(kv, "mail", "bob") == first
@@ -120,12 +122,12 @@ async def test_pausing_again_keeps_the_first_record(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("value", ["", "[]", '{"since": 1e99, "by": 1}'])
-async def test_any_value_pauses(kv: Client, value: str) -> None:
+async def test_queue_is_paused_by_any_value_in_its_paused_key(kv: Client, value: str) -> None:
     await kv.put("queues/mail/paused", value)
     assert (await read_counts(kv, "mail")).pause == Pause()
 
 
-async def test_current_consumers_are_not_reported_as_old(kv: Client) -> None:
+async def test_queue_pause_does_not_report_current_consumers_as_outdated(kv: Client) -> None:
     queue = Queue(kv, "mail")
     await queue.put("a")
     async with queue.consumer(ttl=TTL, owner="with spaces") as jobs:
@@ -135,7 +137,7 @@ async def test_current_consumers_are_not_reported_as_old(kv: Client) -> None:
             assert await old_consumers(kv, "mail") == ""
 
 
-async def test_undelete_does_not_take_a_resume_for_an_accident(kv: Client) -> None:
+async def test_undelete_treats_a_queue_resume_as_a_routine_deletion(kv: Client) -> None:
     await pause(kv, "mail", "ann")
     await Queue(kv, "mail").put("a")
     paused, item = (await kv.range("queues/mail/", prefix=True))._raw.kvs

@@ -69,7 +69,9 @@ async def test_prefetch_keeps_order_and_bounds_concurrency_and_claims(kv: Client
 
 
 @HEADERS
-async def test_short_handlers_share_requests(kv: Client, meter: Meter, headers: dict[str, str] | None) -> None:
+async def test_prefetching_worker_needs_under_one_request_per_two_items(
+    kv: Client, meter: Meter, headers: dict[str, str] | None
+) -> None:
     queue = Queue(kv, "mail")
     for _ in range(4):
         await queue.put_many(["x"] * 100, headers=headers)
@@ -79,7 +81,7 @@ async def test_short_handlers_share_requests(kv: Client, meter: Meter, headers: 
         assert meter.each(400)[0] < 0.5
 
 
-async def test_a_handler_inherits_the_context_of_run_and_not_of_the_previous_handler(kv: Client) -> None:
+async def test_queue_handler_inherits_contextvars_from_run_not_the_previous_handler(kv: Client) -> None:
     queue, tenant, seen = Queue(kv, "mail"), ContextVar[str]("tenant"), []
     await fill(queue, 3)
 
@@ -93,7 +95,9 @@ async def test_a_handler_inherits_the_context_of_run_and_not_of_the_previous_han
     assert seen == ["worker"] * 3
 
 
-async def test_a_full_batch_of_counts_fits_beside_a_full_claim(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_full_batches_of_attempt_counts_and_claims_fit_in_one_txn(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     queue, first, others = Queue(kv, "mail"), asyncio.Event(), asyncio.Event()
     ids = await fill(queue, 4 * JOBS_MAX)
     caplog.set_level(logging.INFO, "recipes.queue.claims")
@@ -111,7 +115,7 @@ async def test_a_full_batch_of_counts_fits_beside_a_full_claim(kv: Client, caplo
     assert "at a time" not in caplog.text
 
 
-async def test_stop_releases_prefetched_items_while_a_handler_still_runs(kv: Client) -> None:
+async def test_queue_stop_releases_prefetched_items_while_a_handler_still_runs(kv: Client) -> None:
     queue, started = Queue(kv, "mail"), []
     await fill(queue, 4)
 
@@ -138,7 +142,7 @@ async def test_no_prefetched_item_starts_after_stop(kv: Client) -> None:
     assert started == ["0"]
 
 
-async def test_an_item_that_is_being_counted_at_a_stop_loses_no_attempt(
+async def test_queue_stop_during_attempt_counting_costs_the_item_no_attempt(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue, original = Queue(kv, "mail"), Claimer.start
@@ -159,7 +163,7 @@ async def test_an_item_that_is_being_counted_at_a_stop_loses_no_attempt(
 
 
 @HEADERS
-async def test_a_dead_worker_costs_only_its_started_items_an_attempt(
+async def test_dead_worker_uses_an_attempt_of_started_but_not_prefetched_items(
     kv: Client, headers: dict[str, str] | None
 ) -> None:
     queue = Queue(kv, "mail", max_tries=1)
@@ -193,7 +197,7 @@ async def test_a_worker_that_lost_its_session_claims_its_prefetched_items_again(
     assert [(job.text, job.tries) for job in jobs] == [("0", 1), ("0", 2), ("1", 1), ("2", 1), ("3", 1)]
 
 
-async def test_prefetched_suspects_run_alone(kv: Client) -> None:
+async def test_prefetched_crash_suspects_run_one_at_a_time(kv: Client) -> None:
     queue = Queue(kv, "mail")
     await queue.put_many(["suspect"] * 3)
     await crash(queue, 3)
@@ -212,7 +216,7 @@ async def test_prefetched_suspects_run_alone(kv: Client) -> None:
     assert [seen for seen in company if seen[0] == "suspect"] == [("suspect", 2, 1)] * 3
 
 
-async def test_a_suspect_is_acknowledged_before_the_next_item_can_crash_the_worker(kv: Client) -> None:
+async def test_crash_suspect_is_acknowledged_before_the_next_item_starts(kv: Client) -> None:
     queue, confirmed = Queue(kv, "mail"), []
     await queue.put("suspect")
     await crash(queue, 1)
@@ -228,7 +232,7 @@ async def test_a_suspect_is_acknowledged_before_the_next_item_can_crash_the_work
     assert confirmed == [True]
 
 
-async def test_prefetched_items_start_after_a_brief_isolation_on_another_thread(
+async def test_prefetched_items_start_after_a_brief_crash_isolation_on_another_thread(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue, isolating = Queue(kv, "mail"), list[bool]()
@@ -244,7 +248,9 @@ async def test_prefetched_items_start_after_a_brief_isolation_on_another_thread(
         await following(2)
 
 
-async def test_a_prefetching_claim_whose_response_is_lost(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_prefetching_worker_handles_each_item_once_despite_a_lost_claim_response(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     queue, original = Queue(kv, "mail", max_tries=1), Channel.unary
     ids, lost = await fill(queue, 5), []
 
@@ -262,7 +268,7 @@ async def test_a_prefetching_claim_whose_response_is_lost(kv: Client, monkeypatc
     assert not await kv.range("", prefix=True)
 
 
-async def test_competing_workers_handle_each_item_once(kv: Client) -> None:
+async def test_competing_prefetching_workers_handle_each_item_once(kv: Client) -> None:
     ids = await fill(Queue(kv, "mail"), 600)
     async with working([Queue(kv, "mail") for _ in range(5)], prefetch=16) as following:
         assert sorted((job.id, job.tries) for job in await following(600)) == [(one, 1) for one in sorted(ids)]
@@ -310,7 +316,7 @@ async def test_invalid_prefetch_is_rejected(
 
 
 @pytest.mark.parametrize("obstacle", ["a batch at the head", "a claim within the batch", "headers"])
-async def test_only_a_lost_race_is_retried_with_the_flat_encoding(kv: Client, obstacle: str) -> None:
+async def test_claimer_retries_with_a_flat_txn_only_after_losing_the_queue_head(kv: Client, obstacle: str) -> None:
     queue = Queue(kv, "mail")
     ids = await queue.put_many(["x"] * 100, headers={"trace": "1"} if obstacle == "headers" else None)
     claimer = Claimer(queue, "worker", Job)

@@ -35,7 +35,7 @@ class UnprintableError(Exception):
         (lambda: [Put("huge", b"x" * 5_000_000)], "50000"),
     ],
 )
-async def test_a_rejected_ack_is_a_failed_attempt(
+async def test_job_ack_with_invalid_operations_counts_as_a_failed_attempt(
     kv: Client, then: Callable[[], Sequence[Operation]], cause: str
 ) -> None:
     for queue in (Queue(kv, "retried", retry_delay=3600), Queue(kv, "dead", max_tries=1)):
@@ -51,7 +51,7 @@ async def test_a_rejected_ack_is_a_failed_attempt(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("failure", ["result", "exception"])
-async def test_a_pool_reports_the_real_cause(kv: Client, failure: str) -> None:
+async def test_work_result_names_an_unprintable_error_or_oversized_result_as_cause(kv: Client, failure: str) -> None:
     work, tries = Work(kv, "exports", max_tries=2, retry_delay=0.01), []
 
     async def export(job: WorkJob) -> None:
@@ -84,7 +84,7 @@ async def put_largest(queue: Queue, name: str | None) -> int:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("name", [None, "named"])
-async def test_the_largest_item_is_retried_dead_lettered_and_revived(kv: Client, name: str | None) -> None:
+async def test_maximum_size_queue_item_can_be_retried_dead_lettered_and_revived(kv: Client, name: str | None) -> None:
     queue = Queue(kv, "chunks", max_tries=2)
     size = await put_largest(queue, name)
     async with queue.consumer() as jobs:
@@ -101,7 +101,9 @@ async def test_the_largest_item_is_retried_dead_lettered_and_revived(kv: Client,
 
 
 @pytest.mark.asyncio
-async def test_an_item_that_cannot_be_dead_lettered_is_parked(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_item_too_large_to_dead_letter_is_parked_without_blocking_the_queue(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     queue = Queue(kv, "chunks", max_tries=1)
     stuck, _ = await queue.put_many(["from before the limit was lowered", "small"])
     async with queue.consumer() as jobs:
@@ -130,14 +132,14 @@ async def test_an_item_that_cannot_be_dead_lettered_is_parked(kv: Client, monkey
 
 
 @pytest.mark.asyncio
-async def test_an_id_that_no_claim_could_carry_is_rejected(kv: Client) -> None:
+async def test_queue_put_rejects_an_oversized_id(kv: Client) -> None:
     with pytest.raises(ValueError, match="at most 4096 bytes"):
         await Queue(kv, "mail").put("x", id="x" * 300_000)
 
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("how", ["retry", "reassign"])
-async def test_a_name_stays_taken_when_its_item_moves(kv: Client, how: str) -> None:
+async def test_job_id_still_deduplicates_after_reassign_or_dead_letter_retry(kv: Client, how: str) -> None:
     work = Work(kv, "orders")
     await work.submit("x", id="order-7", worker="ada" if how == "reassign" else None)
     if how == "reassign":
@@ -154,7 +156,7 @@ async def test_a_name_stays_taken_when_its_item_moves(kv: Client, how: str) -> N
 
 @pytest.mark.parametrize("kind", [sync.Queue, sync.Work])
 @pytest.mark.parametrize("succeeds", [True, False])
-def test_the_outcome_of_a_blocking_handler_counts_after_drain(
+def test_blocking_queue_handler_settles_its_job_after_the_drain_timeout(
     endpoint: str, namespace: str, caplog: pytest.LogCaptureFixture, kind: type[sync.Queue | sync.Work], succeeds: bool
 ) -> None:
     with sync.Client(endpoint, namespace=namespace, timeout=SECONDS) as kv:

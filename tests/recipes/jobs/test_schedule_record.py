@@ -36,7 +36,7 @@ def enqueue_until(record: Record, now: datetime) -> tuple[Record, list[str]]:
         (20, "05:00:10", ["04:59:20", "04:59:40", "05:00:00"]),
     ],
 )
-def test_a_time_over_a_minute_late_is_skipped_unless_it_is_the_latest(schedule, now, expected):
+def test_task_schedule_skips_times_over_a_minute_late_except_the_latest(schedule, now, expected):
     record = Record(Definition(schedule, "UTC", "{}"), at("01:00:00"))
     assert enqueue_until(record, at(now))[1] == expected
 
@@ -50,7 +50,7 @@ def test_a_time_over_a_minute_late_is_skipped_unless_it_is_the_latest(schedule, 
         ("30 * * * *", "2030-10-27", ["00:30:00", "01:30:00", "02:30:00"]),
     ],
 )
-def test_a_change_of_daylight_saving_time_repeats_and_drops_nothing(expression, day, expected):
+def test_task_schedule_neither_repeats_nor_drops_a_time_across_dst(expression, day, expected):
     definition = Definition(expression, "Europe/Berlin", "{}")
     record = Record(definition, definition.times.next(at("00:00", day)))
     enqueued = []
@@ -75,7 +75,7 @@ def test_a_change_of_daylight_saving_time_repeats_and_drops_nothing(expression, 
     ],
     ids=["arguments", "shared due time", "earlier", "no catch-up", "editor's clock behind", "clock corrected"],
 )
-def test_an_edit_neither_repeats_nor_loses_a_time(edit, now, next_time):
+def test_editing_a_task_schedule_neither_repeats_nor_loses_a_time(edit, now, next_time):
     record = Record(HOURLY, at("02:00"), at("01:00"), "job").redefined(edit, at(now))
     assert (record.definition, record.next_time) == (edit, at(next_time))
 
@@ -84,7 +84,7 @@ def test_an_edit_neither_repeats_nor_loses_a_time(edit, now, next_time):
     "damage",
     [{"next": "2030-01-01"}, {"next": 7}, {"priority": -1}, {"headers": {"a": 1}}, {"item": "\ud800"}, {"zone": []}],
 )
-def test_a_damaged_record_is_invalid(damage):
+def test_decoding_a_damaged_schedule_record_raises_value_error(damage):
     stored = json.loads(Record(HOURLY, at("02:00")).encode()) | damage
     with pytest.raises(ValueError, match="its record is invalid"):
         Record.decode(json.dumps(stored).encode())

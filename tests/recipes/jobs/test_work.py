@@ -19,7 +19,7 @@ pytestmark = pytest.mark.asyncio
 SECONDS = 30
 
 
-async def test_worker_reports_progress_and_a_result(kv: Client, connect: Connect) -> None:
+async def test_work_pool_worker_reports_progress_and_a_result(kv: Client, connect: Connect) -> None:
     work = Work(await connect(), "thumbnails")
     async with work.view() as view, Work(kv, "thumbnails").worker("ada", data="4 cores") as jobs:
         job_id = await work.submit("cat.png")
@@ -80,7 +80,7 @@ async def test_job_of_a_dead_worker_is_redelivered(kv: Client, connect: Connect)
 
 
 @pytest.mark.parametrize("moment", ["early", "late"])
-async def test_cancelled_next_leaves_no_claim(kv: Client, moment: Moment) -> None:
+async def test_cancelled_pool_worker_next_leaves_no_claim(kv: Client, moment: Moment) -> None:
     work = Work(kv, "thumbnails", max_tries=1)
     async with work.worker("ada", ttl=60) as ada:
 
@@ -101,7 +101,7 @@ async def test_cancelled_next_leaves_no_claim(kv: Client, moment: Moment) -> Non
         assert await at_every_await(make, check, moment=moment, unless_done=ack) >= 3
 
 
-async def test_idle_next_times_out_and_ends_on_close(kv: Client) -> None:
+async def test_idle_pool_worker_next_times_out_and_ends_on_close(kv: Client) -> None:
     async with Work(kv, "thumbnails").worker("ada") as ada:
         with pytest.raises(AcquireTimeoutError, match=r"worker 'ada' had no job available in 0.1 s"):
             await ada.next(timeout=0.1)
@@ -115,7 +115,7 @@ async def test_idle_next_times_out_and_ends_on_close(kv: Client) -> None:
         Work(kv, "a@b")
 
 
-async def test_submit_deduplicates_by_id_until_the_result_is_forgotten(kv: Client) -> None:
+async def test_work_submit_deduplicates_by_id_until_the_result_is_forgotten(kv: Client) -> None:
     work = Work(kv, "thumbnails")
     assert await work.submit("cat.png", id="cat") == "cat"
     assert await work.submit("cat.png", id="cat") == "cat"
@@ -148,7 +148,7 @@ def only_watches_wake(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("worker", [None, "ada"])
 @pytest.mark.parametrize("name", [None, "cat"])
 class TestWhoWaitsForAResult:
-    async def test_result_raises_the_last_failure(
+    async def test_work_result_raises_the_last_error_of_a_failed_job(
         self, kv: Client, connect: Connect, worker: str | None, name: str | None
     ) -> None:
         work = Work(kv, "thumbnails", max_tries=2)
@@ -162,7 +162,7 @@ class TestWhoWaitsForAResult:
                 await waiting
             assert (caught.value.error, caught.value.tries) == ("no such picture", 2)
 
-    async def test_result_raises_after_cancellation(
+    async def test_work_result_raises_no_result_error_for_a_cancelled_job(
         self, kv: Client, connect: Connect, worker: str | None, name: str | None
     ) -> None:
         work = Work(kv, "thumbnails")
@@ -174,7 +174,7 @@ class TestWhoWaitsForAResult:
             await waiting
         assert not await kv.range("", prefix=True)
 
-    async def test_result_follows_a_requeued_or_reassigned_job(
+    async def test_work_result_arrives_for_a_requeued_or_reassigned_job(
         self, kv: Client, connect: Connect, worker: str | None, name: str | None
     ) -> None:
         work = Work(kv, "thumbnails", max_tries=1)
@@ -190,7 +190,7 @@ class TestWhoWaitsForAResult:
         assert json.loads(await waiting) == {"width": 7}
 
 
-async def test_expired_result_raises_no_result_error(kv: Client) -> None:
+async def test_expired_work_result_raises_no_result_error(kv: Client) -> None:
     work = Work(kv, "thumbnails", keep=timedelta(hours=1))
     running = asyncio.create_task(work.run(lambda job: job.set_result("small")))
     for _ in range(2):  # the second result finds the lease of the first one gone
@@ -203,7 +203,7 @@ async def test_expired_result_raises_no_result_error(kv: Client) -> None:
     await running
 
 
-async def test_result_can_be_awaited_before_submit(kv: Client, connect: Connect) -> None:
+async def test_work_result_can_be_awaited_before_submit(kv: Client, connect: Connect) -> None:
     waiting = await waiting_for_result(await connect(), "cat")
     work = Work(kv, "thumbnails")
     await work.submit("cat.png", id="cat")
@@ -212,7 +212,7 @@ async def test_result_can_be_awaited_before_submit(kv: Client, connect: Connect)
     assert await waiting == b"small"
 
 
-async def test_inbox_takes_precedence_over_the_backlog(kv: Client) -> None:
+async def test_pool_worker_takes_inbox_jobs_before_the_shared_backlog(kv: Client) -> None:
     work = Work(kv, "thumbnails")
     ids = [await work.submit(text) for text in "abc"]
     seen = []

@@ -113,7 +113,7 @@ def waits(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     return event
 
 
-async def test_a_timeout_of_zero_makes_one_attempt(kv: Client, kind: Kind) -> None:
+async def test_acquire_with_zero_timeout_makes_one_attempt(kv: Client, kind: Kind) -> None:
     async with kind.make(kv, timeout=0):
         before = await keys(kv)
         with pytest.raises(AcquireTimeoutError, match=r"not acquired in 0 s; .* another client"):
@@ -144,7 +144,7 @@ class Competitor:
         await self._letting_go
 
 
-async def test_lost_hold_closes_its_watch_without_a_release(kv: Client, kind: Kind) -> None:
+async def test_lost_lock_closes_its_watch_without_a_release(kv: Client, kind: Kind) -> None:
     held = await kind.make(kv, ttl=60).acquire()
     for key in await keys(kv):
         await kv.delete(key)
@@ -154,7 +154,7 @@ async def test_lost_hold_closes_its_watch_without_a_release(kv: Client, kind: Ki
     await held.session.close()
 
 
-async def test_reacquire_inside_wait_for_detects_the_deadlock(kv: Client, kind: Kind) -> None:
+async def test_reacquiring_a_lock_inside_wait_for_raises_instead_of_deadlocking(kv: Client, kind: Kind) -> None:
     lock = kind.make(kv)
     held = await asyncio.wait_for(lock.acquire(), SECONDS)
     assert lock.is_held_by(asyncio.current_task())
@@ -170,7 +170,7 @@ async def test_reacquire_inside_wait_for_detects_the_deadlock(kv: Client, kind: 
 @pytest.mark.parametrize("moment", ["early", "late"])
 @pytest.mark.parametrize("contended", [False, True], ids=["free", "contended"])
 @pytest.mark.parametrize("shared", [False, True], ids=["own-session", "shared-session"])
-async def test_cancelled_acquire_leaves_nothing_behind(
+async def test_cancelled_lock_acquire_leaves_no_key_or_lease(
     kv: Client, kind: Kind, moment: Moment, contended: bool, shared: bool, waits: asyncio.Event
 ) -> None:
     base = in_use(await kv.leases())
@@ -209,7 +209,9 @@ async def test_cancelled_acquire_leaves_nothing_behind(
 
 @pytest.mark.parametrize("moment", ["early", "late"])
 @pytest.mark.parametrize("shared", [False, True], ids=["own-session", "shared-session"])
-async def test_cancelled_release_leaves_nothing_behind(kv: Client, kind: Kind, moment: Moment, shared: bool) -> None:
+async def test_cancelled_lock_release_leaves_no_key_or_lease(
+    kv: Client, kind: Kind, moment: Moment, shared: bool
+) -> None:
     session = await Session(kv, ttl=60).open() if shared else None
     base = in_use(await kv.leases())
     number = 0
@@ -268,7 +270,7 @@ class Interloper:
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("contended", [False, True], ids=["free", "contended"])
-async def test_session_expiry_at_any_request_invalidates_the_guard(
+async def test_session_expiry_at_any_acquire_request_invalidates_the_lock_guard(
     kv: Client,
     connect: Connect,
     kind: Kind,
@@ -315,7 +317,7 @@ async def test_session_expiry_at_any_request_invalidates_the_guard(
     assert lost or (after and not contended)
 
 
-async def test_loss_cancels_the_body_and_raises(kv: Client, kind: Kind) -> None:
+async def test_session_loss_cancels_the_body_and_raises_for_every_lock_kind(kv: Client, kind: Kind) -> None:
     async with Session(kv, ttl=60) as session:
         with pytest.raises(SessionLostError, match="is no longer held"):
             async with kind.make(kv, session=session):
@@ -324,7 +326,7 @@ async def test_loss_cancels_the_body_and_raises(kv: Client, kind: Kind) -> None:
     await kv.get("the task goes on")
 
 
-async def test_a_timeout_leaves_nothing_behind(kv: Client, kind: Kind) -> None:
+async def test_timed_out_acquire_leaves_no_key_for_every_lock_kind(kv: Client, kind: Kind) -> None:
     async with kind.competitor(kv):
         before = await keys(kv)
         with pytest.raises(AcquireTimeoutError, match=r"was not acquired in 0\.05 s"):
@@ -336,7 +338,7 @@ async def test_a_timeout_leaves_nothing_behind(kv: Client, kind: Kind) -> None:
         assert await keys(kv) == before
 
 
-async def test_can_be_acquired_again_after_release(kv: Client, kind: Kind) -> None:
+async def test_every_lock_kind_can_be_acquired_again_after_release(kv: Client, kind: Kind) -> None:
     mine = kind.make(kv)
     for _ in range(2):
         held = await mine.try_acquire()
@@ -366,7 +368,7 @@ async def test_can_be_acquired_again_after_release(kv: Client, kind: Kind) -> No
         ({"on_lost": "explode"}, ValueError, "on_lost='explode'"),
     ],
 )
-async def test_invalid_arguments_are_rejected(
+async def test_every_lock_kind_rejects_invalid_arguments(
     kind: Kind, options: dict[str, Any], error: type[Exception], message: str
 ) -> None:
     client = Client("127.0.0.1:1")

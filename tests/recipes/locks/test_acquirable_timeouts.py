@@ -44,7 +44,7 @@ def time_up(monkeypatch: pytest.MonkeyPatch):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_initial_outage_raises_acquire_unavailable(endpoint: str, kind: str) -> None:
+async def test_acquire_during_an_outage_raises_acquire_unavailable_error(endpoint: str, kind: str) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint) as kv:
         proxy.cut()
         with pytest.raises(AcquireUnavailableError) as raised:
@@ -57,7 +57,7 @@ async def test_initial_outage_raises_acquire_unavailable(endpoint: str, kind: st
 
 @pytest.mark.parametrize("outage", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
-async def test_timeout_while_waiting_distinguishes_outage_from_contention(
+async def test_acquire_timeout_error_distinguishes_an_outage_from_contention(
     kv: Client, endpoint: str, namespace: str, monkeypatch, time_up, kind, outage
 ) -> None:
     async with (
@@ -79,7 +79,9 @@ async def test_timeout_while_waiting_distinguishes_outage_from_contention(
     assert isinstance(raised.value, UnavailableError) == outage
 
 
-async def test_a_slow_response_alone_is_no_outage(kv: Client, endpoint: str, namespace: str, monkeypatch, time_up):
+async def test_lock_timeout_with_a_slow_response_is_not_reported_as_an_outage(
+    kv: Client, endpoint: str, namespace: str, monkeypatch, time_up
+):
     async with (
         FaultProxy(endpoint) as proxy,
         Client(proxy.endpoint, namespace=namespace, timeout=30) as other,
@@ -97,7 +99,7 @@ async def test_a_slow_response_alone_is_no_outage(kv: Client, endpoint: str, nam
     assert not isinstance(raised.value, UnavailableError)
 
 
-async def test_a_leased_key_that_is_no_contender_is_named(kv: Client, monkeypatch, time_up) -> None:
+async def test_lock_timeout_error_names_a_foreign_leased_key_that_blocks_it(kv: Client, monkeypatch, time_up) -> None:
     monkeypatch.setattr(contender, "HOLDERS_SECONDS", 30)
     async with Session(kv) as session:
         await kv.put("x/status", b"\xff", lease=session)
@@ -109,7 +111,7 @@ async def test_a_leased_key_that_is_no_contender_is_named(kv: Client, monkeypatc
             await waiting
 
 
-async def test_blocking_code_sees_the_outage(endpoint: str) -> None:
+async def test_sync_lock_raises_acquire_unavailable_error_during_an_outage(endpoint: str) -> None:
     def acquire(address: str) -> None:
         with sync.Client(address) as kv, pytest.raises(sync.AcquireUnavailableError):
             sync.Lock(kv, "x").acquire(timeout=0.05)

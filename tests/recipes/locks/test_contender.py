@@ -19,7 +19,7 @@ NAME = "jobs/nightly"
 SECONDS = 600
 
 
-async def test_waiter_reads_before_it_ends_its_watch_and_watches_its_own_key_once_it_holds(
+async def test_lock_waiter_watches_its_predecessor_until_it_acquires_then_its_own_key(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leased_key, "FOLLOW_WAITER_AFTER_SECONDS", SECONDS)

@@ -74,7 +74,9 @@ class SlowQueue:
 
 
 @pytest.mark.parametrize("remembered", [3, 1000])
-async def test_wakes_exactly_the_unblocked_waiters(remembered: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lock_countdown_wakes_exactly_the_unblocked_waiters(
+    remembered: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(countdown, "RECENT_MAX", remembered)
     for seed in range(300):
         queue = SlowQueue(seed)
@@ -101,7 +103,7 @@ async def line_up(costs: Costs, places: list[Any]) -> list[asyncio.Task[None]]:
 
 @counts_requests
 @pytest.mark.parametrize("permits", [4, 40])
-async def test_a_permit_takes_three_requests_and_reads_no_key(
+async def test_contended_semaphore_permit_takes_three_requests_and_reads_no_key(
     kv: Client, connect: Connect, permits: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     costs, other, waiters = Costs(monkeypatch, kv), await connect(), 4 * permits
@@ -134,7 +136,7 @@ async def test_each_lock_waiter_reads_one_key(
 
 @counts_requests
 @pytest.mark.parametrize("waiters", [6, 3 * STRIDE_MAX])
-async def test_release_notifies_a_bounded_number_of_clients(
+async def test_semaphore_release_notifies_a_bounded_number_of_clients(
     kv: Client, connect: Connect, waiters: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clients = [await connect() for _ in range(waiters)]
@@ -149,7 +151,7 @@ async def test_release_notifies_a_bounded_number_of_clients(
 
 @pytest.mark.parametrize("kind", ["lock", "semaphore1"])
 @pytest.mark.parametrize("fault", ["silent", "without the deleted record"])
-async def test_missed_deletion_event_blocks_no_waiter(
+async def test_lock_waiters_acquire_despite_a_missed_deletion_event(
     kv: Client, kind: str, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     costs, on_events = Costs(monkeypatch, kv), Countdown.on_events
@@ -168,7 +170,7 @@ async def test_missed_deletion_event_blocks_no_waiter(
 
 
 @pytest.mark.parametrize("kind", ["lock", "semaphore1"])
-async def test_waiter_deleted_with_its_predecessors_does_not_acquire(
+async def test_lock_waiter_deleted_with_its_predecessors_raises_session_lost(
     kv: Client, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     costs = Costs(monkeypatch, kv)
@@ -192,7 +194,9 @@ async def test_mutual_exclusion_holds_with_countdown_waiters(
 
 
 @counts_requests
-async def test_incomplete_double_barrier_reads_no_members(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_double_barrier_reads_no_member_keys_until_it_is_full(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     costs = Costs(monkeypatch, kv)
     tasks = await line_up(costs, [DoubleBarrier(kv, "b", 10) for _ in range(9)])
     assert costs.keys == 0

@@ -48,7 +48,7 @@ class Observer:
         return None if leader is None else leader.text
 
 
-async def test_lead_holds_leadership_for_the_block(kv: Client) -> None:
+async def test_election_lead_holds_leadership_only_inside_its_block(kv: Client) -> None:
     election = Election(kv, NAME)
     assert await election.leader() is None
     async with election.lead("me") as leadership:
@@ -60,7 +60,7 @@ async def test_lead_holds_leadership_for_the_block(kv: Client) -> None:
     assert not await kv.txn(when=[leadership.guard()], then=[Put("report", "late")])
 
 
-async def test_campaigns_are_won_in_order(kv: Client, connect: Connect) -> None:
+async def test_election_campaigns_win_in_fifo_order(kv: Client, connect: Connect) -> None:
     election = Election(kv, NAME)
     first = await election.campaign("0")
     waiting = []
@@ -80,7 +80,7 @@ async def test_campaigns_are_won_in_order(kv: Client, connect: Connect) -> None:
     assert tokens == sorted(set(tokens))
 
 
-async def test_proclaim_changes_the_value_and_keeps_the_token(kv: Client) -> None:
+async def test_proclaim_changes_the_leader_value_and_keeps_the_fencing_token(kv: Client) -> None:
     election = Election(kv, NAME)
     async with election.lead("one") as leadership:
         token = leadership.fencing_token
@@ -93,7 +93,7 @@ async def test_proclaim_changes_the_value_and_keeps_the_token(kv: Client) -> Non
     assert await election.leader() is None
 
 
-async def test_proclaim_raises_after_the_key_is_deleted(kv: Client) -> None:
+async def test_proclaim_raises_after_the_leader_key_is_deleted(kv: Client) -> None:
     async with Session(kv) as session:
         leadership = await Election(kv, NAME, session=session).campaign("one")
         await kv.delete(leadership.key)
@@ -103,7 +103,7 @@ async def test_proclaim_raises_after_the_key_is_deleted(kv: Client) -> None:
         await leadership.resign()
 
 
-async def test_a_timed_out_campaign_leaves_nothing(kv: Client) -> None:
+async def test_timed_out_election_campaign_leaves_no_key(kv: Client) -> None:
     async with Election(kv, NAME).lead("one"):
         with pytest.raises(
             AcquireTimeoutError,
@@ -130,7 +130,7 @@ async def test_a_leader_that_loses_its_session_is_cancelled(kv: Client) -> None:
             await asyncio.Event().wait()
 
 
-async def test_observe_yields_each_leader_change(kv: Client, connect: Connect) -> None:
+async def test_election_observe_yields_each_leader_change(kv: Client, connect: Connect) -> None:
     observer = Observer(Election(kv, NAME).observe())
     assert await observer.next() is None
     other = await connect()
@@ -168,7 +168,7 @@ async def test_observe_never_shows_an_older_leader_after_a_newer(kv: Client, con
     await leadership.resign()
 
 
-async def test_observe_starts_with_the_present_leader_whatever_was_changed_last(kv: Client) -> None:
+async def test_election_observe_starts_with_the_current_leader_after_a_proclaim(kv: Client) -> None:
     async with Session(kv) as session:
         first = await Election(kv, NAME, session=session).campaign("one")
         second = asyncio.ensure_future(Election(kv, NAME, session=session).campaign("two"))
@@ -179,7 +179,9 @@ async def test_observe_starts_with_the_present_leader_whatever_was_changed_last(
         await (await second).resign()
 
 
-async def test_observe_relists_after_compaction(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_election_observe_finds_the_new_leader_after_compaction(
+    endpoint: str, namespace: str, connect: Connect
+) -> None:
     other = await connect()
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace) as kv:
         observer = Observer(Election(kv, NAME).observe())
@@ -197,7 +199,7 @@ async def test_observe_relists_after_compaction(endpoint: str, namespace: str, c
 
 
 @pytest.mark.parametrize("moment", ["early", "late"])
-async def test_cancelled_at_every_await_of_campaign(kv: Client, moment: Moment) -> None:
+async def test_cancelled_election_campaign_leaves_no_key_or_lease(kv: Client, moment: Moment) -> None:
     before = in_use(await kv.leases())
 
     def make() -> Coroutine[Any, Any, Leadership]:
@@ -214,7 +216,9 @@ async def test_cancelled_at_every_await_of_campaign(kv: Client, moment: Moment) 
 
 
 @needs_signals
-async def test_interoperates_with_etcdctl_elect(kv: Client, endpoint: str, namespace: str, etcdctl: str) -> None:
+async def test_election_interoperates_with_etcdctl_elect(
+    kv: Client, endpoint: str, namespace: str, etcdctl: str
+) -> None:
     before = in_use(await kv.leases())
     ours = await Election(kv, NAME).campaign("ours")
     command = (etcdctl, "--endpoints", endpoint, "elect")
@@ -247,7 +251,7 @@ async def test_interoperates_with_etcdctl_elect(kv: Client, endpoint: str, names
         await kv.revoke_lease(lease)
 
 
-async def test_interoperates_with_the_election_service(kv: Client, namespace: str) -> None:
+async def test_election_interoperates_with_the_grpc_election_service(kv: Client, namespace: str) -> None:
     from kvserver.proto import election_pb2
 
     name = (namespace + NAME).encode()

@@ -11,7 +11,7 @@ from recipes import Client, Election, Leadership, Session, SessionLostError
 pytestmark = pytest.mark.asyncio
 
 
-async def test_a_loss_cancels_the_handler_and_a_failure_resigns_and_both_campaign_again(kv: Client, caplog):
+async def test_election_run_campaigns_again_after_leadership_loss_or_handler_failure(kv: Client, caplog):
     election, terms, ends = Election(kv, "reports", on_lost="event"), asyncio.Queue(), []
 
     async def lead(leadership: Leadership):
@@ -38,7 +38,7 @@ async def test_a_loss_cancels_the_handler_and_a_failure_resigns_and_both_campaig
     assert await election.leader() is None
 
 
-async def test_a_handler_that_returns_stays_leader(kv: Client):
+async def test_election_run_keeps_leadership_after_its_handler_returns(kv: Client):
     election, terms = Election(kv, "reports"), asyncio.Queue()
     running = asyncio.create_task(election.run(terms.put))
     leadership = await terms.get()
@@ -51,7 +51,7 @@ async def test_a_handler_that_returns_stays_leader(kv: Client):
     assert await election.leader() is None
 
 
-async def test_run_raises_when_its_explicit_session_is_lost(kv: Client):
+async def test_election_run_raises_when_its_explicit_session_is_lost(kv: Client):
     terms = asyncio.Queue()
     async with Session(kv) as session:
         running = asyncio.create_task(Election(kv, "reports", session=session).run(terms.put))

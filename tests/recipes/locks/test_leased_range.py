@@ -45,7 +45,9 @@ async def store(kv: Client, *names: str, folders: tuple[str, ...] = FOLDERS) -> 
 
 
 @pytest.mark.parametrize("kind", [kind for kind in MAKERS if kind != "read"])
-async def test_waiters_acquire_in_order_despite_data_keys(kv: Client, costs: Costs, kind: str) -> None:
+async def test_lock_waiters_acquire_in_order_despite_data_keys_under_the_prefix(
+    kv: Client, costs: Costs, kind: str
+) -> None:
     places = 2 if kind == "semaphore2" else 1
     entered: list[int] = []
 
@@ -77,7 +79,7 @@ async def test_waiters_acquire_in_order_despite_data_keys(kv: Client, costs: Cos
     ],
     ids=["lock", "multilock", "write", "semaphore"],
 )
-async def test_try_acquire_ignores_data_keys(kv: Client, make) -> None:
+async def test_try_acquire_ignores_data_keys_under_the_lock_prefix(kv: Client, make) -> None:
     await store(kv, "status")
     first = make(kv)
     assert await first.try_acquire()
@@ -86,7 +88,7 @@ async def test_try_acquire_ignores_data_keys(kv: Client, make) -> None:
     await first.release()
 
 
-async def test_try_acquire_gets_the_last_permit(kv: Client) -> None:
+async def test_semaphore_try_acquire_gets_the_last_permit_despite_data_keys(kv: Client) -> None:
     await store(kv, "a", "b")
     async with Semaphore(kv, "order", 2):
         second = Semaphore(kv, "order", 2)
@@ -95,7 +97,7 @@ async def test_try_acquire_gets_the_last_permit(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("kind", ["lock", "election", "write", "read"])
-async def test_a_free_lock_costs_no_more_with_data(kv: Client, costs: Costs, kind: str) -> None:
+async def test_data_keys_under_a_free_lock_add_no_requests(kv: Client, costs: Costs, kind: str) -> None:
     await store(kv, "status")
     for _ in range(2):  # the first gets the lease
         costs.requests.clear()
@@ -104,7 +106,7 @@ async def test_a_free_lock_costs_no_more_with_data(kv: Client, costs: Costs, kin
     assert (costs.requests, costs.keys) == ({"Txn": 1, "DeleteRange": 1}, 0)
 
 
-async def test_a_waiter_reads_a_fraction_of_the_data(kv: Client, costs: Costs) -> None:
+async def test_lock_waiter_reads_only_a_fraction_of_the_data_keys_under_its_prefix(kv: Client, costs: Costs) -> None:
     waiter = Lock(kv, "order", ttl=TTL)
     await store(kv, *map(str, range(1000)), folders=("",))
     async with Lock(kv, "order", ttl=TTL):
@@ -116,7 +118,7 @@ async def test_a_waiter_reads_a_fraction_of_the_data(kv: Client, costs: Costs) -
     assert 0 < costs.keys < 100
 
 
-async def test_countdown_waiters_acquire_despite_data_keys(kv: Client, costs: Costs, monkeypatch) -> None:
+async def test_long_line_of_lock_waiters_acquires_despite_data_keys(kv: Client, costs: Costs, monkeypatch) -> None:
     monkeypatch.setattr("recipes.locks.contender.POLL_SECONDS", 2 * SECONDS + 1)  # only the prompt check is in time
     lock = Lock(kv, "order", ttl=TTL)
 
@@ -132,7 +134,7 @@ async def test_countdown_waiters_acquire_despite_data_keys(kv: Client, costs: Co
             await costs.asleep(number + 1)
 
 
-async def test_data_is_not_reported_as_holder_or_waiter(kv: Client) -> None:
+async def test_data_keys_are_not_reported_as_lock_holders_or_waiters(kv: Client) -> None:
     await store(kv, "status")
     lock, table, permits = Lock(kv, "order", owner="ada"), RWLock(kv, "order"), Semaphore(kv, "order", 1)
     assert (await lock.holder(), await table.holders(), await permits.holders()) == (None, [], [])
@@ -141,7 +143,7 @@ async def test_data_is_not_reported_as_holder_or_waiter(kv: Client) -> None:
         assert ((await lock.holder()).key, await lock.waiters()) == (held.key, [])
 
 
-async def test_data_never_leads(kv: Client) -> None:
+async def test_election_never_reports_a_data_key_as_leader(kv: Client) -> None:
     await store(kv, "status")
     election = Election(kv, "order")
     leaders = election.observe()
@@ -153,7 +155,7 @@ async def test_data_never_leads(kv: Client) -> None:
     await leaders.aclose()
 
 
-async def test_data_is_no_member_of_a_double_barrier(kv: Client, costs: Costs) -> None:
+async def test_double_barrier_does_not_count_data_keys_as_members(kv: Client, costs: Costs) -> None:
     async def take_part() -> None:
         async with DoubleBarrier(kv, "order", 2):
             pass
@@ -167,7 +169,7 @@ async def test_data_is_no_member_of_a_double_barrier(kv: Client, costs: Costs) -
         tasks.create_task(take_part())
 
 
-async def test_a_blocking_lock_skips_data(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_sync_lock_ignores_data_keys_under_its_prefix(kv: Client, endpoint: str, namespace: str) -> None:
     def book_twice() -> None:
         with sync.Client(endpoint, namespace=namespace) as client:
             for status in ("paid", "shipped"):
@@ -179,7 +181,7 @@ async def test_a_blocking_lock_skips_data(kv: Client, endpoint: str, namespace: 
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_the_search_finds_exactly_the_leased_keys(kv: Client, seed: int) -> None:
+async def test_leased_keys_search_returns_exactly_the_keys_with_a_lease(kv: Client, seed: int) -> None:
     rng = random.Random(seed)
     alphabet = rng.choice([b"\0\1\xff", b"0123456789/"]) if seed % 2 else bytes(range(256))
     keys = sorted({b"order/" + bytes(rng.choices(alphabet, k=rng.randrange(7))) for _ in range(400)})

@@ -53,7 +53,7 @@ async def test_guard_is_valid_only_while_the_lock_is_held(kv: Client) -> None:
     assert not await kv.txn(when=[held.guard()], then=[Put("result", "too late")])
 
 
-async def test_excludes_and_hands_over_in_order(kv: Client, connect: Connect) -> None:
+async def test_lock_is_exclusive_and_granted_in_fifo_order(kv: Client, connect: Connect) -> None:
     order: list[int] = []
     tokens: list[int] = []
     inside = 0
@@ -81,7 +81,7 @@ async def test_excludes_and_hands_over_in_order(kv: Client, connect: Connect) ->
     assert len(set(tokens)) == len(tokens)
 
 
-async def test_two_tasks_of_one_session_exclude_each_other(kv: Client) -> None:
+async def test_lock_excludes_two_tasks_that_share_a_session(kv: Client) -> None:
     async with Session(kv) as session:
         first, second = Lock(kv, NAME, session=session), Lock(kv, NAME, session=session)
         await first.acquire()
@@ -94,7 +94,7 @@ async def test_two_tasks_of_one_session_exclude_each_other(kv: Client) -> None:
         assert session.remaining > 0
 
 
-async def test_try_acquire_returns_none_when_held(kv: Client) -> None:
+async def test_lock_try_acquire_returns_none_when_held(kv: Client) -> None:
     lock, other = Lock(kv, NAME), Lock(kv, NAME)
     held = await lock.try_acquire()
     assert held is not None
@@ -105,7 +105,7 @@ async def test_try_acquire_returns_none_when_held(kv: Client) -> None:
     await other.release()
 
 
-async def test_timeout_leaves_nothing_behind(kv: Client) -> None:
+async def test_timed_out_lock_acquire_leaves_no_key(kv: Client) -> None:
     async with Lock(kv, NAME) as held:
         with pytest.raises(AcquireTimeoutError, match=r"'jobs/nightly' was not acquired in 0.1 s") as caught:
             await Lock(kv, NAME).acquire(timeout=0.1)
@@ -116,7 +116,7 @@ async def test_timeout_leaves_nothing_behind(kv: Client) -> None:
         assert await queue(kv) == [held.key]
 
 
-async def test_holder_and_waiters_report_their_owners(kv: Client) -> None:
+async def test_lock_holder_and_waiters_report_their_owners(kv: Client) -> None:
     lock = Lock(kv, NAME, owner="me")
     assert await lock.holder() is None
     async with lock as held:
@@ -131,7 +131,7 @@ async def test_holder_and_waiters_report_their_owners(kv: Client) -> None:
         assert await lock.waiters() == []
 
 
-async def test_reentrant_only_when_asked(kv: Client) -> None:
+async def test_lock_is_reentrant_only_with_reentrant_true(kv: Client) -> None:
     lock = Lock(kv, NAME, reentrant=True)
     async with lock as outer:
         async with lock as inner:
@@ -149,7 +149,7 @@ async def test_reentrant_only_when_asked(kv: Client) -> None:
         await plain.release()
 
 
-async def test_lock_is_independent_of_names_that_it_prefixes(kv: Client) -> None:
+async def test_locks_whose_names_share_a_prefix_do_not_block_each_other(kv: Client) -> None:
     async with Lock(kv, "q"), Lock(kv, "q2"), Lock(kv, "q/x"):
         pass
 
@@ -157,7 +157,7 @@ async def test_lock_is_independent_of_names_that_it_prefixes(kv: Client) -> None
 # outages
 
 
-async def test_a_waiter_cancelled_during_an_outage_leaves_nothing(
+async def test_lock_waiter_cancelled_during_an_outage_removes_its_key_afterwards(
     endpoint: str, namespace: str, connect: Connect
 ) -> None:
     observer = await connect()
@@ -178,7 +178,7 @@ async def test_a_waiter_cancelled_during_an_outage_leaves_nothing(
         assert await queue(observer) == [held.key]
 
 
-async def test_acquire_succeeds_despite_a_lost_response(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_lock_acquire_succeeds_despite_a_lost_response(endpoint: str, namespace: str, connect: Connect) -> None:
     observer = await connect()
     async with (
         FaultProxy(endpoint) as proxy,
@@ -199,7 +199,9 @@ async def test_acquire_succeeds_despite_a_lost_response(endpoint: str, namespace
         assert await queue(observer) == []
 
 
-async def test_cancellation_with_unknown_outcome_leaves_no_key(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_lock_acquire_cancelled_with_unknown_outcome_leaves_no_key(
+    endpoint: str, namespace: str, connect: Connect
+) -> None:
     observer = await connect()
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace) as kv:
         async with observer.watch(NAME, prefix=True) as events:
@@ -218,7 +220,7 @@ async def test_cancellation_with_unknown_outcome_leaves_no_key(endpoint: str, na
 # loss
 
 
-async def test_loss_cancels_the_body_and_raises(kv: Client) -> None:
+async def test_lock_loss_cancels_the_body_and_raises_session_lost(kv: Client) -> None:
     with pytest.raises(SessionLostError, match="lock 'jobs/nightly' is no longer held"):
         async with Lock(kv, NAME) as held:
             await expire_session(held.session)
@@ -229,7 +231,7 @@ async def test_loss_cancels_the_body_and_raises(kv: Client) -> None:
     await kv.get("and the task goes on")
 
 
-async def test_loss_raises_also_when_the_body_ends_before_it_is_cancelled(kv: Client) -> None:
+async def test_lock_loss_raises_even_if_the_body_ends_before_it_is_cancelled(kv: Client) -> None:
     with pytest.raises(SessionLostError):
         async with Lock(kv, NAME) as held:
             held.session._clock.lose("a test")  # type: ignore[union-attr]
@@ -237,7 +239,7 @@ async def test_loss_raises_also_when_the_body_ends_before_it_is_cancelled(kv: Cl
     await kv.get("and the task goes on")
 
 
-async def test_body_exception_takes_precedence_over_loss(kv: Client) -> None:
+async def test_exception_in_the_lock_body_takes_precedence_over_lock_loss(kv: Client) -> None:
     with pytest.raises(ZeroDivisionError):
         async with Lock(kv, NAME) as held:
             held.session._clock.lose("a test")  # type: ignore[union-attr]
@@ -246,7 +248,7 @@ async def test_body_exception_takes_precedence_over_loss(kv: Client) -> None:
     await kv.get("and the task goes on")
 
 
-async def test_external_cancellation_propagates_and_releases(kv: Client) -> None:
+async def test_cancelling_the_holder_task_propagates_and_releases_the_lock(kv: Client) -> None:
     entered = asyncio.Event()
 
     async def work() -> None:
@@ -262,7 +264,7 @@ async def test_external_cancellation_propagates_and_releases(kv: Client) -> None
     assert await queue(kv) == []
 
 
-async def test_release_inside_the_body_is_not_a_loss(kv: Client) -> None:
+async def test_releasing_a_lock_inside_its_block_raises_no_session_lost(kv: Client) -> None:
     lock = Lock(kv, NAME)
     async with lock:
         assert await lock.release()
@@ -270,14 +272,14 @@ async def test_release_inside_the_body_is_not_a_loss(kv: Client) -> None:
         await kv.get("the body goes on")
 
 
-async def test_deleted_key_raises_session_lost(kv: Client) -> None:
+async def test_lock_holder_raises_session_lost_when_its_key_is_deleted(kv: Client) -> None:
     with pytest.raises(SessionLostError, match="another client deleted its key"):
         async with Lock(kv, NAME) as held:
             await kv.delete(held.key)
             await asyncio.Event().wait()
 
 
-async def test_waiter_raises_when_its_session_expires(kv: Client) -> None:
+async def test_lock_waiter_raises_when_its_session_expires(kv: Client) -> None:
     async with Lock(kv, NAME) as held, Session(kv, ttl=30) as session:
         waiter = asyncio.ensure_future(Lock(kv, NAME, session=session).acquire())
         await queue_length(kv, 2)
@@ -287,7 +289,7 @@ async def test_waiter_raises_when_its_session_expires(kv: Client) -> None:
         assert await queue(kv) == [held.key]
 
 
-async def test_waiter_raises_when_its_key_is_deleted(kv: Client) -> None:
+async def test_lock_waiter_raises_when_its_key_is_deleted(kv: Client) -> None:
     async with Lock(kv, NAME):
         waiter = asyncio.ensure_future(Lock(kv, NAME).acquire())
         await queue_length(kv, 2)
@@ -296,14 +298,14 @@ async def test_waiter_raises_when_its_key_is_deleted(kv: Client) -> None:
             await asyncio.wait_for(waiter, SECONDS)
 
 
-async def test_acquire_on_a_closed_session_raises(kv: Client) -> None:
+async def test_lock_acquire_on_a_closed_session_raises(kv: Client) -> None:
     session = await Session(kv).open()
     await session.close()
     with pytest.raises(SessionLostError, match="closed"):
         await Lock(kv, NAME, session=session).acquire()
 
 
-async def test_the_wait_survives_dropped_connections_and_compaction(kv: Client, connect: Connect) -> None:
+async def test_lock_waiter_acquires_despite_dropped_connections_and_compaction(kv: Client, connect: Connect) -> None:
     other = await connect()
     lock = Lock(kv, NAME)
     await lock.acquire()
@@ -323,7 +325,7 @@ async def test_the_wait_survives_dropped_connections_and_compaction(kv: Client, 
 
 
 @pytest.mark.parametrize("more_happens", [True, False])
-async def test_a_release_during_an_outage_with_compaction_is_not_missed(
+async def test_lock_waiter_notices_a_release_compacted_during_an_outage(
     endpoint: str, namespace: str, connect: Connect, more_happens: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # If the release is the last thing that happened, the watch resumes exactly there, and etcd 3.5.1 says nothing.
@@ -346,7 +348,7 @@ async def test_a_release_during_an_outage_with_compaction_is_not_missed(
         await mine.release()
 
 
-async def test_a_guard_holds_in_another_namespace_of_the_store(kv: Client) -> None:
+async def test_lock_guard_is_valid_in_a_txn_of_another_namespace(kv: Client) -> None:
     async with Lock(kv.namespaced("locks/"), NAME) as held:
         assert await kv.txn(when=[held.guard()], then=[Put("k", "v")])
 
@@ -355,7 +357,7 @@ async def test_a_guard_holds_in_another_namespace_of_the_store(kv: Client) -> No
 
 
 @needs_signals
-async def test_waits_for_etcdctl_and_etcdctl_waits_for_it(
+async def test_lock_and_etcdctl_lock_wait_for_each_other(
     kv: Client, endpoint: str, namespace: str, etcdctl: str
 ) -> None:
     before = in_use(await kv.leases())
@@ -387,7 +389,7 @@ async def test_waits_for_etcdctl_and_etcdctl_waits_for_it(
     await queue_length(kv, 0)
 
 
-async def test_interoperates_with_the_lock_service(kv: Client, namespace: str) -> None:
+async def test_lock_interoperates_with_the_grpc_lock_service(kv: Client, namespace: str) -> None:
     from kvserver.proto import lock_pb2
 
     lock = Lock(kv, NAME)
@@ -407,7 +409,7 @@ async def test_interoperates_with_the_lock_service(kv: Client, namespace: str) -
     await kv.revoke_lease(lease)
 
 
-async def test_can_be_acquired_again_after_a_loss(kv: Client) -> None:
+async def test_lock_can_be_acquired_again_after_session_loss(kv: Client) -> None:
     lock = Lock(kv, NAME)
     tokens = []
     for _ in range(3):
@@ -441,7 +443,7 @@ async def test_tasks_can_share_a_lock_object(kv: Client) -> None:
     assert lock.held is None
 
 
-async def test_non_holder_cannot_release(kv: Client) -> None:
+async def test_lock_release_by_a_non_holder_task_raises(kv: Client) -> None:
     lock = Lock(kv, NAME)
 
     async def try_it() -> None:
@@ -455,7 +457,7 @@ async def test_non_holder_cannot_release(kv: Client) -> None:
         assert await queue(kv) == [held.key]
 
 
-async def test_acquire_accepts_threading_lock_arguments(kv: Client) -> None:
+async def test_lock_acquire_accepts_threading_lock_arguments(kv: Client) -> None:
     lock, other = Lock(kv, NAME, owner="ada"), Lock(kv, NAME)
     assert await lock.acquire(blocking=False) is not None
     assert await other.acquire(blocking=False) is None
@@ -471,7 +473,7 @@ async def test_acquire_accepts_threading_lock_arguments(kv: Client) -> None:
     await lock.release()
 
 
-async def test_swapped_arguments_raise_type_error(kv: Client) -> None:
+async def test_lock_with_swapped_client_and_name_raises_type_error(kv: Client) -> None:
     with pytest.raises(TypeError, match="pass the client first, then the name: Lock"):
         Lock(NAME, kv)  # type: ignore[arg-type]
 

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.asyncio
 SECONDS = 30
 
 
-async def test_acquires_all_locks_in_sorted_order(kv: Client) -> None:
+async def test_multilock_acquires_all_locks_in_sorted_order(kv: Client) -> None:
     async with MultiLock(kv, ["b", "a"]) as held:
         assert [lock.key.partition("/")[0] for lock in held] == ["a", "b"]
         assert len(held) == 2
@@ -24,13 +24,13 @@ async def test_acquires_all_locks_in_sorted_order(kv: Client) -> None:
     assert not await kv.txn(when=held.guards(), then=[Put("result", "")])
 
 
-async def test_failed_try_acquire_holds_no_lock(kv: Client) -> None:
+async def test_failed_multilock_try_acquire_holds_no_lock(kv: Client) -> None:
     async with Lock(kv, "b"):
         assert await MultiLock(kv, ["a", "b", "c"]).try_acquire() is None
         assert [item.key[0] for item in await kv.range("", prefix=True)] == ["b"]
 
 
-async def test_opposite_orders_do_not_deadlock(kv: Client, connect: Connect) -> None:
+async def test_multilocks_with_names_in_opposite_orders_do_not_deadlock(kv: Client, connect: Connect) -> None:
     inside = 0
 
     async def work(client: Client, names: list[str]) -> None:
@@ -46,7 +46,7 @@ async def test_opposite_orders_do_not_deadlock(kv: Client, connect: Connect) -> 
         await asyncio.gather(work(await connect(), ["a", "b"]), work(await connect(), ["b", "a"]))
 
 
-async def test_losing_one_lock_releases_all(kv: Client) -> None:
+async def test_multilock_releases_all_locks_when_one_is_lost(kv: Client) -> None:
     with pytest.raises(SessionLostError, match="lock 'b' is no longer held: another client deleted its key"):
         async with MultiLock(kv, ["a", "b"]) as held:
             await kv.delete(held["b"].key)
@@ -55,7 +55,7 @@ async def test_losing_one_lock_releases_all(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("told", [True, False])
-async def test_losing_one_lock_while_waiting_for_another_raises(
+async def test_multilock_raises_if_it_loses_one_lock_while_waiting_for_another(
     kv: Client, told: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The watch of a key may tell of its deletion late: etcd takes up to 100 ms when it has to catch up."""
@@ -75,7 +75,7 @@ async def test_losing_one_lock_while_waiting_for_another_raises(
 
 
 @pytest.mark.parametrize("times", [1, 2, 3, 5])
-async def test_repeated_cancellation_during_acquire_leaves_nothing_behind(kv: Client, times: int) -> None:
+async def test_repeatedly_cancelled_multilock_acquire_leaves_no_key_or_watch(kv: Client, times: int) -> None:
     async with Session(kv, ttl=60) as session, Lock(kv, "c", session=session) as competitor:
         async with kv.watch("c/", prefix=True) as line, kv.watch("a/", prefix=True, puts=False) as left:
             acquiring = asyncio.create_task(MultiLock(kv, ["a", "b", "c"], session=session).acquire())
@@ -90,7 +90,7 @@ async def test_repeated_cancellation_during_acquire_leaves_nothing_behind(kv: Cl
     assert not kv._core.watches._subscriptions
 
 
-async def test_invalid_names_are_rejected() -> None:
+async def test_multilock_rejects_invalid_name_lists() -> None:
     client = Client("127.0.0.1:1")
     for names in ([], ["a", "a"], ["a", ""]):
         with pytest.raises(ValueError, match="expected one or more unique"):

@@ -20,12 +20,14 @@ pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.parametrize("contest", interleavings.CONTESTS)
-async def test_only_holders_write_under_random_faults(endpoint: str, namespace: str, contest: str, seed: int) -> None:
+async def test_only_lock_holders_write_under_random_faults(
+    endpoint: str, namespace: str, contest: str, seed: int
+) -> None:
     checker = await interleavings.contest(endpoint, namespace, contest, seed)
     assert checker.accepted > 0
 
 
-async def test_only_holders_write_during_cluster_leader_loss(kv_cluster: EmbeddedCluster) -> None:  # noqa: F811
+async def test_only_lock_holders_write_during_cluster_leader_loss(kv_cluster: EmbeddedCluster) -> None:  # noqa: F811
     checker = await interleavings.contest(
         kv_cluster.endpoints,
         "exclusion/",
@@ -36,7 +38,9 @@ async def test_only_holders_write_during_cluster_leader_loss(kv_cluster: Embedde
     assert checker.accepted > 0
 
 
-async def test_checker_detects_a_broken_lock(endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_mutual_exclusion_checker_detects_a_broken_lock(
+    endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def hurry(self: Exclusive, *_: object) -> Blocker | None:
         return None
 
@@ -46,14 +50,14 @@ async def test_checker_detects_a_broken_lock(endpoint: str, namespace: str, monk
             await interleavings.contest(endpoint, f"{namespace}{seed}/", "lock", seed)
 
 
-async def test_paused_holders_see_the_loss_and_their_guarded_writes_fail(endpoint: str, namespace: str) -> None:
+async def test_paused_lock_holders_see_the_loss_and_their_guarded_writes_fail(endpoint: str, namespace: str) -> None:
     summary = await paused.campaign(endpoint, namespace, rounds=24, seed=1)
     summary.check()
     assert summary.rounds >= 24
     assert summary.unguarded_stale >= summary.unguarded > 0  # the danger was real
 
 
-async def test_checker_identifies_the_holders_of_each_lock_kind() -> None:
+async def test_mutual_exclusion_checker_identifies_the_holders_of_each_lock_kind() -> None:
     queue = {"held/x/read/1": 5, "held/x/read/2": 6, "held/x/write/3": 7, "held/x/read/4": 8}
     assert [in_turn("rwlock", key, queue) for key in queue] == [True, True, False, False]
     queue = {"held/x/1": 5, "held/x/2": 6, "held/x/3": 7, "held/x/4": 8}

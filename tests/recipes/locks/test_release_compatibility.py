@@ -43,7 +43,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("contest", ["lock", "semaphore2"])
-async def test_mutual_exclusion_holds_across_releases(
+async def test_mutual_exclusion_holds_between_clients_of_different_releases(
     kv: Client, endpoint: str, namespace: str, etcdctl: str, contest: str
 ) -> None:
     queue = "held/lock/" if contest == "lock" else "held/semaphore2/permits/"

@@ -21,7 +21,7 @@ async def contenders(kv: Client, count: int) -> None:
             await events.next()
 
 
-async def test_readers_share_and_writers_exclude_in_fifo_order(kv: Client, connect: Connect) -> None:
+async def test_rwlock_readers_share_and_writers_exclude_in_fifo_order(kv: Client, connect: Connect) -> None:
     log: list[str] = []
     go: dict[str, asyncio.Event] = {}
 
@@ -67,7 +67,7 @@ async def test_readers_share_and_writers_exclude_in_fifo_order(kv: Client, conne
     assert log[5:] == ["w2"]
 
 
-async def test_try_acquire_succeeds_only_for_compatible_modes(kv: Client) -> None:
+async def test_rwlock_try_acquire_succeeds_only_for_compatible_modes(kv: Client) -> None:
     first, second = RWLock(kv, NAME), RWLock(kv, NAME)
     async with first.read_lock():
         assert await second.write_lock().try_acquire() is None
@@ -79,7 +79,7 @@ async def test_try_acquire_succeeds_only_for_compatible_modes(kv: Client) -> Non
         assert await second.read_lock().try_acquire() is None
 
 
-async def test_holder_can_try_acquire_the_other_mode(kv: Client) -> None:
+async def test_rwlock_holders_try_acquire_of_the_other_mode_returns_none(kv: Client) -> None:
     table = RWLock(kv, NAME)
     async with table.read_lock():
         assert await table.write_lock().try_acquire() is None
@@ -91,7 +91,7 @@ async def test_holder_can_try_acquire_the_other_mode(kv: Client) -> None:
         assert await table.read_lock().try_acquire() is None
 
 
-async def test_nested_acquire_detects_the_deadlock(kv: Client) -> None:
+async def test_nested_rwlock_acquire_raises_instead_of_deadlocking(kv: Client) -> None:
     table = RWLock(kv, NAME)
     for inner in (table.read_lock(), table.write_lock()):
         async with table.read_lock():

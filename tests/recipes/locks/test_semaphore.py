@@ -21,7 +21,7 @@ async def waiting(kv: Client, count: int) -> None:
             await events.next()
 
 
-async def test_permits_bound_the_holders_and_waiters_are_fifo(kv: Client, connect: Connect) -> None:
+async def test_semaphore_bounds_its_holders_and_admits_waiters_in_fifo_order(kv: Client, connect: Connect) -> None:
     first, second = Semaphore(kv, NAME, 2), Semaphore(kv, NAME, 2, owner="second")
     held = await first.acquire()
     assert await kv.txn(when=[held.guard()], then=[Put("result", "")])
@@ -50,7 +50,7 @@ async def test_permits_bound_the_holders_and_waiters_are_fifo(kv: Client, connec
     assert await first.holders() == []
 
 
-async def test_concurrent_releases_admit_two_waiters(kv: Client) -> None:
+async def test_two_concurrent_semaphore_releases_admit_two_waiters(kv: Client) -> None:
     holders = [Semaphore(kv, NAME, 2) for _ in range(2)]
     await asyncio.gather(*(holder.acquire() for holder in holders))
     others = [Semaphore(kv, NAME, 2) for _ in range(4)]
@@ -66,7 +66,7 @@ async def test_concurrent_releases_admit_two_waiters(kv: Client) -> None:
         await asyncio.gather(others[2].release(), others[3].release())
 
 
-async def test_cancelled_waiter_does_not_block_later_waiters(kv: Client) -> None:
+async def test_cancelled_semaphore_waiter_does_not_block_later_waiters(kv: Client) -> None:
     holder, last = Semaphore(kv, NAME, 1), Semaphore(kv, NAME, 1)
     await holder.acquire()
     tasks: list[asyncio.Task[HeldPermit]] = []
@@ -83,7 +83,7 @@ async def test_cancelled_waiter_does_not_block_later_waiters(kv: Client) -> None
     await last.release()
 
 
-async def test_conflicting_permit_count_is_rejected(kv: Client) -> None:
+async def test_semaphore_rejects_a_conflicting_permit_count(kv: Client) -> None:
     async with Semaphore(kv, NAME, 2):
         for attempt in (Semaphore(kv, NAME, 3).acquire(), Semaphore(kv, NAME, 3).try_acquire()):
             with pytest.raises(SizeConflictError, match="semaphore 'downloads' is in use with size 2, not 3"):
@@ -94,14 +94,14 @@ async def test_conflicting_permit_count_is_rejected(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("permits", [0, -1, 10_001])
-async def test_invalid_permit_count_is_rejected(permits: int) -> None:
+async def test_semaphore_rejects_an_invalid_permit_count(permits: int) -> None:
     with pytest.raises(ValueError, match=f"permits={permits}: expected an integer from 1 to 10000"):
         Semaphore(Client("127.0.0.1:1"), NAME, permits)
     with pytest.raises(TypeError, match=r"permits=1\.5"):
         Semaphore(Client("127.0.0.1:1"), NAME, 1.5)  # type: ignore[arg-type]
 
 
-async def test_timeout_error_names_the_holders(kv: Client) -> None:
+async def test_semaphore_timeout_error_names_the_holders(kv: Client) -> None:
     for count, owners in ((1, "a"), (5, "a, b, c and others")):
         held = [Semaphore(kv, f"{count} permits", count, owner=owner) for owner in "abcde"[:count]]
         for semaphore in held:

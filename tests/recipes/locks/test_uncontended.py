@@ -47,7 +47,7 @@ async def test_free_lock_is_acquired_again_with_one_small_txn(kv: Client, monkey
     assert joins == [GENERAL, OPTIMISTIC, OPTIMISTIC]
 
 
-async def test_wrong_guess_waits_and_is_not_repeated(
+async def test_optimistic_acquire_of_a_held_lock_waits_and_is_not_tried_again(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lock = Lock(kv, NAME, ttl=SECONDS)
@@ -66,7 +66,7 @@ async def test_wrong_guess_waits_and_is_not_repeated(
         assert joins == [OPTIMISTIC, GENERAL, GENERAL]
 
 
-async def test_optimistic_txn_with_a_lost_response_recognises_its_key(
+async def test_optimistic_lock_acquire_recognises_its_key_after_a_lost_response(
     endpoint: str, namespace: str, connect: Connect
 ) -> None:
     observer = await connect()
@@ -90,7 +90,7 @@ async def test_optimistic_txn_with_a_lost_response_recognises_its_key(
         assert not await observer.range(NAME, prefix=True)
 
 
-async def test_number_of_remembered_locks_is_bounded(kv: Client) -> None:
+async def test_cache_of_uncontended_lock_names_is_bounded(kv: Client) -> None:
     prefixes = [b"%d/" % number for number in range(3 * uncontended.REMEMBERED_MAX)]
     for prefix in prefixes:
         uncontended.remember_uncontended(kv, prefix)

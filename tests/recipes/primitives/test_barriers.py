@@ -72,7 +72,7 @@ async def test_barrier_is_released_when_its_session_ends(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("more_happens", [True, False])
-async def test_a_release_during_an_outage_with_compaction_is_seen(
+async def test_barrier_waiter_notices_a_release_compacted_during_an_outage(
     endpoint: str, namespace: str, connect: Connect, more_happens: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wait_until, "POLL_SECONDS", 0.5)  # see the same test of the lock
@@ -112,7 +112,7 @@ async def test_a_latch_opens_when_all_have_counted_down(kv: Client, connect: Con
         await latches[0].wait(timeout=0.05)
 
 
-async def test_concurrent_count_downs_each_count_once(kv: Client, connect: Connect) -> None:
+async def test_concurrent_latch_count_downs_each_count_once(kv: Client, connect: Connect) -> None:
     latches = [CountDownLatch(await connect(), "loaded", 20) for _ in range(20)]
     left = await asyncio.gather(*(latch.count_down() for latch in latches))
     assert sorted(left) == list(range(20))
@@ -181,7 +181,7 @@ async def test_double_barrier_is_reusable_across_rounds(kv: Client, connect: Con
     assert len(await kv.range("run/groups/", prefix=True)) <= 2  # what is over is tidied up
 
 
-async def test_overlapping_groups_do_not_wait_for_each_other(kv: Client, connect: Connect) -> None:
+async def test_overlapping_double_barrier_groups_do_not_wait_for_each_other(kv: Client, connect: Connect) -> None:
     first = [DoubleBarrier(await connect(), "run", 2) for _ in range(2)]
     second = [DoubleBarrier(await connect(), "run", 2) for _ in range(2)]
     async with asyncio.timeout(SECONDS):
@@ -191,7 +191,7 @@ async def test_overlapping_groups_do_not_wait_for_each_other(kv: Client, connect
             assert await asyncio.gather(*(member.leave() for member in group)) == [True, True]
 
 
-async def test_leave_does_not_wait_for_a_dead_member(kv: Client, connect: Connect) -> None:
+async def test_double_barrier_leave_does_not_wait_for_a_dead_member(kv: Client, connect: Connect) -> None:
     for victim in range(3):
         async with Session(kv, ttl=60) as session, asyncio.timeout(SECONDS):
             group = [
@@ -210,7 +210,7 @@ async def test_leave_does_not_wait_for_a_dead_member(kv: Client, connect: Connec
             assert await group[victim].leave() is False
 
 
-async def test_failing_member_leaves_without_waiting(kv: Client) -> None:
+async def test_double_barrier_member_that_raises_leaves_without_waiting(kv: Client) -> None:
     other = DoubleBarrier(kv, "run", 2)
     entering = asyncio.ensure_future(other.enter())
     async with asyncio.timeout(SECONDS):
@@ -221,7 +221,7 @@ async def test_failing_member_leaves_without_waiting(kv: Client) -> None:
         await other.leave()
 
 
-async def test_timed_out_member_frees_its_place(kv: Client) -> None:
+async def test_timed_out_double_barrier_member_frees_its_place(kv: Client) -> None:
     with pytest.raises(AcquireTimeoutError, match=r"at double barrier 'run' was not acquired in 0\.05 s"):
         await DoubleBarrier(kv, "run", 2).enter(timeout=0.05)
     first, second = DoubleBarrier(kv, "run", 2), DoubleBarrier(kv, "run", 2)
@@ -238,7 +238,7 @@ async def test_timed_out_member_frees_its_place(kv: Client) -> None:
             await second.leave()
 
 
-async def test_enter_raises_when_the_session_expires(kv: Client) -> None:
+async def test_double_barrier_enter_raises_when_the_session_expires(kv: Client) -> None:
     async with Session(kv, ttl=60) as session:
         entering = asyncio.ensure_future(DoubleBarrier(kv, "run", 2, session=session).enter())
         await members(kv, "run", 1)
@@ -248,7 +248,7 @@ async def test_enter_raises_when_the_session_expires(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("moment", ["early", "late"])
-async def test_cancelled_enter_or_leave_leaves_nothing_behind(kv: Client, moment: Moment) -> None:
+async def test_cancelled_double_barrier_enter_or_leave_leaves_no_key_or_lease(kv: Client, moment: Moment) -> None:
     base = in_use(await kv.leases())
     others: list[asyncio.Task[None]] = []
 

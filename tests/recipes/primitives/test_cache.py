@@ -22,7 +22,7 @@ async def told(changes: Changes, count: int) -> list[str]:
     return found
 
 
-async def test_is_a_mapping_that_stays_current(kv: Client) -> None:
+async def test_cache_mirrors_a_prefix_as_an_up_to_date_mapping(kv: Client) -> None:
     await kv.put("app/color", "red")
     await kv.put("apple", "x")
     async with Cache(kv, "app") as cache:
@@ -50,7 +50,7 @@ async def test_is_a_mapping_that_stays_current(kv: Client) -> None:
         await changes.next()
 
 
-async def test_lagging_reader_gets_coalesced_changes(kv: Client) -> None:
+async def test_lagging_cache_reader_gets_coalesced_changes(kv: Client) -> None:
     await kv.put("app/a", "1")
     await kv.put("app/gone", "1")
     async with Cache(kv, "app") as cache:
@@ -69,7 +69,7 @@ async def test_lagging_reader_gets_coalesced_changes(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("compacted", [False, True])
-async def test_misses_nothing_while_disconnected(
+async def test_cache_reports_changes_made_while_it_was_disconnected(
     endpoint: str, namespace: str, connect: Connect, compacted: bool
 ) -> None:
     other = await connect()
@@ -95,7 +95,7 @@ async def test_misses_nothing_while_disconnected(
         assert await told(changes, 1) == ["changed app/new 2"]
 
 
-async def test_closing_wakes_the_readers(kv: Client) -> None:
+async def test_closing_a_cache_ends_its_change_iterators(kv: Client) -> None:
     cache = await Cache(kv, "app").open()
 
     async def read(changes: Changes) -> int:
@@ -108,7 +108,7 @@ async def test_closing_wakes_the_readers(kv: Client) -> None:
     assert not kv._core.watches._subscriptions
 
 
-async def test_dropped_reader_is_unsubscribed(kv: Client) -> None:
+async def test_garbage_collected_cache_reader_is_unsubscribed(kv: Client) -> None:
     async with Cache(kv, "app") as cache, Group(kv, "workers").view() as view:
         kept = cache.changes()
         for number in range(3):

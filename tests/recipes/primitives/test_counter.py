@@ -20,7 +20,7 @@ pytestmark = pytest.mark.asyncio
 SECONDS = 30
 
 
-async def test_add_set_and_get(kv: Client) -> None:
+async def test_counter_get_reflects_add_and_set(kv: Client) -> None:
     visits = Counter(kv, "visits")
     assert await visits.get() == 0
     assert await visits.add() == 1
@@ -35,14 +35,14 @@ async def test_add_set_and_get(kv: Client) -> None:
     assert await visits.add(2) == 42
 
 
-async def test_concurrent_adds_lose_no_update(kv: Client, connect: Connect) -> None:
+async def test_concurrent_counter_adds_lose_no_update(kv: Client, connect: Connect) -> None:
     counters = [Counter(await connect(), "visits") for _ in range(5)]
     answers = await asyncio.gather(*(counter.add() for counter in counters for _ in range(10)))
     assert sorted(answers) == list(range(1, 51))
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "others count", "others set", "compacted"])
-async def test_add_with_a_lost_response_counts_once(
+async def test_counter_add_with_a_lost_response_counts_once(
     endpoint: str, namespace: str, connect: Connect, meanwhile: str
 ) -> None:
     observer = await connect()
@@ -73,7 +73,7 @@ async def test_add_with_a_lost_response_counts_once(
         assert await other.get() == expected[meanwhile]
 
 
-async def test_add_with_a_lost_request_is_retried(
+async def test_counter_add_with_a_lost_request_is_retried(
     endpoint: str, namespace: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = Counter(await connect(), "visits")
@@ -97,7 +97,7 @@ async def test_add_with_a_lost_request_is_retried(
 
 
 @pytest.mark.parametrize("stored", [True, False])
-async def test_add_detects_whether_a_no_space_error_committed(
+async def test_counter_add_detects_whether_it_committed_despite_a_no_space_error(
     kv: Client, monkeypatch: pytest.MonkeyPatch, stored: bool
 ) -> None:
     visits = Counter(kv, "visits")
@@ -119,7 +119,7 @@ async def test_add_detects_whether_a_no_space_error_committed(
 
 
 @pytest.mark.parametrize("moment", ["early", "late"])
-async def test_cancelled_add_counts_at_most_once(kv: Client, moment: Moment) -> None:
+async def test_cancelled_counter_add_counts_at_most_once(kv: Client, moment: Moment) -> None:
     async def check(number: int, outcome: str) -> None:
         assert outcome in ("cancelled", "done"), f"await {number}"
 
@@ -133,7 +133,7 @@ async def test_cancelled_add_counts_at_most_once(kv: Client, moment: Moment) -> 
         assert len({(await operations.next(SECONDS)).text for _ in range(total)}) == total
 
 
-async def test_non_integer_values_are_rejected(kv: Client) -> None:
+async def test_counter_rejects_non_integer_values(kv: Client) -> None:
     await kv.put("visits", "many")
     with pytest.raises(ValueError, match="'visits' holds b'many', which is not an integer"):
         await Counter(kv, "visits").add()
@@ -144,7 +144,7 @@ async def test_non_integer_values_are_rejected(kv: Client) -> None:
         await Counter(kv, "visits").add(timeout=-1)
 
 
-async def test_ids_are_unique_and_come_in_blocks(kv: Client, connect: Connect) -> None:
+async def test_id_sequence_allocates_unique_ids_in_blocks(kv: Client, connect: Connect) -> None:
     sequences = [IdSequence(await connect(), "ids", block=10) for _ in range(3)]
     found = await asyncio.gather(*(sequence.next() for sequence in sequences for _ in range(25)))
     assert len(set(found)) == 75
@@ -174,7 +174,9 @@ print(ids.next(), flush=True)
 
 
 @needs_fork
-async def test_forked_children_do_not_hand_out_their_parents_numbers(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_id_sequence_in_a_forked_child_does_not_reuse_its_parents_block(
+    kv: Client, endpoint: str, namespace: str
+) -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", FORKING, endpoint, namespace, stdout=asyncio.subprocess.PIPE
     )
@@ -182,21 +184,23 @@ async def test_forked_children_do_not_hand_out_their_parents_numbers(kv: Client,
     assert output.decode().split() == ["1", "11", "21", "2"]
 
 
-async def test_invalid_block_size_is_rejected() -> None:
+async def test_id_sequence_rejects_an_invalid_block_size() -> None:
     for block in (0, -1):
         with pytest.raises(ValueError, match=f"block={block}: expected an integer "):
             IdSequence(Client("127.0.0.1:1"), "ids", block=block)
 
 
 @pytest.mark.parametrize("tasks", [5, 100])
-async def test_tasks_of_one_client_do_not_race(kv: Client, tasks: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_counter_adds_on_one_client_need_no_retries(
+    kv: Client, tasks: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     costs = Costs(monkeypatch, kv)
     sums = await asyncio.gather(*(Counter(kv, "visits").add() for _ in range(tasks)))
     assert sums == list(range(1, tasks + 1))
     assert costs.requests == {"Range": 1, "Txn": tasks}
 
 
-async def test_fast_client_does_not_starve_a_slow_one(
+async def test_fast_counter_client_does_not_starve_a_slow_one(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.primitives.counter.STARVATION_FRACTION", 0)
@@ -229,7 +233,7 @@ async def test_fast_client_does_not_starve_a_slow_one(
         await asyncio.wait({adding})
 
 
-async def test_async_functions_are_rejected_before_any_write(kv: Client) -> None:
+async def test_counter_change_rejects_async_functions_before_any_write(kv: Client) -> None:
     async def wrong(_: object) -> int:
         return 1
 

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.asyncio
 SECONDS = 30
 
 
-async def test_view_reports_joins_changes_and_leaves(kv: Client, connect: Connect) -> None:
+async def test_group_view_reports_joins_changes_and_leaves(kv: Client, connect: Connect) -> None:
     group = Group(kv, "workers")
     async with group.join("ada", data="4 cores") as ada, group.view() as view:
         assert [(member.id, member.data) for member in view.members] == [("ada", "4 cores")]
@@ -33,7 +33,7 @@ async def test_view_reports_joins_changes_and_leaves(kv: Client, connect: Connec
     assert len(await kv.range("groups/", prefix=True)) == 0
 
 
-async def test_member_rejoins_after_session_loss_or_key_deletion(kv: Client) -> None:
+async def test_group_member_rejoins_after_session_loss_or_key_deletion(kv: Client) -> None:
     group = Group(kv, "workers")
     async with group.join("ada", data="x") as ada, group.view() as view, view.changes() as changes:
         session = ada._registration.session
@@ -46,7 +46,7 @@ async def test_member_rejoins_after_session_loss_or_key_deletion(kv: Client) -> 
         await view.wait_for(lambda view: bool(view.members) and view.members[0].joined_at > joined_at, timeout=SECONDS)
 
 
-async def test_view_misses_no_change_after_compaction(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_group_view_misses_no_change_after_compaction(endpoint: str, namespace: str, connect: Connect) -> None:
     other = await connect()
     async with (
         FaultProxy(endpoint) as proxy,
@@ -65,7 +65,7 @@ async def test_view_misses_no_change_after_compaction(endpoint: str, namespace: 
 
 
 @pytest.mark.parametrize("moment", ["early", "late"])
-async def test_cancelled_join_leaves_nothing_behind(kv: Client, moment: Moment) -> None:
+async def test_cancelled_group_join_leaves_no_key_or_lease(kv: Client, moment: Moment) -> None:
     base = set(await kv.leases())
 
     def make() -> Coroutine[Any, Any, Membership]:
@@ -81,7 +81,7 @@ async def test_cancelled_join_leaves_nothing_behind(kv: Client, moment: Moment) 
     assert await at_every_await(make, check, moment=moment, unless_done=close) >= 2
 
 
-async def test_invalid_arguments_are_rejected(kv: Client) -> None:
+async def test_group_rejects_invalid_arguments(kv: Client) -> None:
     with pytest.raises(ValueError, match="group name 'a/b'"):
         Group(kv, "a/b")
     with pytest.raises(ValueError, match="member name 'a/b'"):

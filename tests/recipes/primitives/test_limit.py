@@ -63,14 +63,14 @@ async def allowed(limit: Limit, key: str, calls: int) -> int:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("calls", [1, 7])
-async def test_concurrent_clients_get_exactly_the_limit_per_key(connect: Connect, calls: int) -> None:
+async def test_limit_allows_exactly_its_quota_per_key_across_concurrent_clients(connect: Connect, calls: int) -> None:
     limits = [Limit(await connect(), "login", calls, per=DAY) for _ in range(3)]
     for key in ("ada", "\ud800", ""):
         assert sum(await asyncio.gather(*(limit.allow(key) for limit in limits * 5))) == calls
 
 
 @pytest.mark.asyncio
-async def test_a_window_starts_with_its_first_call(kv: Client, clock: SimpleNamespace) -> None:
+async def test_limit_window_starts_with_its_first_call(kv: Client, clock: SimpleNamespace) -> None:
     limit = Limit(kv, "login", 3, per=DAY)
     clock.now += DAY - 1
     assert await limit.allow("ada")
@@ -95,7 +95,7 @@ async def test_limits_of_one_name_share_counts_only_if_their_periods_are_equal(
 
 
 @pytest.mark.asyncio
-async def test_an_allowed_call_costs_one_request_and_repeated_rejections_none(
+async def test_limit_costs_one_request_per_allowed_call_and_caches_rejections(
     connect: Connect, requests: list[bytes]
 ) -> None:
     one, two = [Limit(await connect(), "login", 4, per=DAY) for _ in range(2)]
@@ -108,7 +108,7 @@ async def test_an_allowed_call_costs_one_request_and_repeated_rejections_none(
 
 
 @pytest.mark.asyncio
-async def test_the_store_has_only_expiring_hashes(kv: Client) -> None:
+async def test_limit_stores_only_hashed_keys_that_expire(kv: Client) -> None:
     limit = Limit(kv, "login", 3, per=DAY)
     await allowed(limit, "ada@example.com", 3)
     items = await kv.range("", prefix=True)
@@ -126,7 +126,7 @@ async def test_the_store_has_only_expiring_hashes(kv: Client) -> None:
 @pytest.mark.parametrize(
     ("before", "is_delivered", "between"), [(0, True, 2), (1, False, 0), (1, True, 0), (1, True, 2)]
 )
-async def test_a_call_whose_response_was_lost_counts_once(
+async def test_limit_counts_a_call_once_despite_a_lost_response(
     kv: Client, monkeypatch: pytest.MonkeyPatch, before: int, is_delivered: bool, between: int
 ) -> None:
     limit = Limit(kv, "login", 5, per=DAY)
@@ -144,7 +144,7 @@ async def test_a_call_whose_response_was_lost_counts_once(
 
 
 @pytest.mark.asyncio
-async def test_a_flood_of_keys_is_bounded_and_frees_no_key(
+async def test_limit_bounds_storage_under_a_key_flood_without_resetting_any_count(
     kv: Client, monkeypatch: pytest.MonkeyPatch, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(limit_module, "windows_max", lambda quota: 5)
@@ -164,7 +164,9 @@ async def test_a_flood_of_keys_is_bounded_and_frees_no_key(
 
 
 @pytest.mark.asyncio
-async def test_on_outage_decides_while_the_cluster_is_unreachable(caplog: pytest.LogCaptureFixture) -> None:
+async def test_limit_follows_its_on_outage_policy_while_the_cluster_is_unreachable(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async with Client(f"127.0.0.1:{refusing_port()}") as kv:
         with pytest.raises(ClientError):
             await Limit(kv, "login", 1, per=DAY, timeout=0.05).allow("ada")
@@ -173,9 +175,7 @@ async def test_on_outage_decides_while_the_cluster_is_unreachable(caplog: pytest
     assert caplog.text.count("limit 'open' cannot count calls, so it allows them") == 1
 
 
-def test_a_service_remembers_rejections_across_calls_of_limit(
-    endpoint: str, namespace: str, requests: list[bytes]
-) -> None:
+def test_service_limit_caches_rejections_across_calls(endpoint: str, namespace: str, requests: list[bytes]) -> None:
     svc = sync.Service("shop", endpoints=endpoint, namespace=namespace)
     with svc.client:
         assert [svc.limit("login", 2, per=DAY, timeout=30).allow(7) for _ in range(3)] == [True, True, False]
@@ -184,7 +184,7 @@ def test_a_service_remembers_rejections_across_calls_of_limit(
         assert not requests
 
 
-def test_bad_arguments() -> None:
+def test_service_limit_rejects_invalid_arguments() -> None:
     svc = sync.Service("shop")
     with pytest.raises(ValueError, match="calls=0"):
         svc.limit("login", 0, per=60)

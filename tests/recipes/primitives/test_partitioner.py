@@ -41,7 +41,7 @@ async def take(partitioner: Partitioner, count: int) -> list[Partition]:
     st.integers(1, 40),
     st.integers(1, 40),
 )
-def test_rebalance_is_even_complete_and_minimal(steps: list[set[str]], partitions: int, last: int) -> None:
+def test_partition_rebalance_is_even_complete_and_minimal(steps: list[set[str]], partitions: int, last: int) -> None:
     before = Assignment()
     for number, members in enumerate(steps):
         count = last if number == len(steps) - 1 else partitions
@@ -64,7 +64,7 @@ def test_rebalance_is_even_complete_and_minimal(steps: list[set[str]], partition
 
 
 @pytest.mark.parametrize("record", [b"", b"[]", b"{}", b'{"generation": 1, "members": {"a": 3}}'])
-def test_invalid_assignment_record_is_rejected(record: bytes) -> None:
+def test_invalid_partition_assignment_record_is_rejected(record: bytes) -> None:
     with pytest.raises(ValueError):
         Assignment.decode(record)
 
@@ -75,7 +75,7 @@ def test_members_without_partitions_do_not_change_the_assignment() -> None:
     assert dict(rebalance(before, ["newest", "new", "bob"], 2).members) == {"newest": (0,), "bob": (1,)}
 
 
-def test_record_of_an_earlier_release_is_rewritten_only_when_it_names_a_departed_member() -> None:
+def test_old_format_partition_assignment_is_rewritten_only_if_a_member_left() -> None:
     before = Assignment(7, {"ada": (0,), "idle": ()})
     assert rebalance(before, ["new", "idle", "ada"], 1) is before
     assert rebalance(before, ["new", "ada"], 1) == Assignment(8, {"ada": (0,)})
@@ -85,7 +85,7 @@ def test_record_of_an_earlier_release_is_rewritten_only_when_it_names_a_departed
 
 
 @pytest.mark.asyncio
-async def test_hand_over_waits_for_the_release(kv: Client, connect: Connect) -> None:
+async def test_partition_moves_to_a_new_member_only_after_its_release(kv: Client, connect: Connect) -> None:
     async with member(kv) as first:
         partitions = await take(first, 6)
         assert [partition.number for partition in sorted(partitions, key=lambda one: one.number)] == list(range(6))
@@ -132,7 +132,7 @@ async def test_lost_partition_is_reclaimed_only_after_its_release(kv: Client) ->
 
 
 @pytest.mark.asyncio
-async def test_a_partition_says_why_it_was_lost_also_after_its_release(kv: Client) -> None:
+async def test_lost_partition_reports_the_cause_even_after_its_release(kv: Client) -> None:
     async with member(kv, 1) as partitioner:
         partition = await partitioner.next(timeout=SECONDS)
         await kv.delete(partition.key)
@@ -143,7 +143,7 @@ async def test_a_partition_says_why_it_was_lost_also_after_its_release(kv: Clien
 
 
 @pytest.mark.asyncio
-async def test_a_member_whose_key_was_deleted_joins_again(kv: Client, connect: Connect) -> None:
+async def test_partitioner_member_rejoins_after_its_key_is_deleted(kv: Client, connect: Connect) -> None:
     async with member(kv, 2) as first, member(await connect(), 2) as second:
         running = [asyncio.ensure_future(each.run(until_revoked)) for each in (first, second)]
         await eventually(lambda: len(first.owned) == len(second.owned) == 1)
@@ -157,7 +157,7 @@ async def test_a_member_whose_key_was_deleted_joins_again(kv: Client, connect: C
 
 
 @pytest.mark.asyncio
-async def test_member_behind_the_standbys_is_not_involved_in_joins_and_leaves(
+async def test_partitioner_member_behind_the_standbys_gets_no_join_or_leave_events(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bystander_client = await connect()
@@ -179,7 +179,7 @@ async def test_member_behind_the_standbys_is_not_involved_in_joins_and_leaves(
 
 
 @pytest.mark.asyncio
-async def test_member_moves_up_to_standby_whichever_predecessors_leave(
+async def test_partitioner_member_becomes_standby_whichever_predecessors_leave(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rebalancing, "FALLBACK_SECONDS", 0.01)
@@ -198,7 +198,9 @@ async def test_member_moves_up_to_standby_whichever_predecessors_leave(
 
 
 @pytest.mark.asyncio
-async def test_only_the_front_of_the_queue_has_it_sorted(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_partitioner_leader_and_standbys_request_a_sorted_range(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     sorted_for: set[int] = set()
 
     def count_sorting(prefix: bytes, revision: int, limit: int) -> Get:
@@ -220,7 +222,7 @@ async def test_only_the_front_of_the_queue_has_it_sorted(kv: Client, monkeypatch
 
 
 @pytest.mark.asyncio
-async def test_deleted_assignment_is_written_again(kv: Client) -> None:
+async def test_partitioner_rewrites_a_deleted_assignment(kv: Client) -> None:
     async with member(kv, 1) as partitioner:
         await partitioner.next(timeout=SECONDS)
         await kv.delete(f"partitions/{NAME}/assignment")
@@ -228,7 +230,7 @@ async def test_deleted_assignment_is_written_again(kv: Client) -> None:
 
 
 @pytest.mark.asyncio
-async def test_conflicting_partition_count_is_rejected(kv: Client) -> None:
+async def test_partitioner_rejects_a_conflicting_partition_count(kv: Client) -> None:
     async with member(kv, 6):
         with pytest.raises(SizeConflictError, match="group 'billing' of partitions is in use with size 6, not 7"):
             await member(kv, 7).open()
@@ -240,7 +242,7 @@ async def test_conflicting_partition_count_is_rejected(kv: Client) -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("moment", ["early", "late"])
-async def test_cancelled_open_leaves_nothing_behind(kv: Client, moment: Moment) -> None:
+async def test_cancelled_partitioner_open_leaves_no_key_lease_or_watch(kv: Client, moment: Moment) -> None:
     base = set(await kv.leases())
 
     def make() -> Coroutine[Any, Any, Partitioner]:
@@ -261,7 +263,9 @@ async def test_cancelled_open_leaves_nothing_behind(kv: Client, moment: Moment) 
 
 
 @pytest.mark.asyncio
-async def test_rebalances_after_compaction_during_an_outage(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_partitioner_rebalances_after_compaction_during_an_outage(
+    endpoint: str, namespace: str, connect: Connect
+) -> None:
     async with (
         FaultProxy(endpoint) as proxy,
         Client(proxy.endpoint, namespace=namespace) as kv,
@@ -294,7 +298,7 @@ async def stop(*tasks: asyncio.Future[None]) -> None:
 
 
 @pytest.mark.asyncio
-async def test_run_cancels_work_that_does_not_drain(kv: Client, connect: Connect) -> None:
+async def test_partitioner_run_cancels_work_that_outlasts_the_drain_timeout(kv: Client, connect: Connect) -> None:
     cancelled = []
 
     async def stubborn(partition: Partition) -> None:
@@ -315,7 +319,7 @@ async def test_run_cancels_work_that_does_not_drain(kv: Client, connect: Connect
 
 
 @pytest.mark.asyncio
-async def test_run_raises_what_the_work_raises(kv: Client) -> None:
+async def test_partitioner_run_propagates_the_handlers_exception(kv: Client) -> None:
     async def fail(partition: Partition) -> None:
         if partition.number == 1:
             raise ZeroDivisionError
@@ -384,7 +388,7 @@ async def test_partition_never_has_two_owners(kv: Client, connect: Connect) -> N
 
 
 @pytest.mark.asyncio
-async def test_stop_lets_running_work_finish(kv: Client) -> None:
+async def test_partitioner_stop_lets_running_work_finish(kv: Client) -> None:
     working = asyncio.Semaphore(0)
     finished = []
 
@@ -405,7 +409,7 @@ async def test_stop_lets_running_work_finish(kv: Client) -> None:
 
 
 @pytest.mark.asyncio
-async def test_open_honours_its_timeout_during_an_outage(endpoint: str, namespace: str) -> None:
+async def test_partitioner_open_honours_its_timeout_during_an_outage(endpoint: str, namespace: str) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=0.2) as kv:
         proxy.cut()
         with pytest.raises(TimeoutError, match=r"group 'billing' was not joined in 0\.5 s"):

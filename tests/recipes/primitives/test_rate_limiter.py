@@ -32,7 +32,7 @@ LIMIT = 100.0
 
 
 @given(st.lists(st.floats(0, LIMIT), min_size=1, max_size=20))
-def test_fair_shares_sum_to_the_limit_and_each_has_a_minimum(demands: list[float]) -> None:
+def test_rate_limiter_shares_sum_to_the_limit_and_each_has_a_minimum(demands: list[float]) -> None:
     named = {str(number): demand for number, demand in enumerate(demands)}
     shares = {name: fair_share(LIMIT, named, name) for name in named}
     assert sum(shares.values()) == pytest.approx(LIMIT)
@@ -47,7 +47,7 @@ def test_fair_shares_sum_to_the_limit_and_each_has_a_minimum(demands: list[float
     st.lists(st.tuples(st.floats(0, 1), st.integers(0, 4), st.none() | st.floats(0, LIMIT)), max_size=20),
     st.lists(st.floats(0, SETTLE_SECONDS * 0.99), min_size=5, max_size=5),
 )
-def test_the_limit_holds_while_shares_change(
+def test_rate_limiter_shares_never_exceed_the_limit_while_they_change(
     changes: list[tuple[float, int, float | None]], delays: list[float]
 ) -> None:
     """Each of five processes hears of a change after a delay of its own; one that leaves stops first."""
@@ -84,7 +84,7 @@ def test_token_bucket_never_exceeds_rate_plus_burst(rate: float, pauses: list[fl
         assert bucket.missing_seconds(1, 3) > 0
 
 
-def test_cost_above_the_burst_becomes_token_debt() -> None:
+def test_token_bucket_turns_a_cost_above_the_burst_into_debt() -> None:
     bucket = TokenBucket(0.0)
     bucket.refill(0.0, 10, 2)
     bucket.refill(1.0, 10, 2)
@@ -92,7 +92,7 @@ def test_cost_above_the_burst_becomes_token_debt() -> None:
     assert bucket.missing_seconds(1, 2) == pytest.approx(1.1)
 
 
-def test_demand_is_stable_under_fluctuating_load() -> None:
+def test_rate_limiter_demand_is_stable_under_fluctuating_load() -> None:
     demand = Demand(LIMIT)
     assert demand.is_idle
     told = []
@@ -110,7 +110,7 @@ def test_demand_is_stable_under_fluctuating_load() -> None:
 
 
 @pytest.mark.asyncio
-async def test_several_processes_keep_one_limit(connect: Connect) -> None:
+async def test_rate_limiters_on_several_clients_stay_within_one_shared_rate(connect: Connect) -> None:
     limiters = [RateLimiter(await connect(), "api", 100) for _ in range(3)]
     began = now()
     calls = 0
@@ -128,7 +128,7 @@ async def test_several_processes_keep_one_limit(connect: Connect) -> None:
 
 
 @pytest.mark.asyncio
-async def test_idle_share_moves_to_busy_processes_and_back(kv: Client, connect: Connect) -> None:
+async def test_rate_limiter_moves_an_idle_share_to_busy_processes_and_back(kv: Client, connect: Connect) -> None:
     async def work(limiter: RateLimiter) -> None:
         while True:
             await limiter.acquire()
@@ -151,7 +151,7 @@ async def test_idle_share_moves_to_busy_processes_and_back(kv: Client, connect: 
 
 
 @pytest.mark.asyncio
-async def test_exhausted_limit_times_out_and_closed_limiter_raises(kv: Client) -> None:
+async def test_rate_limiter_times_out_when_exhausted_and_raises_when_closed(kv: Client) -> None:
     async with RateLimiter(kv, "api", 0.001) as limiter:
         await limiter.acquire()
         assert not await limiter.try_acquire()
@@ -167,7 +167,7 @@ async def test_exhausted_limit_times_out_and_closed_limiter_raises(kv: Client) -
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_limiter_keeps_its_share_during_an_outage() -> None:
+async def test_rate_limiter_keeps_its_share_during_an_outage() -> None:
     with EmbeddedNode() as node:
         async with Client(node.endpoint, timeout=SECONDS) as kv:
             limiter = await RateLimiter(kv, "api", 100, ttl=2).open()
@@ -182,7 +182,7 @@ async def test_limiter_keeps_its_share_during_an_outage() -> None:
 
 
 @pytest.mark.asyncio
-async def test_limiter_keeps_working_after_its_client_closes(
+async def test_rate_limiter_keeps_working_after_its_client_closes(
     endpoint: str, namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     kv = Client(endpoint, namespace=namespace, timeout=SECONDS)
@@ -224,7 +224,7 @@ for child in children:
 
 @pytest.mark.asyncio
 @needs_fork
-async def test_forked_children_count_as_processes(endpoint: str, namespace: str) -> None:
+async def test_rate_limiter_gives_each_forked_child_its_own_share(endpoint: str, namespace: str) -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", FORKING, endpoint, namespace, stdout=asyncio.subprocess.PIPE
     )
@@ -234,7 +234,7 @@ async def test_forked_children_count_as_processes(endpoint: str, namespace: str)
 
 
 @pytest.mark.asyncio
-async def test_invalid_arguments_are_rejected(kv: Client) -> None:
+async def test_rate_limiter_rejects_invalid_arguments(kv: Client) -> None:
     with pytest.raises(ValueError, match="rate=0"):
         RateLimiter(kv, "api", 0)
     with pytest.raises(ValueError, match="limit name 'a/b'"):
@@ -243,7 +243,7 @@ async def test_invalid_arguments_are_rejected(kv: Client) -> None:
         await RateLimiter(kv, "api", 1).acquire(0)
 
 
-def test_idle_time_refills_at_the_share_then_active() -> None:
+def test_token_bucket_refills_idle_time_at_the_share_that_applied_then() -> None:
     settled, bucket = SettledShare(0.0), TokenBucket(0.0)
     settled.update(1.0, 2.0)
     for moment, share in settled.steps(1.0 + SETTLE_SECONDS + 3):
@@ -251,7 +251,7 @@ def test_idle_time_refills_at_the_share_then_active() -> None:
     assert sum(bucket.take(1, 100) for _ in range(100)) == 1 + 6
 
 
-def test_saved_tokens_shrink_with_the_share() -> None:
+def test_token_bucket_drops_saved_tokens_when_its_burst_shrinks() -> None:
     bucket = TokenBucket(0.0)
     bucket.refill(0.0, 100, 20)
     bucket.refill(1.0, 100, 20)
@@ -260,14 +260,16 @@ def test_saved_tokens_shrink_with_the_share() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_low_rate_allows_one_call_soon_after_joining(kv: Client) -> None:
+async def test_rate_limiter_with_a_low_rate_allows_one_call_soon_after_joining(kv: Client) -> None:
     async with RateLimiter(kv, "alerts", 5 / 86_400, burst=5) as limiter:
         await eventually(limiter.try_acquire)
         assert not await limiter.try_acquire()
 
 
 @pytest.mark.asyncio
-async def test_while_processes_disagree_the_lowest_rate_applies(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_rate_limiters_with_conflicting_rates_use_the_lowest_and_warn(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     async with RateLimiter(kv, "api", 100) as fast:
         async with RateLimiter(kv, "api", 2) as slow:
             await eventually(lambda: (fast.share, slow.share) == pytest.approx((1, 1)))
@@ -279,7 +281,7 @@ async def test_while_processes_disagree_the_lowest_rate_applies(kv: Client, capl
 
 
 @pytest.mark.asyncio
-async def test_the_rate_changes_while_calls_wait(
+async def test_rate_limiter_set_rate_applies_to_waiting_calls(
     kv: Client, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.primitives.rate_limiter.rate_limiter.RATE_CHANGE_SECONDS", 3600)

@@ -22,7 +22,7 @@ async def numbers(kv: Client, *keys: str) -> list[int]:
     return [int(item.text) for key in keys if (item := await kv.get(key)) is not None]
 
 
-async def test_transaction_reads_its_own_writes(kv: Client) -> None:
+async def test_stm_transaction_reads_its_own_writes(kv: Client) -> None:
     await kv.put("a", "1")
     await kv.put("gone", "x")
 
@@ -39,7 +39,7 @@ async def test_transaction_reads_its_own_writes(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("isolation", ["serializable-snapshot", "serializable", "repeatable-reads"])
-async def test_concurrent_transfers_preserve_the_total(kv: Client, connect: Connect, isolation: Isolation) -> None:
+async def test_concurrent_stm_transfers_preserve_the_total(kv: Client, connect: Connect, isolation: Isolation) -> None:
     accounts = ["a", "b", "c"]
     for account in accounts:
         await kv.put(account, "100")
@@ -69,7 +69,7 @@ async def test_concurrent_transfers_preserve_the_total(kv: Client, connect: Conn
 
 
 @pytest.mark.parametrize("isolation", get_args(Isolation))
-async def test_each_isolation_level_detects_its_conflicts(kv: Client, isolation: Isolation) -> None:
+async def test_each_stm_isolation_level_detects_its_conflicts(kv: Client, isolation: Isolation) -> None:
     await kv.put("read", "0")
     runs = 0
 
@@ -93,7 +93,7 @@ async def test_each_isolation_level_detects_its_conflicts(kv: Client, isolation:
     assert runs == (2 if isolation in SNAPSHOTS else 1)
 
 
-async def test_retry_reuses_the_prefetched_read_set(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stm_retry_reuses_the_prefetched_read_set(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     reads = 0
     read = Transaction._read
 
@@ -120,7 +120,7 @@ async def test_retry_reuses_the_prefetched_read_set(kv: Client, monkeypatch: pyt
     assert item.text == "new"
 
 
-async def test_compacted_read_restarts_the_transaction(kv: Client) -> None:
+async def test_stm_restarts_a_transaction_whose_read_revision_was_compacted(kv: Client) -> None:
     await kv.put("a", "1")
     runs = 0
 
@@ -137,7 +137,9 @@ async def test_compacted_read_restarts_the_transaction(kv: Client) -> None:
     assert runs == 2
 
 
-async def test_lost_commit_response_raises_outcome_unknown(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_stm_raises_outcome_unknown_after_a_lost_commit_response(
+    endpoint: str, namespace: str, connect: Connect
+) -> None:
     observer = await connect()
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace) as kv:
 
@@ -154,7 +156,9 @@ async def test_lost_commit_response_raises_outcome_unknown(endpoint: str, namesp
             await running
 
 
-async def test_timeout_covers_conflicts_and_a_hung_function(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stm_timeout_covers_conflict_retries_and_a_hung_function(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def disturbed(tx: Transaction) -> None:
         await tx.get("a")
         await kv.put("a", "x")
@@ -174,7 +178,7 @@ async def test_timeout_covers_conflicts_and_a_hung_function(kv: Client, monkeypa
     assert await kv.get("b") is None
 
 
-async def test_too_many_operations_and_invalid_arguments_are_rejected(kv: Client) -> None:
+async def test_stm_rejects_too_many_operations_and_invalid_arguments(kv: Client) -> None:
     async def many(tx: Transaction, count: int) -> None:
         for number in range(count):
             tx.put(f"k/{number}", "")

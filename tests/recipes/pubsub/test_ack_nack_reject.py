@@ -17,7 +17,7 @@ KINDS = ("queue", "pool", "group")
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("kind", KINDS)
-async def test_jobs_are_settled_alike(kv: Client, kind: str) -> None:
+async def test_ack_nack_and_reject_work_alike_for_queues_pools_and_topics(kv: Client, kind: str) -> None:
     owner: Any
     if kind == "queue":
         owner = letters = Queue(kv, "mail", max_tries=2)
@@ -42,7 +42,7 @@ async def test_jobs_are_settled_alike(kv: Client, kind: str) -> None:
 
 
 @pytest.mark.asyncio
-async def test_released_names_still_work(kv: Client) -> None:
+async def test_delivery_still_accepts_the_older_names_done_failed_and_reason(kv: Client) -> None:
     topic = Topic(kv, "mail")
     async with asyncio.timeout(SECONDS), topic.consume("send", shards=1, tries=2, retry_delay=0) as member:
         await topic.publish("good")
@@ -61,7 +61,7 @@ async def test_released_names_still_work(kv: Client) -> None:
 
 
 @pytest.mark.asyncio
-async def test_max_tries_and_its_alias_must_agree(kv: Client) -> None:
+async def test_consume_rejects_conflicting_max_tries_and_tries(kv: Client) -> None:
     topic = Topic(kv, "mail")
     assert topic.consume("send").max_tries == 5
     assert topic.consume("send", max_tries=3, tries=3).max_tries == 3
@@ -72,7 +72,7 @@ async def test_max_tries_and_its_alias_must_agree(kv: Client) -> None:
         topic.consume("send", max_tries=0)
 
 
-def test_the_blocking_api_has_both_vocabularies(endpoint: str, namespace: str) -> None:
+def test_sync_delivery_accepts_ack_and_nack_and_their_older_aliases(endpoint: str, namespace: str) -> None:
     with (
         sync.Client(endpoint, namespace=namespace, timeout=SECONDS) as kv,
         (topic := sync.Topic(kv, "mail")).consume("send", shards=1, max_tries=3, retry_delay=0) as member,
@@ -88,7 +88,7 @@ def test_the_blocking_api_has_both_vocabularies(endpoint: str, namespace: str) -
 
 
 @pytest.mark.parametrize("command", [queue_commands()[-1], topic_commands()[-1]], ids=["work", "consume"])
-def test_kvctl_accepts_both_spellings(command: Any) -> None:
+def test_kvctl_accepts_tries_as_an_alias_of_max_tries(command: Any) -> None:
     def parsed(*words: str) -> int:
         flags = FlagSet(command.flags)
         flags.parse(words)

@@ -51,7 +51,7 @@ async def take(consumer: GroupSubscriber, count: int) -> list[str]:
     return texts
 
 
-async def test_group_delivers_every_message_once(kv: Client) -> None:
+async def test_consumer_group_delivers_every_message_once(kv: Client) -> None:
     topic = Topic(kv, "orders")
     for number in range(20):
         await topic.publish(f'{{"id": {number}}}')
@@ -66,7 +66,7 @@ async def test_group_delivers_every_message_once(kv: Client) -> None:
     assert not await kv.range("partitions/orders@billing/members/", prefix=True)
 
 
-async def test_members_share_the_messages_and_each_key_keeps_its_order(kv: Client, connect: Connect) -> None:
+async def test_consumer_group_members_share_messages_and_keep_per_key_order(kv: Client, connect: Connect) -> None:
     topic = Topic(kv, "orders")
     seen: list[tuple[str, str]] = []
     everything = asyncio.Event()
@@ -176,7 +176,7 @@ async def test_retried_dead_letters_go_only_to_their_group(kv: Client, connect: 
     assert not await kv.range("topics.revived/", prefix=True)
 
 
-async def test_retried_dead_letters_wait_for_a_member(kv: Client) -> None:
+async def test_retried_dead_letters_are_delivered_when_a_group_member_joins(kv: Client) -> None:
     topic = Topic(kv, "orders")
     for number in range(REVIVED_MAX + 50):
         await topic.publish(str(number))
@@ -189,7 +189,7 @@ async def test_retried_dead_letters_wait_for_a_member(kv: Client) -> None:
     assert not await kv.range("topics.revived/", prefix=True)
 
 
-async def test_dead_letters_expire_after_keep(kv: Client) -> None:
+async def test_consumer_group_dead_letters_expire_after_the_keep_period(kv: Client) -> None:
     topic = Topic(kv, "orders")
     await topic.publish("a")
     async with topic.consume("billing", tries=1, keep=1) as consumer, kv.watch("topics.dead/", prefix=True) as events:
@@ -236,7 +236,7 @@ async def test_slow_message_neither_blocks_others_nor_causes_their_redelivery(kv
             await consumer.next(timeout=0.1)
 
 
-async def test_message_blocks_only_later_messages_with_its_key(kv: Client) -> None:
+async def test_unacked_message_blocks_only_later_messages_with_its_key(kv: Client) -> None:
     topic = Topic(kv, "orders")
     for text in ("a0", "a1", "b0"):
         await topic.publish(text, key=text[0])
@@ -248,7 +248,7 @@ async def test_message_blocks_only_later_messages_with_its_key(kv: Client) -> No
 
 
 @not_through_proxy("numbers watches itself, which the last release did not know")
-async def test_shares_a_group_with_members_of_the_previous_release(
+async def test_consumer_group_loses_nothing_with_members_of_the_previous_release(
     kv: Client, endpoint: str, namespace: str, released_code: Path
 ) -> None:
     """What a new member handled out of order comes again from an old one; nothing is lost, in either direction."""
@@ -307,7 +307,7 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
-async def test_new_member_resumes_at_the_committed_offset(kv: Client) -> None:
+async def test_new_group_member_resumes_at_the_committed_offset(kv: Client) -> None:
     topic = Topic(kv, "orders")
     await topic.publish_many(["0", "1"], key="same")
     await topic.publish("2", key="same")
@@ -325,7 +325,7 @@ async def test_new_member_resumes_at_the_committed_offset(kv: Client) -> None:
         await topic.consume("billing", shards=3).open()
 
 
-async def test_group_without_replay_skips_earlier_messages(kv: Client) -> None:
+async def test_consumer_group_without_replay_skips_earlier_messages(kv: Client) -> None:
     topic = Topic(kv, "orders")
     await topic.publish("before")
     async with topic.consume("audit", replay=False) as consumer:
@@ -347,7 +347,9 @@ async def test_trimmed_unhandled_messages_are_reported_as_gap(kv: Client, caplog
     assert "were trimmed before they were handled" in caplog.text
 
 
-async def test_outages_lose_nothing(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_consumer_group_loses_no_message_when_connections_drop(
+    endpoint: str, namespace: str, connect: Connect
+) -> None:
     topic = Topic(await connect(), "orders")
     seen: list[str] = []
     async with (
@@ -365,7 +367,7 @@ async def test_outages_lose_nothing(endpoint: str, namespace: str, connect: Conn
     assert seen == [str(number) for number in range(20)]
 
 
-async def test_run_survives_failures_and_outages_and_drains_on_cancel(
+async def test_consumer_group_run_survives_failures_and_outages_and_drains_on_cancel(
     endpoint: str, namespace: str, kv: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     topic = Topic(kv, "orders")
@@ -418,7 +420,9 @@ async def test_run_survives_failures_and_outages_and_drains_on_cancel(
             await consumer.next(timeout=0.5)
 
 
-async def test_close_does_not_block_during_an_outage(endpoint: str, namespace: str, kv: Client) -> None:
+async def test_group_member_and_partitioner_close_do_not_block_during_an_outage(
+    endpoint: str, namespace: str, kv: Client
+) -> None:
     await Topic(kv, "orders").publish("0")
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=SECONDS) as cut_off:
         group = await Topic(cut_off, "orders").consume("billing", shards=1, ttl=600).open()
@@ -437,7 +441,9 @@ async def test_close_does_not_block_during_an_outage(endpoint: str, namespace: s
                 await asyncio.sleep(0.05)
 
 
-async def test_random_member_churn_loses_nothing_and_keeps_key_order(endpoint: str, namespace: str, kv: Client) -> None:
+async def test_consumer_group_loses_nothing_and_keeps_key_order_under_member_churn(
+    endpoint: str, namespace: str, kv: Client
+) -> None:
     wanted = [f"{customer}{number}" for number in range(15) for customer in "abcd"]
     handled: list[str] = []
     settled: list[str] = []
@@ -520,7 +526,7 @@ async def test_expired_messages_are_reported_as_gap(kv: Client, monkeypatch: pyt
             await kv.revoke_lease(lease)
 
 
-async def test_keep_messages_retains_the_newest(kv: Client) -> None:
+async def test_topic_keep_messages_retains_only_the_newest(kv: Client) -> None:
     topic = Topic(kv, "orders", keep_messages=20)
     for number in range(50):
         await topic.publish(str(number))
@@ -532,7 +538,7 @@ async def test_keep_messages_retains_the_newest(kv: Client) -> None:
     assert len(await topic.messages()) < 100
 
 
-async def test_invalid_arguments_are_rejected(kv: Client) -> None:
+async def test_topic_and_consumer_group_reject_invalid_arguments(kv: Client) -> None:
     topic = Topic(kv, "orders")
     with pytest.raises(ValueError, match="1048577 bytes to topic 'orders': the limit is 1048576"):
         await topic.publish("x" * (1024 * 1024 + 1))
@@ -546,7 +552,7 @@ async def test_invalid_arguments_are_rejected(kv: Client) -> None:
         await topic.consume("billing").next()
 
 
-async def test_shards_cover_every_id_once() -> None:
+async def test_topic_shard_ranges_cover_every_message_id_once() -> None:
     keys = TopicKeys("t")
     for shards in (1, 3, 7, 16):
         spans = [keys.span(shard, shards) for shard in range(shards)]

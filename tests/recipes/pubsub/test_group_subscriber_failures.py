@@ -47,7 +47,7 @@ async def is_waited_for(kv: Client) -> bool:
 
 
 @pytest.mark.parametrize("drain", [600, 0.05])
-async def test_a_shard_moves_when_its_handlers_have_ended(
+async def test_shard_moves_to_another_member_only_after_its_handlers_end(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch, drain: float
 ) -> None:
     monkeypatch.setattr(groupsubscriber_module, "DRAIN_SECONDS", 0.0)  # only what ``run`` says counts
@@ -83,7 +83,7 @@ async def test_a_shard_moves_when_its_handlers_have_ended(
 
 
 @pytest.mark.parametrize("cause", ["stop", "rebalance"])
-async def test_a_blocking_handler_that_outlasts_the_drain_period_counts(
+async def test_message_is_acked_when_its_blocking_handler_outlasts_the_drain_timeout(
     kv: Client, endpoint: str, namespace: str, caplog: pytest.LogCaptureFixture, cause: str
 ) -> None:
     topic = Topic(kv, "orders")
@@ -111,7 +111,7 @@ async def test_a_blocking_handler_that_outlasts_the_drain_period_counts(
         await running
 
 
-async def test_members_rebalance_without_a_leader_that_does_not_react(
+async def test_partitioner_members_rebalance_despite_an_unresponsive_leader(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rebalancing, "FALLBACK_SECONDS", 0.05)
@@ -130,7 +130,7 @@ async def test_members_rebalance_without_a_leader_that_does_not_react(
 # running again
 
 
-async def test_a_member_runs_again_after_stop(kv: Client) -> None:
+async def test_consumer_group_member_can_run_again_after_stop(kv: Client) -> None:
     topic = Topic(kv, "orders")
     member = topic.consume("billing", shards=2)
     handled = []
@@ -214,7 +214,7 @@ async def test_only_the_message_that_kills_its_process_is_dead_lettered(
     assert [letter.message.text for letter in await survivor.dead_letters()] == ["poison"]
 
 
-async def test_a_suspect_waits_for_the_other_workers_of_its_process(kv: Client) -> None:
+async def test_crash_suspect_message_waits_for_other_handlers_in_its_process(kv: Client) -> None:
     topic, queue = Topic(kv, "orders"), Queue(kv, "mail")
     await topic.publish("suspect")
     await kv.put("topics.groups/orders/billing/shards/0000", '{"offset": 0, "tries": {}, "owner": 3}')
@@ -252,7 +252,7 @@ class UnprintableError(Exception):
     __str__ = __repr__
 
 
-async def test_a_reason_that_cannot_be_printed_is_an_ordinary_failure(kv: Client) -> None:
+async def test_delivery_with_an_unprintable_error_is_dead_lettered_normally(kv: Client) -> None:
     topic = Topic(kv, "orders")
     for text in ("raises", "passes the error", "good"):
         await topic.publish(text, key="same")
@@ -268,7 +268,9 @@ async def test_a_reason_that_cannot_be_printed_is_an_ordinary_failure(kv: Client
 
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", [GenuineEtcd, NodeProcess])
-async def test_a_dead_letter_beyond_the_servers_size_limit_stops_nothing(kind: type[ServerProcess]) -> None:
+async def test_message_near_the_server_size_limit_is_dead_lettered_despite_a_long_error(
+    kind: type[ServerProcess],
+) -> None:
     values = [bytes([200]) * 15_000, b"x" * 19_000]
     with kind(args=["--unsafe-no-fsync", "--max-request-bytes", "20000"]) as server:
         async with Client(server.endpoint, timeout=SECONDS) as kv:
@@ -285,7 +287,7 @@ async def test_a_dead_letter_beyond_the_servers_size_limit_stops_nothing(kind: t
 
 
 @pytest.mark.parametrize("history", ["kept", "compacted"])
-async def test_a_publish_is_not_repeated_after_its_message_was_trimmed(
+async def test_publish_with_a_lost_response_is_not_repeated_after_a_trim(
     kv: Client, endpoint: str, namespace: str, history: str
 ) -> None:
     other = Topic(kv, "orders")

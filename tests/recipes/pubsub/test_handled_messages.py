@@ -16,7 +16,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.asyncio
 
 
-async def test_publisher_is_silent_until_a_group_handles_its_backlog(
+async def test_publisher_does_not_poll_a_backlog_and_trims_it_once_a_group_handles_it(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handled_messages, "HANDLED_BYTES_MAX", 1)

@@ -94,7 +94,7 @@ async def test_stopped_subscription_deletes_only_its_own_keys(kv: Client) -> Non
 
 @pytest.mark.parametrize("key", ["leader/", "members/", "claims/"])
 @pytest.mark.parametrize("arrival", ["before the stop", "after the stop"])
-async def test_write_without_a_response_leaves_no_key(
+async def test_stopped_subscription_leaves_no_key_of_a_write_with_a_lost_response(
     kv: Client, monkeypatch: pytest.MonkeyPatch, key: str, arrival: str
 ) -> None:
     tasks: list[asyncio.Task[None]] = []
@@ -116,7 +116,9 @@ async def test_write_without_a_response_leaves_no_key(
         host.shared_session.current.check()
 
 
-async def test_keys_are_deleted_after_an_outage_during_the_stop(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_subscription_stopped_during_an_outage_deletes_its_keys_afterwards(
+    kv: Client, endpoint: str, namespace: str
+) -> None:
     async with (
         FaultProxy(endpoint) as proxy,
         Client(proxy.endpoint, namespace=namespace, timeout=1) as client,
@@ -180,7 +182,7 @@ async def test_revoked_access_costs_no_other_subscription_its_claims() -> None:
             assert lease.lease_id not in denied_leases
 
 
-async def test_subscriptions_share_the_slots_and_an_idle_one_holds_none(kv: Client) -> None:
+async def test_subscriptions_share_concurrency_slots_and_an_idle_one_holds_none(kv: Client) -> None:
     running: list[Delivery] = []
     overlaps: list[int] = []
 
@@ -227,7 +229,7 @@ async def test_draining_member_hands_over_each_shard_when_its_handlers_end(kv: C
     assert by_first == ["running"]
 
 
-async def test_run_that_starts_during_a_drain_joins_again(kv: Client) -> None:
+async def test_group_member_run_started_during_a_drain_rejoins_the_group(kv: Client) -> None:
     topic = Topic(kv, "orders")
     member = topic.consume("billing", shards=2, ttl=TTL)
     started = asyncio.Event()

@@ -15,5 +15,5 @@ RESTORED = 10**13
     ("last", "offset", "expected"),
     [(200, 150, 25), (RESTORED + 40, RESTORED + 10, 30), (RESTORED + 40, RESTORED + 40, 0), (RESTORED + 40, 100, 50)],
 )
-def test_the_estimate_ignores_revisions_skipped_by_a_restore(last: int, offset: int, expected: int) -> None:
+def test_lost_message_estimate_ignores_revisions_skipped_by_a_restore(last: int, offset: int, expected: int) -> None:
     assert _estimate_after(Mock(create_revision=101, mod_revision=last, version=50), offset) == expected

@@ -76,7 +76,7 @@ class Group:
         self.record = json.dumps({"offset": offset, "tries": tries}).encode()
 
 
-def test_slow_message_blocks_only_its_key() -> None:
+def test_shard_backlog_blocks_only_the_key_of_a_slow_message() -> None:
     group = Group([[message(offset, key=offset % 3)] for offset in range(1, 10)])
     slow = group.take()
     assert slow is not None
@@ -92,7 +92,7 @@ def test_slow_message_blocks_only_its_key() -> None:
     assert ShardProgress.decode(group.record).left == [1, 4, 7]
 
 
-def test_partly_handled_batch_is_redelivered_whole() -> None:
+def test_partly_handled_message_batch_is_redelivered_whole() -> None:
     group = Group([[message(5, place=0), message(5, place=1)], [message(9)]])
     first = group.take()
     assert first is not None
@@ -102,7 +102,7 @@ def test_partly_handled_batch_is_redelivered_whole() -> None:
     assert group.take() == first
 
 
-def test_progress_record_is_compatible_with_the_first_release() -> None:
+def test_shard_progress_record_is_compatible_with_the_first_release() -> None:
     assert ShardProgress.decode(b'{"offset": 7, "tries": {"x": 2}, "owner": 3}') == ShardProgress(
         7, [], 7, {"x": 2}, 3, ahead=1
     )
@@ -114,13 +114,13 @@ def test_progress_record_is_compatible_with_the_first_release() -> None:
 
 
 @pytest.mark.parametrize("far", ["", "gA==", "AYA=", "?", 5])
-def test_an_invalid_far_field_is_rejected(far: object) -> None:
+def test_shard_progress_decode_rejects_an_invalid_far_field(far: object) -> None:
     with pytest.raises(ValueError):
         ShardProgress.decode(json.dumps({"offset": 1, "tries": {}, "far": far}).encode())
 
 
 @pytest.mark.parametrize("spread", [1, 2, 30, 1000, SPAN_MAX // LEFT_MAX - 1])
-def test_pending_offsets_fit_in_four_kibibytes(spread: int) -> None:
+def test_shard_progress_encodes_pending_offsets_in_four_kibibytes(spread: int) -> None:
     rng = random.Random(spread)
     for _ in range(5):
         left = sorted(rng.sample(range(8, 8 + spread * LEFT_MAX + 1), LEFT_MAX))
@@ -141,12 +141,12 @@ WIDE_RECORDS = [
 
 
 @pytest.mark.parametrize("progress", WIDE_RECORDS)
-def test_a_record_spans_any_number_of_revisions(progress: ShardProgress) -> None:
+def test_shard_progress_round_trips_offsets_that_span_huge_revision_gaps(progress: ShardProgress) -> None:
     assert len(progress.encode()) <= 4096
     assert ShardProgress.decode(progress.encode()) == progress
 
 
-def test_the_previous_release_skips_no_pending_message_of_a_wide_record() -> None:
+def test_previous_release_skips_no_pending_message_of_wide_shard_progress() -> None:
     program = (
         "import json, sys\n"
         "from recipes.pubsub.consumer_group.offsets import ShardProgress\n"
@@ -158,7 +158,7 @@ def test_the_previous_release_skips_no_pending_message_of_a_wide_record() -> Non
     assert output.split() == ["False"] * len(WIDE_RECORDS)
 
 
-def test_a_retry_from_before_a_restore_blocks_no_later_message() -> None:
+def test_retried_message_from_before_a_restore_blocks_no_later_message() -> None:
     old = message(5, key=1)
     handled = message(RESTORED, key=2)
     slow = message(RESTORED + 1, key=3)
@@ -172,7 +172,7 @@ def test_a_retry_from_before_a_restore_blocks_no_later_message() -> None:
     assert list(iter(group.take, None)) == [old, slow]
 
 
-def test_a_shard_waits_when_the_record_could_not_hold_more() -> None:
+def test_shard_pauses_delivery_at_the_limit_of_pending_offsets() -> None:
     many = Group([[message(offset, key=offset)] for offset in range(1, LEFT_MAX + 10)])
     in_flight = list(iter(many.take, None))
     assert len(in_flight) == LEFT_MAX
@@ -193,7 +193,7 @@ def test_a_shard_does_not_wait_for_a_deleted_message_from_before_a_restore() -> 
     assert ShardProgress.decode(group.record).left == [new.offset]
 
 
-def test_a_shard_waits_when_everything_fails() -> None:
+def test_shard_pauses_delivery_at_the_limit_of_failing_messages() -> None:
     group = Group([[message(offset, key=offset)] for offset in range(1, 1000)])
     failed = []
     while (found := group.take()) is not None:
@@ -206,7 +206,7 @@ def test_a_shard_waits_when_everything_fails() -> None:
 
 @pytest.mark.parametrize("poisonous", [1, 5, 84])
 @pytest.mark.parametrize("shape", ["one key", "many keys"])
-def test_poison_message_is_isolated_among_those_in_flight(poisonous: int, shape: str) -> None:
+def test_only_the_poison_message_among_those_in_flight_is_dead_lettered(poisonous: int, shape: str) -> None:
     """Handlers take eight at a time, settle them in any order, and die of one message."""
     rng = random.Random(poisonous)
     group = Group([[message(offset, key=offset if shape == "many keys" else 0)] for offset in range(1, 200)])
@@ -245,7 +245,7 @@ def test_revived_message_is_redelivered_after_a_rebalance() -> None:
     assert group.take() is None
 
 
-def test_revived_poison_message_alone_is_dead_lettered_again() -> None:
+def test_revived_poison_message_runs_alone_and_is_dead_lettered_again() -> None:
     poison = message(2, key=2)
     group = Group([[message(offset, key=offset)] for offset in range(5, 50)])
     group.revived.append(poison)
@@ -272,7 +272,7 @@ def test_revived_poison_message_alone_is_dead_lettered_again() -> None:
 
 @pytest.mark.parametrize("seed", range(60))
 @pytest.mark.slow
-def test_member_churn_loses_nothing_and_keeps_key_order(seed: int) -> None:
+def test_shard_backlog_loses_nothing_and_keeps_key_order_under_member_churn(seed: int) -> None:
     rng = random.Random(seed)
     offset = 0
     revisions = []

@@ -68,7 +68,7 @@ async def join_and_leave(kv: Client, group: str, *, shards: int = 3, replay: boo
 # limits
 
 
-async def test_keep_bytes_bounds_what_all_publishers_store(kv: Client, connect: Connect) -> None:
+async def test_topic_keep_bytes_bounds_the_total_size_across_publishers(kv: Client, connect: Connect) -> None:
     await Topic(kv, "orders").publish_many([b"old" * 1000] * 10)  # by a publisher without the limit
     topics = [Topic(client, "orders", keep_bytes=20_000) for client in (kv, await connect())]
     values = [bytes([number]) * (100 + number % 5 * 100) for number in range(150)]
@@ -80,7 +80,7 @@ async def test_keep_bytes_bounds_what_all_publishers_store(kv: Client, connect: 
         assert await late.next(SECONDS) == Resync(offsets[0], offsets[-len(kept) - 1])
 
 
-async def test_a_message_larger_than_keep_bytes_stays_until_the_next(kv: Client) -> None:
+async def test_message_larger_than_keep_bytes_is_kept_until_the_next_publish(kv: Client) -> None:
     topic = Topic(kv, "orders", keep_bytes=10)
     for text in ("a" * 50, "b" * 50):
         await topic.publish(text)
@@ -89,14 +89,16 @@ async def test_a_message_larger_than_keep_bytes_stays_until_the_next(kv: Client)
         Topic(kv, "orders", keep_bytes=0)
 
 
-async def test_a_size_index_from_another_store_trims_nothing(kv: Client) -> None:
+async def test_topic_size_index_copied_from_another_store_trims_no_message(kv: Client) -> None:
     await kv.put(KEYS.policy, RetentionPolicy(segments=((10**12, 500), (10**12 + 1, 500))).encode())
     topic = Topic(kv, "orders", keep_bytes=100)
     await topic.publish("x" * 50)
     assert len(await topic.messages()) == 1
 
 
-async def test_a_full_topic_is_scanned_once_per_tenth_of_its_limit(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_topic_at_keep_messages_is_scanned_once_per_tenth_of_its_limit(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(retention, "TRIM_EVERY_MAX", 50)
     topic = Topic(kv, "orders", keep_messages=3000)
     scans, plain_range = [], Client.range
@@ -133,7 +135,9 @@ async def test_concurrent_trims_delete_each_message_once(
 
 
 @pytest.mark.usefixtures("clock")
-async def test_objects_and_clients_share_a_topics_lease(kv: Client, connect: Connect, leases: Leases) -> None:
+async def test_all_publishers_of_a_topic_share_one_retention_lease(
+    kv: Client, connect: Connect, leases: Leases
+) -> None:
     clients = [kv, *[await connect() for _ in range(3)]]
     await asyncio.gather(*(Topic(client, "orders", keep_seconds=WEEK).publish("x") for client in clients * 5))
     (lease,) = await leases()
@@ -145,7 +149,9 @@ async def test_objects_and_clients_share_a_topics_lease(kv: Client, connect: Con
 
 
 @pytest.mark.usefixtures("clock")
-async def test_all_recipes_with_one_retention_share_a_lease(kv: Client, connect: Connect, leases: Leases) -> None:
+async def test_recipes_with_the_same_retention_period_share_one_lease(
+    kv: Client, connect: Connect, leases: Leases
+) -> None:
     for number in range(3):
         client = await connect()
         async with Once(client, f"import-{number}", keep=WEEK):
@@ -163,7 +169,7 @@ async def test_all_recipes_with_one_retention_share_a_lease(kv: Client, connect:
     assert await kv.lease_ttl(kept[0].lease_id) > WEEK
 
 
-async def test_a_clock_that_is_behind_does_not_shorten_the_retention(
+async def test_slow_publisher_clock_does_not_shorten_topic_retention(
     kv: Client, connect: Connect, leases: Leases, clock: SimpleNamespace
 ) -> None:
     await Topic(kv, "orders", keep_seconds=WEEK).publish("x")
@@ -178,7 +184,7 @@ async def test_a_clock_that_is_behind_does_not_shorten_the_retention(
 # lost messages
 
 
-async def test_each_group_is_charged_for_what_it_had_not_handled(kv: Client) -> None:
+async def test_trim_counts_each_groups_unhandled_messages_as_lost(kv: Client) -> None:
     topic = Topic(kv, "orders")
     await join_and_leave(kv, "absent")
     for number in range(20):
@@ -198,7 +204,7 @@ async def test_each_group_is_charged_for_what_it_had_not_handled(kv: Client) -> 
     assert await lost(kv, "absent") == 22
 
 
-async def test_messages_that_a_member_still_handles_are_not_lost(kv: Client) -> None:
+async def test_trimmed_in_flight_messages_stop_counting_as_lost_once_acked(kv: Client) -> None:
     topic = Topic(kv, "orders")
     for number in range(4):
         await topic.publish(str(number))
@@ -210,7 +216,7 @@ async def test_messages_that_a_member_still_handles_are_not_lost(kv: Client) -> 
     assert await lost(kv, "billing") == 1
 
 
-async def test_a_negative_count_does_not_hide_a_later_loss(kv: Client) -> None:
+async def test_negative_lost_message_count_does_not_hide_a_later_loss(kv: Client) -> None:
     await join_and_leave(kv, "billing")
     await kv.put(KEYS.lost("billing"), "-50")
     topic = Topic(kv, "orders")
@@ -220,7 +226,9 @@ async def test_a_negative_count_does_not_hide_a_later_loss(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("noticed_by", ["publisher", "member"])
-async def test_expired_messages_are_counted(kv: Client, leases: Leases, noticed_by: str) -> None:
+async def test_expired_messages_count_as_lost_only_for_groups_that_missed_them(
+    kv: Client, leases: Leases, noticed_by: str
+) -> None:
     topic = Topic(kv, "orders", keep_seconds=WEEK)
     await join_and_leave(kv, "absent")
     for number in range(7):

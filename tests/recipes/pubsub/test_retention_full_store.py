@@ -24,7 +24,9 @@ def small(request: pytest.FixtureRequest) -> Iterator[str]:
         yield process.endpoint
 
 
-async def test_trimming_frees_space_and_a_waiting_group_resumes(small: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_topic_trim_frees_a_full_store_and_a_waiting_group_resumes(
+    small: str, caplog: pytest.LogCaptureFixture
+) -> None:
     handled: asyncio.Queue[Message] = asyncio.Queue()
     async with Client(small, timeout=SECONDS) as kv:
         topic = Topic(kv, "orders", keep_messages=None)

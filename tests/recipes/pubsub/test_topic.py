@@ -42,7 +42,7 @@ async def test_subscribe_delivers_only_new_messages_by_default(kv: Client) -> No
         assert third.json() == {"id": 7}
 
 
-async def test_replay_delivers_history_then_new_messages(kv: Client) -> None:
+async def test_subscribe_with_replay_delivers_history_then_new_messages(kv: Client) -> None:
     topic = Topic(kv, "orders")
     for number in range(5):
         await topic.publish(str(number))
@@ -53,7 +53,7 @@ async def test_replay_delivers_history_then_new_messages(kv: Client) -> None:
         assert await texts(everything, 1) == ["6"]
 
 
-async def test_last_starts_with_the_newest_messages(kv: Client) -> None:
+async def test_subscribe_with_last_starts_with_the_newest_messages(kv: Client) -> None:
     topic = Topic(kv, "orders")
     for number in range(5):
         await topic.publish(str(number))
@@ -71,7 +71,7 @@ async def test_last_starts_with_the_newest_messages(kv: Client) -> None:
     empty.close()
 
 
-async def test_after_resumes_from_an_offset(kv: Client) -> None:
+async def test_subscribe_with_after_resumes_from_that_offset(kv: Client) -> None:
     topic = Topic(kv, "orders")
     offsets = [await topic.publish(str(number)) for number in range(5)]
     subscriber = topic.subscribe(after=offsets[1])
@@ -84,7 +84,9 @@ async def test_after_resumes_from_an_offset(kv: Client) -> None:
     again.close()
 
 
-async def test_replay_reads_pages(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_topic_replay_delivers_all_messages_in_order_across_pages(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(subscriber_module, "PAGE_MESSAGES", 4)
     topic = Topic(kv, "orders")
     expected = []
@@ -99,7 +101,7 @@ async def test_replay_reads_pages(kv: Client, monkeypatch: pytest.MonkeyPatch) -
     subscriber.close()
 
 
-async def test_batch_shares_an_offset_and_keeps_its_order(kv: Client) -> None:
+async def test_publish_many_messages_share_an_offset_and_keep_their_order(kv: Client) -> None:
     topic = Topic(kv, "orders")
     async with topic.subscribe() as live:
         before = live.offset
@@ -116,7 +118,7 @@ async def test_batch_shares_an_offset_and_keeps_its_order(kv: Client) -> None:
             await topic.publish_many(values)
 
 
-async def test_all_subscribers_see_one_order(kv: Client, connect: Connect) -> None:
+async def test_all_topic_subscribers_see_messages_in_the_same_order(kv: Client, connect: Connect) -> None:
     publishers = [Topic(await connect(), "orders") for _ in range(4)]
     subscribers = [Topic(await connect(), "orders").subscribe(replay=True) for _ in range(3)]
 
@@ -135,7 +137,7 @@ async def test_all_subscribers_see_one_order(kv: Client, connect: Connect) -> No
         subscriber.close()
 
 
-async def test_reconnects_cause_no_loss_or_duplicates(kv: Client, connect: Connect) -> None:
+async def test_topic_subscriber_sees_no_loss_or_duplicate_across_reconnects(kv: Client, connect: Connect) -> None:
     topic = Topic(await connect(), "orders")
     subscriber = Topic(kv, "orders").subscribe(replay=True)
     seen: list[str] = []
@@ -176,7 +178,7 @@ async def test_subscriber_catches_up_after_compaction_during_an_outage(
         assert await texts(subscriber, 1) == ["4"]
 
 
-async def test_trimmed_messages_yield_a_resync(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_subscriber_yields_a_resync_for_trimmed_messages(endpoint: str, namespace: str, connect: Connect) -> None:
     other = await connect()
     topic = Topic(other, "orders")
     first = await topic.publish("0")
@@ -205,7 +207,9 @@ async def test_trimmed_messages_yield_a_resync(endpoint: str, namespace: str, co
     fresh.close()
 
 
-async def test_a_loop_over_messages_survives_a_gap(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_subscriber_messages_calls_on_gap_and_continues_after_a_gap(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     topic = Topic(kv, "orders")
     offsets = [await topic.publish(str(number)) for number in range(5)]
     await topic.trim(keep=2)
@@ -223,7 +227,7 @@ async def test_a_loop_over_messages_survives_a_gap(kv: Client, caplog: pytest.Lo
         gaps[0].text  # type: ignore[attr-defined]  # noqa: B018
 
 
-async def test_future_offset_yields_a_resync(kv: Client) -> None:
+async def test_subscribing_after_a_future_offset_yields_a_resync(kv: Client) -> None:
     topic = Topic(kv, "orders")
     first = await topic.publish("0")
     async with topic.subscribe(after=first + 10**9) as subscriber:
@@ -234,7 +238,7 @@ async def test_future_offset_yields_a_resync(kv: Client) -> None:
         assert await texts(subscriber, 1) == ["1"]
 
 
-async def test_trim_deletes_by_offset_or_count(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_topic_trim_deletes_by_offset_or_count(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "TRIM_KEYS", 3)
     topic = Topic(kv, "orders")
     offsets = [await topic.publish(str(number)) for number in range(10)]
@@ -292,7 +296,7 @@ async def test_publish_with_unknown_outcome_is_idempotent_by_id(
         assert [found.text for found in await other.messages()] == ["0", "1"]
 
 
-async def test_an_id_is_published_once(kv: Client) -> None:
+async def test_topic_publish_deduplicates_by_id(kv: Client) -> None:
     topic = Topic(kv, "orders")
     first = await topic.publish("paid", id="payment 7")
     assert await topic.publish("paid", id="payment 7") == first
@@ -304,7 +308,7 @@ async def test_an_id_is_published_once(kv: Client) -> None:
 
 @pytest.mark.parametrize("round_trips", [0, 1, 2, 3])
 @pytest.mark.parametrize("replay", [False, True])
-async def test_closing_wakes_the_reader(kv: Client, round_trips: int, replay: bool) -> None:
+async def test_closing_a_topic_subscriber_ends_its_iterator(kv: Client, round_trips: int, replay: bool) -> None:
     subscriber = Topic(kv, "orders").subscribe(replay=replay)
 
     async def read() -> list[Message | Resync]:
@@ -319,7 +323,7 @@ async def test_closing_wakes_the_reader(kv: Client, round_trips: int, replay: bo
     assert not kv._core.watches._subscriptions
 
 
-async def test_invalid_arguments_are_rejected(kv: Client) -> None:
+async def test_topic_rejects_invalid_name_subscribe_and_trim_arguments(kv: Client) -> None:
     with pytest.raises(ValueError, match="without slashes"):
         Topic(kv, "a/b")
     topic = Topic(kv, "orders")
@@ -331,7 +335,9 @@ async def test_invalid_arguments_are_rejected(kv: Client) -> None:
         await topic.trim()
 
 
-async def test_replay_waits_out_an_outage(endpoint: str, namespace: str, kv: Client) -> None:
+async def test_topic_replay_started_during_an_outage_delivers_after_recovery(
+    endpoint: str, namespace: str, kv: Client
+) -> None:
     topic = Topic(kv, "orders")
     await topic.publish("0")
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=0.2) as cut_off:

@@ -32,7 +32,7 @@ async def use(kv: Client, name: str, group: str) -> None:
         await topic.publish(str(number))
 
 
-async def test_a_topic_is_deleted_without_its_neighbours(kv: Client) -> None:
+async def test_topic_delete_removes_all_its_keys_and_no_others(kv: Client) -> None:
     await use(kv, "orders2", "billing")
     await use(kv, "orders@eu", "billing")
     await (await Partitioner(kv, "orders@home", 1).open()).close()
@@ -46,7 +46,7 @@ async def test_a_topic_is_deleted_without_its_neighbours(kv: Client) -> None:
     assert await Topic(kv, "orders").delete() == 0
 
 
-async def test_a_group_is_deleted_without_its_topic_or_other_groups(kv: Client) -> None:
+async def test_consumer_group_delete_keeps_its_topic_and_other_groups(kv: Client) -> None:
     await use(kv, "orders", "billing")
     topic = Topic(kv, "orders")
     await (await topic.consume("billing2").open()).close()
@@ -58,7 +58,7 @@ async def test_a_group_is_deleted_without_its_topic_or_other_groups(kv: Client) 
         assert (await member.next(timeout=SECONDS)).message.text in "12"
 
 
-async def test_a_topic_with_more_groups_than_fit_into_a_txn(kv: Client) -> None:
+async def test_topic_delete_removes_more_groups_than_fit_in_one_txn(kv: Client) -> None:
     for number in range(130):
         await asyncio.gather(
             kv.put(f"topics.groups/orders/{number}/begin", "oldest"),
@@ -76,7 +76,7 @@ async def test_a_topic_with_more_groups_than_fit_into_a_txn(kv: Client) -> None:
 
 
 @pytest.mark.parametrize("what", ["topic", "group"])
-async def test_running_members_block_the_deletion_and_survive_a_forced_one(
+async def test_running_group_members_block_delete_and_survive_a_forced_one(
     kv: Client, connect: Connect, what: str
 ) -> None:
     topic = Topic(kv, "orders")
@@ -100,7 +100,7 @@ async def test_running_members_block_the_deletion_and_survive_a_forced_one(
     await running
 
 
-async def test_publisher_continues_after_deletion_without_a_false_gap(kv: Client, connect: Connect) -> None:
+async def test_publisher_continues_after_topic_deletion_without_a_false_gap(kv: Client, connect: Connect) -> None:
     topic = Topic(await connect(), "orders", keep_seconds=3600)
     before = await topic.publish("before")
     await Topic(kv, "orders").delete()

@@ -31,7 +31,7 @@ def logged(log: list, name: str):
 
 
 @pytest.mark.asyncio
-async def test_resources_open_before_the_first_handler_and_close_after_the_last(kv_service):
+async def test_service_resources_open_before_the_first_handler_and_close_after_the_last(kv_service):
     svc, log, finish = Service("shop"), [], asyncio.Event()
     first = logged(log, "plain")
     assert svc.resource(first) is first
@@ -62,7 +62,7 @@ async def test_resources_open_before_the_first_handler_and_close_after_the_last(
     assert await svc.client.get("closing")
 
 
-def test_each_start_enters_the_resources_again(kv_service):
+def test_each_service_start_reopens_its_resources(kv_service):
     svc, log = sync.Service("shop"), []
 
     @svc.resource
@@ -91,7 +91,7 @@ def test_a_failed_resource_fails_the_start_and_closes_the_earlier_ones(kv_servic
     assert not svc.health().started
 
 
-def test_an_error_at_closing_is_logged_and_the_others_still_close(kv_service, caplog):
+def test_resource_close_error_is_logged_and_other_resources_still_close(kv_service, caplog):
     svc, log = sync.Service("shop"), []
     svc.resource(logged(log, "first"))
 
@@ -109,7 +109,7 @@ def test_an_error_at_closing_is_logged_and_the_others_still_close(kv_service, ca
 
 
 @pytest.mark.asyncio
-async def test_a_cancelled_start_closes_a_resource_that_was_still_opening(kv_service):
+async def test_cancelled_service_start_closes_a_resource_that_was_still_opening(kv_service):
     svc, log, proceed = Service("shop"), [], threading.Event()
 
     @svc.resource
@@ -129,7 +129,7 @@ async def test_a_cancelled_start_closes_a_resource_that_was_still_opening(kv_ser
 
 
 @pytest.mark.asyncio
-async def test_a_cancelled_stop_does_not_wait_for_a_stuck_resource(kv_service, monkeypatch, caplog):
+async def test_cancelled_service_stop_does_not_wait_for_a_stuck_resource(kv_service, monkeypatch, caplog):
     monkeypatch.setattr(app_resources, "HURRIED_SECONDS", 0)
     svc, closing, proceed = Service("shop"), asyncio.Event(), asyncio.Event()
 
@@ -173,7 +173,7 @@ def test_resources_outlast_the_handlers_when_the_event_loop_ends_without_stop(kv
     assert log == ["open plain", "open handler", "close handler", "close plain"]
 
 
-def test_a_wrong_resource_is_rejected(kv_service):
+def test_service_rejects_a_resource_that_is_no_usable_context_manager(kv_service):
     svc = sync.Service("shop")
     with pytest.raises(TypeError, match="expected a context manager"):
         svc.resource("postgres://")

@@ -38,7 +38,7 @@ def listening(endpoint, namespace, log, **options):
 
 
 @pytest.mark.asyncio
-async def test_every_service_gets_every_later_message_and_stores_nothing(kv: Client, endpoint, namespace):
+async def test_broadcast_reaches_every_running_service_without_storing_offsets(kv: Client, endpoint, namespace):
     logs, topic = [[], []], Topic(kv, "cache")
     await topic.publish("before the start")
     revision = (await kv.range("any")).revision
@@ -51,7 +51,9 @@ async def test_every_service_gets_every_later_message_and_stores_nothing(kv: Cli
 
 
 @pytest.mark.asyncio
-async def test_a_restart_resumes_and_reports_trimmed_messages(kv: Client, endpoint, namespace):
+async def test_broadcast_subscription_resumes_after_restart_and_reports_trimmed_messages(
+    kv: Client, endpoint, namespace
+):
     log, topic = [], Topic(kv, "cache")
     svc = listening(endpoint, namespace, log)
     async with svc:
@@ -66,7 +68,9 @@ async def test_a_restart_resumes_and_reports_trimmed_messages(kv: Client, endpoi
 
 
 @pytest.mark.asyncio
-async def test_a_late_subscription_and_a_long_outage_are_gaps(kv: Client, endpoint, namespace, monkeypatch):
+async def test_broadcast_reports_a_gap_after_a_late_subscription_or_long_outage(
+    kv: Client, endpoint, namespace, monkeypatch
+):
     monkeypatch.setattr(broadcast, "START_SECONDS", 0.01)
     log, topic = [], Topic(kv, "cache")
     async with FaultProxy(endpoint) as proxy:
@@ -88,7 +92,7 @@ async def test_a_late_subscription_and_a_long_outage_are_gaps(kv: Client, endpoi
 
 
 @pytest.mark.asyncio
-async def test_a_failed_or_invalid_message_is_a_gap(kv: Client, endpoint, namespace, caplog):
+async def test_broadcast_reports_a_failed_or_invalid_message_as_a_gap(kv: Client, endpoint, namespace, caplog):
     log, topic = [], Topic(kv, "cache")
     async with listening(endpoint, namespace, log):
         offsets = [await topic.publish(value) for value in ("fails", b"\xff", "cancels its task", "next")]
@@ -98,7 +102,7 @@ async def test_a_failed_or_invalid_message_is_a_gap(kv: Client, endpoint, namesp
 
 
 @pytest.mark.asyncio
-async def test_a_message_does_not_see_the_context_of_the_previous_one(kv: Client, endpoint, namespace):
+async def test_broadcast_handler_does_not_see_contextvars_of_the_previous_message(kv: Client, endpoint, namespace):
     svc, seen = Service("shop", endpoints=endpoint, namespace=namespace), []
     tenant = ContextVar("tenant", default=None)
 
@@ -114,7 +118,7 @@ async def test_a_message_does_not_see_the_context_of_the_previous_one(kv: Client
 
 
 @pytest.mark.asyncio
-async def test_broadcasts_need_no_slot_and_go_on_while_tasks_drain(kv: Client, endpoint, namespace):
+async def test_broadcast_handlers_need_no_concurrency_slot_and_run_during_drain(kv: Client, endpoint, namespace):
     log = []
     svc = listening(endpoint, namespace, log, concurrency=1, drain=600)
 
@@ -132,7 +136,7 @@ async def test_broadcasts_need_no_slot_and_go_on_while_tasks_drain(kv: Client, e
 
 
 @pytest.mark.asyncio
-async def test_a_stop_waits_for_the_handler_of_a_late_declaration(kv: Client, endpoint, namespace):
+async def test_service_stop_waits_for_a_broadcast_handler_declared_after_start(kv: Client, endpoint, namespace):
     svc, log = Service("shop", endpoints=endpoint, namespace=namespace, drain=600), []
     async with svc:
 
@@ -149,7 +153,7 @@ async def test_a_stop_waits_for_the_handler_of_a_late_declaration(kv: Client, en
     assert log == ["gap", "began", "ended"]
 
 
-def test_the_harness_waits_for_broadcasts_and_fails_with_them(kv_service):
+def test_harness_waits_for_broadcast_handlers_and_raises_their_failures(kv_service):
     svc, cache = sync.Service("shop"), {"a": 1, "b": 2}
 
     @svc.subscribe("cache", broadcast=True, on_gap=cache.clear)
@@ -167,7 +171,7 @@ def test_the_harness_waits_for_broadcasts_and_fails_with_them(kv_service):
         assert cache == {}
 
 
-def test_options_that_do_not_apply_are_rejected():
+def test_subscribe_rejects_options_that_do_not_match_its_broadcast_mode():
     svc = Service("shop")
 
     def takes_a_delivery(delivery: Delivery): ...

@@ -43,7 +43,7 @@ def queued(store):
     return sync.Queue(store, "shop.ship").stats().ready
 
 
-def test_a_blocking_service_works_before_its_start_and_after_its_stop(endpoint, namespace):
+def test_blocking_service_locks_and_enqueues_before_start_and_after_stop(endpoint, namespace):
     svc = sync.Service("shop", endpoints=endpoint, namespace=namespace, workers=False)
     task, kv = svc.task(ship), svc.client
 
@@ -60,7 +60,7 @@ def test_a_blocking_service_works_before_its_start_and_after_its_stop(endpoint, 
     assert queued(kv) == 6
 
 
-def test_an_async_service_works_on_consecutive_and_concurrent_loops(endpoint, namespace):
+def test_async_service_opens_and_closes_one_connection_per_event_loop(endpoint, namespace):
     svc = Service("shop", endpoints=endpoint, namespace=namespace, workers=False)
     task, kv = svc.task(ship), svc.client.namespaced("seen/")
     queue = recipes.Queue(svc.client, "shop.ship")
@@ -87,7 +87,7 @@ def test_an_async_service_works_on_consecutive_and_concurrent_loops(endpoint, na
 
 
 @pytest.mark.processes
-def test_a_loop_that_is_closed_without_a_shutdown_leaves_no_keepalive_connection(node, namespace):
+def test_keepalive_connection_closes_after_its_event_loop_is_closed_abruptly(node, namespace):
     script = """
 import asyncio, os, recipes
 from tests.support.waiting import until
@@ -119,7 +119,7 @@ def test_closing_the_client_of_a_running_service_keeps_its_connection(node, name
     assert channel.closed
 
 
-def test_short_lived_loops_share_the_lease_of_their_receipts(node, namespace, store):
+def test_short_lived_event_loops_share_one_lease_for_enqueue_receipts(node, namespace, store):
     task = Service("shop", endpoints=node.endpoint, namespace=namespace).task(ship)
     for order in range(3):
         store.txn(then=[asyncio.run(task.prepare(order))])
@@ -140,7 +140,7 @@ def test_plain_code_locks_and_enqueues_through_an_async_service_that_never_start
 
 
 @pytest.mark.parametrize("package", [recipes, sync], ids=["async", "blocking"])
-def test_a_stop_does_not_disturb_a_lock_on_another_thread(node, namespace, store, package):
+def test_service_stop_keeps_a_lock_held_by_another_thread(node, namespace, store, package):
     svc = package.Service("shop", endpoints=node.endpoint, namespace=namespace)
     locked, stopped = threading.Event(), threading.Event()
 
@@ -171,7 +171,7 @@ def test_a_stop_does_not_disturb_a_lock_on_another_thread(node, namespace, store
 
 
 @pytest.mark.asyncio
-async def test_a_stop_disconnects_only_if_the_application_is_not_using_the_client(node, namespace):
+async def test_service_stop_disconnects_only_if_the_client_is_not_in_use(node, namespace):
     svc = Service("shop", endpoints=node.endpoint, namespace=namespace)
     async with svc.client.watch("order") as changes:
         async with svc:
@@ -186,7 +186,7 @@ async def test_a_stop_disconnects_only_if_the_application_is_not_using_the_clien
 
 
 @pytest.mark.parametrize("package", [recipes, sync], ids=["async", "blocking"])
-def test_the_environment_is_read_at_the_first_use(node, namespace, store, monkeypatch, package):
+def test_service_reads_endpoints_from_the_environment_at_first_use(node, namespace, store, monkeypatch, package):
     monkeypatch.setenv("KVCTL_ENDPOINTS", f"127.0.0.1:{refusing_port()}")
     svc = package.Service("shop", namespace=namespace)
     task, kv = svc.task(ship), svc.client
@@ -199,7 +199,7 @@ def test_the_environment_is_read_at_the_first_use(node, namespace, store, monkey
     assert (queued(store), store.get("order").text) == (1, "1")
 
 
-def test_a_start_applies_a_changed_environment(node, namespace, monkeypatch):
+def test_service_start_reconnects_when_the_environment_has_changed(node, namespace, monkeypatch):
     svc = sync.Service("shop", endpoints=node.endpoint, namespace=namespace)
     svc.client.put("order", "1")
     first = svc.client._inner._core
@@ -211,7 +211,7 @@ def test_a_start_applies_a_changed_environment(node, namespace, monkeypatch):
     until(lambda: first.channel.closed)
 
 
-def test_views_reopen_with_their_callbacks(node, namespace, store):
+def test_config_and_discovery_views_keep_callbacks_across_a_service_restart(node, namespace, store):
     svc, seen = sync.Service("shop", endpoints=node.endpoint, namespace=namespace), []
     settings, payments = svc.config("config/shop", Limits, default=Limits()), svc.discover("payments")
     settings.on_change("orders")(lambda old, new: seen.append((old, new)))

@@ -65,7 +65,7 @@ def untraced(function):
     return lambda *args, **kwargs: function(*args, **kwargs)
 
 
-def test_each_handler_has_one_record(svc):
+def test_describe_handlers_returns_one_record_per_declared_handler(svc):
     svc.task(name="mail", concurrency=4)(handler_for("task"))
     svc.subscribe("events", group="audit")(handler_for("subscribe"))
     svc.cron(timedelta(minutes=1), name="sweep", overlap="allow")(handler_for("cron"))
@@ -85,7 +85,7 @@ def test_each_handler_has_one_record(svc):
 @pytest.mark.asyncio
 @pytest.mark.parametrize("between", [lambda function: function, traced, untraced, staticmethod])
 @pytest.mark.parametrize("kind", KINDS)
-async def test_locked_above_a_handler_locks_the_workers_calls(kv, endpoint, namespace, kind, between):
+async def test_locked_decorator_above_a_handler_also_locks_worker_calls(kv, endpoint, namespace, kind, between):
     svc, holders = Service("shop", endpoints=endpoint, namespace=namespace), []
 
     async def work(event: int = 0):
@@ -100,7 +100,7 @@ async def test_locked_above_a_handler_locks_the_workers_calls(kv, endpoint, name
     assert holders == [1]
 
 
-def test_a_task_below_locked_stays_a_task_and_causes_no_warning(module, caplog):
+def test_task_wrapped_by_locked_keeps_its_task_api_without_a_warning(module, caplog):
     stacks = "".join(f"@svc.locked('x')\n@svc.{kind}\ndef {kind[:4]}(): ...\n" for kind in ("task", "cron(60)"))
     module("shop_jobs", f"from shop_core import svc\n{stacks}")
     jobs = import_module("shop_jobs")
@@ -110,7 +110,7 @@ def test_a_task_below_locked_stays_a_task_and_causes_no_warning(module, caplog):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_declared_handler_can_get_a_separate_locked_entry_point(svc, kind):
+def test_locked_wraps_an_already_declared_handler_as_a_separate_entry_point(svc, kind):
     declared = KINDS[kind](svc)(handler_for(kind))
     assert svc.locked("export")(declared).__wrapped__ is declared
 
@@ -118,7 +118,7 @@ def test_a_declared_handler_can_get_a_separate_locked_entry_point(svc, kind):
 @pytest.mark.asyncio
 @pytest.mark.parametrize("is_async", [True, False])
 @pytest.mark.parametrize("kinds", list(permutations(["task", "cron", "static"])), ids="-".join)
-async def test_handlers_stack_in_any_order(kinds, is_async):
+async def test_handler_decorators_stack_in_any_order(kinds, is_async):
     svc, calls = Service("shop"), []
 
     async def on_loop():
@@ -134,7 +134,7 @@ async def test_handlers_stack_in_any_order(kinds, is_async):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_unbound_method_is_rejected(svc, kind):
+def test_handler_decorators_reject_an_unbound_method(svc, kind):
     class Mailer:
         def announce(self, group: str = "everyone"): ...
         def create(cls, group: str = "everyone"): ...  # noqa: N805 - as @classmethod above would see it
@@ -192,7 +192,7 @@ class Jobs:
 
 
 @pytest.mark.parametrize("kind", ["recipes", "recipes.sync"])
-def test_the_start_warns_of_wrappers_that_a_worker_bypasses(module, caplog, kind):
+def test_service_start_warns_about_decorators_that_workers_bypass(module, caplog, kind):
     module("shop_core", f"from {kind} import Service\nsvc = Service('shop')")
     module("shop_tasks", WRAPPERS)
     import_module("shop_tasks").svc._resolve_declarations(Workload(), serving=False)
@@ -217,7 +217,7 @@ def test_the_start_warns_of_wrappers_that_a_worker_bypasses(module, caplog, kind
         ("class Delivery: ...", "Delivery", False),
     ],
 )
-def test_an_unresolved_name_is_the_context_only_if_it_is_the_librarys(module, binding, annotation, is_context):
+def test_unresolved_annotation_marks_the_context_only_if_imported_from_recipes(module, binding, annotation, is_context):
     module("shop_exports", "from recipes import Delivery")
     module(
         "shop_tasks",
@@ -243,14 +243,14 @@ def test_a_module_that_is_imported_twice_declares_each_handler_once(module):
     assert [one.function for one in again.svc._runtime.declarations] == [again.mail.function]
 
 
-def test_a_failed_import_raises_its_own_error_again(module):
+def test_reimporting_a_failed_handler_module_raises_the_original_error(module):
     module("shop_main", MAIN + "1 / 0")
     for _ in range(2):
         with pytest.raises(ZeroDivisionError):
             import_module("shop_main")
 
 
-def test_the_same_name_in_two_modules_or_in_a_loop_is_still_a_duplicate(module):
+def test_duplicate_task_name_from_two_modules_or_a_loop_is_rejected(module):
     source = "from shop_core import svc\nfor _ in range({}): svc.task(name={!r})(lambda: None)"
     module("shop_a", source.format(1, "mail"))
     module("shop_b", source.format(1, "mail"))
@@ -263,7 +263,7 @@ def test_the_same_name_in_two_modules_or_in_a_loop_is_still_a_duplicate(module):
 
 @pytest.mark.parametrize("kind", ["recipes", "recipes.sync"])
 @pytest.mark.asyncio
-async def test_the_start_imports_included_modules_and_logs_their_handlers(module, node, namespace, caplog, kind):
+async def test_service_start_imports_included_modules_and_logs_their_handlers(module, node, namespace, caplog, kind):
     options = {"include": ["shop_tasks"], "endpoints": node.endpoint, "namespace": namespace}
     module("shop_core", f"from {kind} import Service\nsvc = Service('shop', **{options!r})")
     module("shop_tasks", "from shop_core import svc\n@svc.task\ndef mail(): ...")
@@ -284,7 +284,7 @@ async def test_the_start_imports_included_modules_and_logs_their_handlers(module
         await run(svc.stop)
 
 
-def test_a_wrong_include_names_the_fix():
+def test_invalid_service_include_raises_an_error_that_names_the_fix():
     for include in ("shop.tasks", [sys], [".tasks"], None):
         with pytest.raises(TypeError, match="expected a list of absolute module names"):
             Service("shop", include=include)
@@ -302,7 +302,7 @@ def test_a_wrong_include_names_the_fix():
         ("sys", True, True, True),
     ],
 )
-def test_missing_handlers_are_a_warning_only_where_some_are_expected(
+def test_service_warns_about_missing_handlers_only_when_it_should_run_some(
     monkeypatch, caplog, urls, consume, serving, warns
 ):
     settings = SimpleNamespace(configured=True, ROOT_URLCONF=urls)

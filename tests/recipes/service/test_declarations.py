@@ -91,7 +91,7 @@ def generator():
         (lambda svc: [svc.register(port=80), svc.register(port=81)], "already registered"),
     ],
 )
-def test_a_bad_declaration_names_the_fix(svc, declare, message):
+def test_invalid_handler_declaration_raises_an_error_that_names_the_fix(svc, declare, message):
     with pytest.raises((TypeError, ValueError), match=message):
         declare(svc)
 
@@ -103,13 +103,13 @@ def test_a_blocking_service_rejects_async_handlers():
         recipes.sync.Service("orders").task(handler)
 
 
-def test_reading_settings_before_the_start_names_the_fix(svc):
+def test_reading_config_before_service_start_raises_and_names_the_fix(svc):
     settings = svc.config("config/shop", Order, default=Order(1))
     with pytest.raises(RuntimeError, match="start its Service"):
         _ = settings.current
 
 
-def test_decorated_functions_keep_their_name_and_signature(svc):
+def test_locked_and_task_decorators_keep_the_function_name_and_signature(svc):
     def ship(held: HeldLock, order: Order, express: bool = False) -> str:
         """Ship it."""
 
@@ -121,13 +121,13 @@ def test_decorated_functions_keep_their_name_and_signature(svc):
     assert (task(21), task.name) == (42, "double")
 
 
-def test_locked_keeps_annotations_as_frameworks_expect_them(svc):
+def test_locked_decorator_resolves_a_none_return_annotation_for_fastapi(svc):
     def delete(only_in_stubs: multiprocessing.Queue[int]) -> None: ...
 
     assert inspect.signature(svc.locked("a")(delete)).return_annotation is None, "or FastAPI rejects status 204"
 
 
-def test_a_context_parameter_may_be_optional_or_annotated():
+def test_handler_context_parameter_may_be_optional_or_annotated():
     def optional(held: HeldLock | None = None): ...
     def annotated(held: Annotated[HeldLock, "the lock"]): ...
     def for_type_checkers(held: HeldPermit | None = None): ...
@@ -137,21 +137,21 @@ def test_a_context_parameter_may_be_optional_or_annotated():
     assert contexts == ["held", "held", "held", None]
 
 
-def test_task_options_accumulate(svc):
+def test_chained_task_options_calls_accumulate(svc):
     assert svc.task(pay).options(delay=60).options(id="once")._options == {"delay": 60, "id": "once", "headers": {}}
 
 
 @pytest.mark.parametrize(("value", "name"), [(7, "orders/7"), ("a/b", "orders/a%2Fb"), ("a%2Fb", "orders/a%252Fb")])
-def test_lock_names_escape_their_arguments(value, name):
+def test_lock_name_template_escapes_argument_values(value, name):
     assert LockNameTemplate("orders/{order_id}", HandlerSignature(pay, "locked")).fill({"order_id": value}) == name
 
 
-def test_a_lock_name_is_never_a_memory_address():
+def test_lock_name_template_rejects_an_argument_without_stable_text():
     with pytest.raises(TypeError, match="no stable text"):
         LockNameTemplate("{order_id}", HandlerSignature(pay, "locked")).fill({"order_id": object()})
 
 
-def test_declaring_starts_no_thread_and_a_lock_imports_no_service():
+def test_declaring_handlers_starts_no_thread_and_importing_lock_skips_service():
     program = """
 import sys, threading
 from recipes import Lock

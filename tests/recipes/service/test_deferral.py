@@ -18,7 +18,7 @@ def make(kv, endpoint, namespace, monkeypatch):
 
 
 @pytest.mark.parametrize("skew", [0, 600, 86_400, -600])
-def test_a_call_is_deferred_a_bounded_number_of_times(skew):
+def test_call_with_mismatched_arguments_is_deferred_a_bounded_number_of_times(skew):
     age = -skew
     delays = []
     while (delay := delay_seconds(age, DEFERRAL_SECONDS)) is not None:
@@ -30,7 +30,7 @@ def test_a_call_is_deferred_a_bounded_number_of_times(skew):
 
 
 @pytest.mark.asyncio
-async def test_a_new_argument_waits_for_a_new_worker_without_using_an_attempt(make, kv: Client, caplog):
+async def test_call_with_an_unknown_argument_awaits_a_newer_worker_using_no_attempt(make, kv: Client, caplog):
     old, new, ran = make(), make(), asyncio.Queue()
 
     @old.task(name="receipts", max_tries=1)
@@ -51,7 +51,7 @@ async def test_a_new_argument_waits_for_a_new_worker_without_using_an_attempt(ma
 
 
 @pytest.mark.asyncio
-async def test_a_deferred_call_is_dead_lettered_when_its_time_is_up(make, kv: Client, caplog):
+async def test_deferred_task_call_is_dead_lettered_after_the_deferral_limit(make, kv: Client, caplog):
     svc, letters = make(), asyncio.Queue()
     svc.task(name="receipts", keep=None, on_dead_letter=letters.put)(lambda order: None)
     await Queue(kv, "receipts").put({"order": 7, "language": "de"})
@@ -63,7 +63,7 @@ async def test_a_deferred_call_is_dead_lettered_when_its_time_is_up(make, kv: Cl
 
 
 @pytest.mark.asyncio
-async def test_an_item_of_unknown_age_is_not_deferred(make, kv: Client):
+async def test_mismatched_call_without_an_enqueue_time_is_dead_lettered_not_deferred(make, kv: Client):
     svc, queue = make(), Queue(kv, "receipts")
     svc.task(name="receipts", keep=None)(lambda order: None)
     await queue.put({}, id="without-a-time")

@@ -26,7 +26,7 @@ def make(kv, endpoint, namespace, monkeypatch):
 
 @pytest.mark.parametrize("ending", ["deadline", "cancellation"])
 @pytest.mark.parametrize("kind", ["task", "task with a timeout", "subscription", "cron", "leader"])
-async def test_a_stuck_thread_is_abandoned_and_its_work_goes_to_the_next_instance(make, kind, ending, caplog):
+async def test_service_stop_abandons_a_stuck_thread_and_another_instance_takes_over(make, kind, ending, caplog):
     calls, unstuck = [], threading.Event()
 
     def instance(drain):
@@ -72,7 +72,7 @@ async def test_a_stuck_thread_is_abandoned_and_its_work_goes_to_the_next_instanc
         await second.stop()
 
 
-async def test_a_handler_that_ignores_cancellation_is_left_behind(make, monkeypatch, caplog):
+async def test_service_stop_abandons_a_handler_that_ignores_cancellation(make, monkeypatch, caplog):
     monkeypatch.setattr(handler_loops, "UNWIND_SECONDS", 0)
     monkeypatch.setattr(handler_loops, "CANCEL_ROUND_SECONDS", 0)
     svc, leading, released = make(drain=0), asyncio.Event(), asyncio.Event()
@@ -92,7 +92,7 @@ async def test_a_handler_that_ignores_cancellation_is_left_behind(make, monkeypa
         released.set()
 
 
-async def test_after_drain_no_work_is_claimed_and_the_record_says_so(make, kv: Client):
+async def test_drained_service_claims_no_work_and_is_recorded_as_draining(make, kv: Client):
     svc, ran = make(), []
     task = svc.task(name="mail")(lambda: ran.append(True))
 
@@ -112,7 +112,7 @@ async def test_after_drain_no_work_is_claimed_and_the_record_says_so(make, kv: C
     assert not await states()
 
 
-async def test_stop_ends_serve(make):
+async def test_service_stop_returns_to_its_caller_before_serve_ends(make):
     svc, leading = make(), asyncio.Event()
 
     @svc.leader("janitor")
@@ -128,7 +128,7 @@ async def test_stop_ends_serve(make):
     assert stopping.done(), "its caller is not cut off by the end of the program"
 
 
-async def test_slow_cleanup_of_a_cancelled_loop_ends_before_the_session_does(make, kv: Client, monkeypatch, caplog):
+async def test_service_session_outlasts_the_slow_cleanup_of_a_cancelled_handler(make, kv: Client, monkeypatch, caplog):
     monkeypatch.setattr(background_cleanup, "CLOSE_SECONDS_MAX", 0)
     caplog.set_level(logging.INFO, "recipes")
     svc, leading, seen = make(), asyncio.Event(), []

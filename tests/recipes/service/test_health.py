@@ -37,7 +37,7 @@ def make(kv, endpoint, namespace, monkeypatch):
     return make
 
 
-async def test_health_follows_the_start_the_drain_and_the_stop(make):
+async def test_service_health_reflects_start_drain_and_stop(make):
     svc = make()
     assert svc.health() == STOPPED
     assert not svc.health()
@@ -50,13 +50,13 @@ async def test_health_follows_the_start_the_drain_and_the_stop(make):
     assert svc.health() == STOPPED
 
 
-async def test_a_process_without_handlers_needs_no_session(make):
+async def test_service_without_workers_is_healthy_without_a_session(make):
     async with make(workers=False) as svc:
         assert svc.health() == replace(STOPPED, ok=True, started=True)
 
 
 @pytest.mark.slow
-async def test_health_reports_an_outage_and_the_recovery(node, namespace):
+async def test_service_health_reports_an_outage_and_the_recovery(node, namespace):
     async with FaultProxy(node.endpoint) as proxy:
         svc = Service("shop", endpoints=proxy.endpoint, namespace=namespace, ttl=2)
         svc.task(name="mail")(lambda: None)
@@ -68,7 +68,7 @@ async def test_health_reports_an_outage_and_the_recovery(node, namespace):
             await eventually(svc.health)
 
 
-async def test_health_names_a_failing_loop_until_it_has_recovered(make, monkeypatch):
+async def test_service_health_names_a_failing_handler_loop_until_it_recovers(make, monkeypatch):
     monkeypatch.setattr(health, "RECOVERY_SECONDS", 0)
     svc, errors = make(), [OSError("denied")]
     (mail,) = svc._runtime.declarations
@@ -110,7 +110,7 @@ async def test_health_names_a_failing_broadcast_or_scheduler(make, monkeypatch, 
             await eventually(svc.health)
 
 
-async def test_a_worker_lists_its_broadcasts_in_no_pool(make):
+async def test_worker_record_lists_broadcast_handlers_without_a_pool(make):
     svc = make(pools=["imports"])
     svc.task(name="load", pool="imports")(lambda: None)
     svc.subscribe("cache", broadcast=True)(invalidate)
@@ -128,7 +128,7 @@ async def test_a_worker_lists_its_broadcasts_in_no_pool(make):
         assert [worker.pools for worker in await svc.workers()] == [("imports",)]
 
 
-async def test_a_worker_is_listed_once_after_a_lost_response(make, monkeypatch):
+async def test_service_worker_is_listed_once_despite_a_lost_response(make, monkeypatch):
     lost = lose_response(monkeypatch, b'"kind":"task"', lambda deliver: deliver())
     observer = make()
     async with make():

@@ -22,7 +22,7 @@ def make(endpoint, namespace, monkeypatch):
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("limit", [1, 2])
-async def test_an_async_call_reenters_its_callers_lock(make, kv: Client, limit):
+async def test_nested_async_locked_call_reenters_its_callers_lock(make, kv: Client, limit):
     svc = make()
 
     @svc.locked("orders/{order}", limit=limit)
@@ -41,7 +41,7 @@ async def test_an_async_call_reenters_its_callers_lock(make, kv: Client, limit):
         assert (await refund(7)).fencing_token > first.fencing_token
 
 
-def test_a_blocking_call_reenters_its_callers_lock_but_another_thread_does_not(make):
+def test_nested_blocking_locked_call_reenters_only_on_the_same_thread(make):
     svc = make(sync.Service)
 
     def token(held: HeldLock, order: int):
@@ -62,7 +62,9 @@ def test_a_blocking_call_reenters_its_callers_lock_but_another_thread_does_not(m
 
 
 @pytest.mark.asyncio
-async def test_a_task_that_the_holder_started_waits_with_a_warning(make, kv: Client, caplog, monkeypatch):
+async def test_asyncio_task_started_by_a_lock_holder_waits_for_the_lock_and_warns(
+    make, kv: Client, caplog, monkeypatch
+):
     monkeypatch.setattr("recipes.service.nested_locks._warned", set())
     svc, events = make(), []
 
@@ -84,7 +86,7 @@ async def test_a_task_that_the_holder_started_waits_with_a_warning(make, kv: Cli
 
 
 @pytest.mark.asyncio
-async def test_from_thread_reenters_and_to_thread_raises(make):
+async def test_nested_locked_call_reenters_via_from_thread_but_raises_via_to_thread(make):
     svc = make()
 
     @svc.locked("orders/7")
@@ -102,7 +104,7 @@ async def test_from_thread_reenters_and_to_thread_raises(make):
         assert await asyncio.to_thread(on_thread)
 
 
-def test_a_lock_that_would_wait_for_its_caller_raises(make):
+def test_nested_locked_call_that_would_deadlock_on_its_caller_raises(make):
     svc, other = make(sync.Service), make(sync.Service)
     locked = svc.locked("orders/7")(lambda inner: inner())
     with svc, other:
@@ -113,7 +115,7 @@ def test_a_lock_that_would_wait_for_its_caller_raises(make):
 
 
 @pytest.mark.asyncio
-async def test_a_lost_lock_is_not_reentered(make, kv: Client):
+async def test_nested_locked_call_raises_if_its_callers_lock_was_lost(make, kv: Client):
     svc, ran = make(), []
     refund = svc.locked("orders/7")(lambda: ran.append("refund"))
 
@@ -137,7 +139,7 @@ def test_a_forked_child_does_not_hold_its_parents_locks():
 
 
 @pytest.mark.asyncio
-async def test_static_and_class_methods_are_locked_in_either_order(make, kv: Client):
+async def test_locked_stacks_with_staticmethod_and_classmethod_in_either_order(make, kv: Client):
     svc = make()
 
     class Orders:

@@ -30,7 +30,7 @@ async def listen(port):
 
 
 @pytest.mark.asyncio
-async def test_it_is_listed_only_while_its_port_accepts_connections(kv: Client, endpoint, namespace):
+async def test_service_is_registered_only_while_its_port_accepts_connections(kv: Client, endpoint, namespace):
     svc, port = Service("orders", endpoints=endpoint, namespace=namespace, ttl=2), free_port()
     svc.register(port=port, tags=["blue"], drain=3600)
     async with svc, Registry(kv).discover("orders") as view:
@@ -45,7 +45,7 @@ async def test_it_is_listed_only_while_its_port_accepts_connections(kv: Client, 
 
 
 @pytest.mark.asyncio
-async def test_workers_share_one_record_and_only_the_last_one_drains_it(kv: Client, endpoint, namespace):
+async def test_workers_share_one_registry_record_and_only_the_last_drains_it(kv: Client, endpoint, namespace):
     workers, changes = [Service("orders", endpoints=endpoint, namespace=namespace) for _ in range(3)], []
     async with Registry(kv).discover("orders") as view:
         view.on_change(lambda change: changes.append((change.kind, change.instance.status)))
@@ -68,7 +68,7 @@ async def registered(endpoint, namespace, port):
 
 
 @pytest.mark.asyncio
-async def test_a_recycled_worker_exits_without_draining_and_the_last_one_leaves_the_record_to_its_successor(
+async def test_recycled_gunicorn_worker_leaves_the_registration_up_for_its_successor(
     kv: Client, endpoint, namespace, monkeypatch
 ):
     port, changes = free_port(), []
@@ -89,7 +89,9 @@ async def test_a_recycled_worker_exits_without_draining_and_the_last_one_leaves_
 
 
 @pytest.mark.asyncio
-async def test_a_worker_that_gets_sigterm_before_its_master_still_drains(kv: Client, endpoint, namespace, monkeypatch):
+async def test_gunicorn_worker_that_gets_sigterm_before_its_master_still_drains(
+    kv: Client, endpoint, namespace, monkeypatch
+):
     listening = iter([True, True, False])
     monkeypatch.setattr(GunicornMaster, "is_listening", lambda _: next(listening))
     svc = await registered(endpoint, namespace, refusing_port())
@@ -105,7 +107,9 @@ async def status_of(kv, port):
 
 
 @pytest.mark.asyncio
-async def test_an_operators_drain_outlasts_all_workers_until_it_is_undone(kv: Client, endpoint, namespace, caplog):
+async def test_operator_drain_of_an_instance_survives_worker_restarts_until_undone(
+    kv: Client, endpoint, namespace, caplog
+):
     port = refusing_port()
     instance = f"127.0.0.1:{port}"
     workers = [await registered(endpoint, namespace, port) for _ in range(2)]
@@ -133,7 +137,7 @@ async def test_a_drain_can_be_undone_while_the_instance_is_not_running(kv: Clien
 
 
 @pytest.mark.asyncio
-async def test_requests_work_with_tools_and_workers_that_know_only_the_record(kv: Client, endpoint, namespace):
+async def test_drain_requests_interoperate_with_older_tools_and_workers(kv: Client, endpoint, namespace):
     port = refusing_port()
     key, request = f"services/orders/127.0.0.1:{port}", requested_status_key("orders", f"127.0.0.1:{port}")
     svc = await registered(endpoint, namespace, port)
@@ -178,12 +182,12 @@ async def test_the_last_live_worker_drains_although_a_killed_sibling_still_has_a
 
 
 @pytest.mark.parametrize("identity", ["", own_identity(), "4194305@another machine"], ids=["0.4.0", "live", "remote"])
-def test_a_sibling_counts_as_alive_unless_it_is_certainly_gone(identity):
+def test_has_exited_is_false_unless_the_sibling_worker_is_certainly_gone(identity):
     assert not has_exited(identity)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-def test_a_master_that_listens_on_a_unix_socket_is_recognized(monkeypatch, tmp_path):
+def test_gunicorn_master_is_detected_as_listening_on_a_unix_socket(monkeypatch, tmp_path):
     monkeypatch.setitem(sys.modules, "gunicorn.arbiter", sys)
     monkeypatch.setattr(gunicorn_master, "_tcp_listeners", set)
     monkeypatch.setattr(
@@ -196,7 +200,9 @@ def test_a_master_that_listens_on_a_unix_socket_is_recognized(monkeypatch, tmp_p
 
 
 @pytest.mark.asyncio
-async def test_a_development_server_has_no_drain_delay(kv: Client, endpoint, namespace, monkeypatch):
+async def test_service_under_a_development_server_stops_without_a_drain_delay(
+    kv: Client, endpoint, namespace, monkeypatch
+):
     monkeypatch.setenv("WERKZEUG_RUN_MAIN", "true")
     port = free_port()
     async with await listen(port), asyncio.timeout(60):
@@ -205,7 +211,7 @@ async def test_a_development_server_has_no_drain_delay(kv: Client, endpoint, nam
 
 
 @pytest.mark.asyncio
-async def test_it_drains_an_address_that_it_cannot_probe_and_takes_no_work_meanwhile(kv: Client, endpoint, namespace):
+async def test_service_with_an_unprobed_address_drains_on_stop_and_ends_its_handlers(kv: Client, endpoint, namespace):
     svc, leading = Service("orders", endpoints=endpoint, namespace=namespace), []
     svc.register(address="https://localhost", check=None, drain=3600)
 
@@ -233,7 +239,7 @@ async def test_it_drains_an_address_that_it_cannot_probe_and_takes_no_work_meanw
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("scheme", ["tcp", "http"])
-async def test_the_registry_takes_a_tcp_or_http_check(kv: Client, scheme):
+async def test_registry_accepts_a_tcp_or_http_health_check(kv: Client, scheme):
     port, status = free_port(), b"503"
 
     async def respond(reader, writer):
@@ -251,7 +257,7 @@ async def test_the_registry_takes_a_tcp_or_http_check(kv: Client, scheme):
 
 
 @pytest.mark.asyncio
-async def test_behind_a_local_endpoint_the_route_to_the_other_members_gives_the_address(node, monkeypatch):
+async def test_routable_host_uses_the_route_to_peers_when_the_endpoint_is_local(node, monkeypatch):
     async def members(_):
         return [Member(1, "far", ("https://far.example:2380",), (), False)]
 
@@ -283,7 +289,7 @@ while True:
 
 @needs_signals
 @pytest.mark.processes
-def test_the_server_gets_sigterm_only_after_the_instance_is_draining(node, namespace):
+def test_web_server_gets_sigterm_only_after_its_instance_is_marked_draining(node, namespace):
     command = [sys.executable, "-c", SERVER, str(free_port()), namespace]
     environ = {**os.environ, "KVCTL_ENDPOINTS": node.endpoint}
     with (

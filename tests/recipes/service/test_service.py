@@ -84,7 +84,7 @@ async def test_a_rate_limiter_entered_before_the_service_serves_its_draining_han
     assert not await kv.range("limits/", prefix=True)
 
 
-async def test_a_task_hands_off_to_a_subscriber_whose_failure_calls_a_hook(make, endpoint):
+async def test_task_ack_publishes_with_headers_that_reach_the_dead_letter_hook(make, endpoint):
     svc, letters = make(), asyncio.Queue()
 
     @svc.task
@@ -128,7 +128,7 @@ async def _has(reading, count):
     return len(await reading) == count
 
 
-async def test_a_message_is_parsed_by_the_annotation(make):
+async def test_subscriber_message_is_parsed_by_the_handlers_annotation(make):
     svc, seen = make(), {}
 
     @svc.subscribe("events")
@@ -171,7 +171,7 @@ async def test_a_plain_handler_runs_on_a_thread_and_can_lock_and_enqueue(make, k
     assert await Lock(kv, "orders/7").holder() is None
 
 
-async def test_locked_excludes_by_argument_and_cancels_on_loss(make, kv: Client):
+async def test_locked_locks_per_argument_and_cancels_the_call_on_lock_loss(make, kv: Client):
     svc, entered = make(), asyncio.Queue()
 
     async def work(held: HeldLock, name: str):
@@ -193,7 +193,7 @@ async def test_locked_excludes_by_argument_and_cancels_on_loss(make, kv: Client)
                 await call
 
 
-async def test_a_wrapper_can_read_keywords_and_supply_omitted_arguments(make):
+async def test_decorator_below_task_and_locked_sees_keywords_and_can_inject_arguments(make):
     svc, seen = make(), asyncio.Queue()
 
     def with_session(function):
@@ -217,7 +217,7 @@ async def test_a_wrapper_can_read_keywords_and_supply_omitted_arguments(make):
         assert [await seen.get(), await seen.get()] == [[], "injected"]
 
 
-async def test_a_coroutine_from_a_plain_wrapper_runs_on_the_loop_and_never_unlocked(make):
+async def test_plain_wrapper_of_a_coroutine_runs_as_a_task_but_is_rejected_by_locked(make):
     svc, loops = make(), []
 
     async def work():
@@ -246,7 +246,7 @@ async def test_a_handler_cannot_stop_its_own_service(make):
         await refused.wait()
 
 
-async def test_a_stop_during_the_start_leaves_nothing_running(make):
+async def test_service_stop_during_start_leaves_nothing_running(make):
     svc = make()
     svc.config("config/shop", Order, default=Order(0))
     svc.task(name="work")(lambda: None)
@@ -284,7 +284,7 @@ async def test_of_several_instances_one_leads_and_one_runs_each_cron_time(make, 
     assert await Election(kv, "leaders/orders/janitor").leader() is None
 
 
-async def test_the_stop_lets_running_handlers_finish_and_enqueue(make, kv: Client):
+async def test_service_stop_lets_running_handlers_finish_and_enqueue(make, kv: Client):
     svc, started, stopping = make(), asyncio.Event(), asyncio.Event()
     later = svc.task(name="later")(lambda: None)
 
@@ -309,7 +309,7 @@ async def test_the_stop_lets_running_handlers_finish_and_enqueue(make, kv: Clien
     assert (await Queue(kv, "later").stats()).delayed == 1
 
 
-async def test_without_workers_it_only_enqueues(make, kv: Client):
+async def test_service_without_workers_enqueues_but_runs_no_task(make, kv: Client):
     svc = make(workers=False)
     task = svc.task(name="mail")(lambda: None)
     async with svc:
@@ -318,7 +318,7 @@ async def test_without_workers_it_only_enqueues(make, kv: Client):
     assert (await Queue(kv, "mail").stats()).ready == 1
 
 
-async def test_it_can_be_restarted_and_keeps_its_objects_and_callbacks(make, kv: Client):
+async def test_restarted_service_keeps_its_client_views_and_callbacks(make, kv: Client):
     svc, changes, ran = make(), asyncio.Queue(), asyncio.Queue()
     settings, billing = svc.config("config/shop", Order, default=Order(0)), svc.discover("billing")
     settings.on_change("id")(lambda old, new: changes.put_nowait(new))
@@ -338,7 +338,7 @@ async def test_it_can_be_restarted_and_keeps_its_objects_and_callbacks(make, kv:
             assert (await billing.wait_for()).pick().address == f"10.0.0.{number}:80"
 
 
-async def test_a_handler_declared_after_the_start_runs(make):
+async def test_task_declared_after_service_start_still_runs(make):
     async with make() as svc:
         ran = asyncio.Event()
 
@@ -372,7 +372,7 @@ async def test_a_handler_loop_that_fails_is_logged_and_restarted(make, monkeypat
     assert "the task 'orders.work' failed; restarting it" in caplog.text
 
 
-async def test_it_starts_while_the_cluster_is_down_and_joins_when_it_returns(node, namespace, monkeypatch):
+async def test_service_starts_while_the_cluster_is_down_and_joins_when_it_returns(node, namespace, monkeypatch):
     monkeypatch.setattr("recipes._core.prefix_mirror.CACHED_START_SECONDS", 0.1)
     async with FaultProxy(node.endpoint) as proxy, node.client(namespace=namespace) as kv:
         await kv.put("config/shop", Order(5))
@@ -394,7 +394,7 @@ async def test_it_starts_while_the_cluster_is_down_and_joins_when_it_returns(nod
             await orders.wait_for()
 
 
-async def test_a_start_whose_handler_loops_cannot_be_created_can_be_repeated(make, monkeypatch):
+async def test_service_start_can_be_retried_after_creating_handler_loops_fails(make, monkeypatch):
     svc = make()
     svc.task(name="work")(lambda: None)
     with monkeypatch.context() as patch:
@@ -405,7 +405,7 @@ async def test_a_start_whose_handler_loops_cannot_be_created_can_be_repeated(mak
         assert svc._runtime.is_claiming
 
 
-async def test_settings_without_a_default_fail_the_start_and_leave_nothing_running(monkeypatch, node):
+async def test_config_without_a_default_fails_service_start_during_an_outage(monkeypatch, node):
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "100ms")
     async with FaultProxy(node.endpoint) as proxy:
         proxy.cut()

@@ -53,7 +53,9 @@ else:
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_two_processes_agree(endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_async_and_blocking_service_processes_share_limits_and_locks(
+    endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
     with ExitStack() as stack, sync.Client(endpoint, namespace=namespace, timeout=60) as kv:
         processes = []

@@ -80,7 +80,7 @@ async def is_held(kv: Client, held: Job | Leadership) -> bool:
     return is_stored and not held.lost.is_set()
 
 
-async def test_tasks_hooks_and_leaders_use_one_lease(make, kv: Client):
+async def test_service_tasks_hooks_and_leaders_share_one_lease(make, kv: Client):
     svc = make()
     busy, terms = Holder(svc, "busy"), terms_of(svc)
     Holder(svc, "idle", on_dead_letter=lambda _: None)
@@ -136,7 +136,7 @@ async def test_keys_that_a_leader_attached_end_with_its_term(make, kv: Client):
         assert await kv.get("address") is None
 
 
-async def test_a_blocking_handler_gets_a_blocking_session(kv: Client, endpoint, namespace):
+async def test_blocking_task_handler_gets_a_sync_session(kv: Client, endpoint, namespace):
     svc, sessions = sync.Service("shop", endpoints=endpoint, namespace=namespace, ttl=TTL), []
 
     @svc.task
@@ -168,7 +168,7 @@ async def test_every_handler_learns_of_a_lost_session_and_recovers(make, kv: Cli
         assert len(await kv.leases()) == 1
 
 
-async def test_a_claim_that_arrives_after_its_session_was_closed_is_void(make, kv: Client, monkeypatch):
+async def test_queue_claim_that_arrives_after_its_session_was_closed_is_void(make, kv: Client, monkeypatch):
     svc = make()
     holder = Holder(svc, "work", concurrency=2)
     async with svc:
@@ -189,7 +189,7 @@ async def test_a_claim_that_arrives_after_its_session_was_closed_is_void(make, k
         assert {(await holder.started.get()).id for _ in range(2)} == {first.id, second_id}
 
 
-async def test_a_candidacy_that_arrives_after_its_session_was_closed_is_removed(make, kv: Client, monkeypatch):
+async def test_lock_key_written_after_its_shared_session_was_closed_is_removed(make, kv: Client, monkeypatch):
     svc, sessions = make(), asyncio.Queue()
 
     @svc.leader("boss")
@@ -280,7 +280,9 @@ async def test_a_revoked_permission_costs_no_other_handler_its_claims(
         await until_claimed_again(root, doomed)
 
 
-async def test_a_task_that_was_never_permitted_leaves_the_lease_alone(guarded: str, root: Client, namespace, caplog):
+async def test_forbidden_task_does_not_invalidate_the_shared_service_lease(
+    guarded: str, root: Client, namespace, caplog
+):
     svc = Service("shop", endpoints=guarded, namespace=namespace, ttl=TTL, drain=0)
     other = Holder(svc, "other")
     Holder(svc, "forbidden")

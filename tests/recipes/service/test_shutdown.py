@@ -103,7 +103,7 @@ GEVENT = "from gevent import monkey; monkey.patch_all()"
     [(BLOCKING, "recipes.sync", ""), (ASYNC, "recipes", ""), (BLOCKING, "recipes.sync", GEVENT)],
     ids=["blocking", "async", "gevent"],
 )
-def test_an_unhandled_sigterm_kills_the_process_only_after_its_handlers(launch, body, package, first):
+def test_unhandled_sigterm_kills_the_process_only_after_running_tasks_finish(launch, body, package, first):
     if first == GEVENT:
         pytest.importorskip("gevent")
     program = launch(body, package, first)
@@ -123,7 +123,7 @@ def test_an_unhandled_sigterm_kills_the_process_only_after_its_handlers(launch, 
     ],
     ids=["exit", "interrupt", "blocking interrupt"],
 )
-def test_a_sigterm_handler_that_raises_ends_the_program_after_its_handlers(launch, handler, body, package):
+def test_raising_sigterm_handler_ends_the_program_after_running_tasks_finish(launch, handler, body, package):
     install = f"signal.signal(signal.SIGTERM, {handler})"
     program = launch(f"{install}\ntry:\n{indent(body, '    ')}\nexcept KeyboardInterrupt:\n    sys.exit(3)", package)
     program.signal_during_the_task(signal.SIGTERM)
@@ -156,7 +156,7 @@ CHAINING = """
 @needs_signals
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_program_that_chains_to_the_coordinator_completes_its_own_shutdown(launch):
+def test_program_that_chains_sigterm_to_the_service_completes_its_own_shutdown(launch):
     program = launch(f"""{CHAINING}
     shutdown.CHAINED_SECONDS = 3600
     say("ready")
@@ -174,7 +174,7 @@ def test_a_program_that_chains_to_the_coordinator_completes_its_own_shutdown(lau
 @needs_signals
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_program_that_chains_and_does_not_stop_is_killed_after_its_handlers(launch):
+def test_program_that_chains_sigterm_but_never_stops_is_killed_after_its_tasks(launch):
     program = launch(f"""
     shutdown.CHAINED_SECONDS = 0{CHAINING}
     sleep_forever()
@@ -186,7 +186,7 @@ def test_a_program_that_chains_and_does_not_stop_is_killed_after_its_handlers(la
 
 
 @pytest.mark.processes
-def test_an_async_service_is_released_when_its_loop_ends_without_stop(launch):
+def test_async_service_can_restart_after_its_event_loop_ends_without_stop(launch):
     body = """
         svc = Service("other", namespace=svc.client.namespace.decode(), ttl=600)
         idle = svc.task(name="idle")(lambda: None)
@@ -205,7 +205,7 @@ def test_an_async_service_is_released_when_its_loop_ends_without_stop(launch):
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", ["def", "async def"])
-def test_the_child_of_a_handler_exits_when_it_leaves_the_handler(launch, kind):
+def test_child_forked_in_a_task_handler_exits_when_it_leaves_the_handler(launch, kind):
     body = f"""
         svc = Service("other", namespace=svc.client.namespace.decode(), ttl=600)
         codes = []
@@ -229,7 +229,7 @@ def test_the_child_of_a_handler_exits_when_it_leaves_the_handler(launch, kind):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("start", ["svc.start()", "threading.Thread(target=svc.start, daemon=True).start()"])
-def test_at_exit_handlers_finish_while_thread_pools_still_work(launch, start):
+def test_running_tasks_finish_at_interpreter_exit_while_thread_pools_still_work(launch, start):
     program = launch(f"""
         idle_pool = ThreadPoolExecutor(1)
         idle_pool.submit(int)
@@ -241,7 +241,7 @@ def test_at_exit_handlers_finish_while_thread_pools_still_work(launch, start):
 
 
 @pytest.mark.processes
-def test_sigterm_ends_a_blocking_serve_after_its_handlers(launch):
+def test_sigterm_ends_a_blocking_serve_after_running_tasks_finish(launch):
     program = launch("""
         def terminate():
             working.wait()
@@ -272,7 +272,7 @@ def test_handlers_finish_at_the_exit_of_a_multiprocessing_child(launch):
 @needs_signals
 @pytest.mark.slow
 @pytest.mark.processes
-def test_one_signal_ends_every_serve_after_the_handlers_of_all_services(launch):
+def test_one_sigterm_ends_serve_in_all_services_after_running_tasks_finish(launch):
     body = """
         other = Service("other", namespace=svc.client.namespace.decode(), workers=False)
         other.task(name="idle")(lambda: None)
@@ -299,7 +299,7 @@ def test_one_signal_ends_every_serve_after_the_handlers_of_all_services(launch):
     ],
     ids=["serve", "unhandled"],
 )
-def test_a_second_signal_ends_the_wait_for_a_stuck_thread(launch, body, number, status):
+def test_second_stop_signal_ends_the_shutdown_wait_for_a_stuck_thread(launch, body, number, status):
     program = launch(f"signal.signal(signal.SIGINT, signal.default_int_handler)\n{body}")
     program.signal_during_the_task(number)
     program.process.send_signal(number)
@@ -315,7 +315,7 @@ def test_a_second_signal_ends_the_wait_for_a_stuck_thread(launch, body, number, 
     ["shutdown.DUPLICATE_SECONDS = 3600", "shutdown.DUPLICATE_SECONDS = 0; sys.modules['gunicorn.arbiter'] = sys"],
     ids=["soon", "from a master"],
 )
-def test_a_duplicate_sigterm_is_ignored(launch, setup):
+def test_service_shutdown_ignores_a_duplicate_sigterm(launch, setup):
     program = launch(f"""
         {setup}
         stopping = []
@@ -335,7 +335,7 @@ def test_a_duplicate_sigterm_is_ignored(launch, setup):
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
-def test_a_handler_of_the_event_loop_gets_sigterm_only_after_the_drain_delay(launch, runner):
+def test_event_loop_signal_handler_gets_sigterm_only_after_the_drain_delay(launch, runner):
     pytest.importorskip(runner)
     body = f"""
         import socket, {runner}
@@ -369,7 +369,7 @@ def test_a_handler_of_the_event_loop_gets_sigterm_only_after_the_drain_delay(lau
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
-def test_sigterm_is_held_again_after_the_loop_has_taken_its_descriptor_back(launch, runner):
+def test_service_intercepts_sigterm_again_after_the_loop_resets_its_wakeup_fd(launch, runner):
     pytest.importorskip(runner)
     body = f"""
         import {runner}
@@ -396,7 +396,7 @@ def test_sigterm_is_held_again_after_the_loop_has_taken_its_descriptor_back(laun
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
-def test_a_loop_handler_that_is_added_after_the_start_gets_sigterm(launch, runner):
+def test_event_loop_signal_handler_added_after_service_start_gets_sigterm(launch, runner):
     pytest.importorskip(runner)
     body = f"""
         import {runner}
@@ -416,7 +416,7 @@ def test_a_loop_handler_that_is_added_after_the_start_gets_sigterm(launch, runne
 @needs_signals
 @pytest.mark.slow
 @pytest.mark.processes
-def test_the_exit_does_not_wait_forever_for_the_pool_of_an_abandoned_handler(launch):
+def test_interpreter_exit_does_not_hang_on_an_abandoned_handlers_thread_pool(launch):
     program = launch("""
         import atexit
         from recipes.service import exit_hooks
@@ -435,7 +435,7 @@ def test_the_exit_does_not_wait_forever_for_the_pool_of_an_abandoned_handler(lau
 @needs_fork
 @pytest.mark.slow
 @pytest.mark.processes
-def test_the_child_of_a_handler_can_be_terminated_immediately(launch):
+def test_child_forked_in_a_task_handler_can_be_terminated_immediately(launch):
     program = launch("""
         signal.signal(signal.SIGTERM, lambda *_: None)  # as a server does
         codes = []
@@ -459,7 +459,7 @@ def test_the_child_of_a_handler_can_be_terminated_immediately(launch):
 @needs_signals
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_native_signal_handler_is_left_alone(launch):
+def test_service_keeps_a_native_gevent_sigterm_handler_working(launch):
     pytest.importorskip("gevent")
     body = """
         import gevent, gevent.event
@@ -480,7 +480,7 @@ def svc(node, namespace):
     return service
 
 
-def test_the_signal_handlers_are_restored_after_the_last_service(svc, node):
+def test_signal_handlers_are_restored_after_the_last_service_stops(svc, node):
     before = [signal.getsignal(number) for number in shutdown.STOP_SIGNALS]
     with svc:
         with sync.Service("other", endpoints=node.endpoint, workers=False):
@@ -509,7 +509,7 @@ def test_a_ctrl_c_that_the_application_handles_starts_no_shutdown(svc):
 @needs_signals
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_second_ctrl_c_ends_the_wait_of_the_applications_own_stop(launch):
+def test_second_ctrl_c_interrupts_a_service_stop_called_by_the_application(launch):
     program = launch("""
         stopping = []
         signal.signal(signal.SIGINT, lambda *_: stopping.append(True))
@@ -530,7 +530,7 @@ def test_a_start_that_fails_leaves_the_service_stopped(node):
             service.start()
 
 
-def test_a_start_off_the_main_thread_warns_and_stop_ends_its_serve(svc, caplog):
+def test_serve_off_the_main_thread_warns_about_sigterm_and_ends_on_stop(svc, caplog):
     previous = signal.signal(signal.SIGTERM, signal.SIG_DFL)
     serving = threading.Thread(target=svc.serve)
     try:
@@ -556,7 +556,7 @@ def test_serve_waits_for_the_thread_that_a_handler_started_to_stop_it(svc, monke
     assert reports == [None]
 
 
-def test_handlers_in_a_worker_with_a_request_limit_get_a_warning(svc, caplog):
+def test_service_warns_in_a_uvicorn_worker_with_a_request_limit(svc, caplog):
     uvicorn = pytest.importorskip("uvicorn")
 
     class Server(uvicorn.Server):

@@ -41,7 +41,7 @@ def with_cron_job(name, **options):
     return svc
 
 
-def test_only_a_service_that_should_run_handlers_warns_and_only_once(in_server):
+def test_unstarted_service_warns_once_and_only_if_it_should_run_handlers(in_server):
     svc = with_cron_job("shop")
     assert svc.lifespan
     with_cron_job("producer", workers=False)
@@ -50,7 +50,7 @@ def test_only_a_service_that_should_run_handlers_warns_and_only_once(in_server):
 
 
 @pytest.mark.asyncio
-async def test_beside_a_started_service_only_an_unused_lifespan_warns(in_server, node, namespace):
+async def test_unstarted_service_beside_a_started_one_warns_only_for_unused_lifespan(in_server, node, namespace):
     with_cron_job("shop")  # as when the main module is imported a second time
     with_cron_job("imported-to-enqueue")
     assert with_cron_job("mounted").lifespan
@@ -58,7 +58,7 @@ async def test_beside_a_started_service_only_an_unused_lifespan_warns(in_server,
         assert in_server() == ["mounted"]
 
 
-def test_outside_a_server_no_thread_starts(monkeypatch):
+def test_start_check_starts_no_thread_outside_an_asgi_server(monkeypatch):
     monkeypatch.setattr(start_check, "is_asgi_server_imported", lambda: False)  # another test may have imported one
     earlier = checks()
     assert with_cron_job("script").lifespan

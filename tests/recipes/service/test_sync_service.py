@@ -20,7 +20,7 @@ class Order:
     id: int
 
 
-def test_handlers_get_blocking_objects(endpoint, namespace):
+def test_sync_service_passes_blocking_context_objects_to_its_handlers(endpoint, namespace):
     svc, events = Service("billing", endpoints=endpoint, namespace=namespace), SimpleQueue()
     settings = svc.config("config/shop", Order, default=Order(1))
     terms = SimpleQueue()
@@ -51,7 +51,7 @@ def test_handlers_get_blocking_objects(endpoint, namespace):
     assert terms.get_nowait() == ("revoked", True), "the leadership is held until the handler returns"
 
 
-def test_hand_offs_and_dead_letter_hooks(endpoint, namespace):
+def test_sync_service_passes_txn_handoffs_with_headers_to_dead_letter_hooks(endpoint, namespace):
     svc, letters = Service("billing", endpoints=endpoint, namespace=namespace), SimpleQueue()
 
     def refund(item):
@@ -165,7 +165,7 @@ def test_kvctl_serve_finishes_running_handlers_at_sigterm(node, namespace, tmp_p
         ("shop:other", "did you mean shop:svc?"),
     ],
 )
-def test_kvctl_serve_explains_a_wrong_target(tmp_path, target, message):
+def test_kvctl_serve_fails_with_an_explanation_for_an_invalid_target(tmp_path, target, message):
     (tmp_path / "shop.py").write_text(WORKER.format(package="recipes", namespace=""))
     command = [sys.executable, "-m", "recipes.ctl", "serve", target]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)

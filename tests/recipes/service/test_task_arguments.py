@@ -63,7 +63,7 @@ def test_task_arguments_may_be_binary_or_have_a_field_as_their_default():
         arguments.encode((b"", 0), {})
 
 
-def test_an_iterable_is_not_enqueued_empty():
+def test_iterable_task_argument_is_encoded_in_full_or_rejected():
     def notify(ids: Iterable[int] = (), groups: tuple[Iterable[int], ...] = ()): ...
 
     arguments = TaskArguments(HandlerSignature(notify, "task"))
@@ -72,14 +72,14 @@ def test_an_iterable_is_not_enqueued_empty():
         arguments.encode((), {"groups": [[1, 2]]})
 
 
-def test_a_secret_is_not_enqueued_as_asterisks():
+def test_secret_str_task_argument_is_rejected_instead_of_stored_masked():
     def log_in(password: pydantic.SecretStr): ...
 
     with pytest.raises(ValueError, match="does not round-trip through JSON for password"):
         TaskArguments(HandlerSignature(log_in, "task")).encode(("hunter2",), {})
 
 
-def test_variadic_arguments_are_validated_by_their_annotations():
+def test_variadic_task_arguments_are_validated_by_their_annotations():
     def ship(job: Job, carrier: str, *orders: Order, express: bool = False, **dates: date):
         return job, carrier, orders, express, dates
 
@@ -92,7 +92,7 @@ def test_variadic_arguments_are_validated_by_their_annotations():
         arguments_of(ship).encode(("post",), {"due": "soon"})
 
 
-def test_extra_keywords_and_named_parameters_are_stored_alike():
+def test_task_kwargs_and_named_parameters_have_the_same_encoding():
     def old(order: int, *args, **kwargs):
         return order, args, kwargs
 
@@ -104,7 +104,7 @@ def test_extra_keywords_and_named_parameters_are_stored_alike():
     assert call(old, item) == (7, (), {"language": "de"})
 
 
-def test_a_new_default_before_variadic_arguments_does_not_shift_them():
+def test_new_default_task_parameter_does_not_shift_stored_variadic_arguments():
     def notify(channel: str = "mail", *users: int):
         return channel, users
 
@@ -112,7 +112,7 @@ def test_a_new_default_before_variadic_arguments_does_not_shift_them():
 
 
 @pytest.mark.parametrize("keyword", ["job", "order", "*args", "**kwargs"])
-def test_an_extra_keyword_cannot_replace_another_argument(keyword):
+def test_task_kwargs_cannot_reuse_the_name_of_another_parameter(keyword):
     def ship(job: Job, order: int = 0, /, **options): ...
 
     with pytest.raises(TypeError, match=r"also the name of a parameter|positional only"):
@@ -120,7 +120,7 @@ def test_an_extra_keyword_cannot_replace_another_argument(keyword):
 
 
 @pytest.mark.parametrize("item", [b'{"job":1}', b'{"*args":[1]}', b'{"**kwargs":{"a":1}}'])
-def test_a_stored_name_that_no_keyword_can_have_is_a_mismatch(item):
+def test_stored_task_argument_with_an_unusable_name_raises_signature_mismatch(item):
     def ship(job: Job, **options): ...
 
     with pytest.raises(SignatureMismatchError, match="no such parameter"):
@@ -139,7 +139,7 @@ def test_a_stored_name_that_no_keyword_can_have_is_a_mismatch(item):
         pytest.param(b"[" * 100_000, InvalidPayloadError, id="deeply nested"),
     ],
 )
-def test_only_a_json_object_may_be_the_call_of_another_release(item, error):
+def test_task_payload_is_a_signature_mismatch_only_if_it_is_a_json_object(item, error):
     def pack(size: Size): ...
 
     with pytest.raises(InvalidPayloadError) as raised:
@@ -167,7 +167,7 @@ def taking(annotation):
         (Note, Note(details=Decimal(1)), "Decimal arrives as str"),
     ],
 )
-def test_a_value_that_changes_its_type_is_reported_once(caplog, annotation, value, change):
+def test_task_argument_whose_type_changes_in_json_is_logged_once(caplog, annotation, value, change):
     arguments = taking(annotation)
     arguments.encode((value,), {})
     arguments.encode((value,), {})
@@ -187,6 +187,6 @@ def test_a_value_that_changes_its_type_is_reported_once(caplog, annotation, valu
         (Note, Note(details={"a": 1})),
     ],
 )
-def test_a_value_that_keeps_its_type_is_not_reported(caplog, annotation, value):
+def test_task_argument_that_keeps_its_type_in_json_logs_no_warning(caplog, annotation, value):
     taking(annotation).encode((value,), {})
     assert caplog.messages == []

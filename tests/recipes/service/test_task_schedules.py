@@ -102,7 +102,7 @@ async def schedulers(kv: Client, count: int) -> list[Any]:
 
 
 @pytest.mark.asyncio
-async def test_schedules_are_stored_replaced_listed_and_deleted(make, kv: Client):
+async def test_task_schedules_can_be_stored_replaced_listed_and_deleted(make, kv: Client):
     _, task, _ = make()
     first = await task.schedule("b", LEAP_DAY, args=(7,), zone=ZoneInfo("Europe/Berlin"))
     assert first == StoredSchedule("b", LEAP_DAY, "Europe/Berlin", {"user": 7}, first.next_time, None, None)
@@ -137,7 +137,7 @@ async def test_schedules_are_stored_replaced_listed_and_deleted(make, kv: Client
         ({"options": {"priority": 1000}}, ValueError, "priority=1000"),
     ],
 )
-def test_invalid_input_is_rejected_before_any_request(change, error, message):
+def test_task_schedule_rejects_invalid_input_before_any_request(change, error, message):
     @Service("shop", workers=False).task
     async def sync_user(user: int, note: str = "") -> None: ...
 
@@ -186,7 +186,7 @@ async def test_competing_enqueuers_enqueue_each_overdue_schedule_once(kv: Client
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("arrives", ["first", "late"])
-async def test_a_lost_response_does_not_repeat_a_time(kv: Client, monkeypatch, arrives):
+async def test_scheduled_call_is_enqueued_once_despite_a_lost_response(kv: Client, monkeypatch, arrives):
     await store_overdue(kv, 1)
     lost = lose_response(monkeypatch, b"/ready/", lambda deliver: deliver() if arrives == "first" else asyncio.sleep(0))
     async with enqueuers(kv):
@@ -198,7 +198,7 @@ async def test_a_lost_response_does_not_repeat_a_time(kv: Client, monkeypatch, a
 
 
 @pytest.mark.asyncio
-async def test_an_edit_and_a_deletion_void_a_call_that_is_being_enqueued(make, kv: Client, monkeypatch):
+async def test_editing_or_deleting_a_schedule_voids_its_in_flight_enqueue(make, kv: Client, monkeypatch):
     _, task, _ = make()
     await store_overdue(kv, 1, 2, 3)
 
@@ -226,7 +226,7 @@ async def test_a_delayed_request_does_not_bring_back_a_deleted_schedule(kv: Clie
 
 
 @pytest.mark.asyncio
-async def test_bad_schedules_stop_no_other_and_can_be_replaced(make, kv: Client, caplog):
+async def test_invalid_task_schedules_block_no_others_and_can_be_replaced(make, kv: Client, caplog):
     _, task, _ = make()
     unknown_zone = list(range(100, 100 + BATCH_SCHEDULES))
     await store_overdue(kv, *unknown_zone, zone="Mars/Olympus")
@@ -250,7 +250,7 @@ async def test_bad_schedules_stop_no_other_and_can_be_replaced(make, kv: Client,
 
 
 @pytest.mark.asyncio
-async def test_a_batch_that_exceeds_the_request_limit_is_split(kv: Client):
+async def test_batch_of_scheduled_calls_above_the_request_limit_is_split(kv: Client):
     users = list(range(15))
     await store_overdue(kv, *users, note="x" * 60_000)
     async with enqueuers(kv):
@@ -259,7 +259,7 @@ async def test_a_batch_that_exceeds_the_request_limit_is_split(kv: Client):
 
 
 @pytest.mark.asyncio
-async def test_calls_wait_for_room_in_a_bounded_queue(kv: Client, caplog):
+async def test_scheduled_calls_wait_for_room_in_a_full_queue(kv: Client, caplog):
     await store_overdue(kv, 1, 2, 3)
     async with enqueuers(kv, max_items=2):
         await eventually(lambda: "queue 'sync' is full" in caplog.text)
@@ -270,7 +270,7 @@ async def test_calls_wait_for_room_in_a_bounded_queue(kv: Client, caplog):
 
 
 @pytest.mark.asyncio
-async def test_only_the_first_few_processes_serve_schedules(make, kv: Client, monkeypatch):
+async def test_only_the_first_few_service_processes_run_the_schedule_enqueuer(make, kv: Client, monkeypatch):
     serving: set[Enqueuer] = set()
     run = Enqueuer.run
 
@@ -296,7 +296,7 @@ async def test_only_the_first_few_processes_serve_schedules(make, kv: Client, mo
 
 
 @pytest.mark.asyncio
-async def test_a_backup_steps_in_for_a_hung_process_and_evicts_it(make, kv: Client, monkeypatch):
+async def test_backup_scheduler_takes_over_from_a_hung_process_and_evicts_it(make, kv: Client, monkeypatch):
     monkeypatch.setattr(enqueuer, "TURN_SECONDS", 0.01)
     svc, _, users = make()
     async with svc:
@@ -326,7 +326,7 @@ svc.serve()
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.asyncio
-async def test_two_processes_enqueue_each_time_once_across_an_edit_and_a_kill(kv: Client, endpoint, namespace):
+async def test_two_schedulers_enqueue_each_time_once_across_an_edit_and_a_kill(kv: Client, endpoint, namespace):
     command = (sys.executable, "-c", WORKER, endpoint, namespace)
     workers = {(process := await asyncio.create_subprocess_exec(*command)).pid: process for _ in range(2)}
 

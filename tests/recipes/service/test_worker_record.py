@@ -48,7 +48,7 @@ async def lists(kv: Client) -> list[list[str]]:
     return sorted([handler["name"] for handler in json.loads(item.value)] for item in stored)
 
 
-async def test_processes_with_the_same_handlers_share_one_list(make, kv: Client):
+async def test_service_processes_with_the_same_handlers_share_one_handler_list(make, kv: Client):
     async with make("a", "b"), make("b", "a"):
         first, second = await records(kv, 2)
         record = json.loads(first.value)
@@ -61,7 +61,7 @@ async def test_processes_with_the_same_handlers_share_one_list(make, kv: Client)
     assert not await kv.range("services.processes/", prefix=True)
 
 
-async def test_a_deploy_deletes_only_lists_that_no_process_uses(make, kv: Client):
+async def test_service_start_deletes_only_handler_lists_that_no_process_uses(make, kv: Client):
     async with make("oldest"):
         await records(kv, 1)
     async with make("old"):
@@ -71,7 +71,7 @@ async def test_a_deploy_deletes_only_lists_that_no_process_uses(make, kv: Client
             assert await lists(kv) == [["new"], ["old"]]
 
 
-async def test_a_late_declaration_moves_the_record(make, kv: Client):
+async def test_late_handler_declaration_updates_the_worker_record(make, kv: Client):
     async with make("a") as svc:
         await records(kv, 1)
         declare(svc, "b")
@@ -83,7 +83,7 @@ async def test_a_late_declaration_moves_the_record(make, kv: Client):
         assert len(await kv.range("services.processes/", prefix=True)) == 1
 
 
-async def test_the_record_returns_after_a_lost_session(make, kv: Client):
+async def test_worker_record_is_rewritten_after_session_loss(make, kv: Client):
     async with make("a") as svc:
         (before,) = await records(kv, 1)
         await expire_session(svc._runtime.host.shared_session.current)
@@ -101,7 +101,7 @@ async def test_the_record_is_retried_and_logged_after_an_unexpected_error(make, 
     assert logged.exc_info[0] is RuntimeError
 
 
-async def test_the_record_says_draining_while_handlers_finish(make, kv: Client):
+async def test_worker_record_says_draining_while_handlers_finish(make, kv: Client):
     svc, started, finish = make(), asyncio.Event(), asyncio.Event()
 
     @svc.task
@@ -122,7 +122,7 @@ async def test_the_record_says_draining_while_handlers_finish(make, kv: Client):
         await stopping
 
 
-async def test_a_process_without_workers_has_no_record(make, kv: Client):
+async def test_service_without_workers_writes_no_worker_record(make, kv: Client):
     async with make("a", workers=False), make("b"):
         await records(kv, 1)
         assert await lists(kv) == [["b"]]

@@ -22,7 +22,7 @@ def make(kv, endpoint, namespace, monkeypatch):
 
 
 @pytest.mark.asyncio
-async def test_all_handlers_share_the_limit_and_claim_only_what_can_start(make, kv: Client):
+async def test_service_handlers_share_its_concurrency_and_claim_only_for_free_slots(make, kv: Client):
     svc, running, started, peak = make(concurrency=2), set(), [], 0
     proceed, leading = asyncio.Semaphore(0), asyncio.Event()
 
@@ -61,7 +61,7 @@ async def test_all_handlers_share_the_limit_and_claim_only_what_can_start(make, 
 
 
 @pytest.mark.asyncio
-async def test_a_backlog_does_not_starve_another_task(make):
+async def test_backlog_of_one_task_does_not_starve_another_task(make):
     svc, is_done = make(concurrency=1), asyncio.Event()
 
     @svc.task(concurrency=5)
@@ -81,7 +81,7 @@ async def test_a_backlog_does_not_starve_another_task(make):
 
 
 @pytest.mark.asyncio
-async def test_start_runs_the_services_pools_and_serve_runs_its_own(make, kv: Client, caplog):
+async def test_service_start_runs_its_configured_pools_and_serve_those_passed_to_it(make, kv: Client, caplog):
     caplog.set_level(logging.INFO, "recipes")
     ran = []
 
@@ -142,7 +142,7 @@ async def test_start_runs_the_services_pools_and_serve_runs_its_own(make, kv: Cl
         ({"concurrency": 0}, ValueError, "concurrency=0"),
     ],
 )
-def test_serve_rejects_a_wrong_selection(options, error, message):
+def test_service_serve_rejects_invalid_workload_options(options, error, message):
     svc = sync.Service("shop")
     svc.task(name="rows", pool="imports")(lambda: None)
     with pytest.raises(error, match=message):
@@ -195,7 +195,7 @@ def serve_command(endpoint: str, *flags: str) -> list[str]:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform == "win32", reason="SIGTERM cannot be handled")
-def test_two_kvctl_workers_split_the_pools(endpoint, namespace, tmp_path, monkeypatch):
+def test_two_kvctl_serve_processes_each_run_only_their_own_pool(endpoint, namespace, tmp_path, monkeypatch):
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
     observer = sync.Service("shop", endpoints=endpoint, namespace=namespace)
     with ExitStack() as stack, sync.Client(endpoint, namespace=namespace, timeout=60) as kv:

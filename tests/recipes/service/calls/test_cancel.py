@@ -30,7 +30,7 @@ def after_first_read(monkeypatch, step):
     monkeypatch.setattr(cancel, "find_job", find_job)
 
 
-async def test_result_says_what_happened(kv, task):
+async def test_task_cancel_returns_removed_dead_or_not_found_by_job_state(kv, task):
     dead = await task.enqueue(1)
     retried = await task.enqueue(2)
     async with Queue(kv, "index").consumer() as jobs:
@@ -46,7 +46,7 @@ async def test_result_says_what_happened(kv, task):
     assert [item.key for item in await kv.range("queues/index/tries/", prefix=True)] == [f"queues/index/tries/{dead}"]
 
 
-async def test_async_handler_is_cancelled_and_its_neighbour_is_not(svc):
+async def test_task_cancel_interrupts_only_the_async_handler_of_that_job(svc):
     started, ended, may_end = [], {}, asyncio.Event()
 
     @svc.task(concurrency=2, retry_delay=0)
@@ -71,7 +71,7 @@ async def test_async_handler_is_cancelled_and_its_neighbour_is_not(svc):
 
 
 @pytest.mark.usefixtures("svc")
-async def test_prefetched_call_does_not_start(kv):
+async def test_cancelled_prefetched_job_never_starts(kv):
     queue = Queue(kv, "index")
     await queue.put_many(["first", "prefetched"])
     started = []
@@ -95,7 +95,7 @@ async def test_prefetched_call_does_not_start(kv):
     assert started == ["first"]
 
 
-async def test_claim_that_wins_the_race_is_interrupted(kv, task, monkeypatch):
+async def test_task_cancel_interrupts_a_job_that_is_claimed_concurrently(kv, task, monkeypatch):
     job_id = await task.enqueue(1)
     claimed = []
     async with Queue(kv, "index").consumer() as jobs:
@@ -116,7 +116,7 @@ async def test_claim_that_wins_the_race_is_interrupted(kv, task, monkeypatch):
     [(Job.ack, "not_found"), (Job.reject, "dead"), (lambda job: job.nack(delay=3600), "removed")],
     ids=["ack", "reject", "nack"],
 )
-async def test_worker_that_wins_the_race_decides_the_result(kv, task, monkeypatch, settle, result):
+async def test_task_cancel_reports_the_outcome_of_a_job_settled_concurrently(kv, task, monkeypatch, settle, result):
     job_id = await task.enqueue(1)
     async with Queue(kv, "index").consumer() as jobs:
         job = await jobs.claim()
@@ -126,7 +126,7 @@ async def test_worker_that_wins_the_race_decides_the_result(kv, task, monkeypatc
 
 
 @pytest.mark.parametrize("arrives", [True, False])
-async def test_lost_response_does_not_change_the_result(task, monkeypatch, arrives):
+async def test_task_cancel_returns_removed_despite_a_lost_response(task, monkeypatch, arrives):
     job_id = await task.enqueue(1)
     lost = lose_response(monkeypatch, b"receipts/cancel-", lambda deliver: deliver() if arrives else asyncio.sleep(0))
     assert await task.cancel(job_id) is CancelResult.REMOVED
@@ -134,7 +134,7 @@ async def test_lost_response_does_not_change_the_result(task, monkeypatch, arriv
     assert await task.stats() == EMPTY
 
 
-async def test_txn_that_arrives_after_a_claim_came_and_went_is_recognised(kv, task, monkeypatch):
+async def test_cancel_job_recognises_its_delayed_txn_after_a_claim_and_release(kv, task, monkeypatch):
     queue = Queue(kv, "index")
     job_id = await task.enqueue(1)
     original = cancel.find_job
@@ -155,7 +155,7 @@ async def test_txn_that_arrives_after_a_claim_came_and_went_is_recognised(kv, ta
         assert await cancel.cancel_job(queue, job_id) is CancelResult.REMOVED
 
 
-async def test_lost_acknowledgement_of_a_cancelled_job_is_not_taken_for_a_success(kv, task, monkeypatch):
+async def test_ack_of_a_cancelled_job_raises_even_if_its_response_is_lost(kv, task, monkeypatch):
     job_id = await task.enqueue(1)
     async with Queue(kv, "index").consumer() as jobs:
         job = await jobs.claim()

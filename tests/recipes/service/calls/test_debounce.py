@@ -20,7 +20,7 @@ async def waiting(kv) -> list[int]:
     return sorted(item.json()["version"] for item in items)
 
 
-async def test_waiting_call_takes_the_latest_arguments_and_is_never_postponed(kv, task):
+async def test_debounced_call_takes_the_latest_arguments_and_is_never_postponed(kv, task):
     first = await task.options(debounce="a/7", delay=3600).enqueue(1)
     due_at = (await task.status(first)).due_at
     assert await task.options(debounce="a/7", delay=7200).enqueue(2) == first
@@ -44,7 +44,7 @@ async def test_waiting_call_takes_the_latest_arguments_and_is_never_postponed(kv
     ],
     ids=["more urgent", "earlier but less urgent", "already due", "later but more urgent"],
 )
-async def test_further_call_moves_the_job_only_forward(kv, task, first, second):
+async def test_repeated_debounced_call_can_only_move_its_job_earlier(kv, task, first, second):
     await task.enqueue(0)
     job_id = await task.options(debounce="7", **first).enqueue(1)
 
@@ -58,14 +58,14 @@ async def test_further_call_moves_the_job_only_forward(kv, task, first, second):
         assert (await jobs.claim()).json() == {"version": 2}
 
 
-async def test_concurrent_calls_share_one_job(task):
+async def test_concurrent_debounced_calls_share_one_job(task):
     debounced = task.options(debounce="7", delay=3600)
     ids = await asyncio.gather(*map(debounced.enqueue, range(20)))
     assert len(set(ids)) == 1
     assert await task.stats() == TaskStats(0, 1, 0, 0)
 
 
-async def test_calls_during_a_run_cause_one_more_run_and_leave_no_keys(kv, svc):
+async def test_debounced_calls_during_a_run_cause_one_more_run_and_leave_no_keys(kv, svc):
     runs = []
 
     @svc.task(name="index", prefetch=0)
@@ -82,7 +82,7 @@ async def test_calls_during_a_run_cause_one_more_run_and_leave_no_keys(kv, svc):
     assert not await kv.range("queues/index/", prefix=True)
 
 
-async def test_job_is_deferred_while_its_predecessor_runs_and_then_replaces_its_retry(kv, task):
+async def test_debounced_job_waits_for_its_running_predecessor_and_replaces_its_retry(kv, task):
     queue, debounced = Queue(kv, "index"), task.options(debounce="7")
     async with queue.consumer() as jobs:
         await debounced.enqueue(1)
@@ -99,7 +99,7 @@ async def test_job_is_deferred_while_its_predecessor_runs_and_then_replaces_its_
         assert await waiting(kv) == [3]
 
 
-async def test_retry_with_old_arguments_is_skipped(svc):
+async def test_debounced_retry_is_skipped_when_a_newer_call_exists(svc):
     runs = []
 
     @svc.task(retry_delay=0, prefetch=0)
@@ -115,7 +115,7 @@ async def test_retry_with_old_arguments_is_skipped(svc):
     assert runs == [1, 2]
 
 
-async def test_call_restarts_a_waiting_retry_and_a_dead_letter_blocks_nothing(kv, task):
+async def test_debounced_call_restarts_a_waiting_retry_but_not_a_dead_letter(kv, task):
     queue, debounced = Queue(kv, "index"), task.options(debounce="7")
     first = await debounced.enqueue(1)
     async with queue.consumer() as jobs:
@@ -130,7 +130,7 @@ async def test_call_restarts_a_waiting_retry_and_a_dead_letter_blocks_nothing(kv
     assert [letter.json() for letter in await queue.dead_letters()] == [{"version": 2}]
 
 
-async def test_call_that_races_with_the_claim_gets_its_own_job(kv, task, monkeypatch):
+async def test_debounced_call_that_races_with_a_claim_gets_its_own_job(kv, task, monkeypatch):
     queue = Queue(kv, "index")
     first = await task.options(debounce="7").enqueue(1)
     original = debounce.find_job
@@ -151,7 +151,7 @@ async def test_call_that_races_with_the_claim_gets_its_own_job(kv, task, monkeyp
 
 @pytest.mark.parametrize("is_first", [True, False])
 @pytest.mark.parametrize("arrives", ["in time", "late"])
-async def test_lost_response_neither_duplicates_the_call_nor_overwrites_a_later_one(
+async def test_debounced_put_with_a_lost_response_neither_duplicates_nor_overwrites(
     kv, task, monkeypatch, is_first, arrives
 ):
     debounced = task.options(debounce="7", delay=3600)
@@ -167,7 +167,7 @@ async def test_lost_response_neither_duplicates_the_call_nor_overwrites_a_later_
     assert await waiting(kv) == [3]
 
 
-async def test_full_queue_accepts_only_calls_that_add_no_job(svc):
+async def test_full_queue_accepts_only_debounced_calls_that_add_no_job(svc):
     index = svc.task(name="index", max_items=1)(lambda version: None)
     await index.options(debounce="7").enqueue(1)
     await index.options(debounce="7").enqueue(2)
@@ -175,7 +175,7 @@ async def test_full_queue_accepts_only_calls_that_add_no_job(svc):
         await index.options(debounce="8").enqueue(1)
 
 
-async def test_invalid_options_are_rejected(task):
+async def test_invalid_debounce_options_are_rejected(task):
     with pytest.raises(TypeError, match="the time to wait is delay="):
         task.options(debounce=5)
     with pytest.raises(ValueError, match="expected a key"):

@@ -11,7 +11,7 @@ from tests.support.waiting import eventually
 
 
 @pytest.mark.asyncio
-async def test_only_the_listed_errors_are_retried(kv, svc, caplog):
+async def test_retry_on_retries_only_the_listed_exception_types(kv, svc, caplog):
     errors = {
         "listed": ConnectionError("refused"),
         "other": KeyError("sku"),
@@ -39,7 +39,7 @@ async def test_only_the_listed_errors_are_retried(kv, svc, caplog):
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("retry_on", "attempts"), [(KeyError, 1), (TimeoutError, 2)])
-async def test_timeout_counts_as_timeout_error(kv, svc, retry_on, attempts):
+async def test_retry_on_treats_a_handler_timeout_as_timeout_error(kv, svc, retry_on, attempts):
     @svc.task(retry_on=retry_on, max_tries=2, retry_delay=0, timeout=0.05)
     async def hang():
         await asyncio.Event().wait()
@@ -52,7 +52,7 @@ async def test_timeout_counts_as_timeout_error(kv, svc, retry_on, attempts):
 
 
 @pytest.mark.asyncio
-async def test_call_of_a_worker_that_died_is_redelivered(kv, svc):
+async def test_job_of_a_dead_worker_is_redelivered_despite_empty_retry_on(kv, svc):
     attempts = []
 
     @svc.task(retry_on=())
@@ -68,6 +68,6 @@ async def test_call_of_a_worker_that_died_is_redelivered(kv, svc):
 
 
 @pytest.mark.parametrize("retry_on", [OSError(), "OSError", (OSError, KeyboardInterrupt)])
-def test_anything_but_exception_classes_is_rejected(retry_on):
+def test_retry_on_rejects_anything_but_exception_classes(retry_on):
     with pytest.raises(TypeError, match="expected subclasses of Exception"):
         Service("shop").task(name="charge", retry_on=retry_on)(lambda: None)

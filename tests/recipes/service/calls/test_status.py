@@ -22,7 +22,7 @@ async def fail(job, message="the index is locked"):
 
 
 @pytest.mark.parametrize("options", [{}, {"id": "order-7"}, {"debounce": "7"}], ids=["generated", "custom", "debounce"])
-async def test_status_follows_a_call_through_every_state_without_a_search(kv, task, options, monkeypatch):
+async def test_task_status_reports_every_job_state_without_scanning_the_queue(kv, task, options, monkeypatch):
     monkeypatch.delattr("recipes.service.calls.status._search")
     job_id = await task.options(priority=7, **options).enqueue(1)
     status = await task.status(job_id)
@@ -57,7 +57,7 @@ async def test_status_follows_a_call_through_every_state_without_a_search(kv, ta
     assert [await task.status(unknown) for unknown in (finished, "never-enqueued")] == [None, None]
 
 
-async def test_status_finds_jobs_whose_records_do_not_say_where_they_are(kv, task):
+async def test_task_status_finds_jobs_whose_records_have_no_current_location(kv, task):
     queue = Queue(kv, "index")
     ids = [await queue.put("{}"), await queue.put("{}", id="dead"), await queue.put("{}", id="waiting")]
     async with queue.consumer() as jobs:
@@ -69,7 +69,7 @@ async def test_status_finds_jobs_whose_records_do_not_say_where_they_are(kv, tas
     assert [(await task.status(job_id)).state for job_id in ids] == ["delayed", "dead", "queued"]
 
 
-async def test_stats_count_each_call_once(kv, task):
+async def test_task_stats_count_each_job_in_exactly_one_state(kv, task):
     for version in range(5):
         await task.enqueue(version)
     for version in range(4):
@@ -82,7 +82,7 @@ async def test_stats_count_each_call_once(kv, task):
         assert await task.stats() == TaskStats(queued=3, delayed=4, running=2, dead=1)
 
 
-async def test_responses_do_not_grow_with_the_backlog(kv, task, monkeypatch):
+async def test_task_status_and_stats_responses_stay_small_with_a_large_backlog(kv, task, monkeypatch):
     queue = Queue(kv, "index")
     retried = await task.enqueue(1)
     finished = await task.enqueue(2)
@@ -108,7 +108,7 @@ async def test_responses_do_not_grow_with_the_backlog(kv, task, monkeypatch):
     assert max(sizes) < 1000
 
 
-async def test_at_delays_a_call_until_that_time_and_a_past_time_means_now(kv, task):
+async def test_task_option_at_delays_until_that_time_or_runs_now_if_past(kv, task):
     at = datetime.now(timezone(timedelta(hours=9))) + 24 * HOUR
     prepared = await task.options(delay=5).options(at=at).prepare(1)
     await kv.txn(then=[prepared])
@@ -120,7 +120,7 @@ async def test_at_delays_a_call_until_that_time_and_a_past_time_means_now(kv, ta
     assert [(await task.status(job_id)).state for job_id in (past, overridden)] == ["queued", "queued"]
 
 
-async def test_invalid_times_are_rejected_with_the_fix(task):
+async def test_task_option_at_rejects_invalid_times_and_names_the_fix(task):
     with pytest.raises(ValueError, match=r"no time zone: use datetime.now\(UTC\)"):
         task.options(at=datetime(2030, 1, 1))
     for value in (1900000000, date(2030, 1, 1)):

@@ -95,7 +95,7 @@ def shop(endpoint, monkeypatch):
         yield Shop(endpoint, stack)
 
 
-def test_async_and_blocking_workers(shop: Shop):
+def test_cancel_debounce_and_status_work_with_async_and_blocking_workers(shop: Shop):
     pids = [shop.start("async"), shop.start("blocking")]
     running = [shop.hold("a"), shop.hold("b")]
     workers = " ".join(shop.work.status(job_id).worker for job_id in running)
@@ -117,7 +117,7 @@ def test_async_and_blocking_workers(shop: Shop):
     assert "in begin" in shop.work.status(broken).traceback
 
 
-def test_released_worker_loses_no_debounced_call_and_does_not_repeat_a_cancelled_one(shop: Shop):
+def test_previous_release_worker_keeps_debounced_calls_and_drops_cancelled_ones(shop: Shop):
     shop.start("released")
     cancelled = shop.hold("a", debounce="7")
     assert shop.work.status(cancelled).state == "running"
