@@ -23,7 +23,7 @@ def holds(span: tuple[bytes, bytes], key: bytes) -> bool:
 
 
 @given(st.lists(RANGES, max_size=6), RANGES)
-def test_a_range_is_covered_if_no_key_of_it_is_left_out(
+def test_key_ranges_cover_a_range_only_if_every_key_of_it_is_granted(
     granted: list[tuple[bytes, bytes]], asked: tuple[bytes, bytes]
 ) -> None:
     # Membership of the union changes only where a range begins or ends.
@@ -60,7 +60,7 @@ def test_a_range_is_covered_if_no_key_of_it_is_left_out(
         ([(b"m", EVERY_KEY)], (b"x", b"x"), True),
     ],
 )
-def test_covers_handles_range_boundaries(
+def test_key_ranges_coverage_is_exact_at_range_boundaries(
     granted: list[tuple[bytes, bytes]], asked: tuple[bytes, bytes], covered: bool
 ) -> None:
     assert KeyRanges(granted).covers(*asked) is covered

@@ -116,7 +116,7 @@ def test_lease_write_checks_every_attached_key_once_the_cluster_is_upgraded(is_u
     assert permitted(lambda: checks.lease_write(Identity("ann", store.revision), 1)) is not is_upgraded
 
 
-def test_a_txn_checks_the_keys_of_each_lease_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_txn_permission_check_visits_each_lease_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     checks, ann = new_checks()
     checked: list[int] = []
     monkeypatch.setattr(checks, "lease_write", lambda _, lease: checked.append(lease))

@@ -41,7 +41,7 @@ def refused(action: Callable[[], object]) -> type[KvError] | None:
     return None
 
 
-def test_every_change_raises_the_revision_and_enabling_does_not() -> None:
+def test_auth_revision_rises_with_every_change_except_enabling_auth() -> None:
     store = new_store()
     assert store.revision == 8
     store.grant_role("ann", "app")  # has it
@@ -110,7 +110,7 @@ def test_unknown_permission_type_grants_nothing() -> None:
     assert refused(lambda: store.check_range(ann, b"odd", b"", write=True)) is errors.PermissionDeniedError
 
 
-def test_permissions_are_sorted_by_key() -> None:
+def test_role_permissions_are_sorted_by_key() -> None:
     store = AuthStore(300)
     store.add_role("r")
     for key, end in ((b"b", b""), (b"a", b"c"), (b"a", b"")):
@@ -128,7 +128,7 @@ def test_permissions_are_sorted_by_key() -> None:
 @pytest.mark.parametrize(
     ("key", "end", "valid"), [(b"", b"", False), (b"b", b"a", False), (b"b", b"b", False), (b"b", EVERY_KEY, True)]
 )
-def test_grant_permission_validates_the_key_range(key: bytes, end: bytes, valid: bool) -> None:
+def test_grant_permission_rejects_an_invalid_key_range(key: bytes, end: bytes, valid: bool) -> None:
     store = AuthStore(300)
     store.add_role("r")
     result = refused(lambda: store.grant_permission("r", permission(READ, key, end)))
@@ -146,7 +146,7 @@ def test_password_change_revokes_tokens_and_keeps_no_password_users_passwordless
     assert store.user("bot").password == ""
 
 
-def test_dump_and_load_round_trip() -> None:
+def test_auth_store_round_trips_through_dump_and_load() -> None:
     """The messages are those in which etcd keeps users and roles."""
     store = new_store()
     assert store.dump() == AuthState(
@@ -163,7 +163,7 @@ def test_dump_and_load_round_trip() -> None:
     assert other.dump() == store.dump()
 
 
-def test_snapshot_round_trips_after_random_changes() -> None:
+def test_auth_store_snapshot_round_trips_after_random_changes() -> None:
     rng = Random(5)
     store = AuthStore(300)
     names = ["root", "a", "b", "\u00e9", "z"]
@@ -198,7 +198,7 @@ def test_snapshot_round_trips_after_random_changes() -> None:
     assert not len(store.tokens)
 
 
-def test_a_snapshot_of_another_format_changes_nothing() -> None:
+def test_auth_store_restore_of_a_malformed_snapshot_raises_and_changes_nothing() -> None:
     store = new_store()
     before = store.snapshot()
     for fields in (

@@ -64,7 +64,7 @@ def test_idle_tokens_are_listed_only_after_a_grace_period() -> None:
     tokens.end(A)
 
 
-def test_least_recently_used_token_is_evicted(monkeypatch: object) -> None:
+def test_least_recently_used_token_is_evicted_at_the_token_limit(monkeypatch: object) -> None:
     monkeypatch.setattr(module, "TOKENS_MAX", 2)  # type: ignore[attr-defined]
     tokens = Tokens(30)
     tokens.add(A, "ann", 100)

@@ -10,7 +10,7 @@ from kvserver import errors
 from kvserver.lease import Lessor
 
 
-def test_grants_are_at_least_the_minimum() -> None:
+def test_lessor_raises_a_short_ttl_to_the_minimum() -> None:
     lessor = Lessor(minimum_ttl=2)
     assert lessor.grant(1, 1).ttl == 2
     assert lessor.grant(2, 0).ttl == 2
@@ -28,7 +28,7 @@ def test_grants_are_at_least_the_minimum() -> None:
         (0, 60, errors.LeaseNotFoundError),
     ],
 )
-def test_invalid_grant_is_rejected(lease_id: int, ttl: int, error: type[errors.KvError]) -> None:
+def test_lessor_rejects_an_invalid_grant(lease_id: int, ttl: int, error: type[errors.KvError]) -> None:
     lessor = Lessor()
     lessor.grant(1, 60)
     with pytest.raises(error):
@@ -36,7 +36,7 @@ def test_invalid_grant_is_rejected(lease_id: int, ttl: int, error: type[errors.K
     assert lessor.leases() == [1]
 
 
-def test_revoke_returns_the_attached_keys_sorted() -> None:
+def test_lessor_revoke_returns_the_attached_keys_sorted() -> None:
     lessor = Lessor()
     lessor.grant(1, 60)
     for key in (b"c", b"a", b"b", b"x"):
@@ -69,7 +69,7 @@ def test_leases_expire_only_on_the_leader() -> None:
     assert lessor.expired(1e9, 10) == []
 
 
-def test_promotion_gives_the_full_ttl_and_the_extension() -> None:
+def test_lessor_promotion_gives_each_lease_its_full_ttl_plus_the_extension() -> None:
     lessor = Lessor()
     lessor.grant(1, 10)
     lessor.promote(100.0, extend=1.5)
@@ -105,7 +105,7 @@ def test_renewal_succeeds_until_the_lease_is_reported_expired() -> None:
         lessor.renew(2, 12.5)
 
 
-def test_expired_lists_leases_oldest_first_up_to_a_limit_until_they_are_revoked() -> None:
+def test_lessor_lists_expired_leases_oldest_first_up_to_a_limit_until_revoked() -> None:
     lessor = Lessor()
     lessor.promote(0.0)
     for lease in range(1, 8):
@@ -118,7 +118,7 @@ def test_expired_lists_leases_oldest_first_up_to_a_limit_until_they_are_revoked(
     assert lessor.expired(14.0, 9) == [7]
 
 
-def test_many_renewals_do_not_grow_the_queue_without_bound() -> None:
+def test_lessor_expiry_heap_stays_bounded_under_many_renewals() -> None:
     lessor = Lessor()
     lessor.promote(0.0)
     for lease in range(1, 11):
@@ -129,7 +129,7 @@ def test_many_renewals_do_not_grow_the_queue_without_bound() -> None:
     assert lessor.expired(15.1, 100) == list(range(1, 11))
 
 
-def test_snapshot_and_restore() -> None:
+def test_lessor_restore_replaces_leases_and_keys_with_those_of_the_snapshot() -> None:
     lessor = Lessor()
     lessor.grant(9, 30)
     lessor.grant(3, 60)
@@ -174,7 +174,7 @@ def test_lessor_matches_a_reference_model() -> None:
         assert lessor.leases() == [lease for _, lease in sorted((e, lease) for lease, (e, _) in twin.items())]
 
 
-def test_revoked_leases_leave_nothing_behind_and_the_others_still_expire() -> None:
+def test_lessor_drops_revoked_leases_from_its_heap_and_still_expires_the_others() -> None:
     lessor = Lessor()
     lessor.promote(0.0)
     lessor.grant(1, 10)

@@ -231,7 +231,7 @@ def ties_apart(request: RangeRequest, one: Answer, other: Answer) -> bool:
     )
 
 
-def test_random_requests_get_identical_responses(channel: grpc.Channel) -> None:
+def test_store_responses_to_random_requests_equal_those_of_the_reference_server(channel: grpc.Channel) -> None:
     """One long random history; its seed is fixed so that a failure can be looked into."""
     first = channel.unary_unary(
         "/etcdserverpb.KV/Range",

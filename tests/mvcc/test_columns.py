@@ -33,7 +33,7 @@ def record_of(message: KeyValue) -> bytes:
 
 
 @given(st.lists(key_values, max_size=8))
-def test_columns_equal_the_decoded_fields(messages: list[KeyValue]) -> None:
+def test_record_columns_equal_the_individually_decoded_fields(messages: list[KeyValue]) -> None:
     columns = Columns(list(map(record_of, messages)))
     for field in ("create_revision", "mod_revision", "version", "lease", "value"):
         assert columns.of(field) == [getattr(message, field) for message in messages]
@@ -48,7 +48,7 @@ def test_keys_only_records_equal_those_serialized_one_by_one(messages: list[KeyV
 
 
 @given(st.lists(st.sampled_from([0, 7, 9]), max_size=7), st.sampled_from([0, 7, 8]))
-def test_range_compare_must_hold_for_every_key(leases: list[int], wanted: int) -> None:
+def test_txn_compare_over_a_range_succeeds_only_if_it_holds_for_every_key(leases: list[int], wanted: int) -> None:
     store = Store()
     for number, lease in enumerate(leases):
         store.put(b"k/%d" % number, b"", lease)
@@ -60,7 +60,9 @@ def test_range_compare_must_hold_for_every_key(leases: list[int], wanted: int) -
 
 
 @pytest.mark.parametrize("limit", [1, 2])
-def test_wait_queue_is_read_without_decoding_its_records(limit: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_range_sorted_by_create_revision_does_not_decode_all_records(
+    limit: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store = Store()
     keys = [b"k/%03d" % (number * 7 % 1000) for number in range(1000)]
     for key in keys:

@@ -80,7 +80,7 @@ def test_compacted_revision_is_unreadable_before_physical_removal() -> None:
     assert values(store, 5) == [b"1"]
 
 
-def test_a_pin_keeps_what_its_reader_needs() -> None:
+def test_compaction_keeps_a_pinned_revision_until_it_is_unpinned() -> None:
     store = history()
     pin = store.pin(3)
     job = store.compact(7)
@@ -93,7 +93,7 @@ def test_a_pin_keeps_what_its_reader_needs() -> None:
     assert revisions(store) == [6, 7]
 
 
-def test_removal_is_sliced(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compaction_removes_records_in_many_small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compaction, "SLICE_RECORDS", 10)
     store = Store()
     for number in range(300):
@@ -104,7 +104,7 @@ def test_removal_is_sliced(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_work_is_in_proportion_to_a_txn_that_deleted_very_many_keys() -> None:
+def test_compaction_of_a_delete_of_60000_keys_completes_and_removes_all_history() -> None:
     """Twice as many keys once took four times as long: these would take longer than a test may."""
     store = Store()
     for number in range(60_000):
@@ -116,7 +116,7 @@ def test_work_is_in_proportion_to_a_txn_that_deleted_very_many_keys() -> None:
     assert store._history == {}
 
 
-def test_histories_are_trimmed_in_bounded_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compaction_trims_key_histories_in_bounded_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compaction, "TRIM_BATCH_KEYS", 20)
     monkeypatch.setattr(compaction, "SLICE_RECORDS", 10)
     store = Store()
@@ -163,7 +163,9 @@ def test_key_put_and_deleted_in_one_txn_is_removed_by_the_next_compaction() -> N
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.slow
-def test_a_snapshot_between_any_two_steps_has_what_the_store_has(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_between_compaction_or_delete_steps_equals_the_store(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A member starts from such a snapshot; if a deleted key came back there, the members would differ for ever."""
     rng = Random(seed)
     monkeypatch.setattr(compaction, "SLICE_RECORDS", rng.choice([2, 4, 256]))

@@ -26,7 +26,7 @@ def restored(*blocks: list[Element], separator: bytes = b"_") -> Store:
     return Store.restore([*chunks, encode_end(len(blocks))])
 
 
-def test_records_of_one_revision_may_span_blocks() -> None:
+def test_backup_restore_joins_records_of_one_revision_that_span_blocks() -> None:
     changes = [put(b"a", 2), put(b"b", 3), put(b"c", 3, 1), put(b"d", 3, 2), put(b"e", 4)]
     whole = restored(changes)
     assert [len(entry) for _, entry in whole.log.items(3, 4)] == [3]
@@ -48,11 +48,11 @@ def test_records_of_one_revision_may_span_blocks() -> None:
         [[put(b"a", 3, 1)], [put(b"b", 3, 1)]],
     ],
 )
-def test_revisions_out_of_order_are_refused(blocks: list[list[Element]]) -> None:
+def test_backup_restore_rejects_revisions_out_of_order(blocks: list[list[Element]]) -> None:
     with pytest.raises(SnapshotFormatError, match="revision"):
         restored(*blocks)
 
 
-def test_malformed_revision_is_rejected() -> None:
+def test_backup_restore_rejects_a_malformed_revision() -> None:
     with pytest.raises(SnapshotFormatError, match="cannot decode the elements of a backup"):
         restored([put(b"a", 2)], separator=b"-")

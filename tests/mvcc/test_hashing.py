@@ -17,13 +17,13 @@ def known() -> Store:
     return store
 
 
-def test_the_hashes_of_etcd() -> None:
+def test_hash_kv_matches_values_recorded_from_etcd() -> None:
     store = known()
     assert store.hash_kv(3) == (2162198261, -1, 3)
     assert store.hash_kv(-1) == (1084519789, -1, -1)
 
 
-def test_the_compact_revision_has_the_hash_that_etcd_gives_after_a_restart() -> None:
+def test_hash_kv_at_the_compact_revision_matches_a_restarted_etcd() -> None:
     """Until then etcd 3.7 answers the hash that it took while it compacted, which covers what is gone by now."""
     store = Store()
     for number in range(10):
@@ -33,7 +33,7 @@ def test_the_compact_revision_has_the_hash_that_etcd_gives_after_a_restart() -> 
     assert store.hash_kv(7) == (2056901753, 6, 7)
 
 
-def test_hash_rejects_future_and_compacted_revisions() -> None:
+def test_hash_kv_rejects_future_and_compacted_revisions() -> None:
     store = known()
     run(store.compact(4))
     with pytest.raises(errors.FutureRevisionError):
@@ -46,7 +46,7 @@ def test_hash_rejects_future_and_compacted_revisions() -> None:
 
 
 @pytest.mark.parametrize("deleted", [False, True])
-def test_removal_does_not_change_the_hash(deleted: bool) -> None:
+def test_hash_kv_is_the_same_before_and_after_physical_compaction(deleted: bool) -> None:
     store, scheduled = known(), known()
     for each in (store, scheduled):
         each.delete_range(b"k2")
@@ -58,7 +58,7 @@ def test_removal_does_not_change_the_hash(deleted: bool) -> None:
         assert store.hash_kv(revision) == scheduled.hash_kv(revision)
 
 
-def test_sliced_hash_ignores_later_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sliced_hash_kv_ignores_later_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hashing, "SLICE_RECORDS", 1)
     store = known()
     for number in range(3000):

@@ -13,7 +13,7 @@ revisions = st.lists(st.integers(2, 2**62), min_size=1, max_size=8).map(sorted)
 
 
 @given(revisions, st.integers(0, 9), st.integers(1, 2**62))
-def test_history_behaves_like_a_list(numbers: list[int], count: int, revision: int) -> None:
+def test_packed_key_history_behaves_like_a_list_of_revisions(numbers: list[int], count: int, revision: int) -> None:
     history = None
     for number in numbers:
         history = extended(history, number)
@@ -26,6 +26,6 @@ def test_history_behaves_like_a_list(numbers: list[int], count: int, revision: i
     assert (list(members(left)) if left is not None else []) == numbers[count:]
 
 
-def test_history_is_not_tracked_by_the_garbage_collector() -> None:
+def test_packed_key_history_is_not_tracked_by_the_garbage_collector() -> None:
     assert not gc.is_tracked(extended(None, 1))
     assert not gc.is_tracked(extended(None, 1, 2))

@@ -27,7 +27,7 @@ def check(keys: OrderedKeys, model: set[bytes]) -> None:
     assert keys._largest == [bucket[-1] for bucket in keys._buckets]
 
 
-def test_random_inserts_and_removals_match_a_sorted_set() -> None:
+def test_ordered_keys_match_a_sorted_set_after_random_adds_and_removes() -> None:
     rng = random.Random(5)
     keys, model = OrderedKeys(), set()
     for number in range(3000):
@@ -46,7 +46,7 @@ def test_random_inserts_and_removals_match_a_sorted_set() -> None:
     check(keys, set())
 
 
-def test_removing_a_missing_key_raises() -> None:
+def test_ordered_keys_remove_raises_key_error_for_a_missing_key() -> None:
     keys = OrderedKeys()
     with pytest.raises(KeyError):
         keys.remove(b"a")
@@ -61,7 +61,7 @@ few = st.binary(max_size=2)
 
 
 @given(st.sets(few, max_size=60), few, st.one_of(st.none(), few), st.integers(0, 20))
-def test_range_count_and_remove_range_match_a_sorted_set(
+def test_ordered_keys_range_count_and_remove_range_match_a_sorted_set(
     names: set[bytes], start: bytes, end: bytes | None, limit: int
 ) -> None:
     keys = run(OrderedKeys.build(sorted(names, key=lambda name: name[::-1]), 7))
@@ -75,21 +75,21 @@ def test_range_count_and_remove_range_match_a_sorted_set(
 
 
 @given(st.sets(few, max_size=60), st.sets(few, max_size=30))
-def test_add_many_matches_a_sorted_set(names: set[bytes], more: set[bytes]) -> None:
+def test_ordered_keys_add_many_matches_a_sorted_set(names: set[bytes], more: set[bytes]) -> None:
     keys = run(OrderedKeys.build(sorted(names), 7))
     keys.add_many(sorted(more - names))
     check(keys, names | more)
 
 
 @given(st.sets(few, max_size=80), st.randoms(use_true_random=False))
-def test_remove_many_matches_a_sorted_set(names: set[bytes], rng: random.Random) -> None:
+def test_ordered_keys_remove_many_matches_a_sorted_set(names: set[bytes], rng: random.Random) -> None:
     keys = run(OrderedKeys.build(sorted(names), 7))
     gone = {name for name in names if rng.random() < 0.5}
     keys.remove_many(sorted(gone))
     check(keys, names - gone)
 
 
-def test_remove_many_raises_for_a_missing_key() -> None:
+def test_ordered_keys_remove_many_raises_key_error_for_a_missing_key() -> None:
     keys = run(OrderedKeys.build([b"a", b"b", b"d"], 7))
     for missing in ([b"c"], [b"b", b"c"], [b"e"]):
         with pytest.raises(KeyError):
@@ -97,7 +97,7 @@ def test_remove_many_raises_for_a_missing_key() -> None:
 
 
 @pytest.mark.parametrize("hole", [(0, 100), (100, 130), (150, 200), (3, 4)])
-def test_range_can_be_removed_and_added_back_in_bulk(hole: tuple[int, int]) -> None:
+def test_ordered_keys_keep_buckets_bounded_when_a_range_is_removed_and_added_back(hole: tuple[int, int]) -> None:
     names = [b"%03d" % number for number in range(200)]
     inside = names[slice(*hole)]
     keys = run(OrderedKeys.build(names, 50))
@@ -108,7 +108,7 @@ def test_range_can_be_removed_and_added_back_in_bulk(hole: tuple[int, int]) -> N
     assert max(map(len, keys._buckets)) <= 2 * ordered_keys.LOAD
 
 
-def test_building_is_sliced() -> None:
+def test_ordered_keys_build_runs_in_many_small_steps() -> None:
     names = [b"%06d" % number for number in range(5000)]
     random.Random(1).shuffle(names)
     steps = OrderedKeys.build(names, 500)

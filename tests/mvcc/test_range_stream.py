@@ -59,7 +59,7 @@ changes = st.lists(st.tuples(st.integers(0, len(KEYS) - 1), st.integers(0, 60)),
     count_only=st.booleans(),
     chunk_bytes=st.sampled_from([1, 100, 10_000]),
 )
-def test_merged_chunks_equal_the_range_response(
+def test_merged_range_stream_chunks_equal_the_range_response(
     changes: list[tuple[int, int]],
     later: list[tuple[int, int]],
     start: bytes,
@@ -92,7 +92,7 @@ def test_merged_chunks_equal_the_range_response(
     ]
 
 
-def test_first_chunk_is_small_and_the_rest_are_near_the_target_size() -> None:
+def test_range_stream_starts_with_a_small_chunk_then_uses_the_target_size() -> None:
     store = Store()
     for number in range(5000):
         store.put(b"%05d" % number, b"x" * 100)
@@ -103,7 +103,7 @@ def test_first_chunk_is_small_and_the_rest_are_near_the_target_size() -> None:
     assert len(parts) == 13
 
 
-def test_cursor_rejects_compacted_and_future_revisions_on_creation() -> None:
+def test_range_cursor_rejects_compacted_and_future_revisions_on_creation() -> None:
     store = filled([(1, 5), (2, 5), (3, 5)])
     run(store.compact(3))
     with pytest.raises(CompactedError):
@@ -112,7 +112,7 @@ def test_cursor_rejects_compacted_and_future_revisions_on_creation() -> None:
         RangeCursor(store, RangeRequest(key=b"k", revision=9), header, 100)
 
 
-def test_slow_reader_pins_no_history_and_gets_compacted_error() -> None:
+def test_slow_range_cursor_pins_no_history_and_gets_compacted_error() -> None:
     store = filled([(place, 20) for place in range(40)])
     cursor = RangeCursor(store, RangeRequest(key=b"k", range_end=b"l"), header, 100)
     run(cursor.chunk())

@@ -78,7 +78,7 @@ def changes(store, rng):
 
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.slow
-def test_reads_equal_the_plain_walk_beside_sliced_txns_and_compactions(seed, monkeypatch):
+def test_range_reads_match_a_naive_scan_during_sliced_txns_and_compactions(seed, monkeypatch):
     rng = random.Random(seed)
     monkeypatch.setattr(store_module, "SLICE_KEYS", [2, 5, 64][seed % 3])
     monkeypatch.setattr(reader, "CHANGED_KEYS_MAX", 1000 if seed % 4 else 4)

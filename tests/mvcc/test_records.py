@@ -17,13 +17,15 @@ texts = st.one_of(st.binary(max_size=8), st.sampled_from([b"k" * 127, b"k" * 128
 
 
 @given(texts.filter(bool), texts, leases, revisions)
-def test_first_version_matches_protobuf_serialization(key: bytes, value: bytes, lease: int, revision: int) -> None:
+def test_first_version_record_matches_protobuf_serialization(
+    key: bytes, value: bytes, lease: int, revision: int
+) -> None:
     message = KeyValue(key=key, value=value, lease=lease, create_revision=revision, mod_revision=revision, version=1)
     assert records.first_version(key, value, lease, revision) == message.SerializeToString(deterministic=True)
 
 
 @given(texts.filter(bool), texts, leases, revisions)
-def test_a_record_is_a_field_of_a_range_response(key: bytes, value: bytes, lease: int, revision: int) -> None:
+def test_framed_record_parses_as_a_kv_of_a_range_response(key: bytes, value: bytes, lease: int, revision: int) -> None:
     record = records.frame_record(records.first_version(key, value, lease, revision))
     (found,) = RangeResponse.FromString(record).kvs
     assert found == records.decode(record)
@@ -34,7 +36,7 @@ def test_a_record_is_a_field_of_a_range_response(key: bytes, value: bytes, lease
 
 
 @given(texts.filter(bool), revisions)
-def test_a_tombstone_holds_key_and_mod_revision(key: bytes, revision: int) -> None:
+def test_tombstone_record_holds_only_key_and_mod_revision(key: bytes, revision: int) -> None:
     record = records.tombstone(key, varint(revision))
     assert records.is_tombstone(record)
     assert records.decode(record) == KeyValue(key=key, mod_revision=revision)
@@ -42,14 +44,14 @@ def test_a_tombstone_holds_key_and_mod_revision(key: bytes, revision: int) -> No
 
 
 @pytest.mark.parametrize("size", [0, 10, 200, 20000])
-def test_without_values_keeps_all_other_fields(size: int) -> None:
+def test_records_without_values_keep_all_other_fields(size: int) -> None:
     record = records.frame_record(records.first_version(b"k", b"v" * size, 7, 300))
     kept = records.decode(records.without_values([record] * 5)[-1])
     assert kept == KeyValue(key=b"k", lease=7, create_revision=300, mod_revision=300, version=1)
 
 
 @pytest.mark.parametrize("size", [1, 100, 16380, 20000])
-def test_events_are_fields_of_a_watch_response(size: int) -> None:
+def test_framed_events_parse_as_the_events_of_a_watch_response(size: int) -> None:
     old = records.frame_record(records.first_version(b"k", b"o" * size, 0, 5))
     new = records.frame_record(records.first_version(b"k", b"n" * size, 0, 9))
     gone = records.tombstone(b"k", b"\x0c")

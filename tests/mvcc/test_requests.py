@@ -77,7 +77,7 @@ def test_put_honours_ignore_value_and_ignore_lease(store: Store) -> None:
     assert store.revision == 5
 
 
-def test_static_checks_reject_invalid_requests() -> None:
+def test_put_range_and_delete_checks_reject_invalid_requests() -> None:
     for check, request in (
         (check_put, PutRequest()),
         (check_range, RangeRequest()),
@@ -135,7 +135,7 @@ def test_delete_range_returns_the_count_and_prev_kvs(store: Store) -> None:
     assert answer == DeleteRangeResponse(header=ResponseHeader(cluster_id=1, revision=5))
 
 
-def test_keys_move_between_leases(store: Store) -> None:
+def test_put_and_delete_move_or_detach_a_key_from_its_lease(store: Store) -> None:
     lessor = store.leases
     assert isinstance(lessor, Lessor)
     lessor.grant(8, 60)

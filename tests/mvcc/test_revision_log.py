@@ -30,7 +30,7 @@ def filled(count: int) -> RevisionLog:
     return log
 
 
-def test_entries_are_found_by_revision() -> None:
+def test_revision_log_finds_entries_by_revision() -> None:
     log = filled(30)
     assert log.next_revision == 32
     for revision in range(2, 32):
@@ -45,7 +45,7 @@ def remove(log: RevisionLog, dead: list[tuple[int, bytes]]) -> None:
         pass
 
 
-def test_a_txns_records_are_found_by_key() -> None:
+def test_revision_log_finds_and_removes_the_records_of_a_txn_individually() -> None:
     log = RevisionLog(2)
     entry = (record(2, b"a"), record(2, b"b"))
     log.append(entry)
@@ -58,7 +58,7 @@ def test_a_txns_records_are_found_by_key() -> None:
     assert log.get(2) is None
 
 
-def test_in_order_lookups_in_a_long_txn_take_linear_work(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_revision_log_finds_the_keys_of_a_long_txn_in_order_with_linear_work(monkeypatch: pytest.MonkeyPatch) -> None:
     looked_at = []
 
     def key_of(record: bytes) -> bytes:
@@ -78,7 +78,7 @@ def test_in_order_lookups_in_a_long_txn_take_linear_work(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_removing_in_any_order_keeps_the_rest(seed: int) -> None:
+def test_revision_log_keeps_the_other_records_when_removing_in_any_order(seed: int) -> None:
     rng = random.Random(seed)
     log = filled(200)
     log.seal()
@@ -103,7 +103,7 @@ def test_removing_in_any_order_keeps_the_rest(seed: int) -> None:
     assert log.get(202) == record(202)
 
 
-def test_loaded_chunks_are_dense_when_revisions_are_consecutive() -> None:
+def test_revision_log_loads_consecutive_revisions_as_dense_chunks() -> None:
     log = RevisionLog(2)
     log.load(array("q", [4, 9, 12]), [record(4), record(9), record(12)])
     log.load(array("q", [13, 14, 15]), [record(13), record(14), record(15)])
@@ -115,7 +115,7 @@ def test_loaded_chunks_are_dense_when_revisions_are_consecutive() -> None:
     assert [chunk.mains is None for chunk in log.chunks] == [False, True, True]
 
 
-def test_no_step_removes_many_records_although_a_chunk_holds_long_txns() -> None:
+def test_revision_log_removes_a_bounded_number_of_records_per_step_despite_long_txns() -> None:
     log = RevisionLog(2)
     entries = [tuple(record(revision, b"%d" % number) for number in range(5)) for revision in range(2, 10)]
     for entry in entries:

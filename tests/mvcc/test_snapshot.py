@@ -69,7 +69,7 @@ def test_store_round_trips_through_a_snapshot() -> None:
     assert list(restored.log.items(0, 1 << 40)) == list(store.log.items(0, 1 << 40))
 
 
-def test_large_revision_spans_several_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_snapshot_splits_a_large_revision_into_bounded_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot, "CHUNK_BYTES_MAX", 1500)
     store = Store()
     for number in range(200):
@@ -81,14 +81,14 @@ def test_large_revision_spans_several_chunks(monkeypatch: pytest.MonkeyPatch) ->
     assert same(store, Store.restore(chunks))
 
 
-def test_empty_store_round_trips() -> None:
+def test_empty_store_round_trips_through_a_snapshot() -> None:
     restored = Store.restore(Store().snapshot())
     assert same(Store(), restored)
     restored.put(b"a", b"")
     assert restored.revision == 2
 
 
-def test_snapshot_excludes_later_writes() -> None:
+def test_store_snapshot_excludes_later_writes() -> None:
     store = lived_in()
     before = Store.restore(list(store.snapshot()))
     taken = store.snapshot()
@@ -132,13 +132,13 @@ def test_interrupted_compaction_resumes_after_a_restore() -> None:
         (lambda chunks: [chunks[0], b"abc"], "shorter"),
     ],
 )
-def test_damaged_snapshot_is_rejected(damage: object, words: str) -> None:
+def test_store_restore_rejects_a_damaged_snapshot(damage: object, words: str) -> None:
     chunks = list(lived_in().snapshot())
     with pytest.raises(SnapshotFormatError, match=words):
         Store.restore(damage(chunks))  # type: ignore[operator]
 
 
-def test_a_chunk_of_a_large_store_is_of_bounded_size(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_chunks_of_a_large_store_are_bounded_in_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot, "BLOCK_BYTES", 256 * 1024)
     store = Store()
     for number in range(10_000):

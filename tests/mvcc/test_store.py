@@ -36,7 +36,7 @@ def test_an_empty_store_is_at_revision_1() -> None:
     assert store.get(b"a") is None
 
 
-def test_versions_count_from_creation() -> None:
+def test_key_version_counts_puts_and_restarts_at_1_after_a_delete() -> None:
     store = Store()
     assert store.put(b"a", b"1") is None
     replaced = store.put(b"a", b"2", 7)
@@ -58,7 +58,7 @@ def test_deleting_nothing_does_not_move_the_revision() -> None:
     assert store.revision == 7
 
 
-def test_a_txn_has_one_revision() -> None:
+def test_all_writes_of_a_store_txn_share_one_revision() -> None:
     store = letters()
     with store.txn():
         store.put(b"f", b"")
@@ -93,7 +93,7 @@ def test_range_returns_the_keys_in_its_interval(key: bytes, end: bytes, found: l
     assert not result.more
 
 
-def test_limit_truncates_the_kvs_but_not_the_count() -> None:
+def test_range_limit_truncates_the_kvs_but_not_the_count() -> None:
     store = letters()
     for revision, count in ((0, 5), (4, 3)):
         result = store.range(b"\0", b"\0", RangeOptions(limit=2, revision=revision))
@@ -104,7 +104,7 @@ def test_limit_truncates_the_kvs_but_not_the_count() -> None:
     assert not result.more
 
 
-def test_count_only_and_keys_only() -> None:
+def test_range_omits_kvs_with_count_only_and_values_with_keys_only() -> None:
     store = letters()
     counted = store.range(b"\0", b"\0", RangeOptions(count_only=True, limit=2))
     assert counted.kvs == []
@@ -148,7 +148,7 @@ def test_range_sorts_by_target_and_order(
 
 
 @pytest.mark.parametrize("option", [{"sort_order": 3}, {"sort_order": -1}, {"sort_target": 5}])
-def test_unknown_sort_option_is_rejected(option: dict[str, int]) -> None:
+def test_range_with_an_unknown_sort_option_is_rejected(option: dict[str, int]) -> None:
     with pytest.raises(errors.InvalidSortOptionError):
         check_range(RangeRequest(key=b"a", **option))
 
@@ -172,7 +172,7 @@ def test_revision_filters_select_keys_without_changing_the_count(option: dict[st
     assert limited.more
 
 
-def test_future_revision_is_rejected() -> None:
+def test_range_at_a_future_revision_is_rejected() -> None:
     with pytest.raises(errors.FutureRevisionError):
         letters().range(b"a", b"", RangeOptions(revision=8))
 
@@ -205,7 +205,7 @@ def test_large_range_reads_one_revision_despite_concurrent_writes(monkeypatch: p
     run(job)
 
 
-def test_a_range_that_is_closed_early_releases_its_pin(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sliced_range_closed_early_releases_its_revision_pin(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "SLICE_KEYS", 2)
     store = letters()
     slices = store.range_slices(b"\0", b"\0")
@@ -215,7 +215,7 @@ def test_a_range_that_is_closed_early_releases_its_pin(monkeypatch: pytest.Monke
     assert store.oldest_pin(100) == 100
 
 
-def test_a_large_range_with_a_limit_reads_no_further(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sliced_range_stops_scanning_at_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "SLICE_KEYS", 10)
     store = Store()
     for number in range(100):
@@ -228,7 +228,7 @@ def test_a_large_range_with_a_limit_reads_no_further(monkeypatch: pytest.MonkeyP
     assert result.count == 100
 
 
-def test_estimate_is_an_upper_bound() -> None:
+def test_store_estimate_is_an_upper_bound_of_the_keys_a_range_reads() -> None:
     store = letters()
     assert store.estimate(b"a", b"") == 1
     assert store.estimate(b"b", b"d") == 2
@@ -239,7 +239,7 @@ def test_estimate_is_an_upper_bound() -> None:
     assert store.estimate(b"a", b"\0", RangeOptions(limit=2)) == 2
 
 
-def test_adopt_replaces_the_state_and_fails_open_readers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_adopt_replaces_the_state_and_fails_open_readers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "SLICE_KEYS", 2)
     monkeypatch.setattr(hashing_module, "SLICE_RECORDS", 2)
     store, other = letters(), Store()

@@ -104,7 +104,7 @@ def execute_checked(store: Store, request: TxnRequest) -> TxnResponse:
         ([get(b"a", sort_order=9)], errors.InvalidSortOptionError),
     ],
 )
-def test_operations_are_checked_on_both_branches(
+def test_check_txn_validates_the_operations_of_both_branches(
     operations: list[RequestOp], error: type[errors.KvError] | None
 ) -> None:
     for request in (TxnRequest(success=operations), TxnRequest(failure=operations)):
@@ -116,13 +116,13 @@ def test_operations_are_checked_on_both_branches(
                 check_txn(txn)
 
 
-def test_a_compare_needs_a_key() -> None:
+def test_check_txn_rejects_a_compare_without_a_key() -> None:
     with pytest.raises(errors.EmptyKeyError):
         check_txn(Txn(TxnRequest(compare=[Compare()])))
 
 
 @pytest.mark.parametrize("field", ["compare", "success", "failure"])
-def test_txn_lists_are_limited_to_128_entries(field: str) -> None:
+def test_check_txn_rejects_more_than_128_compares_or_operations(field: str) -> None:
     def request(count: int) -> Txn:
         items = [Compare(key=b"a")] * count if field == "compare" else [get(b"a")] * count
         return Txn(TxnRequest(**{field: items}), 128)
@@ -194,7 +194,7 @@ def test_compare_decides_whether_the_txn_succeeds(store: Store, compare: Compare
     assert execute_checked(store, TxnRequest(compare=[compare])).succeeded is holds
 
 
-def test_all_compares_have_to_hold(store: Store) -> None:
+def test_txn_succeeds_only_if_all_compares_hold(store: Store) -> None:
     true = Compare(key=b"a", target=Compare.VERSION, version=2)
     false = Compare(key=b"a", target=Compare.VERSION, version=3)
     assert execute_checked(store, TxnRequest(compare=[true, true])).succeeded
@@ -212,7 +212,7 @@ def test_nested_compares_see_the_state_before_the_txn(store: Store) -> None:
 # -- running ----------------------------------------------------------------------------------------------------------
 
 
-def test_all_writes_share_one_revision_and_later_operations_see_earlier_ones(store: Store) -> None:
+def test_txn_writes_share_one_revision_and_later_operations_see_earlier_ones(store: Store) -> None:
     answer = execute_checked(
         store,
         TxnRequest(
@@ -264,7 +264,7 @@ def test_a_txn_that_writes_nothing_does_not_move_the_revision(store: Store) -> N
     assert execute_checked(store, TxnRequest()).succeeded
 
 
-def test_very_many_operations_take_many_steps(store: Store) -> None:
+def test_txn_with_2000_operations_executes_in_many_steps(store: Store) -> None:
     keys = [b"%d" % number for number in range(1000)]
     txn = Txn(TxnRequest(success=[each for key in keys for each in (put(key, b"v"), get(key))]))
     assert touches_more(store, txn, 1999)
@@ -278,7 +278,7 @@ def test_very_many_operations_take_many_steps(store: Store) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_sliced_parsing_equals_single_step_parsing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sliced_txn_parsing_equals_single_step_parsing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvserver.mvcc.txn.SLICE_OPERATIONS", 2)
     monkeypatch.setattr("kvserver.mvcc.txn._SMALL_TXN_BYTES", 10 * seed)
     rng = Random(seed)
@@ -307,7 +307,7 @@ def test_sliced_parsing_equals_single_step_parsing(seed: int, monkeypatch: pytes
     assert described(run(Txn.slices(message))) == described(Txn(message))
 
 
-def test_nested_operations_count_towards_the_slice_limit(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nested_txn_operations_count_towards_the_slice_limit(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     operations = [nested(*(nested(put(b"%d" % (10 * row + column))) for column in range(10))) for row in range(50)]
     puts = [0]
     plain = store.put
@@ -324,19 +324,19 @@ def test_nested_operations_count_towards_the_slice_limit(store: Store, monkeypat
 
 
 @pytest.mark.parametrize(("txns", "expected"), [(5, False), (7, True)])
-def test_nested_operations_count_towards_a_long_txn(txns: int, expected: bool) -> None:
+def test_is_long_counts_the_operations_of_nested_txns(txns: int, expected: bool) -> None:
     half = [put(b"k", bytes(100))] * 30
     request = TxnRequest(failure=[nested(nested(*half, failure=tuple(half)))] * txns)
     assert is_long(request, request.ByteSize()) is expected
 
 
 @pytest.mark.parametrize(("txns", "is_short"), [(9, True), (10, False)])
-def test_parsing_gives_up_after_many_nested_operations(txns: int, is_short: bool) -> None:
+def test_parse_if_short_returns_none_for_a_txn_with_many_nested_operations(txns: int, is_short: bool) -> None:
     request = TxnRequest(failure=[nested(*[get(b"k")] * 100)] * txns)
     assert (Txn.parse_if_short(request.SerializeToString(), 128) is not None) is is_short
 
 
-def test_consecutive_deletes_equal_separate_ones() -> None:
+def test_consecutive_deletes_in_a_txn_equal_separate_delete_range_calls() -> None:
     keys = [b"%02d" % (number * 7 % 30) for number in range(20)]
     together, separate = Store(), Store()
     for each in (together, separate):
@@ -385,7 +385,7 @@ def test_an_operation_that_cannot_run_fails_the_txn_before_anything_is_written(
     execute_checked(store, TxnRequest(success=[put(b"q")], failure=[last]))
 
 
-def test_a_put_may_keep_the_value_of_a_key_but_not_of_one_just_deleted(store: Store) -> None:
+def test_txn_put_with_ignore_value_fails_for_a_key_deleted_earlier_in_the_txn(store: Store) -> None:
     execute_checked(
         store, TxnRequest(success=[put(b"a", ignore_value=True, lease=7), put(b"b", b"8", ignore_lease=True)])
     )
@@ -395,7 +395,7 @@ def test_a_put_may_keep_the_value_of_a_key_but_not_of_one_just_deleted(store: St
     assert store.revision == 5
 
 
-def test_an_unbounded_delete_and_a_put_run_in_order(store: Store) -> None:
+def test_txn_put_after_a_delete_of_all_keys_leaves_only_the_new_key(store: Store) -> None:
     execute_checked(store, TxnRequest(success=[delete(b"\0", b"\0"), put(b"b", b"new")]))
     assert len(store) == 1
     assert store.get_at(b"a", 4)
@@ -403,7 +403,7 @@ def test_an_unbounded_delete_and_a_put_run_in_order(store: Store) -> None:
 
 @pytest.mark.parametrize("revision", [1, 0x7E, 0x7F, 0x3FFE, 0x3FFF, 0x1FFFFE, 0x1FFFFF, 0xFFFFFFF])
 @pytest.mark.parametrize("fields", [{}, {"prev_kv": True}, {"lease": 7}, {"ignore_value": True}])
-def test_put_response_matches_protobuf_serialization(revision: int, fields: dict[str, object]) -> None:
+def test_txn_put_response_matches_protobuf_serialization(revision: int, fields: dict[str, object]) -> None:
     lessor = Lessor()
     lessor.grant(7, 60)
     store = Store(lessor)

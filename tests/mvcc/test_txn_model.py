@@ -170,7 +170,7 @@ def new_store() -> tuple[Store, Lessor]:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_txns_agree_with_the_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_nested_txns_agree_with_the_reference_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvserver.mvcc.txn_execution.BATCH_OPERATIONS", 1 + 2 * seed)
     monkeypatch.setattr("kvserver.mvcc.txn._SMALL_TXN_BYTES", 50 * seed)
     monkeypatch.setattr("kvserver.mvcc.txn_execution._JOINED_BYTES_MAX", 200 * seed)
@@ -213,7 +213,7 @@ def test_txns_agree_with_the_model(seed: int, monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_an_incremental_read_ignores_writes_and_compactions(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sliced_read_txn_ignores_concurrent_writes_and_compactions(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvserver.mvcc.txn_execution.BATCH_OPERATIONS", 1 + 4 * seed)
     rng, (store, _) = Random(seed), new_store()
     for _ in range(40):

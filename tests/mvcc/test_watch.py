@@ -48,7 +48,7 @@ def world() -> World:
 # -- creation ---------------------------------------------------------------------------------------------------------
 
 
-def test_ids_are_chosen_by_the_stream_or_by_the_client(world: World) -> None:
+def test_watch_ids_are_assigned_by_the_stream_or_the_client_and_never_duplicated(world: World) -> None:
     watch = world.stream.watch
     assert watch(b"k") == (0, 2)
     assert watch(b"k", watch_id=2) == (2, 2)
@@ -64,7 +64,7 @@ def test_ids_are_chosen_by_the_stream_or_by_the_client(world: World) -> None:
     assert world.watchable.watcher_count == 5
 
 
-def test_negative_start_revision_and_empty_range_are_rejected(world: World) -> None:
+def test_watch_rejects_a_negative_start_revision_and_an_empty_range(world: World) -> None:
     with pytest.raises(NegativeStartRevisionError, match="etcdserver: mvcc: required revision has been compacted"):
         world.stream.watch(b"k", start_revision=-1)
     for end in (b"k", b"a"):
@@ -73,7 +73,7 @@ def test_negative_start_revision_and_empty_range_are_rejected(world: World) -> N
     assert world.stream.watchers == {}
 
 
-def test_empty_key_watches_from_the_smallest_key(world: World) -> None:
+def test_watch_treats_an_empty_key_as_the_smallest_key(world: World) -> None:
     world.stream.watch(b"")
     world.stream.watch(b"", b"\0")
     world.put(b"\0", b"a")
@@ -93,7 +93,7 @@ def test_watch_matches_a_single_key_a_range_or_a_prefix(world: World) -> None:
     assert [world.sink.revisions(watch_id) for watch_id in range(4)] == [[3], [3, 4, 5], [3, 4, 5, 6], [3, 4]]
 
 
-def test_a_txn_is_one_delivery(world: World) -> None:
+def test_watch_delivers_the_events_of_a_txn_in_one_response(world: World) -> None:
     world.stream.watch(b"a", b"z")
     with world.store.txn():
         world.put(b"a", b"b")
@@ -111,7 +111,7 @@ def test_a_txn_is_one_delivery(world: World) -> None:
 
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize("prev_kv", [False, True])
-def test_large_events_are_split_between_revisions_only(
+def test_large_watch_responses_are_split_between_revisions_only(
     world: World, monkeypatch: pytest.MonkeyPatch, is_late: bool, prev_kv: bool
 ) -> None:
     monkeypatch.setattr(events, "RESPONSE_BYTES_MAX", 1000)
@@ -136,7 +136,9 @@ def test_large_events_are_split_between_revisions_only(
     assert [revision for revision, _ in deliveries] == [group[-1] for group in revisions[:-1]] + [9 if is_late else 8]
 
 
-def test_slow_stream_resumes_between_batches_of_large_events(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_watch_stream_resumes_between_batches_of_large_events(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(events, "RESPONSE_BYTES_MAX", 100)
     for _ in range(5):
         world.store.put(b"k", b"v" * 90)
@@ -151,7 +153,7 @@ def test_slow_stream_resumes_between_batches_of_large_events(world: World, monke
     assert world.sink.revisions(0) == [2, 3, 4, 5, 6]
 
 
-def test_a_delete_holds_key_and_revision_only(world: World) -> None:
+def test_watch_delete_event_holds_only_key_and_mod_revision(world: World) -> None:
     world.put(b"a")
     world.stream.watch(b"a")
     world.store.delete_range(b"a")
@@ -174,7 +176,7 @@ def test_noput_and_nodelete_filters_drop_events(world: World) -> None:
     assert world.sink.revisions(2) == []
 
 
-def test_prev_kv_is_absent_on_create_and_when_compacted(world: World) -> None:
+def test_watch_prev_kv_is_absent_on_create_and_when_compacted(world: World) -> None:
     world.put(b"a", b"a")
     world.store.delete_range(b"a")
     world.put(b"a")
@@ -191,7 +193,7 @@ def test_prev_kv_is_absent_on_create_and_when_compacted(world: World) -> None:
     ]
 
 
-def test_watchers_of_one_group_share_the_list_of_events_and_those_of_a_stream_the_delivery() -> None:
+def test_watchers_of_one_key_share_an_event_list_and_one_delivery_per_stream() -> None:
     taken: list[list[bytes]] = []
     told: list[Sequence[int]] = []
 
@@ -213,7 +215,7 @@ def test_watchers_of_one_group_share_the_list_of_events_and_those_of_a_stream_th
     assert told == [[0, 1]] * 3
 
 
-def test_a_future_start_delivers_nothing_earlier(world: World) -> None:
+def test_watch_from_a_future_revision_delivers_no_earlier_events(world: World) -> None:
     world.stream.watch(b"a", start_revision=4)
     world.put(b"a", b"a")
     world.watchable.flush()
@@ -232,7 +234,9 @@ def test_new_watcher_skips_earlier_unflushed_events(world: World) -> None:
     assert world.sink.revisions(1) == [3]
 
 
-def test_wide_fan_out_is_delivered_over_several_flushes(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_event_for_many_watchers_is_delivered_over_several_flushes(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(watch_module, "STEP_COST", 10 * watch_module.DELIVERY_COST)
     for _ in range(35):
         world.stream.watch(b"a")
@@ -285,7 +289,7 @@ def test_watch_may_start_at_the_compact_revision(world: World) -> None:
     assert world.sink.cancellations == []
 
 
-def test_below_the_compact_revision_a_watcher_is_cancelled(world: World) -> None:
+def test_watcher_starting_below_the_compact_revision_is_cancelled(world: World) -> None:
     world.put(b"a", b"a", b"a")
     world.store.compact(4)
     assert world.stream.watch(b"a", start_revision=3) == (0, 3)
@@ -299,7 +303,7 @@ def test_below_the_compact_revision_a_watcher_is_cancelled(world: World) -> None
 # -- slow streams -----------------------------------------------------------------------------------------------------
 
 
-def test_a_slow_stream_gets_everything_after_it_resumed(world: World) -> None:
+def test_slow_watch_stream_gets_all_missed_events_after_it_resumes(world: World) -> None:
     fast = Sink()
     world.watchable.new_stream(fast).watch(b"a")
     world.stream.watch(b"a")
@@ -323,7 +327,7 @@ def test_a_slow_stream_gets_everything_after_it_resumed(world: World) -> None:
     assert world.sink.revisions(0)[-1] == 12
 
 
-def test_a_slow_stream_that_compaction_overtakes_is_cancelled(world: World) -> None:
+def test_slow_watcher_overtaken_by_compaction_is_cancelled(world: World) -> None:
     world.stream.watch(b"a")
     world.stream.watch(b"x")
     world.sink.full = True
@@ -335,7 +339,7 @@ def test_a_slow_stream_that_compaction_overtakes_is_cancelled(world: World) -> N
     assert list(world.stream.watchers) == [1]
 
 
-def test_compaction_takes_nothing_from_synced_watchers(world: World) -> None:
+def test_synced_watcher_gets_all_events_despite_a_compaction(world: World) -> None:
     world.stream.watch(b"a")
     world.put(b"a", b"a", b"a")
     run(world.store.compact(4))
@@ -360,7 +364,7 @@ def test_progress_request_is_reported_once_per_stream_when_all_watchers_are_sync
     assert not world.stream.request_progress(), "nothing is known of revisions that do not exist yet"
 
 
-def test_periodic_progress_of_idle_watchers(world: World) -> None:
+def test_periodic_progress_notification_goes_only_to_idle_watchers_that_asked(world: World) -> None:
     world.stream.watch(b"a", progress_notify=True)
     world.stream.watch(b"b")
     world.stream.watch(b"c", progress_notify=True)
@@ -379,7 +383,7 @@ def test_periodic_progress_of_idle_watchers(world: World) -> None:
 # -- the end ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_closed_stream_gets_nothing_more(world: World) -> None:
+def test_closed_watch_stream_gets_no_events_or_progress_notifications(world: World) -> None:
     world.stream.watch(b"a", progress_notify=True)
     world.stream.watch(b"a", start_revision=1)
     world.stream.close()
@@ -392,7 +396,7 @@ def test_a_closed_stream_gets_nothing_more(world: World) -> None:
     assert world.watchable.streams == {}
 
 
-def test_watchers_outlive_the_adoption_of_a_snapshot(world: World) -> None:
+def test_watcher_misses_no_event_when_the_store_adopts_a_snapshot(world: World) -> None:
     other = Store()
     for _ in range(10):
         other.put(b"a", b"")

@@ -245,7 +245,7 @@ class Late:
 STEPS = range(0, 250, 11)
 
 
-def test_step_range_covers_a_full_catch_up() -> None:
+def test_watch_catch_up_finishes_within_the_range_of_steps_that_tests_interrupt() -> None:
     late = Late(0)
     steps = 1
     while late.watchable.sync_unsynced():
@@ -267,7 +267,7 @@ def test_cancel_between_catch_up_steps_affects_only_that_watcher(steps: int) -> 
 
 
 @pytest.mark.parametrize("steps", STEPS)
-def test_a_stream_ends_between_two_steps(steps: int) -> None:
+def test_closing_a_watch_stream_during_catch_up_affects_only_its_watchers(steps: int) -> None:
     late = Late(steps)
     got = [late.sinks[0].revisions(watch_id) for watch_id in range(5)]
     late.streams[0].close()
@@ -278,7 +278,7 @@ def test_a_stream_ends_between_two_steps(steps: int) -> None:
 
 
 @pytest.mark.parametrize("steps", STEPS)
-def test_a_stream_is_held_and_resumes_between_two_steps(steps: int) -> None:
+def test_watch_stream_blocked_during_catch_up_gets_all_events_after_it_resumes(steps: int) -> None:
     late = Late(steps)
     late.sinks[0].full = True
     late.settle()
@@ -292,7 +292,7 @@ def test_a_stream_is_held_and_resumes_between_two_steps(steps: int) -> None:
 
 
 @pytest.mark.parametrize("steps", STEPS)
-def test_the_store_is_compacted_between_two_steps(steps: int) -> None:
+def test_compaction_during_catch_up_cancels_a_watcher_or_delivers_all_its_events(steps: int) -> None:
     late = Late(steps)
     run(late.store.compact(40))
     late.settle()
@@ -306,7 +306,7 @@ def test_the_store_is_compacted_between_two_steps(steps: int) -> None:
 
 @pytest.mark.parametrize("compacted", [0, 40, 70])
 @pytest.mark.parametrize("steps", STEPS)
-def test_the_store_takes_over_a_snapshot_between_two_steps(steps: int, compacted: int) -> None:
+def test_snapshot_adopted_during_catch_up_cancels_a_watcher_or_delivers_all_events(steps: int, compacted: int) -> None:
     late = Late(steps)
     other = Store.restore(late.store.snapshot())
     for number in range(60, 80):
@@ -324,7 +324,7 @@ def test_the_store_takes_over_a_snapshot_between_two_steps(steps: int, compacted
             assert got == (expected[: len(got)] if watch_id in cancelled else expected)
 
 
-def test_watchers_catch_up_while_others_write(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsynced_watchers_catch_up_despite_continuous_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_module, "STEP_COST", 40)
     monkeypatch.setattr(watch_module, "SYNC_MATCHES", 1000)
     monkeypatch.setattr(events, "RESPONSE_BYTES_MAX", 10_000)
@@ -360,7 +360,7 @@ def test_compaction_keeps_history_for_undelivered_events() -> None:
 
 
 @pytest.mark.parametrize(("key", "end"), [(b"p/a", b""), (b"p/", b"p0"), (b"p/a", b"p/b"), (b"p/a", b"\0")])
-def test_catching_up_skips_only_records_outside_the_range(key: bytes, end: bytes) -> None:
+def test_watch_catch_up_skips_only_records_outside_the_watched_range(key: bytes, end: bytes) -> None:
     store = Store()
     watchable = WatchableStore(store)
     names = [b"o/p/a", b"p", b"p/a", b"p/a" + b"x" * 20_000, b"p/b", b"p0", b"q"]

@@ -171,7 +171,7 @@ def counting(count: int, log: list[str], name: str) -> Generator[None, None, byt
     return name.encode()
 
 
-def test_long_reads_are_interleaved_with_bounded_concurrency() -> None:
+def test_engine_interleaves_long_reads_with_bounded_concurrency() -> None:
     shell = Shell()
     log: list[str] = []
     count = limits.JOBS_AT_ONCE + 2
@@ -209,7 +209,7 @@ def test_failed_long_read_does_not_affect_other_reads(caplog: pytest.LogCaptureF
     assert good.result == b"good"
 
 
-def test_too_many_long_reads_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_engine_rejects_long_reads_above_the_pending_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PENDING_JOBS_MAX", 1)
     shell = Shell()
     tickets = [Ticket(shell) for _ in range(2)]
@@ -219,7 +219,9 @@ def test_too_many_long_reads_are_refused(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize("by_operations", [False, True])
-def test_each_turn_applies_a_bounded_number_of_entries(by_operations: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_applier_applies_a_bounded_number_of_entries_per_turn(
+    by_operations: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("kvserver.node.core.applier.APPLY_ENTRIES_AT_ONCE", 1000 if by_operations else 4)
     monkeypatch.setattr("kvserver.node.core.applier.APPLY_OPERATIONS_AT_ONCE", 3)
     monkeypatch.setattr("kvserver.node.core.state_machine.TXN_OPERATIONS_FEW", 0)

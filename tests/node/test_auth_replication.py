@@ -81,7 +81,7 @@ def founded(releases: dict[int, str]) -> Cluster:
     return cluster
 
 
-def test_a_change_waits_until_the_members_have_agreed_on_their_version() -> None:
+def test_auth_change_waits_until_the_cluster_version_is_agreed() -> None:
     releases = dict.fromkeys((1, 2, 3), "")
     cluster = founded(releases)
     tickets = [change(shell, "RoleAdd", pb.AuthRoleAddRequest(name=f"r{n}")) for n, shell in cluster.members.items()]
@@ -129,7 +129,7 @@ def test_auth_changes_require_all_members_to_be_upgraded() -> None:
     assert shell.machine.auth.is_pristine
 
 
-def test_snapshot_with_users_has_a_newer_format() -> None:
+def test_snapshot_with_users_is_written_in_format_2() -> None:
     shell = Shell(**USERS)
     assert orjson.loads(next(shell.machine.snapshot()))["format"] == 1
     prepare(shell)
@@ -142,7 +142,7 @@ def test_snapshot_with_users_has_a_newer_format() -> None:
             shell.machine.restore(iter([orjson.dumps(fields), *list(shell.machine.snapshot())[1:]]), "here")
 
 
-def test_member_that_cannot_catch_up_does_not_deny_from_stale_permissions() -> None:
+def test_request_awaiting_fresh_permissions_fails_as_stopped_when_the_engine_stops() -> None:
     shell = Shell(**USERS)
     for name, request in (
         ("UserAdd", pb.AuthUserAddRequest(name="root", hashedPassword="$2b$root")),

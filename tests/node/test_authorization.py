@@ -163,7 +163,7 @@ def test_every_member_enforces_role_permissions() -> None:
     cluster.check_equal()
 
 
-def test_certificate_identifies_the_user_except_through_the_gateway() -> None:
+def test_client_certificate_identifies_the_user_except_through_the_gateway() -> None:
     cluster, leader = guarded(1)
     options = UserAddOptions(no_password=True)
     change_as_root(cluster, leader, "UserAdd", pb.AuthUserAddRequest(name="cert", options=options))
@@ -234,7 +234,7 @@ def test_password_change_fails_calls_with_an_old_token() -> None:
     assert leader.value(b"a/1") is None
 
 
-def test_lagging_member_denies_reads_after_a_revocation() -> None:
+def test_lagging_member_denies_reads_after_a_permission_is_revoked() -> None:
     cluster, leader = guarded()
     late = cluster.followers()[0]
     assert isinstance(do(cluster, Client(leader, "ann"), "KV/Put", put(b"a/secret")), bytes)
@@ -304,7 +304,7 @@ def test_lagging_member_catches_up_before_it_denies_a_request() -> None:
     assert isinstance(finish(cluster, known, calls[1]), bytes)
 
 
-def test_a_former_root_cannot_change_members_through_a_member_that_lags() -> None:
+def test_former_root_cannot_remove_members_through_a_lagging_member() -> None:
     cluster, leader = guarded()
     change_as_root(cluster, leader, "UserGrantRole", pb.AuthUserGrantRoleRequest(user="bob", role="root"))
     cluster.settle()
@@ -364,7 +364,7 @@ def test_restarted_member_enforces_auth_from_its_first_call() -> None:
 # -- long calls ------------------------------------------------------------------------------------------------------
 
 
-def test_revocation_cancels_only_the_affected_watch() -> None:
+def test_revoking_a_permission_cancels_only_the_affected_watch() -> None:
     cluster, leader = guarded()
     shell = cluster.followers()[0]
     stream, watch = Client(shell, "bob").open("Watch/Watch")
@@ -413,7 +413,7 @@ def test_lease_renewal_needs_write_permission_on_its_keys() -> None:
 # -- the cluster itself ----------------------------------------------------------------------------------------------
 
 
-def test_internal_proposals_need_no_user() -> None:
+def test_lease_expiry_compaction_and_alarms_need_no_user_with_auth_enabled() -> None:
     cluster, leader = guarded(3, quota_bytes=4000, auto_compaction_revisions=5)
     root = Client(leader, "root")
     assert isinstance(do(cluster, root, "Lease/LeaseGrant", pb.LeaseGrantRequest(ID=7, TTL=2)), bytes)
@@ -432,7 +432,7 @@ def test_internal_proposals_need_no_user() -> None:
     cluster.until(lambda: bool(leader.machine.alarms()))
 
 
-def test_entry_without_a_user_is_rejected() -> None:
+def test_proposal_without_a_user_is_rejected_when_auth_is_enabled() -> None:
     cluster, leader = guarded()
     for request in (
         put(b"a/1"),

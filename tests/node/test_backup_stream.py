@@ -38,7 +38,7 @@ def lived_in() -> StateMachine:
     return machine
 
 
-def test_stream_yields_a_database_file_without_later_writes() -> None:
+def test_backup_stream_yields_a_database_file_without_later_writes() -> None:
     machine = lived_in()
     hashed, leases, index = machine.store.hash_kv(), machine.lessor.snapshot(), machine.applied_index
     stream = DatabaseStream(machine, PIECE_BYTES)

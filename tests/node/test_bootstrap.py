@@ -77,7 +77,7 @@ def test_advertised_url_missing_from_initial_cluster_is_rejected() -> None:
         found(config, None)
 
 
-def test_initial_member_may_start_after_the_others() -> None:
+def test_late_initial_member_bootstraps_with_the_same_identity() -> None:
     alone = found(member("c"), None)
     assert found(member("c"), view(alone, started="ab")) == alone
 
@@ -101,13 +101,13 @@ def test_mismatched_flags_do_not_bootstrap_a_second_cluster(config: Config) -> N
         found(config, running)
 
 
-def test_a_member_that_joins_gets_its_id_from_the_cluster() -> None:
+def test_joining_member_gets_its_id_from_the_cluster() -> None:
     running = ClusterView(77, (Member(5, (URLS["a"],), "a", ("http://h:1",)), Member(6, (URLS["b"],), is_learner=True)))
     assert decode_view(encode_members(running.members), "4d") == running
     assert found(member("b", "existing"), running) == Identity(77, 6)
 
 
-def test_is_expected_only_for_members_that_the_cluster_lists() -> None:
+def test_is_expected_is_true_only_for_members_that_the_cluster_lists() -> None:
     running = ClusterView(77, (Member(5, (URLS["a"],)), Member(6, (URLS["b"],))))
     assert is_expected(member("b", "existing"), running)
     assert not is_expected(member("c", "existing"), running)
@@ -127,7 +127,7 @@ def test_member_that_lost_its_data_cannot_rejoin_under_its_old_id() -> None:
         found(member("b", "existing"), running)
 
 
-def test_joining_needs_a_running_member() -> None:
+def test_joining_a_cluster_fails_without_a_running_member() -> None:
     with pytest.raises(ConfigError, match=r"cannot fetch cluster info from peer urls.*http://127.0.0.1:12380"):
         found(member("b", "existing"), None)
     with pytest.raises(ConfigError, match="must also list the running members"):
@@ -135,12 +135,12 @@ def test_joining_needs_a_running_member() -> None:
 
 
 @pytest.mark.parametrize(("body", "cluster_id"), [(b"[]", "1"), (b"{}", "1"), (b"x", "1"), (b'[{"id":1}]', "1")])
-def test_malformed_member_list_is_rejected(body: bytes, cluster_id: str) -> None:
+def test_decode_view_rejects_a_malformed_member_list(body: bytes, cluster_id: str) -> None:
     with pytest.raises(ValueError, match="member"):
         decode_view(body, cluster_id)
 
 
-def test_a_member_does_not_start_on_the_data_of_another_one() -> None:
+def test_member_refuses_to_start_on_the_data_dir_of_another_member() -> None:
     founders = found(member("a"), None).founders
     for name in URLS:
         check_data_dir_owner(member(name), next(one.member_id for one in founders if one.name == name), founders)
@@ -150,7 +150,7 @@ def test_a_member_does_not_start_on_the_data_of_another_one() -> None:
         check_data_dir_owner(member("a"), 0x819450A5536D704F, founders)
 
 
-def test_members_may_swap_urls_under_their_own_names_in_a_cluster_with_a_token() -> None:
+def test_data_dir_owner_check_allows_swapped_urls_only_with_may_swap_and_the_same_name() -> None:
     founders = found(member("a"), None).founders
     swapped = member("b", advertise=URLS["a"])
     check_data_dir_owner(swapped, 0x819450A5536D704F, founders, may_swap=True)
@@ -159,6 +159,6 @@ def test_members_may_swap_urls_under_their_own_names_in_a_cluster_with_a_token()
             check_data_dir_owner(config, 0x819450A5536D704F, founders, may_swap=may_swap)
 
 
-def test_a_member_may_move_to_other_urls() -> None:
+def test_data_dir_owner_check_accepts_a_member_with_a_new_peer_url() -> None:
     founders = found(member("a"), None).founders
     check_data_dir_owner(member("a", advertise="http://127.0.0.1:1"), 0xD5811B26AE265D01, founders)

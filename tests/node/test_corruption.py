@@ -47,7 +47,7 @@ def test_learners_can_outvote_only_a_single_voter(voters: str, learners: str, co
 
 
 @pytest.mark.asyncio
-async def test_a_tie_during_a_compaction_is_checked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_corruption_check_retries_a_tie_caused_by_a_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
     leader = Cluster().elect()
     checks = CorruptionChecks(leader.engine, 1)
     rounds = [{1: (4, 20, 1), 2: (6, 20, 9), 3: (5, 20, 9)}, {1: (5, 20, 9), 2: (6, 20, 9), 3: (5, 20, 9)}]

@@ -55,7 +55,7 @@ def close(data_dir: DataDir) -> None:
 
 
 @pytest.mark.parametrize("last", [10, 30])
-def test_log_continues_after_an_installed_snapshot(last: int) -> None:
+def test_data_dir_log_continues_after_an_installed_snapshot(last: int) -> None:
     """Whether it ended before it, or went beyond with entries that were never committed."""
     fs = SimFileSystem()
     before = start(fs)
@@ -86,7 +86,7 @@ def test_start_fails_when_the_snapshot_before_the_log_is_missing() -> None:
         start(fs)
 
 
-def test_entries_that_do_not_follow_the_snapshot_are_refused() -> None:
+def test_start_fails_when_entries_are_missing_after_the_snapshot() -> None:
     fs = SimFileSystem()
     before = start(fs)
     install(before, 20, 2)
@@ -96,7 +96,7 @@ def test_entries_that_do_not_follow_the_snapshot_are_refused() -> None:
         start(fs)
 
 
-def test_a_log_in_use_is_refused_to_another_data_directory() -> None:
+def test_wal_dir_in_use_cannot_be_opened_by_another_data_dir() -> None:
     fs = SimFileSystem()
     first = start(fs)
     with pytest.raises(DataDirError, match="/data/member/wal/lock: the directory is in use"):
@@ -105,7 +105,7 @@ def test_a_log_in_use_is_refused_to_another_data_directory() -> None:
     close(start(fs))
 
 
-def test_a_disk_that_cannot_be_read_refuses_the_start_with_a_reason_and_leaves_no_lock() -> None:
+def test_io_error_at_start_names_the_data_dir_and_leaves_no_lock() -> None:
     fs = SimFileSystem()
     before = start(fs)
     write(before, *entries(1, 5, 1))
@@ -124,7 +124,7 @@ def test_a_disk_that_cannot_be_read_refuses_the_start_with_a_reason_and_leaves_n
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_later_records_replace_earlier_entries_in_any_segment(seed: int) -> None:
+def test_later_wal_records_replace_earlier_entries_in_any_segment(seed: int) -> None:
     rng = Random(seed)
     fs = SimFileSystem()
     before = start(fs)

@@ -79,7 +79,7 @@ def status(shell: Shell) -> pb.StatusResponse:
 
 
 @pytest.mark.slow
-def test_overwrites_of_three_times_the_disk_succeed_and_survive_a_crash() -> None:
+def test_overwrites_totalling_three_times_the_disk_size_succeed_and_survive_a_crash() -> None:
     shell = on_small_disk()
     for _ in range(3 * DISK_BYTES // len(VALUE)):
         assert isinstance(write(shell, put(b"k", VALUE)), bytes)
@@ -88,7 +88,7 @@ def test_overwrites_of_three_times_the_disk_succeed_and_survive_a_crash() -> Non
     assert shell.after_crash().machine.store.hash_kv() == shell.machine.store.hash_kv()
 
 
-def test_growth_stops_at_a_third_of_the_disk_and_resumes_after_a_delete() -> None:
+def test_store_growth_stops_at_a_third_of_the_disk_and_resumes_after_a_delete() -> None:
     shell = on_small_disk()
     assert grow_until_rejected(shell) * len(VALUE) == pytest.approx(0.9 * DISK_BYTES / 3, rel=0.05)
     assert status(shell).dbSizeQuota == pytest.approx(DISK_BYTES / 3, rel=0.02)
@@ -114,7 +114,7 @@ def test_the_disk_limit_applies_before_the_first_tick_after_a_restart() -> None:
     assert isinstance(ticket.result, errors.NoSpaceError)
 
 
-def test_log_leaves_room_for_a_slow_snapshot_and_its_marker_overtakes_the_blocked_write() -> None:
+def test_wal_leaves_room_for_a_slow_snapshot_whose_marker_overtakes_blocked_writes() -> None:
     shell = on_small_disk()
     for number in range(20):
         write(shell, item(number))
@@ -139,7 +139,7 @@ def test_log_leaves_room_for_a_slow_snapshot_and_its_marker_overtakes_the_blocke
     assert shell.after_crash().machine.store.hash_kv() == shell.machine.store.hash_kv()
 
 
-def test_log_leaves_the_room_that_a_snapshot_needs_once_a_foreign_file_is_gone() -> None:
+def test_writes_resume_once_a_foreign_file_that_filled_the_disk_is_gone() -> None:
     shell = on_small_disk()
     for number in range(24):
         write(shell, item(number))
@@ -157,7 +157,7 @@ def test_log_leaves_the_room_that_a_snapshot_needs_once_a_foreign_file_is_gone()
         assert isinstance(write(shell, item(0)), bytes)
 
 
-def test_a_foreign_file_stops_growth_but_not_locks() -> None:
+def test_disk_filled_by_a_foreign_file_rejects_growth_but_admits_locks() -> None:
     shell = on_small_disk()
     write(shell, item(0))
     take_free_space(shell)
@@ -174,7 +174,9 @@ def test_a_foreign_file_stops_growth_but_not_locks() -> None:
 
 
 @pytest.mark.parametrize("policy", ["auto", "etcd"])
-def test_a_log_without_room_waits_and_resumes(policy: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_wal_write_waits_on_a_full_disk_and_resumes_when_space_is_freed(
+    policy: str, caplog: pytest.LogCaptureFixture
+) -> None:
     shell = on_small_disk(space_policy=policy)
     assert isinstance(write(shell, put(b"acknowledged")), bytes)
     take_free_space(shell)
@@ -196,7 +198,7 @@ def test_a_log_without_room_waits_and_resumes(policy: str, caplog: pytest.LogCap
     assert shell.after_crash().machine.store.hash_kv() == shell.machine.store.hash_kv()
 
 
-def test_the_etcd_policy_neither_compacts_nor_rejects_for_the_disk() -> None:
+def test_etcd_space_policy_neither_compacts_nor_rejects_writes_on_a_small_disk() -> None:
     shell = on_small_disk(space_policy="etcd", compacts_under_pressure=False)
     for _ in range(35):
         assert isinstance(write(shell, put(b"k", VALUE)), bytes)
@@ -205,14 +207,14 @@ def test_the_etcd_policy_neither_compacts_nor_rejects_for_the_disk() -> None:
     assert shell.machine.space.disks == {}
 
 
-def test_an_ample_disk_writes_nothing_to_the_log() -> None:
+def test_member_with_ample_disk_space_proposes_no_disk_limit() -> None:
     shell = member(**FORMAT_5)
     shell.ticks(MEASURED_TICKS)
     assert not any(log_records.unwrap(entry.data)[:1] == log_records.DISK_LIMIT for entry in shell.durable_entries())
 
 
 @pytest.mark.parametrize(("version", "kind"), [("3.7.0+4", LimitKind.QUOTA), ("3.7.0+5", LimitKind.DISK)])
-def test_a_followers_small_disk_limits_the_cluster_and_the_alarm_names_it(version: str, kind: LimitKind) -> None:
+def test_small_follower_disk_limits_the_cluster_and_the_alarm_names_the_follower(version: str, kind: LimitKind) -> None:
     cluster, leader, small = cluster_of_three(cluster_version=version)
     assert grow_until_rejected(leader, cluster) * len(VALUE) == pytest.approx(0.9 * DISK_BYTES / 3, rel=0.05)
     assert [alarm.memberID for alarm in leader.machine.alarms()] == [small.member_id]
@@ -276,7 +278,7 @@ def test_a_member_catches_up_on_a_backlog_that_is_larger_than_its_disk(victim: s
     assert small.after_crash().raft.log.last >= small.machine.applied_index
 
 
-def test_a_snapshot_is_saved_although_the_log_has_taken_part_of_the_margin() -> None:
+def test_snapshot_is_saved_although_the_wal_used_part_of_the_free_disk_margin() -> None:
     shell = on_small_disk()
     for number in range(24):
         write(shell, item(number))

@@ -109,7 +109,7 @@ def test_single_member_contacts_a_new_member_only_after_the_change_is_durable() 
 
 
 @pytest.mark.parametrize("quick", [0.0, 1.0], ids=["a slow disk", "a quick disk"])
-def test_single_member_put_takes_two_ready_passes(quick: float, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_put_on_a_single_member_calls_engine_ready_only_twice(quick: float, monkeypatch: pytest.MonkeyPatch) -> None:
     member = support.Member(SimFileSystem(), Config(data_dir="/data"), quick=quick, make_driver=Driver)
     member.settle()
     passes: list[object] = []

@@ -19,7 +19,9 @@ def propose(member: Member, *operations: pb.RequestOp, done=lambda result: None)
 
 
 @pytest.mark.parametrize(("busy_seconds", "applied"), [(0.0, 0), (0.2, JOINS)])
-def test_time_for_sliced_entries_grows_with_the_time_spent_on_requests(busy_seconds: float, applied: int) -> None:
+def test_driver_time_for_sliced_entries_grows_with_the_time_spent_on_requests(
+    busy_seconds: float, applied: int
+) -> None:
     member = Member(SimFileSystem(), Config(data_dir="/data"))
     member.settle()
     for first in range(0, 5 * APPLY_KEYS_AT_ONCE, 100):

@@ -29,7 +29,7 @@ def test_write_is_neither_acknowledged_nor_applied_before_it_is_durable() -> Non
     assert shell.value(b"k") == b"v"
 
 
-def test_proposals_during_a_pending_write_are_batched_into_the_next() -> None:
+def test_proposals_during_a_pending_wal_write_are_batched_into_the_next_write() -> None:
     shell = Shell()
     writes = shell.driver.writes
     first = shell.put(b"first")
@@ -52,7 +52,7 @@ def test_proposals_during_a_pending_write_are_batched_into_the_next() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.slow
-def test_responses_are_ordered_unique_and_durable(seed: int) -> None:
+def test_engine_acknowledges_writes_in_order_once_and_only_when_durable(seed: int) -> None:
     rng = Random(seed)
     shell = Shell(snapshot_count=30)
     begun = len(shell.answered)
@@ -79,7 +79,7 @@ def test_responses_are_ordered_unique_and_durable(seed: int) -> None:
     assert revisions == list(range(2, 2 + len(tickets)))
 
 
-def test_driver_is_woken_once_per_turn() -> None:
+def test_engine_wakes_the_driver_once_for_a_burst_of_proposals() -> None:
     shell = Shell()
     wakes = shell.driver.wakes
     for number in range(10):
@@ -90,7 +90,7 @@ def test_driver_is_woken_once_per_turn() -> None:
     assert shell.driver.wakes > wakes + 1
 
 
-def test_failed_request_responds_in_order_and_changes_nothing() -> None:
+def test_failed_put_gets_its_error_in_order_and_uses_no_revision() -> None:
     shell = Shell()
     first, bad, last = shell.put(b"a"), shell.put(b"b", lease=404), shell.put(b"c")
     shell.settle()
@@ -99,7 +99,7 @@ def test_failed_request_responds_in_order_and_changes_nothing() -> None:
     assert last.answer(pb.PutResponse).header.revision == 3  # type: ignore[attr-defined]
 
 
-def test_without_a_leader_writes_wait_for_one() -> None:
+def test_write_without_a_leader_waits_until_one_is_elected() -> None:
     shell = Shell(started=False)
     ticket = shell.put(b"k")
     shell.settle()
@@ -122,7 +122,7 @@ def test_writes_without_a_leader_are_bounded_and_time_out(monkeypatch: pytest.Mo
     assert [failed(ticket, errors.RequestTimeoutError) for ticket in tickets[:2]] == [True, True]
 
 
-def test_too_many_waiting_writes_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_engine_rejects_writes_above_the_pending_proposal_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvserver.node.core.engine.PENDING_PROPOSALS_MAX", 3)
     shell = Shell()
     tickets = [shell.put(b"%d" % number) for number in range(5)]
@@ -209,7 +209,7 @@ def test_read_times_out_and_its_late_result_is_dropped() -> None:
         shell.ticks()
 
 
-def test_too_many_waiting_reads_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_engine_rejects_reads_above_the_pending_read_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PENDING_READS_MAX", 2)
     shell = Shell(started=False)
     tickets = [shell.read() for _ in range(3)]
@@ -217,7 +217,7 @@ def test_too_many_waiting_reads_are_refused(monkeypatch: pytest.MonkeyPatch) -> 
     assert failed(tickets[2], errors.TooManyRequestsError)
 
 
-def test_a_member_publishes_itself_at_its_start_and_the_clusters_version_once() -> None:
+def test_member_publishes_its_attributes_at_each_start_and_the_cluster_version_once() -> None:
     shell = Shell(started=False)
     shell.engine.background_tasks.client_urls = ("http://127.0.0.1:2379",)
     shell.driver.start()
@@ -236,7 +236,7 @@ def test_a_member_publishes_itself_at_its_start_and_the_clusters_version_once() 
     assert restarted.engine.is_serving
 
 
-def test_stop_fails_all_pending_requests() -> None:
+def test_engine_stop_fails_all_pending_requests() -> None:
     shell = Shell()
     for number in range(20_000):
         shell.put(b"k", b"%d" % number)
@@ -279,7 +279,7 @@ def test_stop_fails_all_pending_requests() -> None:
     assert not shell.engine.has_work
 
 
-def test_drain_rejects_new_requests_and_completes_pending_ones() -> None:
+def test_engine_drain_rejects_new_requests_and_completes_pending_ones() -> None:
     shell = Shell()
     write = shell.put(b"k")
     shell.turns()
@@ -291,7 +291,7 @@ def test_drain_rejects_new_requests_and_completes_pending_ones() -> None:
     assert shell.engine.is_drained
 
 
-def test_proposal_callback_is_optional() -> None:
+def test_engine_applies_a_proposal_that_has_no_callback() -> None:
     shell = Shell()
     request = put(b"k")
     shell.engine.propose(b"\1", request.SerializeToString(), request, None)

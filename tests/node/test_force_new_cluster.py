@@ -65,7 +65,7 @@ def put(index: int, key: bytes) -> Entry:
     return Entry(2, index, EntryType.NORMAL, log_records.PUT + pb.PutRequest(key=key, value=b"v").SerializeToString())
 
 
-def test_forced_member_leads_alone_and_keeps_uncommitted_entries() -> None:
+def test_force_new_cluster_member_leads_alone_and_keeps_uncommitted_entries() -> None:
     fs = write_log(founding(put(4, b"committed"), put(5, b"received")), HardState(2, 3, 4))
     for force in (True, True, False):
         engine = run(fs, force=force)
@@ -76,17 +76,17 @@ def test_forced_member_leads_alone_and_keeps_uncommitted_entries() -> None:
         assert engine.machine.store.get(b"received") is not None
 
 
-def test_forced_member_with_an_empty_data_dir_becomes_leader() -> None:
+def test_force_new_cluster_with_an_empty_data_dir_starts_a_leader() -> None:
     assert run(SimFileSystem()).is_leader
 
 
-def test_member_without_the_flag_keeps_its_membership_and_does_not_lead() -> None:
+def test_member_without_force_new_cluster_keeps_its_membership_and_does_not_lead() -> None:
     engine = run(write_log(founding(), HardState(2, 3, 3)), force=False)
     assert not engine.is_leader
     assert len(engine.machine.membership.members()) == 3
 
 
-def test_a_learner_becomes_a_voter() -> None:
+def test_force_new_cluster_turns_a_learner_into_a_voter() -> None:
     learner = addition(Member(2, ("http://h:2",), is_learner=True))
     others = (addition(FOUNDERS[0]), learner)
     entries = [Entry(1, at, EntryType.CONF_CHANGE, change.encode()) for at, change in enumerate(others, 1)]
@@ -95,6 +95,6 @@ def test_a_learner_becomes_a_voter() -> None:
     assert not engine.machine.membership.members()[0].is_learner
 
 
-def test_a_member_without_data_has_nothing_to_force() -> None:
+def test_force_new_cluster_fails_on_a_member_that_never_received_data() -> None:
     with pytest.raises(DataDirError, match="member 2 has not received its cluster's data"):
         run(write_log([], HardState(1, 0, 0)))

@@ -76,7 +76,9 @@ def state_of(tmp_path: Path, name: str) -> tuple[Store, Sequence[object]]:
     return machine.store, rest
 
 
-def test_all_members_begin_with_the_same_state(tmp_path: Path, snapshot: InitialSnapshot) -> None:
+def test_members_restored_from_one_snapshot_begin_with_the_same_state(
+    tmp_path: Path, snapshot: InitialSnapshot
+) -> None:
     identities = [make(tmp_path, snapshot, name) for name in "abc"]
     assert len({identity.cluster_id for identity in identities}) == 1
     assert len({identity.member_id for identity in identities}) == 3
@@ -91,7 +93,9 @@ def test_all_members_begin_with_the_same_state(tmp_path: Path, snapshot: Initial
     assert len(conf_state.voters) == 3  # type: ignore[attr-defined]
 
 
-def test_cluster_id_depends_on_the_snapshot_and_the_revision_bump(tmp_path: Path, snapshot: InitialSnapshot) -> None:
+def test_restored_cluster_id_depends_on_the_snapshot_and_the_revision_bump(
+    tmp_path: Path, snapshot: InitialSnapshot
+) -> None:
     other = tmp_path / "other.db"
     other.write_bytes(file_of(store_of([("put", b"a", b"")]), STATE))
     cluster_ids = {
@@ -101,7 +105,7 @@ def test_cluster_id_depends_on_the_snapshot_and_the_revision_bump(tmp_path: Path
     assert len(cluster_ids) == 3
 
 
-def test_a_damaged_file_leaves_nothing_behind(tmp_path: Path, snapshot: InitialSnapshot) -> None:
+def test_restore_of_a_corrupt_snapshot_fails_and_leaves_no_files(tmp_path: Path, snapshot: InitialSnapshot) -> None:
     path = Path(snapshot.path)
     data = bytearray(path.read_bytes())
     data[100_000] ^= 1
@@ -141,7 +145,7 @@ class CountedFile:
 
 
 @pytest.mark.parametrize("room", [0, 1000, 20_000])
-def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, snapshot: InitialSnapshot, room: int) -> None:
+def test_restore_on_a_full_disk_fails_and_leaves_no_files(tmp_path: Path, snapshot: InitialSnapshot, room: int) -> None:
     with pytest.raises(DataDirError, match="No space left on device"):
         make_data_dir(FullDisk(room), config(tmp_path), snapshot)
     assert not any((tmp_path / "made").iterdir())
@@ -159,7 +163,9 @@ def test_interrupted_restore_can_be_retried(tmp_path: Path, snapshot: InitialSna
     assert [path.name for path in made.parent.iterdir()] == ["a"]
 
 
-def test_file_without_a_checksum_needs_an_explicit_opt_in(tmp_path: Path, snapshot: InitialSnapshot) -> None:
+def test_restore_of_a_snapshot_without_a_checksum_needs_an_explicit_opt_in(
+    tmp_path: Path, snapshot: InitialSnapshot
+) -> None:
     path = Path(snapshot.path)
     path.write_bytes(path.read_bytes()[:-32])
     with pytest.raises(DataDirError, match="snapshot missing hash: the file is truncated, or "):

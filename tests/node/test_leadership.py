@@ -49,7 +49,7 @@ def test_leaderless_callbacks_fire_after_three_election_timeouts() -> None:
     assert told
 
 
-def test_transfer_makes_the_target_leader() -> None:
+def test_leadership_transfer_makes_the_target_leader() -> None:
     cluster, leader = running()
     target = cluster.followers()[0]
     ticket = Ticket(leader)
@@ -72,7 +72,7 @@ def test_invalid_leadership_transfer_is_rejected() -> None:
     assert failed(ticket, errors.NotLeaderError)
 
 
-def test_transfer_to_an_unreachable_member_times_out() -> None:
+def test_leadership_transfer_to_an_unreachable_member_times_out() -> None:
     cluster, leader = running()
     target = cluster.followers()[0]
     cluster.isolate(target.member_id)

@@ -51,7 +51,7 @@ def hand_over(cluster: Cluster, leader: Shell) -> Shell:
 
 
 @pytest.mark.parametrize("through_snapshot", [False, True], ids=["log", "snapshot"])
-def test_a_long_lease_keeps_its_time_across_a_restart(through_snapshot: bool) -> None:
+def test_long_lease_keeps_its_remaining_ttl_across_a_restart(through_snapshot: bool) -> None:
     shell = Shell(**ENABLED)
     grant(shell, LEASE, 20)
     shell.ticks(105)
@@ -74,7 +74,7 @@ def test_unrenewed_lease_expires_despite_frequent_leader_changes(ttl: int) -> No
     cluster.check_equal()
 
 
-def test_a_short_lease_has_its_full_ttl_after_a_restart_however_late_its_renewal_was() -> None:
+def test_short_lease_is_not_checkpointed_and_has_its_full_ttl_after_a_restart() -> None:
     shell = Shell(**ENABLED)
     grant(shell, LEASE, GRACE)
     for _ in range(3):
@@ -87,14 +87,14 @@ def test_a_short_lease_has_its_full_ttl_after_a_restart_however_late_its_renewal
         assert shell.service.renew(LEASE) is not None
 
 
-def test_the_holder_of_a_long_lease_has_the_grace_period_to_reconnect() -> None:
+def test_nearly_expired_long_lease_gets_the_grace_period_after_a_restart() -> None:
     shell = Shell(**ENABLED)
     grant(shell, LEASE, 10)
     shell.ticks(98)
     assert remaining(shell.after_crash()) == GRACE + 1
 
 
-def test_a_session_that_renews_after_a_third_of_its_ttl_writes_nothing() -> None:
+def test_lease_renewed_every_third_of_its_ttl_writes_no_checkpoint() -> None:
     shell = Shell(**ENABLED)
     grant(shell, LEASE, 12)
     shell = shell.after_crash()
@@ -104,7 +104,7 @@ def test_a_session_that_renews_after_a_third_of_its_ttl_writes_nothing() -> None
     assert not checkpoint_entries(shell)
 
 
-def test_a_clean_shutdown_checkpoints_what_is_not_due_yet() -> None:
+def test_clean_shutdown_checkpoints_leases_whose_checkpoint_is_not_due_yet() -> None:
     shell = Shell(**ENABLED)
     grant(shell, LEASE, 1000)
     shell.ticks(55)
@@ -114,7 +114,7 @@ def test_a_clean_shutdown_checkpoints_what_is_not_due_yet() -> None:
 
 
 @pytest.mark.parametrize("applied", [True, False], ids=["applied", "in flight"])
-def test_a_renewal_is_acknowledged_only_when_the_checkpoint_is_durably_cleared(applied: bool) -> None:
+def test_lease_renewal_is_acknowledged_only_after_its_checkpoint_is_durably_cleared(applied: bool) -> None:
     shell = Shell(**ENABLED)
     grant(shell, LEASE, 20)
     shell.ticks(50)
@@ -131,7 +131,7 @@ def test_a_renewal_is_acknowledged_only_when_the_checkpoint_is_durably_cleared(a
     assert remaining(shell.after_crash()) >= 20
 
 
-def test_a_new_leader_ignores_a_checkpoint_whose_clearing_it_has_not_applied_yet() -> None:
+def test_new_leader_ignores_a_lease_checkpoint_whose_clearing_is_not_applied_yet() -> None:
     shell = Shell(**ENABLED)
     grant(shell, LEASE, 20)
     shell.ticks(105)
@@ -145,7 +145,7 @@ def test_a_new_leader_ignores_a_checkpoint_whose_clearing_it_has_not_applied_yet
     assert remaining(restarted) >= 20
 
 
-def test_a_renewal_through_a_follower_clears_the_checkpoint_on_all_members() -> None:
+def test_lease_renewal_through_a_follower_clears_the_checkpoint_on_all_members() -> None:
     cluster, leader = cluster_with_lease(10)
     cluster.until(lambda: all(shell.machine.lessor.checkpoints for shell in cluster.members.values()))
     ticket = renew(cluster.followers()[0])
@@ -155,7 +155,7 @@ def test_a_renewal_through_a_follower_clears_the_checkpoint_on_all_members() -> 
     cluster.check_equal()
 
 
-def test_a_checkpoint_never_reaches_a_new_lease_with_the_same_id() -> None:
+def test_checkpoint_of_a_revoked_lease_does_not_affect_a_new_lease_with_its_id() -> None:
     shell = Shell(**ENABLED)
     grant(shell, LEASE, 20)
     shell.ticks(50)
@@ -168,7 +168,7 @@ def test_a_checkpoint_never_reaches_a_new_lease_with_the_same_id() -> None:
 
 
 @pytest.mark.parametrize("change", [{"lease_checkpoints": False}, {"cluster_version": "3.7.0"}], ids=str)
-def test_no_checkpoint_is_written_if_it_is_off_or_a_member_might_not_know_it(change: dict[str, Any]) -> None:
+def test_no_lease_checkpoint_is_written_when_disabled_or_unsupported_by_a_member(change: dict[str, Any]) -> None:
     shell = Shell(**ENABLED | change)
     grant(shell, LEASE, 10)
     shell.ticks(80)

@@ -19,13 +19,13 @@ def revokes(shell: Shell) -> list[int]:
     ]
 
 
-def test_leases_are_granted_for_the_minimum_at_least() -> None:
+def test_lease_grant_with_ttl_zero_gets_the_minimum_ttl() -> None:
     shell = Shell()
     answer = pb.LeaseGrantResponse.FromString(shell.do(pb.LeaseGrantRequest(ID=5, TTL=0)))
     assert (answer.ID, answer.TTL) == (5, 1)
 
 
-def test_receiving_member_applies_the_minimum_ttl_before_proposing() -> None:
+def test_member_raises_a_lease_ttl_to_the_minimum_before_proposing_the_grant() -> None:
     shell = Shell(election_timeout_seconds=10.0)
     service = shell.service
     request = pb.LeaseGrantRequest(ID=5, TTL=3)
@@ -36,7 +36,7 @@ def test_receiving_member_applies_the_minimum_ttl_before_proposing() -> None:
     assert pb.LeaseGrantRequest.FromString(shell.durable_entries()[-1].data[1:]).TTL == 15
 
 
-def test_an_expired_lease_is_revoked_through_the_log_and_takes_its_keys_along() -> None:
+def test_expired_lease_is_revoked_through_the_log_and_its_keys_are_deleted() -> None:
     shell = Shell()
     grant(shell, 5, 2)
     shell.put(b"leased", lease=5)
@@ -83,7 +83,7 @@ def test_paused_member_accepts_renewals_before_it_expires_leases() -> None:
     assert revokes(shell) == [6, 5]
 
 
-def test_the_revoke_of_a_lease_is_not_proposed_twice() -> None:
+def test_revoke_of_an_expired_lease_is_proposed_only_once() -> None:
     shell = Shell()
     grant(shell, 5, 2)
     shell.ticks(22, settled=False)
@@ -93,7 +93,7 @@ def test_the_revoke_of_a_lease_is_not_proposed_twice() -> None:
     assert revokes(shell) == [5]
 
 
-def test_a_storm_of_expiries_is_rate_limited() -> None:
+def test_revokes_of_many_expired_leases_are_rate_limited_per_tick() -> None:
     shell = Shell(lease_revokes_per_tick=3)
     for lease in range(1, 11):
         grant(shell, lease, 2)
@@ -107,7 +107,7 @@ def test_a_storm_of_expiries_is_rate_limited() -> None:
     assert sorted(revokes(shell)) == list(range(1, 11))
 
 
-def test_a_revoke_that_failed_is_proposed_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_revoke_of_an_expired_lease_is_proposed_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvserver.node.core.engine.PENDING_PROPOSALS_MAX", 2)
     shell = Shell()
     grant(shell, 5, 2)
@@ -120,7 +120,7 @@ def test_a_revoke_that_failed_is_proposed_again(monkeypatch: pytest.MonkeyPatch)
     assert revokes(shell) == [5]
 
 
-def test_only_the_leader_revokes() -> None:
+def test_only_the_leader_revokes_expired_leases() -> None:
     shell = Shell()
     grant(shell, 5, 2)
     depose(shell)
@@ -137,7 +137,7 @@ def test_only_the_leader_revokes() -> None:
     assert not shell.machine.lessor.exists(5)
 
 
-def test_renewal_starts_confirmation_in_the_same_turn_and_loses_no_wakeup() -> None:
+def test_lease_renewal_confirms_leadership_in_the_same_turn_and_loses_no_wakeup() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     cluster.see_through(leader.propose(pb.LeaseGrantRequest(ID=5, TTL=3)))
@@ -152,7 +152,7 @@ def test_renewal_starts_confirmation_in_the_same_turn_and_loses_no_wakeup() -> N
     assert ticket.result == 3
 
 
-def test_a_lease_is_renewed_through_any_member_and_ends_by_the_leaders_clock() -> None:
+def test_lease_renewed_through_a_follower_is_expired_by_the_leader() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     follower = cluster.followers()[0]
@@ -170,7 +170,7 @@ def test_a_lease_is_renewed_through_any_member_and_ends_by_the_leaders_clock() -
     cluster.check_equal()
 
 
-def test_unconfirmed_renewal_is_retried_with_the_next_leader() -> None:
+def test_unconfirmed_lease_renewal_is_retried_with_the_next_leader() -> None:
     cluster = Cluster(request_timeout_ticks=300)
     old = cluster.elect()
     cluster.see_through(old.propose(pb.LeaseGrantRequest(ID=5, TTL=30)))
@@ -184,7 +184,7 @@ def test_unconfirmed_renewal_is_retried_with_the_next_leader() -> None:
     assert (old.engine.leases_renewed, new.engine.leases_renewed) == (0, 1)
 
 
-def test_a_leader_that_is_cut_off_renews_nothing() -> None:
+def test_partitioned_leader_fails_lease_renewals() -> None:
     cluster = Cluster(request_timeout_ticks=30)
     old = cluster.elect()
     cluster.see_through(old.propose(pb.LeaseGrantRequest(ID=5, TTL=3)))
@@ -207,7 +207,7 @@ def test_a_leader_whose_process_ended_is_replaced_without_waiting_for_the_timeou
     assert cluster.elect(others).member_id == min(others)
 
 
-def test_leader_survives_one_member_reporting_it_gone() -> None:
+def test_leader_keeps_its_term_when_one_follower_reports_it_gone() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     term = leader.raft.term

@@ -44,7 +44,7 @@ def wal_bytes(shell: Shell) -> int:
     return sum(len(data) for name, data in shell.fs.disk.after([]).files.items() if name.endswith(".wal"))
 
 
-def test_few_large_entries_trigger_snapshots_and_the_log_levels_off() -> None:
+def test_few_large_entries_trigger_snapshots_so_the_wal_stays_bounded() -> None:
     shell = Shell(quota_bytes=QUOTA)
     for _ in range(10):
         overwrite(shell, 10)
@@ -52,7 +52,7 @@ def test_few_large_entries_trigger_snapshots_and_the_log_levels_off() -> None:
 
 
 @pytest.mark.parametrize("writes", [3, 9], ids=["less than a snapshot per start", "one snapshot per start"])
-def test_the_log_levels_off_across_frequent_restarts(writes: int) -> None:
+def test_wal_size_stays_bounded_across_frequent_restarts(writes: int) -> None:
     shell = Shell(quota_bytes=QUOTA)
     for _ in range(60 // writes):
         overwrite(shell, writes)
@@ -62,7 +62,7 @@ def test_the_log_levels_off_across_frequent_restarts(writes: int) -> None:
     assert wal_bytes(shell) < 4 * 64 * KIB
 
 
-def test_snapshots_of_a_large_store_cost_no_more_than_the_log_and_resume_when_it_shrinks() -> None:
+def test_snapshots_are_rare_for_a_large_store_and_trim_the_wal_once_it_shrinks() -> None:
     shell = Shell(quota_bytes=4 * MIB)
     for number in range(256):
         shell.do(put(b"%d" % number, Random(number).randbytes(VALUE_BYTES)))
@@ -72,14 +72,14 @@ def test_snapshots_of_a_large_store_cost_no_more_than_the_log_and_resume_when_it
     assert wal_bytes(shell) < 3 * 64 * KIB
 
 
-def test_large_entries_leave_the_memory_of_a_single_member() -> None:
+def test_single_member_evicts_large_entries_from_its_in_memory_log() -> None:
     shell = Shell(quota_bytes=QUOTA)
     for _ in range(40):
         overwrite(shell, 1)
         assert shell.raft.bytes_after(0) < 32 * KIB
 
 
-def test_a_cluster_keeps_no_more_entries_than_its_quota() -> None:
+def test_in_memory_raft_log_of_a_cluster_is_bounded_by_the_quota() -> None:
     cluster, leader = running(quota_bytes=QUOTA, snapshot_catchup_entries=5000)
     for _ in range(80):
         cluster.see_through(leader.put(b"k", bytes(VALUE_BYTES)))
@@ -89,12 +89,12 @@ def test_a_cluster_keeps_no_more_entries_than_its_quota() -> None:
 
 
 @pytest.mark.parametrize("memory_bytes", [80 * MIB, 214 * MIB, 1024 * MIB])
-def test_the_log_takes_at_most_an_eighth_of_the_memory(memory_bytes: int) -> None:
+def test_log_bounds_allow_the_raft_log_at_most_an_eighth_of_the_memory(memory_bytes: int) -> None:
     bounds = LogBounds.of(2048 * MIB, memory_bytes)
     assert bounds.kept_bytes < bounds.catchup_bytes <= (memory_bytes - limits.MEMORY_BASE_BYTES) // 8
 
 
-def test_a_restart_removes_compacted_history_before_it_serves() -> None:
+def test_restarted_member_removes_compacted_history_before_it_serves() -> None:
     shell = Shell()
     overwrite(shell, 20)
     shell.tick()
@@ -113,7 +113,7 @@ def test_a_restarted_member_keeps_replayed_entries_for_members_that_lag() -> Non
     assert restarted.raft.first_index() <= restarted.machine.applied_index - 10
 
 
-def test_a_long_log_is_replayed_without_holding_it_in_memory(tmp_path: Path) -> None:
+def test_long_wal_is_replayed_without_being_held_in_memory(tmp_path: Path) -> None:
     """Such a log is what releases before this one left behind."""
     config = Config(data_dir=str(tmp_path), quota_backend_bytes=MIB)
     data_dir = open_data_dir(OsFileSystem(), config.data_path, config.wal_path, lambda _: Identity(1, 2))

@@ -28,13 +28,13 @@ def fields(entries: list[Entry]) -> list[tuple[int, int, int, bytes]]:
 
 
 @given(batches())
-def test_entries_round_trip(batch: list[Entry]) -> None:
+def test_raft_entries_round_trip_through_log_records(batch: list[Entry]) -> None:
     decoded = [entry for payload in log_records.encode_entries(batch) for entry in log_records.decode_entries(payload)]
     assert fields(decoded) == fields(batch)
 
 
 @given(batches(), st.data())
-def test_a_shortened_record_is_refused(batch: list[Entry], data: st.DataObject) -> None:
+def test_decode_entries_rejects_a_truncated_record(batch: list[Entry], data: st.DataObject) -> None:
     payload = log_records.encode_entries(batch)[0]
     cut = data.draw(st.integers(0, len(payload) - 1))
     with pytest.raises(log_records.RecordError):
@@ -57,7 +57,7 @@ def test_hard_state_and_marker_round_trip_and_reject_other_lengths() -> None:
             decode(b"short")
 
 
-def test_a_batch_larger_than_a_record_becomes_several(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_encode_entries_splits_a_large_batch_into_several_records(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENTRIES_RECORD_BYTES_MAX", 1000)
     batch = [Entry(3, index, 0, bytes([index]) * (900 if index == 7 else 300)) for index in range(1, 14)]
     batch.append(Entry(3, 14, 0, bytes(2000)))
@@ -66,7 +66,7 @@ def test_a_batch_larger_than_a_record_becomes_several(monkeypatch: pytest.Monkey
     assert all(len(payload) < 1100 or len(log_records.decode_entries(payload)) == 1 for payload in payloads)
 
 
-def test_named_proposal_encodes_its_user() -> None:
+def test_user_name_in_a_proposal_round_trips_and_truncation_is_rejected() -> None:
     for user in ("ann", "\u00e9" * 40_000):
         data = log_records.encode_name(user, 1 << 40) + log_records.PUT + b"request"
         assert log_records.decode_name(data) == (user, 1 << 40, log_records.PUT + b"request")

@@ -15,7 +15,7 @@ from tests.node.shell import Ticket, failed
 VOTER = addition(Member(4, ("http://127.0.0.1:4",)))
 
 
-def test_a_learner_is_added_joins_and_is_promoted_by_requests_to_any_member() -> None:
+def test_learner_can_be_added_and_promoted_through_any_member() -> None:
     cluster, _ = running()
     follower = cluster.followers()[0]
     ticket = request(follower, LEARNER)
@@ -34,7 +34,7 @@ def test_a_learner_is_added_joins_and_is_promoted_by_requests_to_any_member() ->
     assert all(shell.machine.conf_state.voters == (1, 2, 3, 4) for shell in cluster.members.values())
 
 
-def test_concurrent_changes_are_serialized() -> None:
+def test_concurrent_membership_changes_are_serialized() -> None:
     cluster, leader = running()
     tickets = [request(leader, LEARNER), request(cluster.followers()[0], removal(4))]
     cluster.see_through(*tickets)
@@ -52,7 +52,9 @@ def test_concurrent_changes_are_serialized() -> None:
         (update(9, ["http://127.0.0.1:9"]), errors.MemberNotFoundError),
     ],
 )
-def test_rejection_reaches_the_caller_on_any_member(change: ConfChange, error: type[KvError]) -> None:
+def test_rejected_membership_change_returns_its_error_through_any_member(
+    change: ConfChange, error: type[KvError]
+) -> None:
     cluster, leader = running()
     tickets = [request(shell, change) for shell in cluster.members.values()]
     cluster.see_through(*tickets)
@@ -60,7 +62,7 @@ def test_rejection_reaches_the_caller_on_any_member(change: ConfChange, error: t
     assert len(leader.machine.membership.members()) == 3
 
 
-def test_a_member_is_removed_once() -> None:
+def test_removing_a_member_twice_fails_with_member_not_found() -> None:
     cluster, _ = running()
     asked, other = cluster.followers()
     ticket = request(asked, removal(other.member_id))
@@ -83,7 +85,7 @@ def test_newly_unreachable_member_blocks_additions_but_can_be_removed() -> None:
     assert down not in members(taken)
 
 
-def test_strict_reconfig_check_can_be_disabled() -> None:
+def test_disabled_strict_reconfig_check_allows_adding_a_voter_while_one_is_down() -> None:
     cluster, leader = running(strict_reconfig_check=False)
     cluster.isolate(cluster.followers()[0].member_id)
     cluster.tick(2 * leader.engine.settings.election_ticks)
@@ -93,7 +95,7 @@ def test_strict_reconfig_check_can_be_disabled() -> None:
 
 
 @pytest.mark.parametrize("change", [VOTER, removal(3), update(3, ["http://127.0.0.1:33"])])
-def test_change_is_retried_with_the_next_leader(change: ConfChange) -> None:
+def test_membership_change_is_retried_with_the_next_leader(change: ConfChange) -> None:
     for step in range(0, 12, 2):
         cluster, leader = running(strict_reconfig_check=False)
         asked = next(shell for shell in cluster.followers() if shell.member_id != 3)
@@ -111,7 +113,7 @@ def test_change_is_retried_with_the_next_leader(change: ConfChange) -> None:
         assert isinstance(ticket.result, bytes), (step, ticket.result)
 
 
-def test_the_last_member_learns_that_the_leader_was_removed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remaining_member_serves_writes_after_the_leader_removes_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, leader = running(2)
     (other,) = cluster.followers()
     # The news that the removal is committed get lost, and a leader that was removed does not repeat them.
@@ -148,7 +150,7 @@ NEW_LEARNER = addition(Member(9, ("http://h:9",), is_learner=True))
         (update(4, ["http://h:44"]), errors.UnhealthyError),
     ],
 )
-def test_change_rejected_before_the_second_member_starts_is_never_applied(change, error) -> None:
+def test_membership_change_rejected_before_the_second_member_starts_is_never_applied(change, error) -> None:
     cluster, first = running(1)
     cluster.see_through(request(first, VOTER))
     ticket = request(first, change)
@@ -161,7 +163,7 @@ def test_change_rejected_before_the_second_member_starts_is_never_applied(change
     assert first.raft.log.conf_change_index == changed_at
 
 
-def test_partitioned_member_rejects_a_change_immediately() -> None:
+def test_partitioned_member_rejects_a_membership_change_immediately() -> None:
     cluster, leader = running()
     cluster.isolate(leader.member_id)
     cluster.tick(40)
@@ -171,7 +173,7 @@ def test_partitioned_member_rejects_a_change_immediately() -> None:
 
 
 @pytest.mark.parametrize("waits_for", ["a majority", "the last voter's heartbeat"])
-def test_addition_is_dropped_after_its_deadline(waits_for) -> None:
+def test_member_add_is_never_applied_after_its_deadline_has_passed(waits_for) -> None:
     cluster, leader = running()
     cluster.isolate(leader.member_id if waits_for == "a majority" else cluster.followers()[0].member_id)
     ticket = Ticket(leader, VOTER)
@@ -223,7 +225,7 @@ def health_of(text: str) -> tuple[Membership, set[int]]:
         ("vvd", update(3, ["http://h:4"]), None),
     ],
 )
-def test_change_that_risks_the_quorum_is_rejected(
+def test_membership_change_that_risks_the_quorum_is_rejected(
     cluster: str, change: ConfChange, error: type[KvError] | None
 ) -> None:
     membership, running = health_of(cluster)
@@ -234,7 +236,7 @@ def test_change_that_risks_the_quorum_is_rejected(
             check_quorum_safety(membership, change, running)
 
 
-def test_a_learner_is_promoted_when_it_has_nine_tenths_of_the_log() -> None:
+def test_learner_is_ready_for_promotion_with_nine_tenths_of_the_log() -> None:
     check_is_ready(2, {1: 100, 2: 90}, 1)
     with pytest.raises(errors.LearnerNotReadyError):
         check_is_ready(2, {1: 100, 2: 89}, 1)

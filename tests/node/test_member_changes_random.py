@@ -121,7 +121,7 @@ class Campaign:
 
 @pytest.mark.parametrize("seed", range(25))
 @pytest.mark.slow
-def test_random_membership_changes_under_faults(seed: int) -> None:
+def test_random_membership_changes_under_faults_converge_and_lose_no_write(seed: int) -> None:
     campaign = Campaign(seed)
     for number in range(STEPS):
         campaign.step(number)
@@ -129,7 +129,7 @@ def test_random_membership_changes_under_faults(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_campaign_completes_writes_and_every_kind_of_change() -> None:
+def test_membership_campaign_completes_writes_and_every_kind_of_change() -> None:
     """All kinds of changes succeed in it, and writes too."""
     kinds = set()
     writes = 0

@@ -29,13 +29,13 @@ def cluster(*changes: ConfChange) -> Membership:
     return membership
 
 
-def test_ids_of_etcds_default_flags() -> None:
+def test_member_and_cluster_ids_for_default_flags_equal_those_of_etcd() -> None:
     member_id = member_id_of(["http://localhost:2380"], "etcd-cluster")
     assert f"{member_id:x}" == "8e9e05c52164694d"
     assert f"{cluster_id_of([member_id]):x}" == "cdf818194e3a8c32"
 
 
-def test_ids_do_not_depend_on_order() -> None:
+def test_member_and_cluster_ids_do_not_depend_on_the_order_of_their_inputs() -> None:
     urls = ["http://10.0.0.2:2380", "http://10.0.0.1:2380"]
     assert member_id_of(urls, "t") == member_id_of(reversed(urls), "t")
     assert cluster_id_of([3, 1, 2]) == cluster_id_of([1, 2, 3])
@@ -57,14 +57,14 @@ def test_members_are_sorted_by_id_and_round_trip_through_protobuf() -> None:
     assert membership.members()[1].name == "nine"
 
 
-def test_a_promoted_learner_keeps_what_it_published() -> None:
+def test_promoted_learner_keeps_its_name_and_client_urls() -> None:
     membership = cluster()
     membership.publish(2, "two", ["http://c:2"])
     membership.change(promotion(2))
     assert membership.get(2) == Member(2, (B,), "two", ("http://c:2",))
 
 
-def test_a_member_that_moves_keeps_its_name() -> None:
+def test_peer_url_update_keeps_the_member_name_and_client_urls() -> None:
     assert cluster(update(1, [C])).get(1) == Member(1, (C,), "one", ("http://c:1",))
     assert cluster(update(1, [A, C])).get(1) == Member(1, (A, C), "one", ("http://c:1",))
 

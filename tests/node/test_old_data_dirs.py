@@ -78,7 +78,9 @@ class Opened(Member):
 @pytest.mark.parametrize("kept_entries", [0, 5000], ids=["applied before it begins", "applied by the member"])
 @pytest.mark.parametrize("with_snapshot", [True, False], ids=["snapshot and log", "log alone"])
 @pytest.mark.parametrize("path", sorted(DIRECTORY.glob("*.tar.xz")), ids=lambda path: path.name.removesuffix(".tar.xz"))
-def test_a_directory_of_an_earlier_release_opens_whole(path: Path, with_snapshot: bool, kept_entries: int) -> None:
+def test_data_dir_of_an_earlier_release_opens_with_all_its_contents(
+    path: Path, with_snapshot: bool, kept_entries: int
+) -> None:
     image, expected = unpack(path)
     assert len(expected["revisions"]) > 20
     assert expected["leases"]

@@ -16,7 +16,7 @@ from tests.node.shell import MEMBER, OTHER, Shell, grant, put
 from tests.support.simfs import Fault
 
 
-def test_a_snapshot_is_due_after_so_many_entries_and_counts_once_it_is_durable() -> None:
+def test_snapshot_starts_after_snapshot_count_entries_and_is_marked_once_durable() -> None:
     shell = Shell(snapshot_count=30)
     while shell.driver.snapshot is None:
         shell.put(b"k")
@@ -66,7 +66,7 @@ def test_snapshot_marker_is_batched_with_the_next_wal_write() -> None:
     shell.settle()
 
 
-def test_writes_wait_while_a_marker_is_written_alone() -> None:
+def test_put_waits_for_an_in_flight_snapshot_marker_write() -> None:
     shell = Shell()
     shell.defragment()
     shell.turns()
@@ -104,7 +104,7 @@ def test_compressible_state_is_snapshotted_at_growing_intervals(monkeypatch: pyt
     assert gaps[-1] > 25
 
 
-def test_the_log_is_kept_when_a_snapshot_fails_and_the_next_is_tried_in_its_time() -> None:
+def test_failed_snapshot_writes_no_marker_and_is_retried_after_snapshot_count_entries() -> None:
     shell = Shell(snapshot_count=30)
     waiting = shell.defragment()
     shell.turns()
@@ -119,7 +119,7 @@ def test_the_log_is_kept_when_a_snapshot_fails_and_the_next_is_tried_in_its_time
     assert shell.driver.snapshots[0] == failed_at + 30
 
 
-def test_requested_snapshot_starts_after_the_request() -> None:
+def test_snapshot_requested_during_another_waits_for_a_new_snapshot() -> None:
     shell = Shell()
     first = shell.defragment()
     shell.turns()

@@ -20,7 +20,7 @@ FIRST: Proposal = (log_records.PUT + b"first", None, None, 0)
 SECOND: Proposal = (log_records.PUT + b"second", None, None, 0)
 
 
-def test_proposals_of_two_terms_may_claim_the_same_index() -> None:
+def test_pending_proposals_of_two_terms_at_one_index_are_kept_apart() -> None:
     proposals = PendingProposals(1)
     proposals.own[102] = FIRST
     proposals.deposed(5)
@@ -33,7 +33,7 @@ def test_proposals_of_two_terms_may_claim_the_same_index() -> None:
 
 
 @pytest.mark.parametrize("kind", [log_records.FORWARDED, log_records.CLUSTER_VERSION, b"\x3f"])
-def test_a_leader_takes_no_proposal_that_members_could_not_apply(kind: bytes) -> None:
+def test_decode_batch_rejects_a_forwarded_proposal_that_members_cannot_apply(kind: bytes) -> None:
     batch = encode_batch(3, [log_records.FORWARDED + bytes(16) + kind + b"request"])
     with pytest.raises(errors.NotCapableError):
         decode_batch(batch)

@@ -79,7 +79,7 @@ def delete_items() -> pb.DeleteRangeRequest:
 # -- history ----------------------------------------------------------------------------------------------------------
 
 
-def test_history_is_kept_up_to_the_pressure_and_then_compacted_to_about_half() -> None:
+def test_history_is_compacted_to_half_the_quota_once_it_passes_70_percent() -> None:
     shell = member()
     store = shell.machine.store
     while store.size_bytes < 0.69 * QUOTA:
@@ -93,7 +93,7 @@ def test_history_is_kept_up_to_the_pressure_and_then_compacted_to_about_half() -
     assert shell.engine.space.compactions > 0
 
 
-def test_a_burst_of_overwrites_waits_for_compaction_and_so_does_a_new_key_among_them() -> None:
+def test_burst_of_writes_above_the_quota_waits_for_compaction_and_succeeds() -> None:
     shell = member()
     tickets = [submit(shell, put(b"new%d" % n if n % 50 == 49 else b"k", bytes(10_000))) for n in range(200)]
     while not all(ticket.done for ticket in tickets):
@@ -135,7 +135,7 @@ def test_without_compaction_history_counts_as_data_until_a_client_compacts() -> 
     assert alarms(shell) == []
 
 
-def test_waiting_write_fails_on_timeout_or_on_stop() -> None:
+def test_write_waiting_for_space_fails_on_timeout_or_on_stop() -> None:
     shell = member()
     shell.machine.store.pin(1)  # as a backup does that is read slowly
     while True:
@@ -187,7 +187,7 @@ GROWS = put_op(b"new", VALUE)
     ],
 )
 @pytest.mark.slow
-def test_full_store_admits_reserve_writes(message: Message, admitted: bool) -> None:
+def test_full_store_admits_only_writes_that_qualify_for_the_reserve(message: Message, admitted: bool) -> None:
     shell = member()
     assert accepts(shell, pb.LeaseGrantRequest(ID=1, TTL=600))
     assert accepts(shell, put(b"large", bytes(6000)))
@@ -226,7 +226,7 @@ def test_leases_count_against_the_quota_and_long_ttls_are_rejected_first() -> No
     assert accepts(shell, txn(delete_op(b"k")))
 
 
-def test_a_reserve_write_needs_the_same_permissions_and_reveals_nothing_without_them() -> None:
+def test_unauthorized_write_on_a_full_store_gets_permission_denied() -> None:
     cluster, _ = guarded(3, **AUTO)
     ann, bob = (Client(cluster.followers()[0], user) for user in ("ann", "bob"))
     full = told(errors.NoSpaceError)
@@ -241,7 +241,7 @@ def test_a_reserve_write_needs_the_same_permissions_and_reveals_nothing_without_
 # -- the alarm --------------------------------------------------------------------------------------------------------
 
 
-def test_the_alarm_lasts_while_the_store_is_full_also_across_a_restart_and_then_clears() -> None:
+def test_nospace_alarm_survives_a_restart_and_clears_once_space_is_freed() -> None:
     shell = member()
     fill(shell)
     assert alarms(shell) == [pb.NOSPACE]
@@ -258,7 +258,7 @@ def test_the_alarm_lasts_while_the_store_is_full_also_across_a_restart_and_then_
     assert alarms(shell) == []
 
 
-def test_the_alarm_clears_when_the_quota_is_raised() -> None:
+def test_nospace_alarm_clears_when_the_quota_is_raised() -> None:
     shell = member()
     fill(shell)
     shell = shell.after_crash(quota_bytes=2 * QUOTA)
@@ -267,7 +267,7 @@ def test_the_alarm_clears_when_the_quota_is_raised() -> None:
     assert accepts(shell, put(b"new", VALUE))
 
 
-def test_an_alarm_that_a_client_raised_stays_and_stops_reserve_writes_too() -> None:
+def test_client_raised_nospace_alarm_stays_until_disarmed_and_blocks_reserve_writes() -> None:
     shell = member()
     fill(shell)
     shell.do(pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, memberID=MEMBER, alarm=pb.NOSPACE))
@@ -307,7 +307,7 @@ def restart_with(cluster: Cluster, shell: Shell, **changes: object) -> Shell:
     return restarted
 
 
-def test_the_smallest_budget_counts_while_its_member_is_down_and_until_it_is_removed() -> None:
+def test_smallest_member_quota_limits_the_cluster_until_that_member_is_removed() -> None:
     cluster, leader = running(3, **{**AUTO, "quota_bytes": 10 * QUOTA})
     small = restart_with(cluster, cluster.followers()[0], quota_bytes=QUOTA)
     cluster.isolate(small.member_id)
@@ -321,7 +321,7 @@ def test_the_smallest_budget_counts_while_its_member_is_down_and_until_it_is_rem
     assert accepts(leader, put(b"new", VALUE), cluster.settle)
 
 
-def test_the_smallest_memory_counts_with_the_overhead_of_each_key() -> None:
+def test_smallest_member_memory_limits_the_cluster_including_per_key_overhead() -> None:
     cluster, leader = running(3, **{**AUTO, "quota_bytes": 1 << 30, "memory_bytes": 1 << 40})
     restart_with(cluster, cluster.followers()[0], memory_bytes=limits.MEMORY_BUDGET_BYTES_MIN)
     leader.service.request_bytes_max = MIB
@@ -342,7 +342,7 @@ def with_learner(**changes: object) -> tuple[Cluster, Shell, Shell]:
     return cluster, leader, restart_with(cluster, cluster.start(4), **changes)
 
 
-def test_a_small_learner_neither_limits_the_cluster_nor_is_promoted_until_the_data_fits() -> None:
+def test_learner_with_a_small_quota_limits_nothing_and_is_promoted_only_if_data_fits() -> None:
     cluster, leader, learner = with_learner(quota_bytes=QUOTA // 4)
     assert accepts(leader, put(b"new", VALUE), cluster.settle)
     cluster.tick(2)
@@ -358,7 +358,9 @@ def test_a_small_learner_neither_limits_the_cluster_nor_is_promoted_until_the_da
 
 
 @pytest.mark.parametrize(("version", "is_admitted"), [("3.7.0+4", False), ("3.7.0+5", True)])
-def test_a_small_learner_does_not_lower_a_leases_share_of_the_reserve(version: str, is_admitted: bool) -> None:
+def test_learner_with_a_small_quota_does_not_lower_a_leases_share_of_the_reserve(
+    version: str, is_admitted: bool
+) -> None:
     cluster, leader = running(3, **{**AUTO, "cluster_version": version, "quota_bytes": 4 * MIB})
     cluster.tick(2)
     cluster.see_through(request(leader, addition(Member(4, ("http://127.0.0.1:4",), is_learner=True))))
@@ -371,14 +373,14 @@ def test_a_small_learner_does_not_lower_a_leases_share_of_the_reserve(version: s
     assert accepts(leader, claims, cluster.settle) == is_admitted
 
 
-def test_an_equal_learner_is_promoted_on_a_full_store() -> None:
+def test_learner_with_an_equal_quota_is_promoted_on_a_full_store() -> None:
     cluster, leader, _ = with_learner()
     fill(leader, cluster.settle)
     cluster.see_through(request(leader, promotion(4)))
     assert 4 in leader.machine.conf_state.voters
 
 
-def test_the_alarm_names_the_member_and_the_limit_that_caused_it() -> None:
+def test_nospace_alarm_names_the_member_and_the_limit_that_caused_it() -> None:
     cluster, leader = running(3, **{**AUTO, "quota_bytes": 10 * QUOTA})
     first, second = cluster.followers()
     restart_with(cluster, first, quota_bytes=QUOTA)
@@ -389,7 +391,7 @@ def test_the_alarm_names_the_member_and_the_limit_that_caused_it() -> None:
     assert [alarm.memberID for alarm in leader.machine.alarms()] == [second.member_id]
 
 
-def test_a_new_leader_clears_the_alarm_that_the_old_one_raised() -> None:
+def test_new_leader_clears_the_nospace_alarm_that_the_old_leader_raised() -> None:
     cluster, leader = running(3, **AUTO)
     cluster.tick(2)
     fill(leader, cluster.settle)
@@ -421,7 +423,7 @@ SMALL_MEMORY = {"quota_bytes": 1 << 30, "memory_bytes": limits.MEMORY_BUDGET_BYT
     [(SMALL_MEMORY, 1, 240), (SMALL_MEMORY, 200, 100), ({}, 1, 90)],
     ids=["memory, short keys", "memory, long keys", "quota"],
 )
-def test_a_burst_of_txns_with_many_keys_leaves_the_reserve_to_locks(
+def test_burst_of_large_txns_leaves_the_quota_reserve_free_for_locks(
     changes: dict[str, int], key_bytes: int, txns: int
 ) -> None:
     shell = member(**changes)
@@ -434,7 +436,7 @@ def test_a_burst_of_txns_with_many_keys_leaves_the_reserve_to_locks(
     assert accepts(shell, pb.PutRequest(key=b"lock", lease=1))
 
 
-def test_waiting_writes_are_bounded_by_the_memory_budget_and_a_small_one_still_waits() -> None:
+def test_writes_waiting_for_space_are_bounded_by_memory_but_a_small_one_is_queued() -> None:
     shell = member(**SMALL_MEMORY)
     tickets = [submit(shell, put(b"k", bytes(500_000))) for _ in range(40)]
     assert sum(write.size for write in shell.engine.admission.waiting) <= shell.engine.space.budget.memory_bytes

@@ -65,7 +65,9 @@ class History:
 
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.slow
-def test_acknowledged_writes_are_applied_exactly_once(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_acknowledged_writes_are_applied_exactly_once_under_random_faults(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "RAFT_LOG_SLACK_ENTRIES", 5)  # so that who lags needs a snapshot
     # Deletions take many steps, and so does loading a state: much happens between them.
     monkeypatch.setattr("kvserver.node.core.state_machine.APPLY_KEYS_AT_ONCE", 1)

@@ -8,7 +8,7 @@ from tests.node.cluster import running
 from tests.node.shell import Shell, Ticket, put
 
 
-def test_only_physical_compaction_waits_for_the_removal() -> None:
+def test_compaction_request_waits_for_the_removal_only_when_physical() -> None:
     shell = Shell()
     for number in range(20_000):
         shell.put(b"k", b"%d" % number)
@@ -41,7 +41,7 @@ def test_history_is_compacted_automatically_by_the_leader() -> None:
     assert shell.machine.store.compact_revision == shell.machine.store.revision - 10
 
 
-def test_periodic_mode_keeps_one_period_and_at_most_one_more_sample() -> None:
+def test_periodic_compaction_keeps_one_period_and_at_most_one_more_sample() -> None:
     compactor = AutoCompactor(period_seconds=100.0)
     revision_at = {}
     compacted = []
@@ -55,12 +55,12 @@ def test_periodic_mode_keeps_one_period_and_at_most_one_more_sample() -> None:
         assert revision_at[max(0, second - 111)] <= target <= revision_at[second - 100]
 
 
-def test_periodic_mode_is_not_due_before_one_period() -> None:
+def test_periodic_compaction_is_not_due_before_one_period() -> None:
     compactor = AutoCompactor(period_seconds=60.0)
     assert [compactor.due(float(second), 50 + second) for second in range(60)] == [0] * 60
 
 
-def test_periodic_mode_resumes_from_restored_samples_once_the_member_leads() -> None:
+def test_periodic_compaction_resumes_from_restored_samples_once_the_member_leads() -> None:
     compactor = AutoCompactor(period_seconds=100.0)
     compactor.restore(0.0, [(300.0, 5), (120.0, 6), (70.0, 7), (0.0, 8)])
     assert compactor.due(0.0, 8, leads=False) == 0
@@ -68,13 +68,13 @@ def test_periodic_mode_resumes_from_restored_samples_once_the_member_leads() -> 
     assert [(second, target) for second, target in targets if target] == [(1, 6), (30, 7)]
 
 
-def test_revision_mode_runs_every_five_minutes_and_keeps_the_last_n() -> None:
+def test_revision_compaction_runs_every_five_minutes_and_keeps_the_last_n_revisions() -> None:
     compactor = AutoCompactor(revisions=1000)
     answers = [(second, compactor.due(float(second), 2000 + second)) for second in range(0, 901, 100)]
     assert [(second, target) for second, target in answers if target] == [(300, 1300), (600, 1600), (900, 1900)]
 
 
-def test_an_idle_store_is_not_compacted_again() -> None:
+def test_auto_compactor_does_not_compact_an_idle_store_again() -> None:
     compactor = AutoCompactor(revisions=10)
     assert [compactor.due(second * 300.0, 500) for second in range(2)] == [0, 490]
     assert [compactor.due(second * 300.0, 500, compacted=490) for second in range(2, 5)] == [0, 0, 0]

@@ -76,7 +76,9 @@ async def revision_of(members: Sequence[Config]) -> int:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("way", ["snapshot restore", "--initial-snapshot"])
-async def test_a_second_restore_continues_above_the_first(way: str, backup: Path, tmp_path: Path) -> None:
+async def test_second_restore_of_a_backup_starts_at_a_higher_revision_than_the_first(
+    way: str, backup: Path, tmp_path: Path
+) -> None:
     revisions = []
     for size in (3, 1):
         members = [
@@ -92,7 +94,9 @@ async def test_a_second_restore_continues_above_the_first(way: str, backup: Path
 
 
 @pytest.mark.asyncio
-async def test_a_store_with_long_revisions_stays_on_the_clock_of_microseconds(backup: Path, tmp_path: Path) -> None:
+async def test_restore_of_a_store_with_microsecond_revisions_bumps_to_the_microsecond_clock(
+    backup: Path, tmp_path: Path
+) -> None:
     restored_yesterday = read_back(file_of(STORE), int((time.time() - 86_400) * 1e6))
     await asyncio.to_thread(backup.write_bytes, file_of(restored_yesterday))
     for attempt in ("first", "second"):
@@ -115,14 +119,14 @@ async def test_the_metrics_report_the_revision_of_the_restore(backup: Path, tmp_
 
 
 @pytest.mark.asyncio
-async def test_an_explicit_bump_is_exact(backup: Path, tmp_path: Path) -> None:
+async def test_restore_with_bump_revision_adds_exactly_that_amount(backup: Path, tmp_path: Path) -> None:
     for bump in (0, 1_000_000_000):
         (config,) = configs(tmp_path / str(bump))
         assert await revision_of([restore(backup, config, f"--bump-revision={bump}")]) == STORE.revision + bump
 
 
 @pytest.mark.asyncio
-async def test_a_backup_that_is_ahead_of_the_clock_gets_the_fixed_bump(
+async def test_restore_of_a_backup_ahead_of_the_clock_uses_the_fixed_revision_bump(
     backup: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     ahead = read_back(file_of(STORE), 8 * 10**15)
@@ -133,7 +137,7 @@ async def test_a_backup_that_is_ahead_of_the_clock_gets_the_fixed_bump(
 
 
 @pytest.mark.asyncio
-async def test_nothing_is_served_until_the_clock_is_set(
+async def test_restored_server_does_not_start_until_the_wall_clock_is_set(
     backup: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     clock = Mock(return_value=60.0)
@@ -152,7 +156,7 @@ async def test_nothing_is_served_until_the_clock_is_set(
 
 
 @pytest.mark.asyncio
-async def test_a_restore_with_a_token_waits_for_the_clock(
+async def test_restore_with_a_join_token_waits_until_the_wall_clock_is_plausible(
     backup: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
@@ -169,7 +173,7 @@ async def test_a_restore_with_a_token_waits_for_the_clock(
         assert clock_revision(began, 1) <= await starting
 
 
-def test_a_bumped_store_equals_one_restored_at_that_revision() -> None:
+def test_store_bump_equals_a_restore_at_that_revision() -> None:
     bumped, direct = read_back(file_of(STORE), 1), read_back(file_of(STORE), 10**15)
     removal = bumped.bump(direct.revision)
     unfinished = Store.restore(bumped.snapshot())

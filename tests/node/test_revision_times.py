@@ -57,7 +57,9 @@ async def member(tmp_path: Path) -> AsyncIterator[ClockedMember]:
         yield ClockedMember(server, kv, tmp_path / "times")
 
 
-async def test_idle_seconds_write_nothing_and_are_known_after_a_restart(member: ClockedMember) -> None:
+async def test_revision_times_write_nothing_while_idle_and_resolve_idle_times_after_restart(
+    member: ClockedMember,
+) -> None:
     await member.live(10, 11)
     written = member.path.read_bytes()
     await member.live(*range(12, 50), writing="")
@@ -68,7 +70,7 @@ async def test_idle_seconds_write_nothing_and_are_known_after_a_restart(member: 
     assert [await member.revision_at(moment) for moment in (10.9, 11.1, 30, 49.9, 70)] == [2, 3, 3, 3, 4]
 
 
-async def test_a_stop_right_after_a_write_keeps_the_idle_time_before_it(member: ClockedMember) -> None:
+async def test_revision_times_keep_the_idle_period_before_a_write_followed_by_a_stop(member: ClockedMember) -> None:
     await member.live(10)
     await member.live(50, writing="")
     await member.kv.delete("app/k")
@@ -77,7 +79,7 @@ async def test_a_stop_right_after_a_write_keeps_the_idle_time_before_it(member: 
     assert await member.revision_at(40) == 2
 
 
-async def test_lookup_falls_back_to_another_endpoint(tmp_path: Path) -> None:
+async def test_revision_time_lookup_falls_back_to_another_endpoint(tmp_path: Path) -> None:
     async with (
         server_in(tmp_path / "a") as one,
         server_in(tmp_path / "b") as two,
@@ -90,7 +92,7 @@ async def test_lookup_falls_back_to_another_endpoint(tmp_path: Path) -> None:
         assert (await sighting_of_any(kv, b"", 10.5)).revision == 1
 
 
-async def test_lookup_in_a_gap_fails_if_the_keys_changed(member: ClockedMember) -> None:
+async def test_revision_time_lookup_in_a_partition_gap_fails_if_the_keys_changed(member: ClockedMember) -> None:
     await member.live(10)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(type(member.node), "confirm_read", lambda _, done: done(NoLeaderError()))
@@ -102,7 +104,7 @@ async def test_lookup_in_a_gap_fails_if_the_keys_changed(member: ClockedMember) 
     assert await member.revision_at(25) == 3
 
 
-async def test_a_time_that_the_clock_showed_twice_is_refused(member: ClockedMember) -> None:
+async def test_revision_time_lookup_rejects_a_time_repeated_by_a_clock_set_back(member: ClockedMember) -> None:
     await member.live(10, 11, 12, 11, 12, 13)
     member.restart()
     assert [await member.revision_at(moment) for moment in (10.5, 12.5)] == [2, 6]
@@ -110,7 +112,7 @@ async def test_a_time_that_the_clock_showed_twice_is_refused(member: ClockedMemb
         await member.revision_at(11.5)
 
 
-async def test_damage_is_a_gap_and_the_file_of_another_store_is_ignored(member: ClockedMember) -> None:
+async def test_revision_times_treat_damage_as_a_gap_and_ignore_the_file_of_another_store(member: ClockedMember) -> None:
     await member.live(10, 20, 30)
     data = member.path.read_bytes()
     member.path.write_bytes(data[:28] + b"\x02" + data[29:] + b"torn")
@@ -125,7 +127,7 @@ async def test_damage_is_a_gap_and_the_file_of_another_store_is_ignored(member: 
         await member.revision_at(40.5)
 
 
-async def test_the_oldest_times_are_thinned_to_one_per_hour(
+async def test_oldest_revision_times_are_thinned_to_one_per_hour(
     member: ClockedMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "REVISION_TIMES_MAX", 16)
@@ -150,7 +152,7 @@ async def test_the_oldest_times_are_thinned_to_one_per_hour(
     ],
     ids=["right", "ahead now", "behind now", "was behind", "was ahead"],
 )
-async def test_a_wrong_clock_makes_no_revision_look_old(
+async def test_wrong_wall_clock_does_not_inflate_revision_ages(
     member: ClockedMember, seconds: tuple[int, ...], now: int, expected: list[tuple[int, int]]
 ) -> None:
     await member.live(*seconds)
@@ -159,7 +161,7 @@ async def test_a_wrong_clock_makes_no_revision_look_old(
     assert list(member.times.ages()) == expected
 
 
-async def test_the_retention_counts_the_time_before_a_restart(tmp_path: Path) -> None:
+async def test_compaction_retention_counts_the_time_before_a_restart(tmp_path: Path) -> None:
     urls = ("http://127.0.0.1:0",)
     config = Config(data_dir=str(tmp_path), listen_client_urls=urls, auto_compaction_retention="72h")
     async with Server(config) as server, Client(server.client_url, timeout=60) as kv:
@@ -175,21 +177,25 @@ async def test_the_retention_counts_the_time_before_a_restart(tmp_path: Path) ->
         assert store.compact_revision == 3
 
 
-async def test_an_unwritable_file_costs_one_warning(member: ClockedMember, caplog: pytest.LogCaptureFixture) -> None:
+async def test_unwritable_revision_times_file_logs_one_warning_and_lookups_still_work(
+    member: ClockedMember, caplog: pytest.LogCaptureFixture
+) -> None:
     member.path.mkdir()
     await member.live(10, 11)
     assert await member.revision_at(10.5) == 2
     assert caplog.text.count("will not survive a restart") == 1
 
 
-async def test_revisions_that_the_store_lost_are_forgotten() -> None:
+async def test_revision_time_index_drops_later_revisions_when_the_revision_goes_back() -> None:
     sightings = RevisionTimeIndex()
     for moment, revision in enumerate((2, 9, 5)):
         sightings.add(moment, revision)
     assert list(sightings.revisions) == [2, 5]
 
 
-async def test_a_server_keeps_its_times_over_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_server_keeps_its_revision_times_across_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "REVISION_TIME_CONFIRM_SECONDS_MAX", 600)
     answers = []
     for _ in range(2):

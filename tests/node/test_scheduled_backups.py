@@ -103,7 +103,7 @@ async def test_failed_backup_keeps_the_previous_backup(tmp_path: Path, caplog: p
 
 
 @pytest.mark.asyncio
-async def test_restarted_member_waits_for_the_rest_of_the_interval(tmp_path: Path) -> None:
+async def test_restarted_member_takes_no_backup_before_the_interval_has_passed(tmp_path: Path) -> None:
     node = Node()
     assert await node.backups(tmp_path).make()
     node.time += 3590
@@ -117,7 +117,7 @@ async def test_restarted_member_waits_for_the_rest_of_the_interval(tmp_path: Pat
 
 
 @pytest.mark.asyncio
-async def test_after_a_clock_that_was_ahead_a_backup_is_due_and_the_new_ones_stay(tmp_path: Path) -> None:
+async def test_backups_dated_in_the_future_neither_delay_nor_displace_new_backups(tmp_path: Path) -> None:
     node = Node()
     node.time += 2 * 86_400
     for _ in range(9):
@@ -134,7 +134,7 @@ async def test_after_a_clock_that_was_ahead_a_backup_is_due_and_the_new_ones_sta
 
 
 @pytest.mark.asyncio
-async def test_members_with_one_name_share_a_folder(tmp_path: Path) -> None:
+async def test_members_with_the_same_name_keep_separate_backups_in_one_directory(tmp_path: Path) -> None:
     others = ["m_1-20200101T000000Z-cc-1.db.part", "m_1-20200101T000000Z.db", "m_1-20200101T000001Z.db.part"]
     for name in others:
         (tmp_path / name).touch()
@@ -145,7 +145,7 @@ async def test_members_with_one_name_share_a_folder(tmp_path: Path) -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_backup_counts_although_an_old_one_cannot_be_removed(
+async def test_backup_succeeds_although_an_old_backup_cannot_be_removed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "m_1-20200101T000000Z-aa-1.db").mkdir()
@@ -156,7 +156,7 @@ async def test_a_backup_counts_although_an_old_one_cannot_be_removed(
 
 
 @pytest.mark.asyncio
-async def test_a_folder_that_cannot_be_written_is_refused_at_the_start(tmp_path: Path) -> None:
+async def test_unwritable_backup_dir_fails_the_server_start(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     config = Config(
         data_dir=f"{tmp_path}/data", backup_dir=f"{tmp_path}/file/backups", listen_client_urls=("http://127.0.0.1:0",)
@@ -166,14 +166,14 @@ async def test_a_folder_that_cannot_be_written_is_refused_at_the_start(tmp_path:
     assert names(tmp_path) == ["file"]
 
 
-def test_a_full_disk_for_backups_does_not_refuse_the_start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_backup_dir_check_only_logs_a_full_disk(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with mock.patch("tempfile.TemporaryFile", side_effect=OSError(errno.ENOSPC, "No space left on device")):
         check_directory(tmp_path)
     assert "no space left" in caplog.text
 
 
 @pytest.mark.processes
-def test_node_takes_backups_according_to_its_flags(tmp_path: Path) -> None:
+def test_server_takes_and_prunes_backups_by_backup_interval_and_backup_keep(tmp_path: Path) -> None:
     flags = [f"--backup-dir={tmp_path}", "--backup-interval=1s", "--backup-keep=2"]
     with NodeProcess(args=flags):
         seen: set[str] = set()

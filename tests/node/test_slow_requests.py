@@ -87,7 +87,7 @@ async def scrape(url: str) -> dict[str, float]:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("repeats", [1, 150_000], ids=["on the loop", "on the log thread"])
-async def test_slow_request_is_attributed_to_the_disk(
+async def test_slow_request_log_attributes_a_slow_wal_write_to_the_disk(
     tmp_path: Path, clock: SteppedClock, caplog: pytest.LogCaptureFixture, repeats: int
 ) -> None:
     clock.slow_down_disk_for("put", "secret")
@@ -102,7 +102,7 @@ async def test_slow_request_is_attributed_to_the_disk(
 
 
 @pytest.mark.asyncio
-async def test_slow_request_is_attributed_to_store_work(
+async def test_slow_request_log_attributes_time_to_apply_scan_or_stall(
     tmp_path: Path, clock: SteppedClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with node(tmp_path, clock) as server, Client(server.client_url) as kv:
@@ -136,7 +136,7 @@ async def test_slow_requests_are_all_counted_but_logging_is_rate_limited(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("seconds", "count"), [(3.0, 0), (1.0, 1)])
-async def test_threshold_is_configurable_and_passwords_are_not_logged(
+async def test_slow_request_threshold_is_configurable_and_passwords_are_not_logged(
     tmp_path: Path, clock: SteppedClock, caplog: pytest.LogCaptureFixture, seconds: float, count: int
 ) -> None:
     async with (
@@ -152,7 +152,7 @@ async def test_threshold_is_configurable_and_passwords_are_not_logged(
 
 @pytest.mark.asyncio
 @pytest.mark.processes
-async def test_slow_request_is_attributed_to_unresponsive_members() -> None:
+async def test_slow_request_log_attributes_time_to_unresponsive_members() -> None:
     with ClusterProcesses(size=2, args=["--experimental-warning-unary-request-duration=200ms"]) as cluster:
         asked, other = cluster["m1"], cluster["m2"]
         async with Client(asked.endpoint, timeout=30) as kv:
@@ -172,7 +172,7 @@ async def test_slow_request_is_attributed_to_unresponsive_members() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.processes
-async def test_snapshots_are_timed_where_they_are_made_and_where_they_arrive() -> None:
+async def test_snapshot_duration_metrics_are_recorded_on_sender_and_receiver() -> None:
     with ClusterProcesses(size=1, args=["--snapshot-count=5", "--snapshot-catchup-entries=1"]) as cluster:
         first, second = cluster["m1"], cluster.newcomer("m2")
         async with Client(first.endpoint, timeout=30) as kv:
@@ -187,7 +187,7 @@ async def test_snapshots_are_timed_where_they_are_made_and_where_they_arrive() -
 
 @pytest.mark.asyncio
 @pytest.mark.processes
-async def test_the_same_calls_make_the_same_series_as_on_etcd() -> None:
+async def test_same_requests_produce_the_same_metric_series_as_on_etcd() -> None:
     families = ("etcd_server_request_duration", "etcd_server_range_duration", "etcd_disk_wal_write_dur", "etcd_snap_")
     found = []
     for server in (NodeProcess(), GenuineEtcd(release=newest())):

@@ -117,7 +117,7 @@ def outcome(result: Result) -> tuple[object, ...]:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_machines_that_applied_the_same_entries_are_equal_to_the_byte(
+def test_state_machines_that_applied_the_same_entries_have_identical_snapshots(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One has the parsed requests, one has the log alone, one leads, one has no clients, one was restored from a
@@ -202,7 +202,7 @@ def test_long_txn_is_parsed_and_authorized_in_bounded_steps(
     assert max(looked_at) <= 2 * SLICE_OPERATIONS
 
 
-def test_an_entry_without_data_changes_nothing() -> None:
+def test_empty_entry_leaves_the_state_machine_unchanged() -> None:
     machine = new_machine()
     before = list(machine.snapshot())
     assert machine.apply(Entry(1, 1, EntryType.NORMAL, b""), None) == b""
@@ -235,7 +235,7 @@ def test_conf_change_entry_adds_the_member_to_the_membership(caplog: pytest.LogC
     assert "enabled capabilities for version 3.5.0" in caplog.text
 
 
-def test_an_impossible_membership_change_reaches_neither_the_members_nor_raft() -> None:
+def test_invalid_conf_change_alters_neither_the_membership_nor_the_raft_voters() -> None:
     machine = new_machine()
     for index, change in enumerate([addition(Member(1, ("http://h:1",))), addition(Member(2, ("http://h:1",)))], 1):
         result = machine.apply(Entry(1, index, EntryType.CONF_CHANGE, change.encode()), None)
@@ -246,7 +246,7 @@ def test_an_impossible_membership_change_reaches_neither_the_members_nor_raft() 
     assert state.voters == (1,) == tuple(member.member_id for member in machine.membership.members())
 
 
-def test_snapshot_keeps_removed_members() -> None:
+def test_state_machine_snapshot_keeps_removed_member_ids() -> None:
     machine = new_machine()
     for change in (addition(Member(1, ("http://h:1",))), addition(Member(2, ("http://h:2",))), removal(2)):
         assert machine.apply(Entry(1, 1, EntryType.CONF_CHANGE, change.encode()), None) == b""
@@ -259,7 +259,7 @@ def test_snapshot_keeps_removed_members() -> None:
     )
 
 
-def test_alarms_are_sorted_and_responses_list_the_changes() -> None:
+def test_alarms_are_listed_by_member_id_and_alarm_responses_list_only_changes() -> None:
     machine = new_machine()
 
     def alarm(action: pb.AlarmRequest.AlarmAction.ValueType, member: int, kind: pb.AlarmType.ValueType) -> int:
@@ -279,7 +279,7 @@ def test_alarms_are_sorted_and_responses_list_the_changes() -> None:
     assert not machine.no_space
 
 
-def test_a_failed_entry_leaves_the_state_as_it_was() -> None:
+def test_failed_entry_leaves_the_state_machine_unchanged() -> None:
     machine = new_machine()
     before = list(machine.snapshot())
     for kind, request, error in (
@@ -313,7 +313,7 @@ def changed(chunks: list[bytes], **fields: object) -> list[bytes]:
         ({"conf_state": {}}, "here: invalid snapshot header"),
     ],
 )
-def test_incompatible_snapshot_is_rejected(fields: dict[str, object], message: str) -> None:
+def test_state_machine_restore_rejects_an_incompatible_snapshot(fields: dict[str, object], message: str) -> None:
     assert CLUSTER == 0x63
     chunks = list(new_machine().snapshot())
     with pytest.raises(DataDirError, match=message):
@@ -321,7 +321,7 @@ def test_incompatible_snapshot_is_rejected(fields: dict[str, object], message: s
 
 
 @pytest.mark.parametrize("cut", [0, 1])
-def test_a_snapshot_that_ends_early_is_refused(cut: int) -> None:
+def test_state_machine_restore_rejects_a_truncated_snapshot(cut: int) -> None:
     chunks = list(new_machine().snapshot())
     with pytest.raises(DataDirError, match=r"here: invalid .*snapshot"):
         new_machine().restore(iter(chunks[:cut]), "here")
@@ -332,7 +332,7 @@ def test_snapshot_header_with_invalid_json_is_rejected() -> None:
         new_machine().restore(iter([b"\0\1"]), "here")
 
 
-def test_snapshot_excludes_later_writes() -> None:
+def test_state_machine_snapshot_excludes_later_writes() -> None:
     machine = new_machine()
     request = pb.PutRequest(key=b"k", value=b"1")
     apply(machine, entry_of(1, log_records.PUT, request), request)
@@ -345,7 +345,7 @@ def test_snapshot_excludes_later_writes() -> None:
     assert restored.store.revision == 2
 
 
-def test_very_many_leases_are_saved_in_steps_and_as_they_were(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sliced_snapshot_of_leases_excludes_later_grants_and_revokes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvserver.lease.lessor.LEASE_LIST_SLICE", 2)
     machine = new_machine()
     for number in range(1, 6):
@@ -373,7 +373,7 @@ def test_response_header_has_the_local_member_id() -> None:
     assert list(one.snapshot()) == list(two.snapshot())
 
 
-def test_settings_change_as_expected_or_not_at_all_and_are_in_snapshots() -> None:
+def test_cluster_settings_change_by_compare_and_swap_and_survive_a_snapshot() -> None:
     machine = new_machine()
 
     def change(changes: dict[str, str | None], expected: dict[str, str | None]) -> object:

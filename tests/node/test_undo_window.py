@@ -28,7 +28,9 @@ def is_readable(shell: Shell, revision: int) -> bool:
 
 @pytest.mark.parametrize("share", [0.69, 0.75, 0.89])
 @pytest.mark.parametrize("restarts", [False, True])
-def test_large_delete_stays_undoable_during_small_writes(share: float, restarts: bool) -> None:
+def test_pressure_compaction_keeps_the_history_of_a_large_delete_during_small_writes(
+    share: float, restarts: bool
+) -> None:
     shell = filled_to(share)
     before = shell.machine.store.revision
     assert accepts(shell, delete_items())
@@ -40,7 +42,7 @@ def test_large_delete_stays_undoable_during_small_writes(share: float, restarts:
     assert is_readable(shell, before)
 
 
-def test_deletes_of_single_keys_stay_undoable() -> None:
+def test_pressure_compaction_keeps_the_history_of_single_key_deletes() -> None:
     shell = filled_to(0.8)
     before = shell.machine.store.revision
     for number in range(1, before):
@@ -50,7 +52,7 @@ def test_deletes_of_single_keys_stay_undoable() -> None:
 
 
 @pytest.mark.slow
-def test_tombstones_above_the_memory_budget_wait_for_a_write() -> None:
+def test_tombstones_above_the_memory_budget_are_not_compacted_without_a_write() -> None:
     shell = member(**SMALL_MEMORY)
     for start in range(0, 23_000, 1000):
         assert accepts(shell, txn(*(put_op(b"item/%05d" % n, b"") for n in range(start, start + 1000))))
@@ -62,7 +64,7 @@ def test_tombstones_above_the_memory_budget_wait_for_a_write() -> None:
     assert is_readable(shell, before)
 
 
-def test_writes_take_the_room_of_a_delete_before_the_store_is_full() -> None:
+def test_history_of_a_delete_is_compacted_for_new_writes_before_the_store_is_full() -> None:
     shell = filled_to(0.75)
     assert accepts(shell, delete_items())
     largest = 0
@@ -73,7 +75,7 @@ def test_writes_take_the_room_of_a_delete_before_the_store_is_full() -> None:
     assert 0.85 * QUOTA < largest < 0.93 * QUOTA
 
 
-def test_a_steady_queue_is_compacted_at_the_usual_pressure() -> None:
+def test_steady_put_and_delete_workload_is_compacted_at_the_usual_pressure_threshold() -> None:
     shell = member()
     for number in range(400):
         assert accepts(shell, put(b"item/%05d" % number, VALUE))
@@ -83,7 +85,7 @@ def test_a_steady_queue_is_compacted_at_the_usual_pressure() -> None:
         assert shell.machine.store.size_bytes < (limits.SPACE_PRESSURE_SHARE + 0.05) * QUOTA
 
 
-def test_a_new_leader_also_spares_the_delete() -> None:
+def test_new_leader_also_keeps_the_history_of_a_delete_under_pressure() -> None:
     cluster, leader = running(3, **AUTO)
     cluster.tick(2)
     fill(leader, cluster.settle)
@@ -96,7 +98,7 @@ def test_a_new_leader_also_spares_the_delete() -> None:
     assert is_readable(successor, before)
 
 
-def test_compaction_target_counts_entries_across_a_gap() -> None:
+def test_revision_after_counts_entries_not_revisions_across_a_revision_bump() -> None:
     bump = 10**13
     log = RevisionLog(2)
     log.load(array("q", [2, 5, 9]), [b"a", b"b", b"c"])

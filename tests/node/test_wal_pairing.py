@@ -55,7 +55,7 @@ def refused(data: str, wal: str, reason: str, **flags: Any) -> None:
 
 @either_release
 @pytest.mark.parametrize("own", ["", "disk2"])
-def test_a_restored_directory_is_refused_the_old_log(marked: bool, own: str) -> None:
+def test_restored_data_dir_rejects_the_wal_of_the_old_cluster(marked: bool, own: str) -> None:
     start("old", "disk", marked=marked)
     start("new", own, marked=marked, initial_snapshot="backup.db")
     refused("new", "disk", "the snapshot belongs to cluster")
@@ -70,7 +70,7 @@ def test_second_restore_of_a_backup_rejects_the_wal_of_the_first(marked: bool) -
 
 
 @either_release
-def test_initial_snapshot_is_not_ignored_in_favour_of_an_old_wal(marked: bool) -> None:
+def test_start_with_an_initial_snapshot_and_an_old_wal_is_rejected(marked: bool) -> None:
     start("old", "disk", marked=marked)
     refused("new", "disk", "the data directory is new", initial_snapshot="backup.db")
 
@@ -87,7 +87,7 @@ def test_member_refuses_to_start_when_its_wal_is_missing(marked: bool, given: st
 
 
 @either_release
-def test_a_log_can_be_copied_to_another_disk_and_the_old_one_is_refused_from_then_on(marked: bool) -> None:
+def test_data_dir_accepts_a_copy_of_its_wal_and_then_rejects_the_original(marked: bool) -> None:
     start("data", marked=marked)
     refused("data", "disk", "has one of its own")
     shutil.copytree("data/member/wal", "disk")
@@ -107,13 +107,13 @@ def test_wal_of_another_member_with_equal_flags_is_rejected() -> None:
     refused("one", "disk2", "the log was used with another data directory")
 
 
-def test_an_unmarked_directory_with_a_log_is_refused_that_of_another_member() -> None:
+def test_unmarked_data_dir_with_its_own_wal_rejects_the_wal_of_another_member() -> None:
     start("one", marked=False)
     start("two", "disk", marked=False, initial_cluster_token="other")
     refused("one", "disk", "the log of another member")
 
 
-def test_snapshot_that_may_belong_to_another_wal_is_set_aside() -> None:
+def test_snapshot_that_may_belong_to_another_wal_is_renamed_to_unknown() -> None:
     fs = SimFileSystem()
     member = Member(fs, Config(data_dir="/one", wal_dir="/disk1"))
     member.settle()
@@ -132,7 +132,7 @@ def test_failed_first_start_can_be_retried_with_another_wal_dir() -> None:
     start("data", "disk2")
 
 
-def test_wiped_member_gets_a_new_pairing_mark() -> None:
+def test_wiped_member_gets_a_new_wal_pairing_mark() -> None:
     mark = start("data", "disk")
     shutil.rmtree("data")
     next(Path("disk").glob("*.wal")).unlink()
@@ -145,7 +145,7 @@ def unmarked(image: Image) -> Image:
 
 @pytest.mark.parametrize("wal", ["", "/disk"])
 @pytest.mark.parametrize("upgrade", [False, True], ids=["first start", "upgrade"])
-def test_pairing_survives_power_loss_at_any_step(wal: str, upgrade: bool) -> None:
+def test_wal_pairing_marks_survive_power_loss_at_any_step(wal: str, upgrade: bool) -> None:
     config = Config(data_dir="/data", wal_dir=wal)
     before = unmarked(Member(SimFileSystem(), config).fs.image()) if upgrade else None
     fs = SimFileSystem(before, record=True)
@@ -169,7 +169,7 @@ def test_initial_snapshot_survives_power_loss_at_any_step(wal: str) -> None:
         assert Member(SimFileSystem(image), config, started=False).engine.machine.store.get(b"orders")
 
 
-def test_snapshots_that_an_earlier_release_made_after_a_failed_first_start_need_their_log() -> None:
+def test_unmarked_data_dir_with_snapshots_and_a_bootstrap_marker_needs_its_wal() -> None:
     member = Member(SimFileSystem(), Config(data_dir="/data", wal_dir="/disk"))
     member.settle()
     member.engine.request_snapshot(lambda result: None)

@@ -20,7 +20,7 @@ def _quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PEER_PINGS_LOST_MAX", 10_000)
 
 
-def test_only_a_response_to_a_later_ping_makes_a_caller_a_duplicate() -> None:
+def test_peer_is_judged_a_clone_only_after_the_incumbent_answers_a_later_ping() -> None:
     incumbent = Incumbent("a")
     assert incumbent.judge("b", 10) is Verdict.RETRY
     incumbent.answered(sent_at=9)  # its last words
@@ -30,18 +30,18 @@ def test_only_a_response_to_a_later_ping_makes_a_caller_a_duplicate() -> None:
 
 
 @pytest.mark.parametrize(("connected_to", "caller"), [("", "b"), ("a", "")])
-def test_a_release_without_process_ids_is_admitted(connected_to: str, caller: str) -> None:
+def test_clone_detector_admits_peers_of_a_release_without_process_ids(connected_to: str, caller: str) -> None:
     assert Incumbent(connected_to).judge(caller, 0) is Verdict.ADMIT
 
 
-def test_a_member_that_reaches_itself_at_the_address_of_another_is_no_clone() -> None:
+def test_member_that_dials_itself_is_refused_as_the_wrong_member_not_as_a_clone() -> None:
     own = Identity(CLUSTER, 1, (), "a")
     for caller, reason in ((own, "this is member 1, not 2"), (own._replace(process_id="b"), "two members run")):
         with pytest.raises(RefusedError, match=reason):
             own.check(caller.headers(2), lambda member_id: False, "")
 
 
-def test_the_request_of_an_older_release_has_witnessed_nothing() -> None:
+def test_peer_handshake_of_an_older_release_carries_no_acknowledged_state() -> None:
     headers = Identity(CLUSTER, 2, ()).headers(1)
     del headers["X-Raft-Acknowledged"], headers["X-Server-Process"]
     assert Identity(CLUSTER, 1, (), "a").check(headers, lambda member_id: False, "").acknowledged == Acknowledged()
@@ -64,7 +64,7 @@ async def test_moved_member_receives_its_witnessed_state_and_is_not_fenced() -> 
 
 
 @pytest.mark.asyncio
-async def test_a_clone_is_fenced_and_never_displaces_the_original() -> None:
+async def test_cloned_member_is_fenced_and_never_displaces_the_original() -> None:
     async with cluster() as (one, two):
         with pytest.raises(UnreachableError, match="still connected to another process"):
             await upgrade(one.url, MESSAGES_PATH, Identity(CLUSTER, 2, (), "other").headers(1), one.credentials)
@@ -84,7 +84,7 @@ async def test_a_clone_is_fenced_and_never_displaces_the_original() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_clone_that_was_admitted_first_is_fenced_when_the_original_is_reached() -> None:
+async def test_cloned_member_admitted_first_is_fenced_once_the_original_is_reached() -> None:
     one, original, clone = Member(1), Member(2), Member(2)
     clone.identity = clone.identity._replace(peer_urls=(url_of(free_port()),))  # it is never reached
     try:

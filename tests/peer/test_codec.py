@@ -68,7 +68,7 @@ def read_all(reader: FrameReader, data: bytes, cuts: list[int]) -> list[tuple[in
 
 
 @given(st.lists(messages(), min_size=1, max_size=5), st.lists(st.integers(0, 2**20), max_size=8))
-def test_messages_round_trip_however_the_bytes_are_split(sent: list[Message], cuts: list[int]) -> None:
+def test_peer_messages_round_trip_however_the_bytes_are_split(sent: list[Message], cuts: list[int]) -> None:
     encoder = MessageEncoder()
     frames = read_all(FrameReader(), b"".join(map(encoder.encode, sent)), cuts)
     assert [kind for kind, _ in frames] == [codec.MESSAGE] * len(sent)
@@ -82,7 +82,7 @@ def test_sender_id_comes_from_the_connection_not_the_message() -> None:
     assert (message.from_id, message.to_id) == (1, 2)
 
 
-def test_identical_entries_are_encoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_message_encoder_reuses_the_encoding_of_identical_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     encoded = []
     encode = codec.log_records.encode_entries
     monkeypatch.setattr(codec.log_records, "encode_entries", lambda entries: encoded.append(1) or encode(entries))
@@ -97,7 +97,7 @@ def test_identical_entries_are_encoded_once(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @given(messages(), st.data())
-def test_flipped_bit_in_a_frame_is_detected(message: Message, data: st.DataObject) -> None:
+def test_flipped_bit_in_a_peer_frame_raises_peer_protocol_error(message: Message, data: st.DataObject) -> None:
     frame = bytearray(MessageEncoder().encode(message))
     bit = data.draw(st.integers(8 * 4, 8 * len(frame) - 1))  # behind the length, which decides how much is awaited
     frame[bit // 8] ^= 1 << bit % 8
@@ -106,7 +106,9 @@ def test_flipped_bit_in_a_frame_is_detected(message: Message, data: st.DataObjec
 
 
 @given(messages(), st.data())
-def test_a_shortened_message_is_refused(message: Message, data: st.DataObject) -> None:
+def test_truncated_peer_message_is_rejected_or_decodes_to_a_prefix_of_its_entries(
+    message: Message, data: st.DataObject
+) -> None:
     [(_, payload)] = FrameReader().feed(MessageEncoder().encode(message))
     cut = data.draw(st.integers(0, len(payload) - 1))
     try:
@@ -132,25 +134,25 @@ def test_random_payloads_decode_or_raise_peer_protocol_error(payload: bytes) -> 
             pass  # any other error would fail the test
 
 
-def test_a_frame_too_large_is_refused_before_it_is_awaited() -> None:
+def test_frame_reader_rejects_an_oversized_frame_from_its_header_alone() -> None:
     header = codec.HEADER.pack(2**32 - 1, codec.MESSAGE, 0)
     with pytest.raises(PeerProtocolError, match="4294967295 bytes exceeds"):
         FrameReader().feed(header)
 
 
-def test_another_protocol_is_refused() -> None:
+def test_frame_reader_rejects_an_http_request_as_an_unknown_frame_kind() -> None:
     with pytest.raises(PeerProtocolError, match="unknown frame kind"):
         FrameReader().feed(b"GET / HTTP/1.1\r\n\r\n")
 
 
-def test_a_snapshot_cannot_claim_more_members_than_it_has_bytes() -> None:
+def test_snapshot_message_claiming_more_members_than_its_bytes_hold_is_rejected() -> None:
     payload = struct.pack("<QQBIIII", 1, 1, 0, 2**32 - 1, 0, 0, 0)
     with pytest.raises(PeerProtocolError, match="claims 4294967295 members"):
         codec._decode_snapshot(payload)
 
 
 @given(NUMBER, st.integers(0, 255), st.binary(max_size=50))
-def test_requests_and_responses_round_trip(number: int, kind: int, payload: bytes) -> None:
+def test_peer_requests_and_responses_round_trip_through_the_codec(number: int, kind: int, payload: bytes) -> None:
     [(frame_kind, question)] = FrameReader().feed(codec.encode_request(number, kind, payload))
     assert frame_kind == codec.REQUEST
     assert codec.decode_request(question) == (number, kind, payload)
@@ -158,7 +160,7 @@ def test_requests_and_responses_round_trip(number: int, kind: int, payload: byte
     assert codec.decode_response(frame_kind, answer) == (number, payload)
 
 
-def test_errors_round_trip_with_class_code_and_message() -> None:
+def test_peer_error_responses_round_trip_with_class_code_and_message() -> None:
     for error in (errors.LeaseNotFoundError(), errors.NoLeaderError(), KvError("kvserver: too bad", 13)):
         [(kind, payload)] = FrameReader().feed(codec.encode_response(5, error))
         number, result = codec.decode_response(kind, payload)

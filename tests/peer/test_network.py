@@ -24,7 +24,7 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("transport")]
 
 
-async def test_messages_arrive_in_order_and_intact() -> None:
+async def test_peer_messages_arrive_in_order_and_intact() -> None:
     async with cluster(3) as (one, two, three):
         large = b"x" * 3_000_000
         sent = [append(one, two, 1, b"a", b"b"), append(one, three, 1, b"a", b"b"), append(one, two, 3, large, b"")]
@@ -54,7 +54,7 @@ async def test_unreachable_member_is_reported_and_reconnected() -> None:
             await again.network.stop()
 
 
-async def test_a_member_with_a_mistyped_url_stays_connected_and_is_found_again() -> None:
+async def test_peer_updated_to_a_wrong_url_stays_connected_and_reconnects_after_a_restart() -> None:
     nowhere = url_of(free_port())
     async with cluster() as (one, two):
         one.network.set_peers({2: (nowhere,)})
@@ -73,7 +73,7 @@ async def test_a_member_with_a_mistyped_url_stays_connected_and_is_found_again()
             await again.network.stop()
 
 
-async def test_connection_moves_once_the_new_url_is_reachable(caplog: pytest.LogCaptureFixture) -> None:
+async def test_peer_connection_moves_to_a_new_url_once_it_is_reachable(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     async with cluster() as (one, two):
         port = free_port()
@@ -113,7 +113,7 @@ async def test_message_to_an_unknown_member_is_reported_as_lost() -> None:
         await eventually(lambda: one.lost == [99])
 
 
-async def test_calls_return_responses_and_typed_errors() -> None:
+async def test_peer_calls_return_responses_and_typed_errors() -> None:
     async with cluster() as (one, two):
         answers: list[bytes | KvError] = []
         one.network.call(2, 1, b"hello", answers.append)
@@ -128,7 +128,7 @@ async def test_calls_return_responses_and_typed_errors() -> None:
         assert isinstance(answers[1], LeaseNotFoundError)
 
 
-async def test_call_fails_when_the_connection_is_lost_or_absent() -> None:
+async def test_peer_call_fails_when_the_connection_is_lost_or_absent() -> None:
     async with cluster() as (one, two):
         answers: list[bytes | KvError] = []
         one.network.call(2, 7, b"?", answers.append)
@@ -167,7 +167,7 @@ async def test_a_member_of_another_cluster_is_refused_with_the_reason(caplog: py
         (Identity(CLUSTER, 3, ("ftp://x",)), 1, 400, "X-PeerURLs: URL scheme"),
     ],
 )
-async def test_caller_with_a_mismatched_identity_is_refused(
+async def test_peer_with_a_mismatched_identity_is_refused(
     identity: Identity, to_id: int, status: int, reason: str
 ) -> None:
     one = Member(1)
@@ -181,7 +181,7 @@ async def test_caller_with_a_mismatched_identity_is_refused(
         await one.network.stop()
 
 
-async def test_callers_are_logged_by_their_own_address_where_both_families_are_served(
+async def test_rejected_peer_is_logged_with_its_ipv4_address_on_a_dual_stack_listener(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     one = Member(1, url=url_of(0, "0.0.0.0"))
@@ -195,7 +195,7 @@ async def test_callers_are_logged_by_their_own_address_where_both_families_are_s
         await one.network.stop()
 
 
-async def test_removed_member_is_notified() -> None:
+async def test_removed_member_is_notified_of_its_removal_when_it_reconnects() -> None:
     async with cluster() as (one, two):
         one.removed.add(2)
         one.network.set_peers({})
@@ -223,7 +223,7 @@ async def test_unknown_member_is_reached_at_its_advertised_url() -> None:
         await new.network.stop()
 
 
-async def test_garbage_closes_only_the_senders_connection() -> None:
+async def test_garbage_from_a_peer_closes_only_that_peers_connection() -> None:
     async with cluster() as (one, two):
         stream, _ = await upgrade(one.url, MESSAGES_PATH, Identity(CLUSTER, 3, ()).headers(1), one.credentials)
         sock = take_socket(stream)
@@ -235,7 +235,7 @@ async def test_garbage_closes_only_the_senders_connection() -> None:
         await eventually(lambda: one.messages)
 
 
-async def test_a_member_that_does_not_read_fills_its_own_queue_only(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_peer_that_does_not_read_fills_only_its_own_send_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PEER_QUEUED_BYTES_MAX", 1_000_000)
     one, two = Member(1), Member(2)
     with socket.create_server(("127.0.0.1", 0)) as deaf:
@@ -266,7 +266,7 @@ async def test_a_member_that_does_not_read_fills_its_own_queue_only(monkeypatch:
             await two.network.stop()
 
 
-async def test_a_connection_that_went_silent_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_peer_connection_that_does_not_answer_pings_is_redialled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PEER_PING_SECONDS", 0.01)
     one = Member(1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -307,7 +307,9 @@ async def test_peer_port_serves_the_standard_http_endpoints() -> None:
         assert (etcd.status, b"cannot mix kvserver and etcd" in etcd.body) == (426, True)
 
 
-async def test_a_round_trip_is_measured(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+async def test_peer_network_metrics_report_round_trip_times_and_bytes(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO)
     monkeypatch.setattr(limits, "PEER_PING_SECONDS", 0.01)
     monkeypatch.setattr(limits, "PEER_PINGS_LOST_MAX", 6000)
@@ -342,7 +344,7 @@ async def test_commit_update_is_piggybacked_on_entries_or_sent_after_a_delay() -
         assert two.messages[1].entries
 
 
-async def test_each_commit_update_gets_its_own_delay() -> None:
+async def test_commit_update_is_not_flushed_early_by_the_timer_of_an_earlier_one() -> None:
     async with cluster() as (one, two):
         news = Message(MessageType.APPEND, 2, 1, 1, 5, 1, commit=5)
         one.network.send_soon([news])
@@ -371,7 +373,7 @@ async def test_stalled_dial_is_retried_when_the_member_connects(monkeypatch) -> 
 
 
 @pytest.mark.parametrize("mishap", ["closed after connecting", "closed after the upgrade", "a defect"])
-async def test_dialing_continues_after_any_dial_failure(mishap: str, monkeypatch, caplog) -> None:
+async def test_peer_network_redials_after_any_dial_failure(mishap: str, monkeypatch, caplog) -> None:
     module, name = (TCPClient, "connect") if mishap == "closed after connecting" else (network, "upgrade")
     original = getattr(module, name)
 

@@ -16,7 +16,9 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("transport")]
 
 
-async def test_a_snapshot_arrives_whole_while_messages_pass_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_snapshot_transfer_arrives_intact_and_does_not_block_peer_messages(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     gate = threading.Event()
     write = Taker.write
 
@@ -44,7 +46,7 @@ async def test_a_snapshot_arrives_whole_while_messages_pass_it(monkeypatch: pyte
         assert two.installed == [message]
 
 
-async def test_unwanted_snapshot_is_rejected() -> None:
+async def test_snapshot_transfer_fails_when_the_receiver_declines_it() -> None:
     async with cluster() as (one, two):
         two.takes_snapshots = False
         done: list[bool] = []
@@ -65,7 +67,7 @@ async def test_snapshot_to_an_unknown_member_fails() -> None:
 
 
 @pytest.mark.parametrize("ending", ["closed", "too few chunks"])
-async def test_incomplete_snapshot_is_aborted(ending: str) -> None:
+async def test_incomplete_snapshot_transfer_is_aborted_and_not_installed(ending: str) -> None:
     async with cluster() as (one, two):
         stream, _ = await upgrade(two.url, SNAPSHOTS_PATH, one.identity.headers(2), one.credentials)
         await stream.write(codec.MessageEncoder().encode(snapshot_message(one, two)))

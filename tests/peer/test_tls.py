@@ -36,7 +36,7 @@ def showing(settings: TlsSettings, pair: Pair) -> TlsSettings:
     return replace(settings, client_cert_file=str(pair.cert), client_key_file=str(pair.key))
 
 
-async def test_untrusted_certificate_is_rejected_and_logged_on_both_sides(
+async def test_untrusted_peer_certificate_is_rejected_and_logged_on_both_sides(
     settings: TlsSettings, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     pair = TestAuthority(tmp_path).server()
@@ -51,7 +51,7 @@ async def test_untrusted_certificate_is_rejected_and_logged_on_both_sides(
         assert not is_up(two, one)
 
 
-async def test_a_certificate_for_another_machine_is_refused_unless_the_check_is_off(
+async def test_peer_certificate_for_another_address_is_refused_unless_the_san_check_is_off(
     settings: TlsSettings, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     authority = TestAuthority(tmp_path)
@@ -84,7 +84,7 @@ async def test_members_connect_with_generated_certificates(monkeypatch: pytest.M
         await eventually(lambda: two.messages)
 
 
-async def test_a_member_moves_from_a_plain_url_to_an_encrypted_one_of_the_same_port(
+async def test_peer_connection_switches_from_http_to_https_on_the_same_port(
     settings: TlsSettings, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)

@@ -35,17 +35,17 @@ def change(
 
 
 @given(changes)
-def test_conf_change_round_trips(value: ConfChange) -> None:
+def test_conf_change_round_trips_through_encode_and_decode(value: ConfChange) -> None:
     assert ConfChange.decode(value.encode()) == value
 
 
 @pytest.mark.parametrize("data", [b"", b"\x01", b"\x02\x00\x00\x00", b"\x01\x00\x01\x00", b"\x01\x09\x00\x00"])
-def test_foreign_encodings_are_refused(data: bytes) -> None:
+def test_conf_change_decode_rejects_unknown_encodings(data: bytes) -> None:
     with pytest.raises(ConfChangeError):
         ConfChange.decode(data)
 
 
-def test_one_voter_changes_directly() -> None:
+def test_conf_change_of_one_voter_applies_without_a_joint_configuration() -> None:
     state = ConfState(voters=(1, 2))
     assert apply_change(state, change((ADD, 3))) == ConfState(voters=(1, 2, 3))
     assert apply_change(state, change((REMOVE, 2))) == ConfState(voters=(1,))
@@ -66,7 +66,7 @@ def test_explicit_joint_configurations_are_not_left_automatically() -> None:
     assert state == ConfState((1, 2), (), (1,), ())
 
 
-def test_invalid_changes_are_rejected() -> None:
+def test_apply_change_rejects_invalid_conf_changes() -> None:
     with pytest.raises(ConfChangeError, match="not joint"):
         apply_change(ConfState(voters=(1,)), ConfChange())
     with pytest.raises(ConfChangeError, match="all voters"):
@@ -89,7 +89,7 @@ def test_invalid_changes_are_rejected() -> None:
         ConfState(voters=(1,), auto_leave=True),
     ],
 )
-def test_inconsistent_configurations_are_refused(state: ConfState) -> None:
+def test_check_conf_state_rejects_inconsistent_configurations(state: ConfState) -> None:
     with pytest.raises(ConfChangeError):
         check_conf_state(state)
 

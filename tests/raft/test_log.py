@@ -35,7 +35,7 @@ def terms_of(log: RaftLog) -> list[int]:
         (5, 3, [4], None, [1, 2, 3]),  # a gap
     ],
 )
-def test_maybe_append_matches_truncates_or_rejects(
+def test_raft_log_maybe_append_appends_truncates_conflicts_or_rejects_a_mismatch(
     index: int, term: int, sent: list[int], last_new: int | None, terms: list[int]
 ) -> None:
     log = log_of(1, 2, 3)
@@ -49,7 +49,7 @@ def test_committed_entries_are_never_overwritten() -> None:
         log.maybe_append(1, 1, entries(2, 3))
 
 
-def test_commit_index_never_goes_back_nor_beyond_the_end() -> None:
+def test_commit_index_never_decreases_nor_passes_the_end_of_the_log() -> None:
     log = log_of(1, 1, 1, commit=2)
     assert not log.commit_to(1)
     assert log.commit == 2
@@ -58,7 +58,7 @@ def test_commit_index_never_goes_back_nor_beyond_the_end() -> None:
         log.commit_to(4)
 
 
-def test_up_to_date_compares_the_last_term_then_the_length() -> None:
+def test_raft_log_is_up_to_date_compares_the_last_term_then_the_length() -> None:
     """Paper 5.4.1."""
     log = log_of(1, 2, 2)
     assert log.is_up_to_date(1, 3)
@@ -67,7 +67,7 @@ def test_up_to_date_compares_the_last_term_then_the_length() -> None:
     assert not log.is_up_to_date(9, 1)
 
 
-def test_a_write_whose_entries_were_overwritten_does_not_count() -> None:
+def test_raft_log_does_not_mark_entries_stable_that_were_overwritten_during_the_write() -> None:
     log = log_of()
     log.append(entries(1, 1, 1, 1))
     assert len(log.take_unstable()) == 3
@@ -106,7 +106,7 @@ def test_only_durable_entries_are_handed_out_to_be_applied() -> None:
         log.applied_to(1)
 
 
-def test_compaction_keeps_the_term_of_the_last_dropped_entry() -> None:
+def test_raft_log_compaction_keeps_the_term_of_the_last_dropped_entry() -> None:
     log = log_of(1, 2, 2, 3, commit=3)
     log.take_committed(3, 9, 100)
     log.applied_to(3)
@@ -120,7 +120,7 @@ def test_compaction_keeps_the_term_of_the_last_dropped_entry() -> None:
     assert not log.matches(1, 1)
 
 
-def test_a_snapshot_replaces_everything_and_holds_back_entries_until_it_is_applied() -> None:
+def test_raft_log_restore_holds_back_later_entries_until_the_snapshot_is_applied() -> None:
     log = log_of(1, 1, commit=1)
     with pytest.raises(InvariantError, match="undo"):
         log.restore(Snapshot(1, 1, ConfState()))
@@ -137,7 +137,7 @@ def test_a_snapshot_replaces_everything_and_holds_back_entries_until_it_is_appli
     assert log.committed_limit() == 6
 
 
-def test_initial_entries_must_follow_the_snapshot() -> None:
+def test_raft_log_rejects_inconsistent_initial_entries() -> None:
     with pytest.raises(InvariantError, match="not contiguous"):
         RaftLog(InitialState(HardState(1), Snapshot(3, 1, ConfState()), entries(5, 1)))
     with pytest.raises(InvariantError, match="decrease"):
@@ -146,7 +146,7 @@ def test_initial_entries_must_follow_the_snapshot() -> None:
         RaftLog(InitialState(HardState(1, 0, 3), Snapshot(), entries(1, 1)))
 
 
-def test_conflicts_are_skipped_a_term_at_a_time() -> None:
+def test_raft_log_conflict_search_skips_a_whole_term_at_a_time() -> None:
     """End of paper 5.3."""
     log = log_of(1, 1, 3, 3, 5)
     assert log.conflict_by_term(5, 4) == (4, 3)
@@ -158,7 +158,7 @@ sizes = st.lists(st.lists(st.integers(0, 30), min_size=1, max_size=5), min_size=
 
 
 @given(sizes, st.integers(1, 100), st.data())
-def test_bounded_slices_are_within_the_limit_and_never_empty(
+def test_raft_log_slices_stay_within_the_byte_limit_and_are_never_empty(
     batches: list[list[int]], limit: int, data: st.DataObject
 ) -> None:
     log = log_of()

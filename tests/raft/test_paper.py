@@ -28,7 +28,7 @@ SCRIPTS = Path(__file__).parent / "scripts"
         ("joint", "makes a second membership change before the first is applied"),  # thesis 4.1
     ],
 )
-def test_scenario_script_detects_its_mutant(script: str, mutant: str) -> None:
+def test_raft_scenario_script_detects_the_bug_planted_for_it(script: str, mutant: str) -> None:
     text = (SCRIPTS / f"{script}.txt").read_text()
     try:
         outcome = Script(MUTANTS[mutant]).run(text)

@@ -86,7 +86,7 @@ def test_propose_returns_indexes_and_entries_commit_in_order() -> None:
         node.propose_batch([])
 
 
-def test_nothing_is_committed_before_it_is_durable() -> None:
+def test_raft_leader_commits_no_entry_before_it_is_durable() -> None:
     """Thesis 10.2.1: a leader may write while it replicates, but counts itself only afterwards."""
     node = leader()
     node.propose(b"a")
@@ -100,7 +100,7 @@ def test_nothing_is_committed_before_it_is_durable() -> None:
     assert [entry.data for entry in second.entries] == [b"b"]
 
 
-def test_persisted_accepts_only_the_outstanding_ready() -> None:
+def test_rawnode_persisted_accepts_only_the_outstanding_ready() -> None:
     node = leader()
     node.propose(b"a")
     ready = turn(node)
@@ -126,7 +126,7 @@ def test_restart_resumes_from_hard_state_snapshot_and_entries() -> None:
     assert node.propose(b"x") == 10
 
 
-def test_inconsistent_persisted_state_is_rejected() -> None:
+def test_rawnode_rejects_an_inconsistent_persisted_state() -> None:
     with pytest.raises(InvariantError, match="commit index"):
         make(InitialState(HardState(1, 0, 5), Snapshot(3, 1, ConfState(voters=(1,)))))
     with pytest.raises(InvariantError, match="term"):
@@ -164,7 +164,7 @@ def test_reads_are_local_once_an_entry_of_the_term_is_committed() -> None:
     assert [(state.index, state.context) for state in turn(node).read_states] == [(1, b"r")]
 
 
-def test_committed_entries_are_bounded_by_count_and_bytes() -> None:
+def test_committed_entries_per_ready_are_bounded_by_count_and_bytes() -> None:
     node = leader(committed_entries_max=3, committed_bytes_max=100)
     node.propose_batch([b"." * 10] * 5 + [b"." * 90, b"." * 90, b"." * 500])
     node.persisted(turn(node))
@@ -193,7 +193,7 @@ def test_uncommitted_bytes_are_bounded_and_freed_by_commits() -> None:
     assert node.propose(b".") == 5
 
 
-def test_a_follower_refuses_and_names_the_leader() -> None:
+def test_follower_rejects_a_proposal_with_an_error_that_names_the_leader() -> None:
     node = make(InitialState(snapshot=Snapshot(0, 0, ConfState(voters=(1, 2)))))
     with pytest.raises(NotLeaderError) as caught:
         node.propose(b"x")
@@ -207,7 +207,7 @@ def test_a_follower_refuses_and_names_the_leader() -> None:
     assert node.can_read_index()
 
 
-def test_compaction_may_not_outrun_the_state() -> None:
+def test_rawnode_compact_beyond_the_applied_index_raises() -> None:
     node = leader()
     node.propose_batch([b"."] * 10)
     settle(node)
@@ -231,7 +231,7 @@ def test_conf_change_commit_is_persisted_before_it_is_applied() -> None:
     assert node.conf_state == ConfState(voters=(1,), learners=(2,))
 
 
-def test_the_commit_index_alone_is_written_with_the_next_tick() -> None:
+def test_commit_index_change_alone_is_persisted_with_the_next_tick() -> None:
     node = leader()
     node.propose(b"a")
     settle(node)
@@ -243,7 +243,7 @@ def test_the_commit_index_alone_is_written_with_the_next_tick() -> None:
     assert node.ready() is None
 
 
-def test_invalid_messages_are_ignored() -> None:
+def test_rawnode_ignores_invalid_messages() -> None:
     node = leader()
     before = node.status()
     node.step(Message(MessageType.APPEND, 7, 2, 99))
@@ -258,13 +258,13 @@ def test_invalid_messages_are_ignored() -> None:
     assert node.ready() is None
 
 
-def test_two_leaders_of_one_term_stop_the_member() -> None:
+def test_append_from_a_second_leader_of_the_same_term_raises_invariant_error() -> None:
     node = leader()
     with pytest.raises(InvariantError, match="both leaders"):
         node.step(Message(MessageType.APPEND, 1, 2, node.term))
 
 
-def test_status_is_a_copy() -> None:
+def test_rawnode_status_reports_role_leader_and_progress() -> None:
     node = leader()
     status = node.status()
     assert (status.role, status.leader_id, status.progress[1].match) == (Role.LEADER, 1, 1)
@@ -274,12 +274,12 @@ def test_status_is_a_copy() -> None:
     "settings",
     [{"id": 0}, {"heartbeat_ticks": 0}, {"election_ticks": 1}, {"message_bytes_max": 0}, {"inflight_messages_max": 0}],
 )
-def test_invalid_config_is_rejected(settings: dict[str, int]) -> None:
+def test_raft_config_rejects_invalid_settings(settings: dict[str, int]) -> None:
     with pytest.raises(ValueError, match="must"):
         Config(**{"id": 1, "rng": random.Random(1), **settings})  # type: ignore[arg-type]
 
 
-def test_all_exported_names_exist() -> None:
+def test_raft_package_defines_every_name_that_it_exports() -> None:
     for name in kvserver.raft.__all__:
         assert hasattr(kvserver.raft, name)
 
@@ -309,7 +309,7 @@ def test_raft_package_has_no_io_imports_and_no_asserts() -> None:
 
 
 @pytest.mark.parametrize(("ticks", "role"), [(1, Role.CANDIDATE), (10, Role.FOLLOWER)])
-def test_transferee_waiting_for_a_conf_change_times_out_before_the_leader(ticks, role) -> None:
+def test_leader_transferee_campaigns_after_a_pending_conf_change_unless_timed_out(ticks, role) -> None:
     node = make(InitialState(snapshot=Snapshot(0, 0, ConfState(voters=(1, 2, 3)))), election_ticks=10)
     change = ConfChange(changes=(ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, 4),))
     entry = Entry(1, 1, kvserver.raft.EntryType.CONF_CHANGE, change.encode())
@@ -323,7 +323,7 @@ def test_transferee_waiting_for_a_conf_change_times_out_before_the_leader(ticks,
     assert node.role is role
 
 
-def test_checker_tracks_entries_committed_and_compacted_in_one_step() -> None:
+def test_invariant_checker_tracks_entries_committed_and_compacted_in_one_step() -> None:
     invariants = Invariants("here", lambda node, index, term: ([node.conf_state], {1: True}))
     invariants.started(1, 0)
     node = leader()

@@ -49,14 +49,14 @@ def heartbeat(leader: RawNode, to_id: int) -> Message:
 
 
 @pytest.mark.parametrize("terms", [(1,), (1, 2, 2)], ids=["short", "with entries that were overwritten later"])
-def test_a_heartbeat_exposes_a_restored_log_and_commits_nothing_of_it(terms: tuple[int, ...]) -> None:
+def test_heartbeat_to_a_rolled_back_follower_raises_and_commits_nothing(terms: tuple[int, ...]) -> None:
     restored = member(2, HardState(2), *terms)
     with pytest.raises(RolledBackError, match="lacks entry 2"):
         restored.step(heartbeat(elected(), 2))
     assert restored.commit_index == 0
 
 
-def test_a_heartbeat_of_an_older_release_has_no_term_and_still_commits() -> None:
+def test_heartbeat_of_an_older_release_without_a_log_term_still_commits() -> None:
     follower = member(2, HardState(3), 1, 3)
     follower.step(Message(MessageType.HEARTBEAT, 2, 1, 3, commit=2))
     assert follower.commit_index == 2
@@ -69,7 +69,7 @@ def test_a_heartbeat_does_not_commit_what_the_follower_cannot_verify() -> None:
     assert heartbeat(leader, 3).commit == 0
 
 
-def test_a_deposed_leader_remains_a_witness_of_what_was_committed() -> None:
+def test_deposed_leader_still_reports_the_committed_entries_followers_acknowledged() -> None:
     leader = elected()
     leader.propose(b"acknowledged by nobody")
     leader.step(Message(MessageType.APPEND_RESPONSE, 1, 3, 4))
@@ -77,7 +77,7 @@ def test_a_deposed_leader_remains_a_witness_of_what_was_committed() -> None:
     assert [leader.acknowledged_by(one)[:3] for one in (2, 3)] == [(3, True, 2), (0, False, 0)]
 
 
-def test_a_follower_witnesses_only_what_is_on_the_disk_of_its_leader() -> None:
+def test_follower_reports_as_acknowledged_only_what_its_leader_has_persisted() -> None:
     leader = elected()
     leader.propose(b"committed by the followers alone")
     for member_id in (2, 3):
@@ -101,7 +101,9 @@ def test_check_acknowledged_detects_a_rollback_without_a_leader(hard_state: Hard
 
 
 @pytest.mark.parametrize(("log_term", "index", "is_refused"), [(1, 1, True), (2, 9, True), (3, 2, False)])
-def test_a_restarted_witness_still_protects_what_it_has_committed(log_term: int, index: int, is_refused: bool) -> None:
+def test_rolled_back_member_refuses_votes_to_candidates_lacking_a_witnessed_commit(
+    log_term: int, index: int, is_refused: bool
+) -> None:
     witness, restored = member(1, HardState(3, 1, commit=2), 1, 3), member(2, HardState(1), 1)
     restored.check_acknowledged(1, witness.acknowledged_by(2))
     restored.step(Message(MessageType.VOTE, 2, 3, 4, index, log_term))
@@ -122,7 +124,7 @@ def test_a_candidate_that_lacks_a_committed_entry_does_not_count_its_own_vote(
     assert candidate.is_leader == is_elected
 
 
-def test_term_and_vote_are_written_again_with_a_snapshot_because_the_log_before_it_is_deleted() -> None:
+def test_follower_persists_term_and_vote_again_when_it_installs_a_snapshot() -> None:
     follower = member(2, HardState(3, 1), 1)
     follower.step(Message(MessageType.SNAPSHOT, 2, 1, 3, snapshot=Snapshot(9, 3, ConfState(voters=(1, 2, 3)))))
     ready = follower.ready()

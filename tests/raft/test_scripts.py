@@ -17,7 +17,7 @@ REWRITE = os.environ.get("REWRITE_SCRIPTS") == "1"
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_script(path: Path) -> None:
+def test_raft_interaction_script_produces_its_golden_output(path: Path) -> None:
     expected = path.read_text()
     actual = Script().run(expected)
     if REWRITE:
@@ -26,5 +26,5 @@ def test_script(path: Path) -> None:
         assert actual == expected
 
 
-def test_at_least_twenty_scripts_are_found() -> None:
+def test_at_least_twenty_raft_interaction_scripts_are_found() -> None:
     assert len(SCRIPTS) >= 20

@@ -33,7 +33,7 @@ NOT_BY_STORM = {
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("group", range(GROUPS))
-def test_invariants_hold_in_storms_and_the_cluster_recovers_after_them(group: int) -> None:
+def test_raft_invariants_hold_under_random_faults_and_the_cluster_recovers(group: int) -> None:
     counts: dict[str, int] = {}
     for seed in range(FIRST + group, FIRST + COUNT, GROUPS):
         simulation = Simulation(seed)
@@ -60,7 +60,7 @@ def test_invariants_hold_in_storms_and_the_cluster_recovers_after_them(group: in
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in MUTANTS if name not in NOT_BY_STORM])
-def test_every_mutant_is_detected(name: str) -> None:
+def test_raft_simulation_detects_every_planted_bug(name: str) -> None:
     for seed in range(SEEDS_PER_MUTANT):
         simulation = Simulation(seed, make_node=MUTANTS[name])
         try:
@@ -70,7 +70,7 @@ def test_every_mutant_is_detected(name: str) -> None:
     pytest.fail(f"{name}: not found in {SEEDS_PER_MUTANT} seeds")
 
 
-def test_run_is_independent_of_the_hash_seed() -> None:
+def test_raft_simulation_is_independent_of_the_python_hash_seed() -> None:
     program = (
         "from tests.raft.simulation import Simulation\n"
         "for seed in (3, 8):\n"

@@ -10,7 +10,7 @@ def progress(match: int, next: int) -> FollowerProgress:
     return FollowerProgress(match, next, is_learner=False)
 
 
-def test_probe_pauses_until_its_response() -> None:
+def test_probing_progress_is_paused_until_the_follower_responds() -> None:
     one = progress(0, 5)
     assert not one.is_paused(10, 1000)
     one.sent(6, 2, 10)
@@ -21,7 +21,7 @@ def test_probe_pauses_until_its_response() -> None:
     assert not one.is_paused(10, 1000)
 
 
-def test_the_window_is_bounded_by_messages_and_bytes() -> None:
+def test_progress_inflight_window_is_bounded_by_messages_and_bytes() -> None:
     one = progress(4, 5)
     one.become_replicate()
     one.sent(5, 1, 600)
@@ -36,7 +36,7 @@ def test_the_window_is_bounded_by_messages_and_bytes() -> None:
     assert one.inflight_count == 0
 
 
-def test_match_and_next_never_cross_and_match_never_goes_back() -> None:
+def test_progress_match_index_never_decreases_and_stays_below_next() -> None:
     one = progress(0, 1)
     assert one.maybe_update(3)
     assert not one.maybe_update(2)
@@ -46,7 +46,7 @@ def test_match_and_next_never_cross_and_match_never_goes_back() -> None:
     assert (one.match, one.next) == (3, 4)  # a hint below match is no reason to go below it
 
 
-def test_stale_rejection_is_ignored_while_replicating() -> None:
+def test_progress_ignores_a_stale_append_rejection_while_replicating() -> None:
     one = progress(5, 6)
     one.become_replicate()
     one.sent(9, 4, 10)
@@ -56,7 +56,7 @@ def test_stale_rejection_is_ignored_while_replicating() -> None:
     assert one.next == 6
 
 
-def test_probing_resumes_after_the_snapshot_index() -> None:
+def test_progress_resumes_probing_after_the_snapshot_index() -> None:
     one = progress(2, 3)
     one.become_snapshot(9)
     assert one.is_paused(10, 1000)

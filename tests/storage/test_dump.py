@@ -41,7 +41,7 @@ def test_intact_data_directory_is_dumped_without_changes() -> None:
     assert dumped(fs, records=False)[1].count("crc ok") == 1
 
 
-def test_damage_is_printed_with_its_place_and_exit_code_1() -> None:
+def test_dump_prints_the_location_of_wal_corruption_and_exits_with_code_1() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     for batch in sample_batches(seed=71, count=30):
@@ -58,7 +58,7 @@ def test_damage_is_printed_with_its_place_and_exit_code_1() -> None:
     assert "frames or a whole segment are missing" in text
 
 
-def test_torn_tail_is_not_reported_as_corruption() -> None:
+def test_dump_does_not_report_a_torn_wal_tail_as_corruption() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     write(wal, (1, b"x" * 100))
@@ -68,7 +68,7 @@ def test_torn_tail_is_not_reported_as_corruption() -> None:
     assert "torn tail at byte" in text
 
 
-def test_a_damaged_snapshot_and_one_set_aside_are_printed() -> None:
+def test_dump_reports_a_damaged_snapshot_and_one_already_marked_broken() -> None:
     fs = SimFileSystem()
     snapshotter = Snapshotter(fs, "/data/snap")
     for index in (1, 2):
@@ -85,7 +85,7 @@ def test_a_damaged_snapshot_and_one_set_aside_are_printed() -> None:
     assert "previously marked as broken" in text
 
 
-def test_the_command_runs_on_a_directory(tmp_path: Path) -> None:
+def test_dump_command_lists_the_wal_records_of_a_real_directory(tmp_path: Path) -> None:
     wal = Wal.create(OsFileSystem(), f"{tmp_path}/member/wal", b"m", WalOptions(segment_bytes=4096))
     write(wal, (5, b"payload"))
     wal.close()
@@ -96,6 +96,6 @@ def test_the_command_runs_on_a_directory(tmp_path: Path) -> None:
     assert "type 5           7 bytes  raw   crc ok" in answer.stdout
 
 
-def test_missing_data_exits_with_code_2(tmp_path: Path) -> None:
+def test_dump_exits_with_code_2_when_the_directory_holds_no_data(tmp_path: Path) -> None:
     assert main([str(tmp_path)]) == 2
     assert main([f"{tmp_path}/none"]) == 2

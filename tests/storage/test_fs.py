@@ -110,7 +110,7 @@ def test_directories_are_0700_and_files_0600_whatever_the_umask(tmp_path: Path) 
     assert stat.S_IMODE((tmp_path / "x" / "lock").stat().st_mode) == 0o600
 
 
-def test_lock_error_names_the_holding_process(tmp_path: Path) -> None:
+def test_directory_lock_error_names_the_holding_process(tmp_path: Path) -> None:
     path = f"{tmp_path}/lock"
     lock = OsFileSystem().lock(path)
     program = (
@@ -128,7 +128,9 @@ def test_lock_error_names_the_holding_process(tmp_path: Path) -> None:
 
 
 @not_on_windows("has no pwritev")
-def test_durable_write_falls_back_to_fdatasync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_durable_write_falls_back_to_fdatasync_when_dsync_is_unsupported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     import errno
 
     calls: list[str] = []

@@ -10,7 +10,7 @@ import pytest
 from tests.support.simfs import Disk, Fault, Image, Loss, PowerLossError, SimFileSystem, crash_points
 
 
-def test_only_synced_data_survives_a_total_power_loss() -> None:
+def test_simfs_keeps_only_synced_data_after_a_total_power_loss() -> None:
     fs = SimFileSystem()
     file = fs.open("/data/f", create=True)
     file.pwritev((b"durable",), 0, durable=True)
@@ -29,7 +29,7 @@ def test_only_synced_data_survives_a_total_power_loss() -> None:
         file.pread(1, 0)
 
 
-def test_a_sync_covers_its_file_only_and_a_durable_write_its_bytes_only() -> None:
+def test_simfs_sync_covers_only_its_file_and_a_durable_write_only_its_bytes() -> None:
     fs = SimFileSystem()
     one, two = fs.open("/data/1", create=True), fs.open("/data/2", create=True)
     fs.fsync_dir("/data")
@@ -40,14 +40,14 @@ def test_a_sync_covers_its_file_only_and_a_durable_write_its_bytes_only() -> Non
     assert fs.disk.after(()).files == {"/data/1": b"a", "/data/2": b"\0c"}
 
 
-def test_a_rename_is_atomic_and_undone_without_its_sync() -> None:
+def test_simfs_rename_is_atomic_and_may_be_undone_without_a_directory_sync() -> None:
     fs = SimFileSystem(Image({"/data/a": b"new", "/data/b": b"old"}, ("/data",)))
     fs.rename("/data/a", "/data/b")
     images = {tuple(image.files.items()) for image in fs.disk.power_losses()}
     assert images == {(("/data/a", b"new"), ("/data/b", b"old")), (("/data/b", b"new"),)}
 
 
-def test_a_failed_sync_loses_what_a_second_one_cannot_bring_back() -> None:
+def test_simfs_data_lost_by_a_failed_sync_is_not_saved_by_a_second_sync() -> None:
     fs = SimFileSystem(Image({"/data/f": b""}, ("/data",)))
     file = fs.open("/data/f", write=True)
     file.pwritev((b"x",), 0)
@@ -60,7 +60,7 @@ def test_a_failed_sync_loses_what_a_second_one_cannot_bring_back() -> None:
     assert fs.image().files == {"/data/f": b""}
 
 
-def test_losses_enumerate_suffixes_tears_and_sectors() -> None:
+def test_simfs_power_losses_include_lost_suffixes_torn_writes_and_lost_sectors() -> None:
     fs = SimFileSystem(Image({"/data/f": bytes(2048)}, ("/data",)))
     fs.open("/data/f", write=True).pwritev((b"x" * 1536,), 0)
     contents = {image.files["/data/f"].rstrip(b"\0") for image in fs.disk.power_losses()}
@@ -70,7 +70,7 @@ def test_losses_enumerate_suffixes_tears_and_sectors() -> None:
 
 
 @pytest.mark.parametrize("loss", Loss)
-def test_a_random_loss_is_a_function_of_its_seed(loss: Loss) -> None:
+def test_simfs_random_power_loss_is_determined_by_its_seed(loss: Loss) -> None:
     def lose(seed: int) -> Image:
         fs = SimFileSystem()
         for number in range(5):
@@ -83,7 +83,7 @@ def test_a_random_loss_is_a_function_of_its_seed(loss: Loss) -> None:
         assert any(lose(1) != lose(seed) for seed in range(2, 8))
 
 
-def test_faults_are_one_shot_or_sticky_and_enospc_hits_only_growth() -> None:
+def test_simfs_faults_are_one_shot_or_sticky_and_enospc_hits_only_growth() -> None:
     fs = SimFileSystem(Image({"/data/f": b"abc"}, ("/data",)))
     file = fs.open("/data/f", write=True)
     once = fs.inject(Fault(nth=2))
@@ -104,7 +104,7 @@ def test_faults_are_one_shot_or_sticky_and_enospc_hits_only_growth() -> None:
     assert file.pwritev((b"1234",), 0) == 2
 
 
-def test_a_crash_comes_before_the_operation_has_an_effect() -> None:
+def test_simfs_crash_at_the_sync_of_a_durable_write_may_keep_or_lose_its_data() -> None:
     fs = SimFileSystem(Image({"/data/f": b""}, ("/data",)))
     file = fs.open("/data/f", write=True)
     fs.crash_at(2)
@@ -113,7 +113,7 @@ def test_a_crash_comes_before_the_operation_has_an_effect() -> None:
     assert {image.files["/data/f"] for image in fs.disk.power_losses()} == {b"", b"x"}
 
 
-def test_crash_points_include_the_preceding_marks() -> None:
+def test_simfs_crash_points_carry_the_marks_recorded_before_them() -> None:
     fs = SimFileSystem(record=True)
     fs.open("/data/f", create=True)
     fs.fsync_dir("/data")
@@ -126,7 +126,7 @@ def test_crash_points_include_the_preceding_marks() -> None:
     assert (("made",), False) not in points
 
 
-def test_disk_is_initialised_from_an_image() -> None:
+def test_simfs_disk_starts_with_the_contents_of_its_image() -> None:
     image = Image({"/data/a": b"1", "/data/d/b": b"2"}, ("/data", "/data/d"))
     assert Disk(image).seen() == image
     assert Disk(image).power_loss(Loss.ALL, Random(0)) == image

@@ -45,14 +45,14 @@ def path_of(info: SnapshotInfo) -> str:
 
 @settings(max_examples=50, deadline=None)
 @given(chunks=st.lists(st.one_of(st.binary(max_size=300), st.integers(0, 5000).map(bytes)), max_size=12))
-def test_chunks_round_trip_with_their_boundaries(chunks: list[bytes]) -> None:
+def test_snapshot_chunks_round_trip_with_their_boundaries(chunks: list[bytes]) -> None:
     fs = SimFileSystem()
     info = save(fs, 7, chunks=chunks)
     fs.power_loss(Loss.ALL, Random(0))
     assert load(fs, info) == [chunk for chunk in chunks if chunk]
 
 
-def test_names_carry_term_and_index_and_the_newest_comes_first() -> None:
+def test_snapshot_file_names_carry_term_and_index_and_are_listed_newest_first() -> None:
     fs = SimFileSystem()
     for index, term in ((5, 1), (300, 2), (20, 1)):
         save(fs, index, term)
@@ -66,7 +66,7 @@ def test_names_carry_term_and_index_and_the_newest_comes_first() -> None:
     assert snapshotter.newest_valid(lambda info: False) is None
 
 
-def test_pruning_keeps_what_is_needed() -> None:
+def test_snapshotter_prune_deletes_only_snapshots_that_are_not_needed() -> None:
     fs = SimFileSystem()
     for index in range(1, 6):
         save(fs, index)
@@ -94,7 +94,7 @@ def test_a_snapshot_is_invisible_until_committed_and_gone_when_aborted() -> None
     assert len(snapshotter.list()) == 1
 
 
-def test_leftovers_of_a_dead_process_are_removed() -> None:
+def test_snapshotter_removes_leftover_temporary_files_unless_read_only() -> None:
     fs = SimFileSystem()
     Snapshotter(fs, DIRECTORY).create(9, 1).write(b"unfinished")
     again = Snapshotter(fs, DIRECTORY, read_only=True)
@@ -105,7 +105,7 @@ def test_leftovers_of_a_dead_process_are_removed() -> None:
     assert fs.listdir(DIRECTORY) == ["0000000000000001-0000000000000009.snap"]
 
 
-def test_a_chunk_above_the_bound_is_refused() -> None:
+def test_snapshot_writer_rejects_a_chunk_above_the_size_limit() -> None:
     writer = Snapshotter(SimFileSystem(), DIRECTORY).create(1, 1)
     with pytest.raises(ValueError, match="at most"):
         writer.write(bytes(limits.SNAPSHOT_CHUNK_BYTES_MAX + 1))
@@ -114,7 +114,7 @@ def test_a_chunk_above_the_bound_is_refused() -> None:
 
 
 @pytest.mark.parametrize("fast", [False, True])
-def test_every_crash_point_leaves_the_old_snapshot_and_the_new_one_whole_or_not_there(
+def test_crash_while_saving_a_snapshot_leaves_either_the_old_or_the_new_one_intact(
     monkeypatch: pytest.MonkeyPatch, fast: bool
 ) -> None:
     monkeypatch.setattr(limits, "SNAPSHOT_SYNC_BYTES", 600)
@@ -144,7 +144,7 @@ def test_every_crash_point_leaves_the_old_snapshot_and_the_new_one_whole_or_not_
     assert seen == {0, 1, 2}
 
 
-def test_any_flipped_byte_is_noticed_before_its_chunk_is_used() -> None:
+def test_flipped_byte_in_a_snapshot_is_detected_before_its_chunk_is_returned() -> None:
     fs = SimFileSystem()
     info = save(fs, 4)
     content = fs.image().files[path_of(info)]
@@ -161,7 +161,7 @@ def test_any_flipped_byte_is_noticed_before_its_chunk_is_used() -> None:
         assert caught.value.path == path_of(info)
 
 
-def test_truncated_or_extended_file_is_detected() -> None:
+def test_truncated_or_extended_snapshot_file_raises_corruption_error() -> None:
     fs = SimFileSystem()
     info = save(fs, 4)
     content = fs.image().files[path_of(info)]
@@ -170,7 +170,7 @@ def test_truncated_or_extended_file_is_detected() -> None:
             load(SimFileSystem(fs.image().with_file(path_of(info), damaged)), info)
 
 
-def test_a_renamed_snapshot_is_noticed() -> None:
+def test_snapshot_file_renamed_to_another_index_raises_corruption_error() -> None:
     fs = SimFileSystem()
     info = save(fs, 4)
     other = SnapshotInfo(5, 1, info.size_bytes)
@@ -179,7 +179,7 @@ def test_a_renamed_snapshot_is_noticed() -> None:
         load(fs, other)
 
 
-def test_a_damaged_snapshot_is_set_aside_and_the_older_one_used(caplog: pytest.LogCaptureFixture) -> None:
+def test_damaged_snapshot_is_renamed_to_broken_and_the_older_one_is_used(caplog: pytest.LogCaptureFixture) -> None:
     fs = SimFileSystem()
     old, new = save(fs, 4), save(fs, 8)
     fs.flip(path_of(new), 60, 3)
@@ -211,7 +211,7 @@ def test_missing_snapshot_and_unknown_format_version_are_reported() -> None:
 @pytest.mark.parametrize("outcome", ["cached", "durable"])
 @pytest.mark.parametrize("sticky", [False, True], ids=["once", "from then on"])
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC], ids=["EIO", "ENOSPC"])
-def test_failure_at_any_operation_leaves_a_valid_snapshot(
+def test_io_error_at_any_step_of_a_snapshot_save_leaves_a_valid_snapshot(
     error: int, sticky: bool, outcome: Literal["cached", "durable"]
 ) -> None:
     nth = 0
@@ -236,14 +236,14 @@ def test_failure_at_any_operation_leaves_a_valid_snapshot(
     assert nth > 8
 
 
-def test_a_short_write_is_continued() -> None:
+def test_snapshot_writer_completes_a_short_write() -> None:
     for nth in range(1, 20):
         fs = SimFileSystem()
         fs.inject(Fault(nth=nth, short=True))
         assert load(fs, save(fs, 2)) == CHUNKS
 
 
-def test_power_lost_in_the_middle_leaves_nothing_broken() -> None:
+def test_power_loss_during_a_snapshot_save_leaves_a_loadable_snapshot() -> None:
     for nth in range(1, 25):
         for loss in Loss:
             fs = SimFileSystem()
@@ -261,7 +261,7 @@ def test_power_lost_in_the_middle_leaves_nothing_broken() -> None:
             assert load(fs, old) == CHUNKS
 
 
-def test_memory_is_that_of_a_chunk_not_of_the_snapshot(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_snapshot_write_and_read_hold_only_a_few_chunks_in_memory(tmp_path_factory: pytest.TempPathFactory) -> None:
     directory = str(tmp_path_factory.mktemp("snap"))
     snapshotter = Snapshotter(OsFileSystem(), directory)
     chunk = Random(5).randbytes(1 << 18)

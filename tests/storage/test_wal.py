@@ -25,7 +25,7 @@ from tests.storage.logs import DIRECTORY, METADATA, TINY, Item, create, flat, re
 from tests.support.simfs import Fault, Loss, SimFile, SimFileSystem
 
 
-def test_a_new_log_is_empty_and_knows_its_metadata() -> None:
+def test_new_wal_is_empty_and_keeps_its_metadata() -> None:
     fs = SimFileSystem()
     assert not Wal.exists(fs, DIRECTORY)
     create(fs).close()
@@ -36,7 +36,7 @@ def test_a_new_log_is_empty_and_knows_its_metadata() -> None:
     assert wal.segment_count == 1
 
 
-def test_records_are_replayed_in_order_with_their_types() -> None:
+def test_wal_replays_records_in_order_with_their_types() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     batches = sample_batches(seed=1, count=120)
@@ -48,7 +48,7 @@ def test_records_are_replayed_in_order_with_their_types() -> None:
     assert read(fs) == flat(batches)
 
 
-def test_replay_from_a_position_begins_with_that_batch() -> None:
+def test_wal_replay_from_a_position_begins_with_that_batch() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     batches = sample_batches(seed=2, count=40)
@@ -65,7 +65,7 @@ def test_replay_from_a_position_begins_with_that_batch() -> None:
     assert [record.payload for record in reopened.replay(positions[-1])][-1] == b"more"
 
 
-def test_replay_from_an_invalid_position_is_rejected() -> None:
+def test_wal_replay_from_an_invalid_position_is_rejected() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     position = write(wal, (1, b"x" * 20))
@@ -75,7 +75,7 @@ def test_replay_from_an_invalid_position_is_rejected() -> None:
             list(wal.replay(wrong))
 
 
-def test_reopened_log_is_writable_without_a_replay() -> None:
+def test_reopened_wal_is_writable_without_a_replay() -> None:
     fs = SimFileSystem()
     write(create(fs), (1, b"first"))
     wal = Wal.open(fs, DIRECTORY, TINY)
@@ -91,7 +91,7 @@ def survivors(fs: SimFileSystem) -> list[Item]:
     return read(SimFileSystem(fs.disk.after(())))
 
 
-def test_a_begun_batch_is_durable_once_finished_or_followed_by_another() -> None:
+def test_begun_wal_batch_is_durable_once_finished_or_followed_by_another() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     write(wal, (1, b"zeroes the file ahead"))
@@ -106,7 +106,7 @@ def test_a_begun_batch_is_durable_once_finished_or_followed_by_another() -> None
     assert survivors(fs)[1:] == [(1, b"a"), (1, b"b"), (1, b"c"), (1, b"d")]
 
 
-def test_failed_sync_stops_the_log_permanently() -> None:
+def test_wal_rejects_all_writes_after_a_failed_sync() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     write(wal, (1, b"kept"))
@@ -119,7 +119,7 @@ def test_failed_sync_stops_the_log_permanently() -> None:
         write(wal, (1, b"later"))
 
 
-def test_a_record_larger_than_a_segment_makes_its_segment_longer() -> None:
+def test_wal_record_larger_than_a_segment_round_trips() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     big = Random(3).randbytes(5000)
@@ -130,7 +130,7 @@ def test_a_record_larger_than_a_segment_makes_its_segment_longer() -> None:
     assert read(fs) == items
 
 
-def test_a_batch_larger_than_a_frame_is_several_frames() -> None:
+def test_wal_batch_larger_than_a_frame_round_trips() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     rng = Random(4)
@@ -141,7 +141,7 @@ def test_a_batch_larger_than_a_frame_is_several_frames() -> None:
     assert read(fs, first) == items
 
 
-def test_out_of_bounds_records_are_rejected_before_any_write() -> None:
+def test_wal_rejects_an_invalid_record_type_or_size_before_writing_anything() -> None:
     wal = create(SimFileSystem())
     for record_type in (0, 256, -1):
         with pytest.raises(ValueError, match="record type"):
@@ -155,14 +155,14 @@ def test_out_of_bounds_records_are_rejected_before_any_write() -> None:
         WalOptions(frame_bytes_max=limits.WAL_FRAME_BYTES_MAX + 1)
 
 
-def test_compressible_records_take_little_space() -> None:
+def test_wal_stores_a_compressible_record_compressed() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     position = write(wal, (1, b"the same words again " * 300))
     assert wal.position.offset - position.offset < 200
 
 
-def test_a_release_removes_whole_segments_before_the_position_only() -> None:
+def test_wal_release_removes_only_whole_segments_before_the_position() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     batches = sample_batches(seed=5, count=60)
@@ -179,7 +179,7 @@ def test_a_release_removes_whole_segments_before_the_position_only() -> None:
         read(fs, positions[0])
 
 
-def test_a_release_never_removes_the_segment_being_written() -> None:
+def test_wal_release_keeps_the_active_segment() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     for batch in sample_batches(seed=6, count=30):
@@ -191,7 +191,7 @@ def test_a_release_never_removes_the_segment_being_written() -> None:
     assert read(fs)[-1] == (1, b"still works")
 
 
-def test_a_release_that_fails_is_logged_and_done_the_next_time(caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_wal_release_is_logged_and_completed_by_the_next_release(caplog: pytest.LogCaptureFixture) -> None:
     fs = SimFileSystem()
     wal = create(fs)
     for batch in sample_batches(seed=7, count=40):
@@ -204,7 +204,7 @@ def test_a_release_that_fails_is_logged_and_done_the_next_time(caplog: pytest.Lo
     write(wal, (1, b"x"))
 
 
-def test_the_next_segment_is_prepared_before_it_is_needed() -> None:
+def test_wal_preallocates_the_next_segment_before_it_is_needed() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     write(wal, (1, Random(8).randbytes(500)))
@@ -216,7 +216,7 @@ def test_the_next_segment_is_prepared_before_it_is_needed() -> None:
     assert "next.tmp" not in fs.listdir(DIRECTORY)
 
 
-def test_a_next_segment_that_cannot_be_prepared_is_not_tried_again_at_every_write(
+def test_wal_does_not_retry_a_failed_preallocation_on_every_write(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """On a nearly full disk each try takes longer than the write."""
@@ -239,7 +239,7 @@ def test_a_next_segment_that_cannot_be_prepared_is_not_tried_again_at_every_writ
     assert wal.segment_count == 2
 
 
-def test_creating_over_a_log_and_opening_none_are_refused() -> None:
+def test_wal_create_fails_if_a_log_exists_and_open_fails_if_none_does() -> None:
     fs = SimFileSystem()
     with pytest.raises(WalError, match="no write-ahead log found"):
         Wal.open(fs, DIRECTORY)
@@ -251,7 +251,7 @@ def test_creating_over_a_log_and_opening_none_are_refused() -> None:
         create(fs)
 
 
-def test_a_closed_log_is_not_written() -> None:
+def test_write_to_a_closed_wal_raises() -> None:
     wal = create(SimFileSystem())
     wal.close()
     wal.close()
@@ -259,7 +259,7 @@ def test_a_closed_log_is_not_written() -> None:
         write(wal, (1, b"x"))
 
 
-def test_interrupted_write_stops_the_log_permanently() -> None:
+def test_wal_rejects_all_writes_after_an_interrupted_write() -> None:
     """A later batch must never go out without an earlier one."""
     fs = SimFileSystem()
     wal = create(fs)
@@ -273,7 +273,7 @@ def test_interrupted_write_stops_the_log_permanently() -> None:
     assert read(fs) == [(1, b"kept")]
 
 
-def test_what_a_killed_process_left_unsynced_is_durable_once_replayed() -> None:
+def test_wal_replay_makes_unsynced_records_of_a_killed_process_durable() -> None:
     """The page cache is read back after a kill; a vote cast on it must survive a power loss."""
     fs = SimFileSystem()
     wal = create(fs)
@@ -287,7 +287,7 @@ def test_what_a_killed_process_left_unsynced_is_durable_once_replayed() -> None:
     assert read(fs) == [(1, b"synced"), (1, b"seen, not synced")]
 
 
-def test_full_disk_stops_the_log_until_it_is_reopened() -> None:
+def test_wal_rejects_writes_after_a_full_disk_until_it_is_reopened() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     fault = fs.inject(Fault(nth=1, error=errno.ENOSPC, sticky=True))
@@ -303,7 +303,7 @@ def test_full_disk_stops_the_log_until_it_is_reopened() -> None:
     assert [payload for _, payload in read(fs)] == [*before, b"z"]
 
 
-def test_the_log_works_on_a_real_file_system_and_is_written_by_a_thread(
+def test_wal_written_from_threads_round_trips_on_a_real_file_system(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     fs = OsFileSystem()
@@ -331,7 +331,7 @@ def crc32c(crc: int, data: bytes) -> int:
     return crc ^ 0xFFFFFFFF
 
 
-def test_frame_format_matches_golden_bytes() -> None:
+def test_wal_frame_format_matches_golden_bytes() -> None:
     """Golden bytes: logs written by an earlier version must stay readable."""
     frame, chain = encode_frame(
         segment=3, offset=48, chain=0x01020304, record_type=7, flags=0, stored=b"hello", raw_bytes=5
@@ -415,13 +415,13 @@ class LogAndList(RuleBasedStateMachine):
 
 
 @pytest.mark.slow
-def test_the_log_equals_a_list_of_records() -> None:
+def test_wal_matches_a_list_model_under_random_operations() -> None:
     run_state_machine_as_test(LogAndList, settings=settings(max_examples=60, stateful_step_count=25, deadline=None))
 
 
 @settings(max_examples=60, deadline=None)
 @given(batches=st.lists(st.lists(items, min_size=1, max_size=4), max_size=12))
-def test_arbitrary_batches_round_trip(batches: list[list[Item]]) -> None:
+def test_arbitrary_batches_round_trip_through_the_wal(batches: list[list[Item]]) -> None:
     fs = SimFileSystem()
     wal = create(fs)
     for batch in batches:

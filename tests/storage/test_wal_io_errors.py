@@ -66,7 +66,7 @@ def check_restart(fs: SimFileSystem, acknowledged: list[Item], under_way: list[I
 @pytest.mark.parametrize("sticky", [False, True], ids=["once", "from then on"])
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC], ids=["EIO", "ENOSPC"])
 @pytest.mark.slow
-def test_failure_at_any_operation_loses_no_acknowledged_batch(
+def test_wal_loses_no_acknowledged_batch_on_an_io_error_at_any_operation(
     error: int, sticky: bool, outcome: Literal["lost", "cached", "durable"], power: str
 ) -> None:
     nth = 0
@@ -88,7 +88,7 @@ def test_failure_at_any_operation_loses_no_acknowledged_batch(
 
 
 @pytest.mark.parametrize("sticky", [False, True], ids=["goes on", "then no space"])
-def test_the_nth_write_is_short(sticky: bool) -> None:
+def test_wal_loses_no_acknowledged_batch_on_a_short_write_at_any_operation(sticky: bool) -> None:
     nth = struck = 0
     while True:
         nth += 1
@@ -106,7 +106,7 @@ def test_the_nth_write_is_short(sticky: bool) -> None:
     assert struck > 10
 
 
-def test_failed_sync_is_never_retried() -> None:
+def test_wal_never_retries_a_failed_sync() -> None:
     """The second try would succeed and prove nothing: the kernel has dropped the pages."""
     fs = SimFileSystem(record=True)
     wal = create(fs)

@@ -29,7 +29,7 @@ def check_survivors(image: Image, batches: list[list[Item]], acknowledged: int) 
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_every_crash_point_and_every_unsynced_suffix_leaves_a_durable_prefix(seed: int) -> None:
+def test_wal_recovers_a_prefix_with_all_acknowledged_batches_at_every_crash_point(seed: int) -> None:
     fs = SimFileSystem(record=True)
     wal = create(fs)
     batches = sample_batches(seed, count=24)
@@ -52,7 +52,7 @@ def test_every_crash_point_and_every_unsynced_suffix_leaves_a_durable_prefix(see
     assert torn > 100
 
 
-def test_a_crash_while_creating_leaves_no_log_or_an_empty_one() -> None:
+def test_crash_during_wal_creation_leaves_no_log_or_an_empty_one() -> None:
     fs = SimFileSystem(record=True)
     create(fs)
     assert fs.journal is not None
@@ -68,7 +68,7 @@ def test_a_crash_while_creating_leaves_no_log_or_an_empty_one() -> None:
 
 @pytest.mark.parametrize("loss", Loss)
 @pytest.mark.slow
-def test_crashes_at_random_operations_even_within_recoveries(loss: Loss) -> None:
+def test_wal_keeps_durable_records_through_repeated_crashes_even_during_recovery(loss: Loss) -> None:
     """One disk lives through many power losses, some of them while it recovers from the one before."""
     for seed in range(12):
         rng = Random(seed)
@@ -108,7 +108,7 @@ def test_crashes_at_random_operations_even_within_recoveries(loss: Loss) -> None
             durable = survivors
 
 
-def test_a_torn_tail_is_cut_with_a_warning_that_names_file_and_byte(caplog: pytest.LogCaptureFixture) -> None:
+def test_torn_wal_tail_is_truncated_with_a_warning_that_names_file_and_offset(caplog: pytest.LogCaptureFixture) -> None:
     fs = SimFileSystem()
     wal = create(fs)
     write(wal, (1, b"kept"))
@@ -126,7 +126,7 @@ def test_a_torn_tail_is_cut_with_a_warning_that_names_file_and_byte(caplog: pyte
     assert not [record for record in caplog.records if record.name.startswith("kvserver.storage")]
 
 
-def test_recovering_twice_gives_the_same_log() -> None:
+def test_wal_recovery_is_idempotent() -> None:
     fs = SimFileSystem(record=True)
     wal = create(fs)
     for batch in sample_batches(seed=20, count=10):

@@ -48,7 +48,7 @@ def flipped(content: bytes, byte: int, mask: int) -> bytes:
 
 
 @pytest.mark.slow
-def test_a_flipped_bit_anywhere_is_refused_or_lies_in_the_unwritten_tail() -> None:
+def test_flipped_bit_in_the_wal_is_rejected_unless_it_is_in_the_unwritten_tail() -> None:
     """Within what was acknowledged every flip is refused; behind it, it is cut off or refused. Never another record."""
     rng = Random(31)
     batches: list[list[Item]] = [
@@ -86,7 +86,7 @@ def test_a_flipped_bit_anywhere_is_refused_or_lies_in_the_unwritten_tail() -> No
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_random_bytes_over_random_stretches_are_never_served(seed: int) -> None:
+def test_wal_overwritten_with_random_bytes_never_replays_a_wrong_record(seed: int) -> None:
     rng = Random(seed)
     batches = sample_batches(seed=40 + seed, count=8)
     fs, wal = log_of(*batches)
@@ -107,7 +107,7 @@ def test_random_bytes_over_random_stretches_are_never_served(seed: int) -> None:
             assert served == records
 
 
-def test_a_zeroed_sector_in_the_middle_is_refused() -> None:
+def test_zeroed_sector_in_the_middle_of_the_wal_raises_corruption_error() -> None:
     fs, wal = log_of(*([(1, Random(number).randbytes(200))] for number in range(7)))
     image = fs.image()
     content = image.files[FIRST]
@@ -118,7 +118,7 @@ def test_a_zeroed_sector_in_the_middle_is_refused() -> None:
         assert caught.value.offset <= max(sector, 24)
 
 
-def test_a_misdirected_write_is_refused() -> None:
+def test_valid_wal_frame_at_the_wrong_offset_raises_corruption_error() -> None:
     """A sound frame that lies where another belongs, even one of the same length."""
     fs, wal = log_of()
     positions = [write(wal, (1, bytes([number]) * 40)) for number in range(5)]
@@ -135,7 +135,7 @@ def test_a_misdirected_write_is_refused() -> None:
             assert caught.value.offset == at
 
 
-def test_a_frame_of_another_log_is_refused() -> None:
+def test_frame_from_another_wal_raises_corruption_error() -> None:
     """A sound frame at its place, but not the one that follows: an old sector came back."""
     fs, wal = log_of([(1, b"a" * 40)], [(1, b"b" * 40)], [(1, b"c" * 40)])
     other, _ = log_of([(1, b"x" * 40)], [(1, b"y" * 40)], [(1, b"z" * 40)])
@@ -146,7 +146,7 @@ def test_a_frame_of_another_log_is_refused() -> None:
         recover(image.with_file(FIRST, content[:at] + other.image().files[FIRST][at : at + 72] + content[at + 72 :]))
 
 
-def test_a_log_stored_as_a_value_is_not_taken_for_frames() -> None:
+def test_wal_recovery_does_not_mistake_wal_bytes_inside_a_torn_record_for_frames() -> None:
     """Bytes of a log inside a payload do not make a torn frame look like damage."""
     inner, _ = log_of([(1, b"inner" * 20)], [(1, b"inner" * 20)])
     value = inner.image().files[FIRST][:400]
@@ -162,7 +162,7 @@ def test_a_log_stored_as_a_value_is_not_taken_for_frames() -> None:
 
 
 @pytest.mark.parametrize("which", ["second", "middle"])
-def test_missing_segment_is_reported_with_its_path(which: str) -> None:
+def test_missing_wal_segment_is_reported_with_its_path(which: str) -> None:
     image, _, count = segments_log()
     assert count >= 5
     sequence = 2 if which == "second" else count - 2
@@ -171,7 +171,7 @@ def test_missing_segment_is_reported_with_its_path(which: str) -> None:
     assert caught.value.path == segment_path(DIRECTORY, sequence)
 
 
-def test_a_renamed_or_copied_segment_is_refused() -> None:
+def test_renamed_or_copied_wal_segment_raises_corruption_error() -> None:
     image, _, count = segments_log()
     source = segment_path(DIRECTORY, 2)
     for target, base in (
@@ -187,7 +187,7 @@ def test_a_renamed_or_copied_segment_is_refused() -> None:
     assert caught.value.path == source
 
 
-def test_a_segment_of_another_log_is_refused() -> None:
+def test_segment_from_another_wal_raises_corruption_error() -> None:
     image, _, _ = segments_log()
     batches = sample_batches(seed=99, count=40)
     fs, _ = log_of(*batches)
@@ -203,7 +203,7 @@ def test_a_segment_of_another_log_is_refused() -> None:
 
 
 @pytest.mark.parametrize("where", ["header", "frame", "all but the last byte", "empty"])
-def test_a_truncated_segment_that_is_not_the_last_is_refused(where: str) -> None:
+def test_truncated_wal_segment_other_than_the_last_raises_corruption_error(where: str) -> None:
     image, _, _ = segments_log()
     path = segment_path(DIRECTORY, 2)
     content = image.files[path]
@@ -214,7 +214,7 @@ def test_a_truncated_segment_that_is_not_the_last_is_refused(where: str) -> None
     assert caught.value.path == path
 
 
-def test_frames_missing_at_the_end_of_a_segment_are_noticed_by_the_next() -> None:
+def test_frames_missing_at_the_end_of_a_wal_segment_fail_the_chain_crc() -> None:
     fs, wal = log_of()
     positions: list[Position] = []
     while wal.segment_count < 3:
@@ -228,7 +228,7 @@ def test_frames_missing_at_the_end_of_a_segment_are_noticed_by_the_next() -> Non
     assert (caught.value.path, caught.value.offset) == (path, last.offset)
 
 
-def test_bytes_behind_the_end_of_a_segment_that_others_follow_are_refused() -> None:
+def test_trailing_bytes_in_a_wal_segment_other_than_the_last_raise_corruption_error() -> None:
     image, _, _ = segments_log()
     path = segment_path(DIRECTORY, 2)
     content = image.files[path]
@@ -239,7 +239,7 @@ def test_bytes_behind_the_end_of_a_segment_that_others_follow_are_refused() -> N
     assert (caught.value.path, caught.value.offset) == (path, used)
 
 
-def test_a_damaged_header_of_the_last_segment_is_refused() -> None:
+def test_damaged_header_of_the_last_wal_segment_raises_corruption_error() -> None:
     """A segment gets its name after its header is durable: no power loss leaves a half header."""
     image, _, count = segments_log()
     path = segment_path(DIRECTORY, count)
@@ -250,7 +250,7 @@ def test_a_damaged_header_of_the_last_segment_is_refused() -> None:
         assert caught.value.path == path
 
 
-def test_foreign_files_are_distinguished_from_corruption() -> None:
+def test_foreign_files_in_the_wal_dir_are_not_reported_as_corruption() -> None:
     image, _, _ = segments_log()
     with pytest.raises(WalError, match="not a WAL segment: expected magic 4b56574c at byte 0"):
         recover(image.with_file(FIRST, b"SQLite format 3\0" * 100))
@@ -259,7 +259,7 @@ def test_foreign_files_are_distinguished_from_corruption() -> None:
     assert recover(image.with_file(f"{DIRECTORY}/notes.txt", b"ignored")) == recover(image)
 
 
-def test_unknown_format_version_is_reported() -> None:
+def test_unknown_wal_format_version_is_reported() -> None:
     from kvserver.storage.wal_format import CRCS, HEAD, crc32c_extend
 
     header, chain = encode_segment_header(1, 0, METADATA)
@@ -283,7 +283,7 @@ def test_unknown_format_version_is_reported() -> None:
         (1, b"abc", 1 << 31, WalError),
     ],
 )
-def test_malformed_frame_with_a_valid_checksum_is_rejected(
+def test_malformed_wal_frame_with_a_valid_checksum_is_rejected(
     flags: int, stored: bytes, raw_bytes: int, expected: type[Exception]
 ) -> None:
     """A forged or foreign-made frame: bounded, and an error of ours."""
@@ -296,7 +296,7 @@ def test_malformed_frame_with_a_valid_checksum_is_rejected(
         recover(image.with_file(FIRST, content[:at] + frame + content[at + len(frame) :]))
 
 
-def test_a_decompression_bomb_is_not_inflated() -> None:
+def test_wal_rejects_a_frame_that_decompresses_beyond_its_declared_size() -> None:
     import zstandard
 
     bomb = zstandard.ZstdCompressor().compress(bytes(50 << 20))
@@ -314,7 +314,7 @@ def test_a_decompression_bomb_is_not_inflated() -> None:
             assert len(recover(damaged)[-1][1]) == raw_bytes
 
 
-def test_damage_changes_nothing_on_disk() -> None:
+def test_failed_recovery_of_a_corrupt_wal_changes_nothing_on_disk() -> None:
     """A refused log is evidence: it is left as it is, the torn tail included."""
     batches = sample_batches(seed=50, count=10)
     fs, _ = log_of(*batches)
@@ -327,7 +327,7 @@ def test_damage_changes_nothing_on_disk() -> None:
         assert damaged.image() == before
 
 
-def test_an_unreadable_disk_is_not_taken_for_an_empty_log() -> None:
+def test_io_error_during_wal_recovery_is_not_mistaken_for_an_empty_log() -> None:
     from tests.support.simfs import Fault
 
     fs, _ = log_of([(1, b"x")])

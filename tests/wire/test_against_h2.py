@@ -88,7 +88,7 @@ class H2Client:
         self.exchange()
 
 
-def test_h2_client_calls() -> None:
+def test_server_completes_unary_calls_from_an_h2_client() -> None:
     client = H2Client()
     for number in range(20):
         stream_id = client.call("/test.Echo/Echo", b"%d" % number)
@@ -97,7 +97,7 @@ def test_h2_client_calls() -> None:
         assert stream_id in client.ended
 
 
-def test_h2_client_errors_and_padding_and_priority() -> None:
+def test_server_returns_an_error_status_to_an_h2_client_using_padding_and_priority() -> None:
     client = H2Client()
     stream_id = client.h2.get_next_available_stream_id()
     client.h2.send_headers(
@@ -117,7 +117,7 @@ def test_h2_client_errors_and_padding_and_priority() -> None:
     assert client.goaway is None
 
 
-def test_large_messages_both_ways_over_small_windows() -> None:
+def test_server_echoes_a_large_message_to_an_h2_client_over_small_windows() -> None:
     limits = WireLimits(stream_window_bytes=20_000, connection_window_bytes=70_000)
     client = H2Client(limits, window=5_000)
     body = bytes(range(256)) * 6_000
@@ -126,7 +126,7 @@ def test_large_messages_both_ways_over_small_windows() -> None:
     assert client.trailers[stream_id]["grpc-status"] == "0"
 
 
-def test_large_responses_share_the_connection() -> None:
+def test_concurrent_large_responses_arrive_intact_at_an_h2_client() -> None:
     client = H2Client(window=1 << 20)
     ids = [client.call("/test.Echo/Hold", b"") for _ in range(5)]
     for stream_id in ids:
@@ -137,7 +137,7 @@ def test_large_responses_share_the_connection() -> None:
 
 
 @pytest.mark.parametrize("sizes", [(), (0, 3, 0, 5), (100, 70_000, 0, 1, 200_000), (20_000, 20_000)])
-def test_response_in_parts_is_one_message(sizes: tuple[int, ...]) -> None:
+def test_response_sent_in_parts_reaches_an_h2_client_as_one_message(sizes: tuple[int, ...]) -> None:
     client = H2Client(window=30_000)
     stream_id = client.call("/test.Echo/Hold", b"")
     parts = [bytes([number]) * size for number, size in enumerate(sizes)]
@@ -157,7 +157,7 @@ def test_zero_flow_control_window_blocks_the_response() -> None:
     assert client.data[stream_id] == message(bytes(100))
 
 
-def test_window_changes_in_the_middle_of_a_stream() -> None:
+def test_server_obeys_initial_window_changes_by_an_h2_client_during_a_response() -> None:
     client = H2Client(window=1000)
     stream_id = client.call("/test.Echo/Hold", b"")
     client.server.machine.respond(stream_id, bytes(50_000))
@@ -171,7 +171,7 @@ def test_window_changes_in_the_middle_of_a_stream() -> None:
     assert client.data[stream_id] == message(bytes(50_000))
 
 
-def test_h2_client_streams_and_resets() -> None:
+def test_stream_with_an_h2_client_can_be_reset_by_either_side() -> None:
     client = H2Client()
     stream_id = client.call("/test.Echo/Chat", b"echo 1", end=False)
     assert client.data[stream_id] == message(b"echo 1")
@@ -254,7 +254,7 @@ class H2Server:
                 self.h2.send_headers(stream_id, [("grpc-status", "0")], end_stream=True)
 
 
-def test_our_client_calls_h2() -> None:
+def test_grpc_client_completes_unary_calls_to_an_h2_server() -> None:
     server = H2Server()
     for number in range(20):
         outcome = Outcome()
@@ -264,7 +264,7 @@ def test_our_client_calls_h2() -> None:
     assert set(server.paths.values()) == {"/a.B/C0", "/a.B/C1", "/a.B/C2"}
 
 
-def test_our_client_sends_and_takes_large_messages_over_small_windows() -> None:
+def test_grpc_client_exchanges_large_messages_with_an_h2_server_over_small_windows() -> None:
     server = H2Server(
         WireLimits(stream_window_bytes=10_000, connection_window_bytes=66_000, message_bytes_max=1 << 30),
         INITIAL_WINDOW_SIZE=3_000,
@@ -277,7 +277,7 @@ def test_our_client_sends_and_takes_large_messages_over_small_windows() -> None:
     assert [outcome.result for outcome in outcomes] == bodies
 
 
-def test_our_client_obeys_h2s_limit_of_streams_and_table_size() -> None:
+def test_grpc_client_obeys_the_stream_limit_and_header_table_size_of_an_h2_server() -> None:
     server = H2Server(MAX_CONCURRENT_STREAMS=2, HEADER_TABLE_SIZE=0)
     outcomes = [Outcome() for _ in range(10)]
     for outcome in outcomes:
@@ -286,7 +286,7 @@ def test_our_client_obeys_h2s_limit_of_streams_and_table_size() -> None:
     assert all(outcome.result == b"x" for outcome in outcomes)
 
 
-def test_our_client_streams_and_cancels() -> None:
+def test_grpc_client_completes_a_stream_and_resets_a_cancelled_call_on_an_h2_server() -> None:
     server = H2Server()
     stream = Recorder(server.machine)
     server.machine.start_stream(stream, b"/a.B/S")
@@ -316,7 +316,9 @@ def test_our_client_streams_and_cancels() -> None:
     ),
     st.sampled_from([0, 200, 900, 70_000]),
 )
-def test_random_mix_of_calls_completes_with_h2(calls: list[tuple[str, int, bool, int]], window: int) -> None:
+def test_server_completes_a_random_mix_of_calls_from_an_h2_client(
+    calls: list[tuple[str, int, bool, int]], window: int
+) -> None:
     client = H2Client(WireLimits(stream_window_bytes=9_000, connection_window_bytes=70_000), window=window)
     ids = {}
     for method, size, reset, _pad in calls:
@@ -340,7 +342,7 @@ def test_random_mix_of_calls_completes_with_h2(calls: list[tuple[str, int, bool,
 
 
 @pytest.mark.parametrize("size", [0, 1, 16_379, 16_380, 65_530, 65_531, 100_000])
-def test_messages_echo_at_frame_and_window_boundaries(size: int) -> None:
+def test_server_echoes_messages_whose_size_is_at_a_frame_or_window_boundary(size: int) -> None:
     client = H2Client()
     stream_id = client.call("/test.Echo/Echo", bytes(size))
     assert client.data[stream_id] == message(bytes(size))

@@ -113,7 +113,7 @@ async def _echo_many(client: GrpcConnection, count: int) -> int:
 
 
 @both_loops
-async def test_a_burst_of_calls_is_written_before_the_loop_iteration_ends() -> None:
+async def test_grpc_client_writes_a_burst_of_calls_before_the_loop_iteration_ends() -> None:
     async with serving() as service, connected(service) as client:
         await _echo_many(client, 1)
         assert await _echo_many(client, CALLS_PER_WRITE_MAX - 1) == CALLS_PER_WRITE_MAX - 1
@@ -121,7 +121,7 @@ async def test_a_burst_of_calls_is_written_before_the_loop_iteration_ends() -> N
 
 
 @both_loops
-async def test_counters_track_concurrent_calls() -> None:
+async def test_grpc_server_counts_bytes_streams_and_connections_under_concurrent_calls() -> None:
     async with serving() as service, connected(service) as client:
         answers = await asyncio.gather(*[client.unary(b"/test.Echo/Echo", b"%d" % number) for number in range(3000)])
         assert answers == [b"%d" % number for number in range(3000)]
@@ -165,7 +165,7 @@ async def test_deferred_responses_are_sent_in_one_write_per_connection() -> None
 
 
 @both_loops
-async def test_handed_over_sockets_have_tcp_nodelay() -> None:
+async def test_sockets_handed_to_the_grpc_server_have_tcp_nodelay() -> None:
     loop = asyncio.get_running_loop()
     server = GrpcServer({})
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -181,7 +181,7 @@ async def test_handed_over_sockets_have_tcp_nodelay() -> None:
 
 
 @both_loops
-async def test_large_message_is_echoed() -> None:
+async def test_grpc_client_and_server_exchange_a_32_mib_message() -> None:
     limits = WireLimits(message_bytes_max=1 << 26)
     async with serving(limits) as service, connected(service) as client:
         body = bytes(range(256)) * (1 << 17)  # 32 MiB
@@ -189,7 +189,7 @@ async def test_large_message_is_echoed() -> None:
 
 
 @both_loops
-async def test_bidirectional_stream_echoes_and_ends() -> None:
+async def test_bidirectional_grpc_stream_echoes_messages_and_ends_after_half_close() -> None:
     async with serving() as service, connected(service) as client:
         stream = client.stream(b"/test.Echo/Chat", metadata=[(b"x", b"1")])
         stream.send(b"echo 1")
@@ -204,7 +204,7 @@ async def test_bidirectional_stream_echoes_and_ends() -> None:
 
 
 @both_loops
-async def test_cancel_reaches_the_server() -> None:
+async def test_cancelling_a_client_stream_closes_it_on_the_server() -> None:
     async with serving() as service, connected(service) as client:
         stream = client.stream(b"/test.Echo/Chat")
         stream.send(b"echo")
@@ -279,7 +279,7 @@ async def test_client_that_never_reads_is_bounded_and_does_not_block_others() ->
 
 
 @both_loops
-async def test_shutdown_completes_open_calls_and_rejects_new_ones() -> None:
+async def test_grpc_server_shutdown_completes_open_calls_and_rejects_new_ones() -> None:
     async with serving() as service:
         client = await GrpcConnection.connect("127.0.0.1", service.port)
         held = client.unary(b"/test.Echo/Hold", b"")
@@ -298,7 +298,7 @@ async def test_shutdown_completes_open_calls_and_rejects_new_ones() -> None:
 
 
 @both_loops
-async def test_shutdown_aborts_calls_after_the_grace_period() -> None:
+async def test_grpc_server_shutdown_aborts_calls_after_the_grace_period() -> None:
     async with serving() as service:
         client = await GrpcConnection.connect("127.0.0.1", service.port)
         held = client.unary(b"/test.Echo/Hold", b"")
@@ -314,7 +314,7 @@ async def test_shutdown_aborts_calls_after_the_grace_period() -> None:
 
 
 @both_loops
-async def test_connecting_fails_as_unavailable_and_not_sent() -> None:
+async def test_failed_grpc_connect_raises_unavailable_marked_as_not_sent() -> None:
     with socket.socket() as sock:
         sock.bind(("127.0.0.1", 0))
         port = sock.getsockname()[1]
@@ -337,7 +337,7 @@ async def test_connecting_fails_as_unavailable_and_not_sent() -> None:
 
 
 @both_loops
-async def test_silent_connections_are_dropped() -> None:
+async def test_grpc_server_drops_a_connection_that_never_finishes_the_handshake() -> None:
     async with serving(WireLimits(handshake_seconds=0.05)) as service:
         reader, writer = await asyncio.open_connection("127.0.0.1", service.port)
         writer.write(PREFACE)
@@ -347,7 +347,7 @@ async def test_silent_connections_are_dropped() -> None:
 
 
 @both_loops
-async def test_misbehaving_peer_receives_the_protocol_error(caplog: pytest.LogCaptureFixture) -> None:
+async def test_grpc_server_sends_and_logs_the_reason_for_a_protocol_error(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "kvserver.wire")
     async with serving() as service:
         reader, writer = await asyncio.open_connection("127.0.0.1", service.port)
@@ -360,7 +360,7 @@ async def test_misbehaving_peer_receives_the_protocol_error(caplog: pytest.LogCa
 
 
 @both_loops
-async def test_keepalive_finds_a_dead_server() -> None:
+async def test_client_keepalive_fails_calls_to_a_silent_server_as_unavailable() -> None:
     async def deaf(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(settings())
         await reader.read()
@@ -376,7 +376,7 @@ async def test_keepalive_finds_a_dead_server() -> None:
 
 
 @both_loops
-async def test_closing_fails_open_calls() -> None:
+async def test_closing_a_grpc_connection_fails_its_open_calls() -> None:
     async with serving() as service:
         client = await GrpcConnection.connect("127.0.0.1", service.port)
         held = client.unary(b"/test.Echo/Hold", b"")

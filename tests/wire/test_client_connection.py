@@ -122,7 +122,7 @@ class Client:
         return self.initial(stream_id) + frame(DATA, 0, stream_id, message(body)) + self.trailers(stream_id)
 
 
-def test_a_unary_call_goes_out_as_headers_and_data() -> None:
+def test_client_sends_a_unary_call_as_one_headers_and_one_data_frame() -> None:
     client = Client()
     assert [item.kind for item in client.greeting] == [SETTINGS, WINDOW]
     client.unary(b"body", timeout=5.0)
@@ -155,7 +155,7 @@ def test_repeated_request_headers_are_hpack_indexed() -> None:
     assert sizes[-1] < 12 < sizes[0]
 
 
-def test_responses_complete_calls_in_any_order() -> None:
+def test_client_matches_responses_to_calls_in_any_order() -> None:
     client = Client()
     calls = [client.unary() for _ in range(3)]
     client.out()
@@ -167,7 +167,7 @@ def test_responses_complete_calls_in_any_order() -> None:
         client.out()
 
 
-def test_responses_may_be_split_at_any_byte() -> None:
+def test_client_parses_responses_split_at_any_byte() -> None:
     def scripted(client: Client) -> tuple[bytes, list[Outcome]]:
         calls = [client.unary() for _ in range(5)]
         client.out()
@@ -196,7 +196,7 @@ def test_responses_may_be_split_at_any_byte() -> None:
         assert client.machine.stream_count == 0
 
 
-def test_errors_carry_code_and_text() -> None:
+def test_client_maps_trailers_and_http_statuses_to_grpc_code_and_message() -> None:
     client = Client()
     calls = [client.unary() for _ in range(4)]
     client.feed(client.initial(1) + client.trailers(1, 9, "50%25 %C3%A4"))
@@ -218,7 +218,7 @@ def test_errors_carry_code_and_text() -> None:
         (ErrorCode.INTERNAL_ERROR, Code.INTERNAL, True),
     ],
 )
-def test_resets_become_statuses(code: ErrorCode, status: Code, sent: bool) -> None:
+def test_client_maps_rst_stream_codes_to_grpc_statuses(code: ErrorCode, status: Code, sent: bool) -> None:
     client = Client()
     call = client.unary()
     client.feed(frame(RST, 0, 1, pack(">I", code)))
@@ -226,7 +226,7 @@ def test_resets_become_statuses(code: ErrorCode, status: Code, sent: bool) -> No
     assert (call.error.code, call.error.sent) == (status, sent)
 
 
-def test_goaway_fails_what_the_server_did_not_see_and_keeps_the_rest() -> None:
+def test_goaway_fails_only_the_calls_above_its_last_stream_id() -> None:
     client = Client()
     calls = [client.unary() for _ in range(3)]
     client.feed(frame(GOAWAY, 0, 0, pack(">II", 0x7FFFFFFF, 0)))
@@ -243,7 +243,7 @@ def test_goaway_fails_what_the_server_did_not_see_and_keeps_the_rest() -> None:
     assert client.machine.draining
 
 
-def test_a_lost_connection_fails_calls_as_sent() -> None:
+def test_lost_connection_fails_open_calls_as_unavailable_and_marks_them_sent() -> None:
     client = Client()
     call = client.unary()
     stream = Recorder(client.machine)
@@ -257,7 +257,7 @@ def test_a_lost_connection_fails_calls_as_sent() -> None:
     assert not late.error.sent
 
 
-def test_calls_above_the_servers_limit_wait_their_turn() -> None:
+def test_client_queues_calls_above_the_servers_stream_limit() -> None:
     client = Client(greeting=settings((3, 2)))
     calls = [client.unary(b"%d" % number) for number in range(5)]
     stream = Recorder(client.machine)
@@ -277,7 +277,7 @@ def test_calls_above_the_servers_limit_wait_their_turn() -> None:
 
 
 @pytest.mark.parametrize(("passed", "status"), [(0.9, Code.CANCELLED), (1.0, Code.DEADLINE_EXCEEDED)])
-def test_a_call_that_the_server_gives_up_at_its_deadline_has_timed_out(passed: float, status: Code) -> None:
+def test_client_reports_a_server_cancel_at_the_deadline_as_deadline_exceeded(passed: float, status: Code) -> None:
     client = Client()
     outcome = client.unary(timeout=1.0)
     client.clock.now += passed
@@ -305,7 +305,7 @@ def test_oversized_response_headers_fail_only_their_call() -> None:
     assert second.result == b"fine"
 
 
-def test_cancelling_resets() -> None:
+def test_cancelling_a_client_call_sends_rst_stream_and_ignores_a_late_response() -> None:
     client = Client()
     call = client.unary()
     client.out()
@@ -322,7 +322,7 @@ def test_cancelling_resets() -> None:
 
 
 @pytest.mark.parametrize("arrived", [0, 1, 2, 3])
-def test_handed_over_call_continues_without_a_reset(arrived: int) -> None:
+def test_call_handed_over_to_another_waiter_completes_without_a_stream_reset(arrived: int) -> None:
     client = Client()
     call, heir, body = client.unary(), Outcome(), b"answer"
     client.out()
@@ -355,7 +355,7 @@ def test_deadlines_expire_sent_and_queued_calls() -> None:
     assert not forever.done()
 
 
-def test_large_requests_wait_for_windows() -> None:
+def test_client_sends_a_large_request_only_as_flow_control_windows_allow() -> None:
     client = Client(greeting=settings((4, 100)))
     call = client.unary(bytes(995))
     out = client.out()
@@ -369,7 +369,7 @@ def test_large_requests_wait_for_windows() -> None:
     assert call.result == b"ok"
 
 
-def test_early_response_stops_the_rest_of_the_request() -> None:
+def test_client_stops_sending_a_request_after_an_early_response() -> None:
     client = Client(greeting=settings((4, 100)))
     call = client.unary(bytes(1000))
     client.out()
@@ -380,7 +380,7 @@ def test_early_response_stops_the_rest_of_the_request() -> None:
     assert client.machine._queued_bytes == 0
 
 
-def test_a_slow_reader_stops_the_server_and_only_its_stream() -> None:
+def test_client_withholds_a_streams_window_update_until_its_messages_are_read() -> None:
     client = Client(WireLimits(stream_window_bytes=1000, connection_window_bytes=10_000))
     stream = Recorder(client.machine)
     client.machine.start_stream(stream, b"/a.B/S")
@@ -397,7 +397,7 @@ def test_a_slow_reader_stops_the_server_and_only_its_stream() -> None:
     assert stream.ends[0] is not None
 
 
-def test_messages_larger_than_the_window_do_not_stall() -> None:
+def test_client_receives_a_message_larger_than_its_stream_window() -> None:
     client = Client(WireLimits(stream_window_bytes=1000))
     stream = Recorder(client.machine)
     client.machine.start_stream(stream, b"/a.B/S")
@@ -432,14 +432,14 @@ def test_bidirectional_stream_sends_receives_and_half_closes() -> None:
     assert stream.ends == [None]
 
 
-def test_secrets_are_never_indexed() -> None:
+def test_client_never_adds_the_auth_token_to_the_hpack_table() -> None:
     client = Client()
     stream = Recorder(client.machine)
     client.machine.start_stream(stream, b"/a.B/S", None, ((b"token", b"secret-value"),))
     assert all(value != b"secret-value" for _, value in client.machine._encoder.header_table.dynamic_entries)
 
 
-def test_a_smaller_header_table_is_obeyed() -> None:
+def test_client_obeys_a_smaller_header_table_size_from_the_server() -> None:
     client = Client(greeting=settings((1, 0), (3, 100)))
     client.decoder.max_allowed_table_size = 0
     for _ in range(3):
@@ -447,7 +447,7 @@ def test_a_smaller_header_table_is_obeyed() -> None:
         assert of(client.out(), HEADERS)[0].headers[":path"] == "/a.B/C"
 
 
-def test_metadata_names_are_checked() -> None:
+def test_client_rejects_uppercase_and_reserved_metadata_names() -> None:
     client = Client()
     for name in (b"Upper", b":path", b"grpc-timeout"):
         with pytest.raises(UsageError):
@@ -506,14 +506,14 @@ def test_malformed_response_fails_only_its_call(extra: object) -> None:
     assert other.result == b"fine"
 
 
-def test_informational_headers_are_skipped() -> None:
+def test_client_skips_informational_1xx_response_headers() -> None:
     client = Client()
     call = client.unary()
     client.feed(client.headers(1, (":status", "103"), ("link", "x")) + client.answer(1, b"x"))
     assert call.result == b"x"
 
 
-def test_keepalive_pings_while_calls_are_open() -> None:
+def test_client_sends_keepalive_pings_only_while_calls_are_open() -> None:
     client = Client()
     tick = client.machine.on_tick
     assert tick(client.clock.now, 5.0, 2.0) is None
@@ -548,7 +548,7 @@ def test_client_pings_stay_within_the_servers_rate_limit(is_open: bool) -> None:
     assert pings >= (9 if is_open else 2)
 
 
-def test_server_may_ping_per_call_but_not_flood() -> None:
+def test_client_tolerates_one_ping_per_call_but_closes_on_a_ping_flood() -> None:
     client = Client(WireLimits(idle_frames_base=5, idle_frames_per_work=1))
     for number in range(50):  # grpc-go measures the link so
         outcome = client.unary()

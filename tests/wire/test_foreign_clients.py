@@ -139,7 +139,7 @@ def running() -> Iterator[Running]:
 # -- grpcio, the C core ------------------------------------------------------------------------------------------------
 
 
-def test_grpcio_unary(running: Running) -> None:
+def test_server_completes_grpcio_unary_calls_with_metadata_and_timeouts(running: Running) -> None:
     with grpc.insecure_channel(f"127.0.0.1:{running.port}") as channel:
         echo = channel.unary_unary("/test.Echo/Echo")
         for number in range(300):
@@ -154,7 +154,7 @@ def test_grpcio_unary(running: Running) -> None:
         assert running.heads[-2].timeout_seconds == pytest.approx(5 + 299 / 7, rel=0.1)
 
 
-def test_grpcio_errors(running: Running) -> None:
+def test_grpcio_client_receives_error_codes_and_details_from_the_server(running: Running) -> None:
     with grpc.insecure_channel(f"127.0.0.1:{running.port}") as channel:
         with pytest.raises(grpc.RpcError) as caught:
             channel.unary_unary("/test.Echo/Fail")("100% größer\n".encode())
@@ -171,12 +171,12 @@ def test_grpcio_errors(running: Running) -> None:
         assert caught.value.code() == grpc.StatusCode.DEADLINE_EXCEEDED
 
 
-def test_grpcio_may_send_gzip(running: Running) -> None:
+def test_server_accepts_gzip_requests_from_grpcio(running: Running) -> None:
     with grpc.insecure_channel(f"127.0.0.1:{running.port}", compression=grpc.Compression.Gzip) as channel:
         assert channel.unary_unary("/test.Echo/Echo")(b"x" * 100_000) == b"x" * 100_000
 
 
-def test_grpcio_large_messages_and_limit(running: Running) -> None:
+def test_server_echoes_large_grpcio_messages_and_rejects_those_above_the_limit(running: Running) -> None:
     options = [("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1)]
     with grpc.insecure_channel(f"127.0.0.1:{running.port}", options=options) as channel:
         echo = channel.unary_unary("/test.Echo/Echo")
@@ -189,7 +189,7 @@ def test_grpcio_large_messages_and_limit(running: Running) -> None:
         assert echo(b"still fine") == b"still fine"
 
 
-def test_grpcio_streams(running: Running) -> None:
+def test_server_echoes_a_bidirectional_stream_from_grpcio(running: Running) -> None:
     with grpc.insecure_channel(f"127.0.0.1:{running.port}") as channel:
         chat = channel.stream_stream("/test.Echo/Chat")
         assert list(chat(iter([b"echo 1", b"x", b"echo 2"]))) == [b"echo 1", b"echo 2"]
@@ -198,7 +198,7 @@ def test_grpcio_streams(running: Running) -> None:
         call.cancel()
 
 
-def test_grpcio_aio(running: Running) -> None:
+def test_server_completes_unary_and_streaming_calls_from_grpcio_aio(running: Running) -> None:
     async def main() -> None:
         async with grpc.aio.insecure_channel(f"127.0.0.1:{running.port}") as channel:
             echo = channel.unary_unary("/test.Echo/Echo")
@@ -214,7 +214,7 @@ def test_grpcio_aio(running: Running) -> None:
     asyncio.run(main())
 
 
-def test_our_client_on_a_grpcio_server() -> None:
+def test_grpc_client_completes_unary_and_streaming_calls_to_a_grpcio_server() -> None:
     def echo(body: bytes, context: grpc.ServicerContext) -> bytes:
         if body == b"fail":
             context.abort(grpc.StatusCode.NOT_FOUND, "nö 100%")
@@ -290,7 +290,7 @@ def _etcdctl() -> str:
     return found
 
 
-def test_etcdctl(running: Running) -> None:
+def test_etcdctl_gets_responses_and_errors_from_the_grpc_server(running: Running) -> None:
     command = [_etcdctl(), f"--endpoints=127.0.0.1:{running.port}", "--command-timeout=5s"]
 
     def run(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -309,7 +309,7 @@ def test_etcdctl(running: Running) -> None:
     assert "unknown service etcdserverpb.Cluster" in run("member", "list").stderr
 
 
-def test_etcdctl_watch_streams(running: Running) -> None:
+def test_etcdctl_watch_receives_events_from_the_grpc_server(running: Running) -> None:
     process = subprocess.Popen(
         [_etcdctl(), f"--endpoints=127.0.0.1:{running.port}", "watch", "some-key"],
         stdout=subprocess.PIPE,
@@ -376,7 +376,7 @@ def node_modules(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-def test_grpc_js(running: Running, node_modules: Path) -> None:
+def test_server_completes_unary_and_streaming_calls_from_grpc_js(running: Running, node_modules: Path) -> None:
     script = node_modules / "calls.js"
     script.write_text(_NODE)
     done = subprocess.run(
@@ -401,7 +401,9 @@ def test_grpc_js(running: Running, node_modules: Path) -> None:
 @pytest.mark.parametrize(
     ("shape", "more"), [(("1", "1"), ()), (("10", "100"), ()), (("10", "100"), ("--header-table-size=1K",))]
 )
-def test_h2load(running: Running, tmp_path: Path, shape: tuple[str, str], more: tuple[str, ...]) -> None:
+def test_server_completes_5000_h2load_requests_without_a_failure(
+    running: Running, tmp_path: Path, shape: tuple[str, str], more: tuple[str, ...]
+) -> None:
     if not shutil.which("h2load"):
         pytest.skip("h2load is not installed")
     body = tmp_path / "body"
@@ -420,7 +422,7 @@ def test_h2load(running: Running, tmp_path: Path, shape: tuple[str, str], more: 
     assert "5000 succeeded, 0 failed, 0 errored" in done.stdout
 
 
-def test_curl(running: Running, tmp_path: Path) -> None:
+def test_server_answers_a_grpc_post_from_curl_and_rejects_a_get(running: Running, tmp_path: Path) -> None:
     curl = shutil.which("curl")
     if (
         not curl
@@ -448,7 +450,7 @@ def test_curl(running: Running, tmp_path: Path) -> None:
 # -- genuine etcd: grpc-go as the server -------------------------------------------------------------------------------
 
 
-def test_our_client_on_genuine_etcd(tmp_path: Path) -> None:
+def test_grpc_client_gets_responses_and_errors_from_genuine_etcd(tmp_path: Path) -> None:
     etcd = Path(sys.executable).with_name("etcd")
     if not etcd.exists():
         pytest.skip("etcd is not installed")

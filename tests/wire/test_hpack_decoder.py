@@ -28,7 +28,7 @@ def _split(walked: tuple[tuple[tuple[bytes, bytes], ...], bytes | None, bool]) -
 
 @settings(max_examples=300)
 @given(st.lists(st.tuples(st.lists(field, min_size=1, max_size=8), st.booleans()), max_size=20), st.data())
-def test_header_walk_matches_a_full_decode_across_blocks(
+def test_hpack_walk_matches_a_full_decode_across_header_blocks(
     blocks: list[tuple[list[tuple[bytes, bytes, bool]], bool]], data: st.DataObject
 ) -> None:
     encoder = Encoder()
@@ -54,7 +54,7 @@ def test_header_walk_matches_a_full_decode_across_blocks(
         assert list(walker._entries) == list(decoder._entries)
 
 
-def test_a_changing_timeout_leaves_the_other_fields_alone() -> None:
+def test_hpack_walk_returns_the_same_fields_when_only_grpc_timeout_changes() -> None:
     """What grpc-go and node send: the timeout is indexed each time and shifts all other indices."""
     encoder = Encoder()
     decoder: HeaderDecoder[object] = HeaderDecoder(65536, {})
@@ -118,7 +118,7 @@ def test_cached_header_blocks_match_the_reference_decoder(
             assert list(decoder._entries) == list(reference.header_table.dynamic_entries)
 
 
-def test_most_blocks_with_a_changing_timeout_hit_the_cache() -> None:
+def test_most_header_blocks_with_a_changing_timeout_hit_the_hpack_cache() -> None:
     encoder = Encoder()
     decoder: HeaderDecoder[object] = HeaderDecoder(65536, {})
     recalled = 0
@@ -134,7 +134,7 @@ def test_most_blocks_with_a_changing_timeout_hit_the_cache() -> None:
     assert recalled > 700
 
 
-def test_the_shape_cache_is_bounded_while_the_table_never_changes() -> None:
+def test_hpack_shape_cache_stays_bounded_while_the_dynamic_table_never_changes() -> None:
     reader = HeadReader(Routes({}), WireLimits())
     for static_fields in product(range(0x8F, 0x99), repeat=3):
         block = b"\x83\x86\x84" + bytes(static_fields) + b"\x00\x0cgrpc-timeout\x025u"
@@ -142,7 +142,7 @@ def test_the_shape_cache_is_bounded_while_the_table_never_changes() -> None:
     assert 0 < len(reader._decoder._shapes) < 500
 
 
-def test_a_block_with_a_round_timeout_is_cached_and_others_are_not() -> None:
+def test_head_reader_caches_a_header_block_only_if_its_timeout_is_round() -> None:
     reader, encoder = HeadReader(Routes({}), WireLimits()), Encoder()
     fields = [*_common, (b":path", b"/a.B/C")]
     reader.read(bytes(encoder.encode(fields)))
@@ -152,7 +152,7 @@ def test_a_block_with_a_round_timeout_is_cached_and_others_are_not() -> None:
     assert [block in reader.blocks for block in blocks] == [True, True, False]
 
 
-def test_huffman_state_alone_determines_completeness() -> None:
+def test_huffman_table_state_alone_determines_whether_a_string_is_complete() -> None:
     ends: dict[int, set[bool]] = {}
     for state, flags, _ in HUFFMAN_TABLE:
         if not flags & HUFFMAN_FAIL:
@@ -174,7 +174,7 @@ def test_huffman_decoding_matches_the_reference_decoder(data: bytes) -> None:
 
 
 @given(st.binary(min_size=1, max_size=60))
-def test_garbage_is_a_compression_error_or_decodes_alike(block: bytes) -> None:
+def test_hpack_walk_and_decode_give_the_same_result_for_random_bytes(block: bytes) -> None:
     outcomes: list[object] = []
     for way in ("walk", "decode"):
         decoder: HeaderDecoder[object] = HeaderDecoder(65536, {})
@@ -193,7 +193,7 @@ def test_garbage_is_a_compression_error_or_decodes_alike(block: bytes) -> None:
         assert sum(name == b"grpc-timeout" for name, _ in outcomes[1]) > 1
 
 
-def test_lists_above_the_limit_are_refused() -> None:
+def test_hpack_decoder_rejects_header_lists_above_the_size_limit() -> None:
     decoder: HeaderDecoder[object] = HeaderDecoder(1000, {})
     block = bytes(Encoder().encode([(b"x", b"v" * 400)] * 3))
     with pytest.raises(PeerFaultError) as caught:
@@ -203,7 +203,7 @@ def test_lists_above_the_limit_are_refused() -> None:
         decoder.check_size([(b"x", b"v" * 1000)])
 
 
-def test_cache_is_invalidated_when_the_dynamic_table_changes() -> None:
+def test_hpack_cache_is_invalidated_when_the_dynamic_table_changes() -> None:
     known: dict[bytes, object] = {b"block": 1}
     decoder = HeaderDecoder(65536, known)
     encoder = Encoder()

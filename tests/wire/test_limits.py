@@ -110,7 +110,7 @@ def test_stream_error_resets_only_the_stream(data: bytes, code: ErrorCode) -> No
     assert answer(server.feed(server.request(3)), 3)[1]["grpc-status"] == "0"
 
 
-def test_a_set_reserved_bit_is_ignored() -> None:
+def test_server_ignores_the_reserved_bit_of_a_stream_id() -> None:
     server = Server()
     data = bytearray(server.request(1) + server.request(3))
     place = 0
@@ -122,13 +122,13 @@ def test_a_set_reserved_bit_is_ignored() -> None:
     assert [answer(out, stream_id)[1]["grpc-status"] for stream_id in (1, 3)] == ["0", "0"]
 
 
-def test_stream_ids_must_increase() -> None:
+def test_server_closes_the_connection_on_a_decreasing_stream_id() -> None:
     server = Server()
     server.feed(server.request(5))
     assert _goaway(server.feed(server.request(3)))[0] == ErrorCode.STREAM_CLOSED
 
 
-def test_streams_above_the_limit_are_refused() -> None:
+def test_server_refuses_streams_above_the_concurrency_limit() -> None:
     server = Server(WireLimits(streams_max=3))
     for stream_id in (1, 3, 5):
         server.feed(server.request(stream_id, "/test.Echo/Hold"))
@@ -141,7 +141,7 @@ def test_streams_above_the_limit_are_refused() -> None:
 
 
 @pytest.mark.parametrize("flags", [4, 5])
-def test_header_lists_above_the_limit_cost_the_stream_only(flags: int) -> None:
+def test_oversized_request_header_list_resets_only_its_stream(flags: int) -> None:
     server = Server(WireLimits(header_list_bytes_max=1000))
     out = server.feed(frame(HEADERS, flags, 1, server.block(x="v" * 990)))
     assert [(item.kind, item.stream_id, item.code) for item in out] == [(RST, 1, ErrorCode.FRAME_SIZE_ERROR)]
@@ -161,7 +161,7 @@ def test_an_hpack_bomb_is_refused(references: int) -> None:
     assert _goaway(server.feed(data))[0] == ErrorCode.ENHANCE_YOUR_CALM
 
 
-def test_a_small_hpack_bomb_with_remembered_table_is_refused() -> None:
+def test_hpack_bomb_using_a_table_entry_of_an_earlier_request_is_refused() -> None:
     server = Server()
     server.feed(frame(HEADERS, 5, 1, server.block(x="v" * 3000)))
     assert _goaway(server.feed(frame(HEADERS, 5, 3, b"\xbe" * 100)))[0] == ErrorCode.ENHANCE_YOUR_CALM
@@ -174,7 +174,7 @@ def test_continuation_floods_end_the_connection() -> None:
     assert _goaway(server.feed(frame(CONTINUATION, 0, 1)))[0] == ErrorCode.ENHANCE_YOUR_CALM
 
 
-def test_large_continuations_end_the_connection_before_they_are_held() -> None:
+def test_oversized_continuation_frames_end_the_connection() -> None:
     server = Server()
     data = frame(HEADERS, 0, 1, bytes(16384)) + b"".join(frame(CONTINUATION, 0, 1, bytes(16384)) for _ in range(16))
     assert _goaway(server.feed(data))[0] == ErrorCode.ENHANCE_YOUR_CALM
@@ -223,7 +223,7 @@ def test_settings_floods_end_the_connection() -> None:
         frame(WINDOW, 0, 1, pack(">I", 1)),
     ],
 )
-def test_floods_of_frames_without_work_end_the_connection(flood: bytes) -> None:
+def test_flood_of_frames_that_carry_no_request_ends_the_connection(flood: bytes) -> None:
     server = Server(WireLimits(idle_frames_base=100, idle_frames_per_work=10))
     server.feed(frame(SETTINGS, 1, 0) + frame(HEADERS, 4, 1, server.block("/test.Echo/Chat")))
     server.feed(flood * 100)
@@ -231,7 +231,7 @@ def test_floods_of_frames_without_work_end_the_connection(flood: bytes) -> None:
     assert _goaway(server.feed(flood))[0] == ErrorCode.ENHANCE_YOUR_CALM
 
 
-def test_window_updates_of_working_clients_are_not_a_flood() -> None:
+def test_window_updates_between_requests_do_not_count_as_a_flood() -> None:
     server = Server(WireLimits(idle_frames_base=10, idle_frames_per_work=10))
     for number in range(200):
         stream_id = 2 * number + 1
@@ -258,7 +258,7 @@ def _ping(server: Server) -> list[Frame]:
     return server.feed(frame(PING, 0, 0, bytes(8)))
 
 
-def test_early_pings_without_streams_are_too_many_after_two_strikes() -> None:
+def test_frequent_pings_without_streams_get_goaway_after_two_strikes() -> None:
     server = Server()
     _ping(server)
     for _ in range(2):
@@ -268,7 +268,7 @@ def test_early_pings_without_streams_are_too_many_after_two_strikes() -> None:
     assert _goaway(_ping(server)) == (ErrorCode.ENHANCE_YOUR_CALM, b"too_many_pings")
 
 
-def test_pings_with_a_stream_may_come_every_five_seconds() -> None:
+def test_server_allows_a_ping_every_five_seconds_while_a_stream_is_open() -> None:
     server = Server()
     server.feed(frame(HEADERS, 4, 1, server.block("/test.Echo/Chat")))
     for _ in range(20):
@@ -282,7 +282,7 @@ def test_pings_with_a_stream_may_come_every_five_seconds() -> None:
     assert _goaway(_ping(server))[1] == b"too_many_pings"
 
 
-def test_responses_reset_ping_strikes() -> None:
+def test_sending_a_response_resets_the_clients_ping_strikes() -> None:
     server = Server()
     for number in range(20):
         for _ in range(2):
@@ -305,7 +305,7 @@ def test_exceeding_a_window_is_a_flow_control_error() -> None:
     assert _goaway(out)[0] == ErrorCode.FLOW_CONTROL_ERROR
 
 
-def test_unfinished_requests_are_bounded_together() -> None:
+def test_server_bounds_the_total_bytes_of_partially_received_requests() -> None:
     server = Server(WireLimits(partial_bytes_max=20_000, message_bytes_max=1 << 20))
     for stream_id in (1, 3):
         server.feed(frame(HEADERS, 4, stream_id, server.block()))
@@ -322,7 +322,7 @@ def test_unfinished_requests_are_bounded_together() -> None:
     assert server.machine._partial_bytes == 0
 
 
-def test_unread_responses_are_bounded() -> None:
+def test_server_fails_calls_once_unread_responses_exceed_the_queue_limit() -> None:
     server = Server(WireLimits(queued_bytes_max=100_000))
     server.feed(settings((4, 0)))
     statuses = []
@@ -373,7 +373,7 @@ def test_stalled_client_is_dropped_but_a_slow_one_is_not() -> None:
     assert server.machine.on_tick(start + 361) == "the client stopped reading its responses"
 
 
-def test_acknowledged_keepalives_of_months_are_not_a_flood() -> None:
+def test_acknowledgements_of_server_keepalive_pings_never_count_as_a_flood() -> None:
     server = Server(WireLimits(idle_frames_base=10))
     for _ in range(100):
         server.clock.now += 7201

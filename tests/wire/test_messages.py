@@ -26,13 +26,13 @@ def test_status_messages_survive_percent_encoding(text: str) -> None:
     assert decode_status_message(encoded) == text
 
 
-def test_status_message_encoding_is_that_of_the_specification() -> None:
+def test_status_message_is_percent_encoded_as_the_grpc_specification_requires() -> None:
     assert encode_status_message("100% ä\n") == b"100%25 %C3%A4%0A"
     assert decode_status_message(b"bad %zz stays") == "bad %zz stays"
 
 
 @given(st.text(min_size=1), st.integers(1, 50))
-def test_cut_status_messages_stay_decodable(text: str, bytes_max: int) -> None:
+def test_truncated_status_message_fits_the_limit_and_stays_decodable(text: str, bytes_max: int) -> None:
     text = text.encode("utf-8", "replace").decode()
     encoded = encode_status_message(text, bytes_max)
     assert len(encoded) <= bytes_max
@@ -43,30 +43,30 @@ def test_cut_status_messages_stay_decodable(text: str, bytes_max: int) -> None:
     ("value", "seconds"),
     [(b"1H", 3600), (b"2M", 120), (b"3S", 3), (b"250m", 0.25), (b"99999999u", 99.999999), (b"5n", 5e-9), (b"0S", 0)],
 )
-def test_timeouts_are_parsed(value: bytes, seconds: float) -> None:
+def test_parse_timeout_converts_grpc_timeout_values_to_seconds(value: bytes, seconds: float) -> None:
     assert parse_timeout(value) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize("value", [b"", b"S", b"5", b"-1S", b"123456789S", b"1 S", b"1s", b"\xb2S", b"1.5S"])
-def test_malformed_timeouts_are_refused(value: bytes) -> None:
+def test_parse_timeout_rejects_a_malformed_grpc_timeout(value: bytes) -> None:
     with pytest.raises(ValueError, match="malformed grpc-timeout"):
         parse_timeout(value)
 
 
 @given(st.floats(min_value=1e-9, max_value=1e8))
-def test_formatted_timeouts_are_never_shorter_and_close(seconds: float) -> None:
+def test_format_timeout_round_trips_through_parse_timeout_within_tolerance(seconds: float) -> None:
     value = format_timeout(seconds)
     assert parse_timeout(value) == pytest.approx(seconds, rel=2e-5, abs=2e-9)
 
 
-def test_round_timeouts_have_short_constant_forms() -> None:
+def test_format_timeout_writes_round_timeouts_in_short_form() -> None:
     assert format_timeout(5.0) == b"5S"
     assert format_timeout(0.25) == b"250m"
     assert format_timeout(0) == b"1n"
 
 
 @given(st.binary())
-def test_binary_metadata_survives(value: bytes) -> None:
+def test_binary_metadata_round_trips_with_or_without_base64_padding(value: bytes) -> None:
     encoded = encode_binary(value)
     assert b"=" not in encoded
     assert decode_binary(encoded) == value
@@ -79,7 +79,7 @@ def test_malformed_binary_metadata_raises_value_error() -> None:
 
 
 @given(st.lists(st.binary(max_size=40), max_size=6), st.data())
-def test_assembled_messages_are_independent_of_chunking(bodies: list[bytes], data: st.DataObject) -> None:
+def test_message_assembler_output_is_independent_of_chunking(bodies: list[bytes], data: st.DataObject) -> None:
     stream = b"".join(map(frame_message, bodies))
     assembler = MessageAssembler(100)
     out: list[bytes] = []
@@ -92,7 +92,7 @@ def test_assembled_messages_are_independent_of_chunking(bodies: list[bytes], dat
     assert assembler.held_bytes == 0
 
 
-def test_byte_by_byte_messages() -> None:
+def test_message_assembler_reassembles_messages_fed_byte_by_byte() -> None:
     assembler = MessageAssembler(100)
     out: list[bytes] = []
     for byte in frame_message(b"abc") + frame_message(b"") + frame_message(b"d"):
@@ -100,7 +100,7 @@ def test_byte_by_byte_messages() -> None:
     assert out == [b"abc", b"", b"d"]
 
 
-def test_too_large_messages_are_refused_when_their_prefix_is_read() -> None:
+def test_message_assembler_rejects_an_oversized_message_from_its_length_prefix() -> None:
     assembler = MessageAssembler(100)
     with pytest.raises(GrpcError) as caught:
         list(assembler.feed(frame_message(bytes(101))[:5]))
@@ -108,7 +108,7 @@ def test_too_large_messages_are_refused_when_their_prefix_is_read() -> None:
     assert caught.value.message == "grpc: received message larger than max (101 vs. 100)"
 
 
-def test_compressed_messages_are_refused() -> None:
+def test_message_assembler_rejects_a_compressed_message_without_an_encoding() -> None:
     with pytest.raises(GrpcError) as caught:
         list(MessageAssembler(100).feed(b"\x01\x00\x00\x00\x01x"))
     assert caught.value.code == Code.INTERNAL

@@ -68,7 +68,7 @@ def _sound(server: Server) -> None:
 
 @settings(max_examples=150, deadline=None)
 @given(st.lists(st.binary(max_size=200), max_size=10), st.booleans())
-def test_garbage_never_raises(pieces: list[bytes], greeted: bool) -> None:
+def test_random_bytes_never_raise_in_a_server_or_client_connection(pieces: list[bytes], greeted: bool) -> None:
     server = Server(_LIMITS, greet=greeted)
     client = Client(_LIMITS)
     client.unary()
@@ -80,7 +80,7 @@ def test_garbage_never_raises(pieces: list[bytes], greeted: bool) -> None:
 
 @settings(max_examples=400, deadline=None)
 @given(st.lists(st.one_of(_frames, _plausible), max_size=25), st.integers(0, 3))
-def test_any_frames_never_raise_and_leave_the_server_sound(sent: list[bytes], answer_every: int) -> None:
+def test_server_connection_never_raises_or_leaks_streams_on_random_frames(sent: list[bytes], answer_every: int) -> None:
     server = Server(_LIMITS)
     for number, data in enumerate(sent):
         server.feed(data)
@@ -102,7 +102,7 @@ def test_any_frames_never_raise_and_leave_the_server_sound(sent: list[bytes], an
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.one_of(_frames, _plausible), max_size=25))
-def test_any_frames_never_raise_and_leave_the_client_sound(sent: list[bytes]) -> None:
+def test_client_connection_never_raises_or_leaks_calls_on_random_frames(sent: list[bytes]) -> None:
     client = Client(_LIMITS)
     calls = [client.unary() for _ in range(3)]
     stream = Recorder(client.machine)
@@ -164,7 +164,9 @@ def _plain_block(path: str) -> bytes:
 
 @settings(max_examples=200, deadline=None)
 @given(st.lists(_valid_step, max_size=12), st.data())
-def test_output_is_independent_of_how_input_is_split(steps: list[tuple[object, ...]], data: st.DataObject) -> None:
+def test_server_output_is_independent_of_how_its_input_is_split(
+    steps: list[tuple[object, ...]], data: st.DataObject
+) -> None:
     script = _script(steps)
     limits = WireLimits(ping_strikes_max=1000)
     whole = Server(limits, greet=False)

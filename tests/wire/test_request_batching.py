@@ -69,7 +69,7 @@ class _Transport(asyncio.Transport):
         self._events.append(f"no {self._name}")
 
 
-async def test_batch_is_handled_before_any_response_is_written() -> None:
+async def test_batched_requests_are_all_handled_before_any_response_is_written() -> None:
     clients = Clients(3)
     await clients.greeted()
     for number, connection in enumerate(clients.connections):
@@ -89,7 +89,7 @@ async def test_single_busy_client_is_served_without_batching() -> None:
     assert clients.events == ["request 0", "answer 0"]
 
 
-async def test_what_follows_a_small_request_of_the_same_client_does_not_overtake_it() -> None:
+async def test_large_request_does_not_overtake_a_batched_request_of_the_same_client() -> None:
     clients = Clients(2)
     await clients.greeted()
     large = bytes(WIRE_GATHERED_BYTES_MAX)
@@ -100,7 +100,7 @@ async def test_what_follows_a_small_request_of_the_same_client_does_not_overtake
     assert clients.events == ["request 5", "answer 1", "request 1", "request 3", "answer 0"]
 
 
-async def test_a_request_before_the_end_of_the_stream_is_handled() -> None:
+async def test_batched_request_is_handled_when_its_connection_reaches_eof() -> None:
     clients = Clients(2)
     await clients.greeted()
     clients.connections[0].data_received(request(1, b"request 0"))
@@ -109,7 +109,7 @@ async def test_a_request_before_the_end_of_the_stream_is_handled() -> None:
     assert clients.events == ["request 0", "answer 0"]
 
 
-async def test_failure_in_one_connection_does_not_block_the_batch() -> None:
+async def test_failure_in_one_connection_does_not_block_other_batched_requests() -> None:
     clients = Clients(3)
     await clients.greeted()
 

@@ -37,7 +37,7 @@ from tests.wire.raw import (
 # -- greeting ----------------------------------------------------------------------------------------------------------
 
 
-def test_greeting_announces_limits_and_acknowledges_settings() -> None:
+def test_server_preface_announces_its_limits_and_client_settings_are_acknowledged() -> None:
     server = Server(greet=False)
     first = server.out()
     assert [item.kind for item in first] == [SETTINGS, WINDOW]
@@ -48,14 +48,14 @@ def test_greeting_announces_limits_and_acknowledges_settings() -> None:
 
 
 @pytest.mark.parametrize("garbage", [b"GET / HTTP/1.1\r\n", b"\x16\x03\x01\x02", b"PRI * HTTP/2.0\r\n\r\nXX\r\n\r\n"])
-def test_wrong_protocol_is_a_connection_error(garbage: bytes) -> None:
+def test_server_closes_a_connection_that_lacks_the_http2_preface(garbage: bytes) -> None:
     server = Server(greet=False)
     server.feed(garbage)
     assert server.machine.closing
     assert server.machine.fault is not None
 
 
-def test_first_frame_must_be_settings() -> None:
+def test_server_sends_goaway_when_the_first_frame_is_not_settings() -> None:
     server = Server(greet=False)
     out = server.feed(PREFACE + frame(PING, 0, 0, bytes(8)))
     assert of(out, GOAWAY)[0].code == ErrorCode.PROTOCOL_ERROR
@@ -64,7 +64,7 @@ def test_first_frame_must_be_settings() -> None:
 # -- unary -------------------------------------------------------------------------------------------------------------
 
 
-def test_unary_response_is_headers_data_trailers() -> None:
+def test_server_sends_a_unary_response_as_headers_data_and_trailers() -> None:
     server = Server()
     out = server.feed(server.request(1, body=b"hello"))
     assert [(item.kind, item.flags, item.stream_id) for item in out] == [(HEADERS, 4, 1), (DATA, 0, 1), (HEADERS, 5, 1)]
@@ -109,7 +109,7 @@ def test_calls_complete_when_all_headers_precede_all_data_frames() -> None:
     assert [item.payload[5:] for item in of(out, DATA)] == [b"7", b"9", b"11"]
 
 
-def test_input_split_at_every_byte_and_byte_by_byte() -> None:
+def test_server_output_is_the_same_for_input_split_at_any_byte() -> None:
     def stream(server: Server) -> bytes:
         return b"".join(
             (
@@ -159,7 +159,7 @@ def test_padding_priority_and_unknown_frames_are_accepted() -> None:
     assert answer(out, 1)[0] == message(b"padded")
 
 
-def test_a_message_in_many_frames_and_an_empty_end() -> None:
+def test_server_assembles_a_request_from_many_data_frames_and_an_empty_last_one() -> None:
     server = Server()
     body = message(b"abcdef")
     data = frame(HEADERS, 4, 1, server.block())
@@ -174,7 +174,7 @@ def test_client_trailers_end_the_request() -> None:
     assert answer(out, 1)[0] == message(b"x")
 
 
-def test_responses_may_be_deferred_and_reordered() -> None:
+def test_server_handlers_may_respond_later_and_out_of_order() -> None:
     server = Server()
     server.feed(server.request(1, "/test.Echo/Hold") + server.request(3, "/test.Echo/Hold"))
     (conn, first, _, _), (_, second, _, _) = server.calls
@@ -209,7 +209,7 @@ def test_only_the_first_response_to_a_call_is_sent() -> None:
     assert server.routes.get(b"/test.Echo/Hold", {}).ok == 1  # type: ignore[union-attr]
 
 
-def test_errors_are_trailers_only_and_percent_encoded() -> None:
+def test_server_sends_an_error_as_trailers_only_with_a_percent_encoded_message() -> None:
     server = Server()
     out = server.feed(server.request(1, "/test.Echo/Fail", "50% größer\n".encode()))
     assert len(of(out, HEADERS)) == 1
@@ -222,7 +222,7 @@ def test_errors_are_trailers_only_and_percent_encoded() -> None:
     }
 
 
-def test_a_handler_that_raises_fails_its_call_only() -> None:
+def test_exception_in_a_unary_handler_fails_only_its_call() -> None:
     server = Server()
     out = server.feed(server.request(1, "/test.Echo/Broken") + server.request(3))
     assert answer(out, 1)[1]["grpc-status"] == str(int(Code.INTERNAL))
@@ -230,7 +230,7 @@ def test_a_handler_that_raises_fails_its_call_only() -> None:
     assert [str(error) for error in server.errors] == ["broken handler"]
 
 
-def test_a_handler_may_raise_protocol_errors() -> None:
+def test_kv_error_raised_by_a_handler_becomes_its_grpc_status() -> None:
     server = Server()
 
     def handler(conn: Responder, stream_id: int, head: RequestHead, body: bytes) -> None:
@@ -257,7 +257,7 @@ def test_a_handler_may_raise_protocol_errors() -> None:
         ("/test.Echo/Echo/", "unknown service test.Echo/Echo"),
     ],
 )
-def test_unknown_paths_get_the_grpc_go_error(path: str, text: str) -> None:
+def test_unknown_method_path_gets_unimplemented_with_the_grpc_go_message(path: str, text: str) -> None:
     server = Server()
     headers = answer(server.feed(server.request(1, path)), 1)[1]
     assert headers["grpc-status"] == "12"
@@ -272,12 +272,12 @@ def test_early_response_resets_with_no_error_and_ignores_the_remaining_request()
     assert server.feed(frame(DATA, 0, 1, b"more") + frame(DATA, 1, 1, b"end")) == []
 
 
-def test_a_configured_stream_limit_is_announced() -> None:
+def test_server_announces_a_configured_stream_limit_in_its_settings() -> None:
     first = Server(WireLimits(streams_max=7), greet=False).out()[0]
     assert unpack(">HI", first.payload[:6]) == (3, 7)
 
 
-def test_an_unknown_encoding_is_refused_with_what_is_accepted() -> None:
+def test_server_rejects_an_unknown_grpc_encoding_and_lists_the_accepted_ones() -> None:
     server = Server()
     headers = answer(server.feed(server.request(1, grpc_encoding="snappy")), 1)[1]
     assert headers["grpc-status"] == "12"
@@ -319,7 +319,7 @@ def test_invalid_gzip_request_fails(body: bytes, status: str, text: str) -> None
 
 
 @pytest.mark.parametrize("path", ["/test.Echo/Echo", "/test.Echo/Fail", "/test.Echo/Nope", "/test.Echo/Chat"])
-def test_a_smaller_compression_table_is_acknowledged_in_the_next_header_block(path: str) -> None:
+def test_server_acknowledges_a_smaller_hpack_table_in_its_next_header_block(path: str) -> None:
     """hpack's decoder, as nghttp2's, refuses a block without the size update that RFC 7541 4.2 asks for."""
     server = Server()
     server.feed(settings((1, 1024)))
@@ -343,7 +343,7 @@ def test_compressed_flag_without_encoding_is_refused() -> None:
         ({"content-type": "application/grpcx"}, "415", 'invalid gRPC request content-type "application/grpcx"'),
     ],
 )
-def test_requests_that_are_not_grpc_get_an_http_status(changes: dict[str, str], status: str, text: str) -> None:
+def test_requests_that_are_not_grpc_get_an_http_error_status(changes: dict[str, str], status: str, text: str) -> None:
     server = Server()
     data = frame(HEADERS, 5, 1, server.block(extra=changes))
     headers = answer(server.feed(data), 1)[1]
@@ -366,7 +366,7 @@ def test_malformed_headers_reset_the_stream(extra: dict[str, str]) -> None:
         ([message(b"a") + message(b"b")], "grpc: more than one request message for a unary call"),
     ],
 )
-def test_wrong_numbers_of_messages_fail_a_unary_call(data: list[bytes], text: str) -> None:
+def test_unary_call_without_exactly_one_request_message_fails(data: list[bytes], text: str) -> None:
     server = Server()
     out = server.feed(frame(HEADERS, 4, 1, server.block()) + frame(DATA, 1, 1, data[0]))
     assert answer(out, 1)[1]["grpc-message"] == text
@@ -398,7 +398,7 @@ def test_request_head_has_the_timeout_and_metadata() -> None:
     assert head.metadata.get(b"none") is None
 
 
-def test_changing_timeouts_give_each_call_its_own() -> None:
+def test_each_request_head_has_its_own_grpc_timeout() -> None:
     server = Server()
     for number in range(200):
         server.feed(server.request(2 * number + 1, "/test.Echo/Hold", grpc_timeout=f"{4_999_000 + number}u"))
@@ -415,7 +415,7 @@ def test_first_value_of_repeated_metadata_is_used() -> None:
     assert server.calls[0][2].metadata[b"a"] == b"1"
 
 
-def test_a_malformed_timeout_fails_the_call() -> None:
+def test_server_fails_a_call_with_a_malformed_grpc_timeout() -> None:
     server = Server()
     for stream_id in (1, 3):
         headers = answer(server.feed(server.request(stream_id, grpc_timeout="soon")), stream_id)[1]
@@ -430,7 +430,7 @@ def _open_chat(server: Server, stream_id: int = 1) -> None:
     server.feed(frame(HEADERS, 4, stream_id, server.block("/test.Echo/Chat")))
 
 
-def test_a_stream_echoes_and_ends() -> None:
+def test_server_stream_echoes_messages_and_sends_trailers_after_half_close() -> None:
     server = Server()
     _open_chat(server)
     out = server.feed(frame(DATA, 0, 1, message(b"echo 1") + message(b"silent")))
@@ -442,7 +442,7 @@ def test_a_stream_echoes_and_ends() -> None:
     assert server.machine.stream_count == 0
 
 
-def test_a_server_that_finishes_first_resets_with_no_error() -> None:
+def test_server_that_finishes_a_stream_first_sends_trailers_and_rst_stream() -> None:
     server = Server()
     _open_chat(server)
     server.chats[0].stream.finish(7, "go away")
@@ -455,7 +455,7 @@ def test_a_server_that_finishes_first_resets_with_no_error() -> None:
     assert server.chats[0].stream.closed
 
 
-def test_how_a_client_frames_its_messages_does_not_matter() -> None:
+def test_stream_handler_gets_the_same_messages_however_the_client_frames_them() -> None:
     """A message in a frame of its own is taken the short way, unless it is the middle of another one."""
     bodies = [b"echo one", b"", message(b"echo not a message"), b"echo" + message(b"") + message(b"x"), b"echo last"]
     whole = b"".join(map(message, bodies))
@@ -478,7 +478,7 @@ def test_how_a_client_frames_its_messages_does_not_matter() -> None:
 
 
 @pytest.mark.parametrize("end", [b"", message(b"last")])
-def test_nothing_may_follow_the_end_of_a_stream(end: bytes) -> None:
+def test_server_resets_a_stream_that_gets_data_after_end_stream(end: bytes) -> None:
     server = Server()
     _open_chat(server)
     server.chats[0].on_half_close = lambda: None  # type: ignore[method-assign]  # it goes on answering
@@ -490,7 +490,7 @@ def test_nothing_may_follow_the_end_of_a_stream(end: bytes) -> None:
     assert server.chats[0].events == [*([b"last"] if end else []), "closed"]
 
 
-def test_a_stream_that_its_handler_ends_takes_no_more_of_what_has_arrived() -> None:
+def test_stream_handler_gets_no_more_messages_after_it_finishes_the_stream() -> None:
     server = Server()
     _open_chat(server)
     chat = server.chats[0]
@@ -518,7 +518,7 @@ def test_large_messages_of_a_stream_arrive_whole_and_in_order() -> None:
 
 @pytest.mark.parametrize("end", [b"", b"short", bytes(300), bytes(20_000)])
 @pytest.mark.parametrize("opened", [False, True])
-def test_batched_messages_arrive_as_if_sent_one_by_one(end: bytes, opened: bool) -> None:
+def test_send_alike_delivers_the_same_messages_as_sending_them_one_by_one(end: bytes, opened: bool) -> None:
     server = Server()
     _open_chat(server)
     stream = server.chats[0].stream
@@ -541,7 +541,7 @@ def test_batched_messages_arrive_as_if_sent_one_by_one(end: bytes, opened: bool)
     assert server.out() == []
 
 
-def test_reset_and_lost_connections_close_streams() -> None:
+def test_stream_handler_is_closed_on_rst_stream_or_a_lost_connection() -> None:
     server = Server()
     _open_chat(server, 1)
     _open_chat(server, 3)
@@ -581,7 +581,7 @@ def test_bad_message_ends_the_stream_and_notifies_the_handler() -> None:
 # -- flow control ------------------------------------------------------------------------------------------------------
 
 
-def test_responses_wait_for_the_stream_window() -> None:
+def test_response_data_waits_for_the_stream_flow_control_window() -> None:
     server = Server()
     server.feed(settings((4, 10)))
     out = server.feed(server.request(1, body=b"x" * 30))
@@ -646,7 +646,7 @@ def test_window_update_before_the_request_ends_is_applied() -> None:
     assert answer(server.feed(frame(DATA, 1, 1, message(bytes(95)))), 1)[0] == message(bytes(95))
 
 
-def test_a_larger_peer_frame_size_is_used() -> None:
+def test_server_uses_the_larger_max_frame_size_that_the_client_announces() -> None:
     server = Server()
     server.feed(settings((4, 1 << 20), (5, 50000)))
     out = server.feed(server.request(1, "/test.Echo/Hold"))
@@ -655,7 +655,7 @@ def test_a_larger_peer_frame_size_is_used() -> None:
     assert [len(item.payload) for item in of(out, DATA)] == [49005]
 
 
-def test_window_updates_are_batched() -> None:
+def test_server_batches_window_updates_while_receiving_a_large_request() -> None:
     server = Server(WireLimits(connection_window_bytes=100_000, stream_window_bytes=50_000, message_bytes_max=1 << 20))
     body = message(bytes(300_000))
     server.feed(frame(HEADERS, 4, 1, server.block()))
@@ -680,7 +680,7 @@ def test_window_updates_are_batched() -> None:
     assert 3 <= len(of(out, WINDOW, 0)) <= 8
 
 
-def test_a_stream_of_small_messages_gets_its_window_back() -> None:
+def test_server_replenishes_the_windows_of_a_stream_of_small_messages() -> None:
     server = Server(WireLimits(connection_window_bytes=100_000, stream_window_bytes=1_000))
     _open_chat(server)
     windows = {0: 100_000, 1: 1_000}
@@ -694,7 +694,7 @@ def test_a_stream_of_small_messages_gets_its_window_back() -> None:
     assert server.chats[0].events[-1] == b"19999"
 
 
-def test_a_small_message_does_not_overtake_a_large_one_that_waits() -> None:
+def test_small_stream_message_does_not_overtake_a_large_one_blocked_by_flow_control() -> None:
     server = Server()
     server.feed(settings((4, 100)))
     _open_chat(server)
@@ -708,7 +708,7 @@ def test_a_small_message_does_not_overtake_a_large_one_that_waits() -> None:
     assert answer(out, 1)[0] == b"".join(map(message, sent))
 
 
-def test_streams_report_buffered_bytes_and_drained() -> None:
+def test_server_stream_reports_buffered_bytes_and_notifies_when_drained() -> None:
     server = Server(WireLimits(high_water_bytes=1000, low_water_bytes=100))
     server.feed(settings((4, 10)))
     _open_chat(server)
@@ -726,7 +726,7 @@ def test_streams_report_buffered_bytes_and_drained() -> None:
     assert server.machine._queued_bytes == 0
 
 
-def test_a_paused_transport_keeps_data_in_the_streams() -> None:
+def test_server_buffers_response_data_while_the_transport_is_paused() -> None:
     server = Server(WireLimits(high_water_bytes=100, low_water_bytes=10))
     _open_chat(server)
     server.feed(server.request(3, "/test.Echo/Hold"))
@@ -744,7 +744,7 @@ def test_a_paused_transport_keeps_data_in_the_streams() -> None:
     assert server.chats[0].events == ["drained"]
 
 
-def test_trailers_follow_queued_data() -> None:
+def test_server_sends_trailers_only_after_the_streams_queued_data() -> None:
     server = Server()
     server.feed(settings((4, 10)))
     _open_chat(server)
@@ -756,7 +756,7 @@ def test_trailers_follow_queued_data() -> None:
     assert out[1].headers["grpc-status"] == "3"
 
 
-def test_reset_drops_queued_data() -> None:
+def test_rst_stream_drops_the_queued_response_data() -> None:
     server = Server()
     server.feed(settings((4, 0)))
     _open_chat(server)
@@ -771,7 +771,7 @@ def test_reset_drops_queued_data() -> None:
 # -- connection --------------------------------------------------------------------------------------------------------
 
 
-def test_pings_are_acknowledged() -> None:
+def test_server_acknowledges_a_ping_with_the_same_payload() -> None:
     server = Server()
     out = server.feed(frame(PING, 0, 0, b"12345678"))
     assert [(item.kind, item.flags, item.payload) for item in out] == [(PING, 1, b"12345678")]
@@ -836,7 +836,7 @@ def test_draining_does_not_wait_for_a_peer_that_ignores_pings() -> None:
     assert server.machine.drained
 
 
-def test_a_silent_connection_is_dropped_after_the_handshake_deadline() -> None:
+def test_server_drops_a_silent_connection_after_the_handshake_deadline() -> None:
     server = Server(greet=False)
     server.feed(PREFACE)
     assert server.machine.on_tick(server.clock.now + 9) is None
@@ -857,7 +857,7 @@ def test_keepalive_pings_an_idle_client_and_drops_a_dead_one() -> None:
     assert tick(server.clock.now + 7230 + 7201 + 21) == "keep-alive ping not answered"
 
 
-def test_counters_follow_the_calls() -> None:
+def test_route_counters_count_successful_and_failed_calls_by_status() -> None:
     server = Server()
     server.feed(server.request(1) + server.request(3, "/test.Echo/Fail") + server.request(5, "/test.Echo/Nope"))
     server.feed(server.request(7, "/test.Echo/Hold") + frame(RST, 0, 7, pack(">I", 8)))
@@ -871,7 +871,7 @@ def test_counters_follow_the_calls() -> None:
     assert counts[b"unknown/unknown"] == (0, {12: 1})
 
 
-def test_many_responses_schedule_one_flush() -> None:
+def test_many_responses_schedule_only_one_socket_flush() -> None:
     server = Server()
     wakes: list[int] = []
     server.machine._schedule = lambda: wakes.append(1)  # type: ignore[method-assign]
@@ -888,7 +888,7 @@ def test_many_responses_schedule_one_flush() -> None:
 
 
 @pytest.mark.parametrize("part_bytes", [100, 10_000, 1_000_000])
-def test_a_large_message_leaves_in_pieces_whatever_the_client_accepts(part_bytes: int) -> None:
+def test_server_writes_a_large_message_in_bounded_pieces_despite_huge_client_windows(part_bytes: int) -> None:
     server = Server(greet=False)
     server.feed(PREFACE + settings((4, (1 << 31) - 1), (5, (1 << 24) - 1)) + frame(WINDOW, 0, 0, pack(">I", 1 << 30)))
     server.feed(server.request(1, "/test.Echo/Hold") + frame(HEADERS, 4, 3, server.block("/test.Echo/Watch")))
