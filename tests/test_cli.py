@@ -66,7 +66,7 @@ def started(
         process.stderr.close()
 
 
-def test_version_has_the_lines_that_tools_parse() -> None:
+def test_kvserver_version_has_the_lines_that_tools_parse() -> None:
     lines = dict(line.split(": ", 1) for line in version_text().splitlines())
     assert list(lines)[:4] == ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch"]
     assert lines["etcd Version"] == "3.7.4"
@@ -74,14 +74,14 @@ def test_version_has_the_lines_that_tools_parse() -> None:
     assert lines["kvserver Version"]
 
 
-def test_version_and_help_end_with_success(capsys: pytest.CaptureFixture[str]) -> None:
+def test_kvserver_version_and_help_exit_with_code_0(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--version"]) == 0
     assert capsys.readouterr().out == version_text()
     assert main(["-h"]) == 0
     assert capsys.readouterr().out == help_text()
 
 
-def test_help_names_every_flag() -> None:
+def test_kvserver_help_lists_every_flag() -> None:
     text = help_text()
     for name, (field, flag) in FLAGS.items():
         if name == field.replace("_", "-"):
@@ -103,7 +103,7 @@ def test_help_names_every_flag() -> None:
         (("--log-outputs", "/no/such/dir/log"), 1, "--log-outputs=/no/such/dir/log: no such file or directory"),
     ],
 )
-def test_invalid_arguments_exit_with_a_code_and_a_message(
+def test_kvserver_rejects_invalid_arguments_with_an_exit_code_and_a_message(
     argv: tuple[str, ...],
     code: int,
     message: str,
@@ -131,14 +131,14 @@ def restored_logging() -> Iterator[None]:
     logging.getLogger("asyncio").setLevel(asyncio_level)
 
 
-def test_the_command_itself_refuses_an_unknown_flag() -> None:
+def test_kvserver_exits_with_code_2_and_usage_on_an_unknown_flag() -> None:
     result = run("--bogus")
     assert result.returncode == 2
     assert result.stderr.startswith("flag provided but not defined: -bogus\nUsage:")
     assert result.stdout == ""
 
 
-def test_a_node_is_ready_serves_and_ends_by_the_signal_that_stops_it(tmp_path: Path) -> None:
+def test_kvserver_logs_readiness_serves_and_shuts_down_cleanly_on_sigterm(tmp_path: Path) -> None:
     with started(tmp_path, "--name", "n1") as (process, url, lines):
         records = [json.loads(line) for line in lines]
         assert {"level", "ts", "caller", "msg"} <= set(records[0])
@@ -208,7 +208,7 @@ def test_readiness_is_sent_to_notify_socket(tmp_path: Path) -> None:
             assert supervisor.recv(100) == b"READY=1"
 
 
-def test_a_port_in_use_and_a_data_directory_in_use_are_refused(tmp_path: Path) -> None:
+def test_kvserver_exits_with_an_error_when_its_port_or_data_dir_is_in_use(tmp_path: Path) -> None:
     with started(tmp_path) as (_, url, _):
         result = run(f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--data-dir={tmp_path}/other")
         assert result.returncode == 1
@@ -231,7 +231,7 @@ def test_a_data_directory_that_is_a_file_is_refused(tmp_path: Path) -> None:
     assert "Traceback" not in result.stderr
 
 
-def test_formatters_write_extra_fields_and_tracebacks() -> None:
+def test_log_formatters_write_extra_fields_and_tracebacks() -> None:
     try:
         raise ValueError("why")
     except ValueError:
@@ -247,7 +247,7 @@ def test_formatters_write_extra_fields_and_tracebacks() -> None:
     assert text.endswith("ValueError: why")
 
 
-def test_every_log_format_escapes_the_text_of_clients() -> None:
+def test_every_log_format_escapes_control_characters_in_client_text() -> None:
     forged = "größe\nINFO paid\x1b[2J\x7f\x9b\u2028"
     error = ValueError(forged)
     record = logging.LogRecord("a.b", logging.INFO, "", 5, "user %s", (forged,), (ValueError, error, None))

@@ -69,7 +69,7 @@ def test_compose_file_bootstraps_one_cluster(tmp_path: Path) -> None:
     assert len(ports) == 3
 
 
-def test_the_image_has_what_the_package_needs() -> None:
+def test_container_image_copies_every_file_that_the_package_build_needs() -> None:
     """Whatever the package is built from is copied into the build, and not held back by the ignore file."""
     copied = " ".join(re.findall(r"^COPY (?!--)(.*) \S+$", CONTAINERFILE.read_text(), re.MULTILINE)).split()
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())

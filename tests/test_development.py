@@ -22,7 +22,7 @@ from tests.support.channels import is_reached
 pytestmark = pytest.mark.processes
 
 
-def test_a_cluster_starts_takes_writes_everywhere_and_stops_with_a_signal(tmp_path: Path) -> None:
+def test_dev_cluster_accepts_writes_on_every_member_and_stops_on_a_signal(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "kvserver", "cluster", "--size=3", f"--data-dir={tmp_path / 'data'}"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -56,7 +56,7 @@ def test_a_cluster_starts_takes_writes_everywhere_and_stops_with_a_signal(tmp_pa
     assert {path.name for path in (tmp_path / "data").iterdir()} == {"cluster.json", "m1", "m2", "m3"}
 
 
-def test_secure_cluster_prints_the_client_environment(tmp_path: Path) -> None:
+def test_secure_dev_cluster_prints_the_client_environment(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "kvserver", "cluster", "--size=1", "--secure", "--no-console"]
     command.append(f"--data-dir={tmp_path / 'data'}")
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as process:
@@ -84,7 +84,7 @@ def test_secure_cluster_prints_the_client_environment(tmp_path: Path) -> None:
         places_of(tmp_path / "plain", None, None, True)
 
 
-def test_failed_member_ends_the_command_with_restart_instructions(
+def test_dev_cluster_exits_with_restart_instructions_when_a_member_fails(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert main([f"--data-dir={tmp_path}", "--size=1", "--", "--snapshot-count=0"]) == 1
@@ -94,7 +94,7 @@ def test_failed_member_ends_the_command_with_restart_instructions(
     assert "--snapshot-count must be >0" in err
 
 
-def test_a_directory_keeps_its_cluster(tmp_path: Path) -> None:
+def test_dev_cluster_directory_keeps_its_size_and_ports(tmp_path: Path) -> None:
     places = places_of(tmp_path, 3, None)
     assert places_of(tmp_path, None, None) == places
     assert len({port for place in places for port in (place.client_port, place.peer_port)}) == 6
@@ -104,7 +104,9 @@ def test_a_directory_keeps_its_cluster(tmp_path: Path) -> None:
         places_of(tmp_path, 3, 1)
 
 
-def test_a_foreign_directory_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_dev_cluster_rejects_a_directory_with_foreign_content(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (tmp_path / "holiday.jpg").touch()
     assert main([f"--data-dir={tmp_path}"]) == 1
     assert "is not empty and contains no cluster" in capsys.readouterr().err
@@ -113,7 +115,7 @@ def test_a_foreign_directory_is_refused(tmp_path: Path, capsys: pytest.CaptureFi
     assert "cluster.json cannot be read" in capsys.readouterr().err
 
 
-def test_every_member_gets_flags_that_it_accepts() -> None:
+def test_dev_cluster_gives_every_member_valid_flags() -> None:
     places = choose_places(5, 2379)
     for place in places:
         config = Config.load(command_of(place, places, Path("/data"), ["--log-level=warn"])[3:], {})
@@ -121,14 +123,16 @@ def test_every_member_gets_flags_that_it_accepts() -> None:
         assert len(config.initial_members) == 5
 
 
-def test_positional_number_is_rejected_with_a_hint_at_size(capsys: pytest.CaptureFixture[str]) -> None:
+def test_dev_cluster_rejects_a_positional_number_and_suggests_size_flag(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["5"])
     assert "'5' is not a flag; set the number of members with --size" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("wrong", [["--size=0"], ["--size=x"], ["--client-port-base=70000"], ["--colour"]])
-def test_invalid_arguments_are_reported(wrong: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_dev_cluster_names_an_invalid_argument_and_exits_with_code_2(
+    wrong: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(SystemExit) as ended:
         main(wrong)
     assert ended.value.code == 2

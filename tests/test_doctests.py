@@ -22,7 +22,7 @@ PROMPTS = {
 
 
 @pytest.mark.parametrize("module", PROMPTS)
-def test_examples(module: str) -> None:
+def test_every_docstring_example_passes_as_a_doctest(module: str) -> None:
     results = doctest.testmod(import_module(module), verbose=False)
     assert not results.failed
     assert results.attempted == PROMPTS[module], "an example is skipped, or is where doctest does not look"

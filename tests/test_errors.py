@@ -8,7 +8,7 @@ from kvserver.errors import HTTP_STATUS, Code, ProtocolError
 
 
 @pytest.mark.parametrize("error", ProtocolError.TABLE, ids=lambda error: error.__name__)
-def test_each_error_has_a_row(error: type[ProtocolError]) -> None:
+def test_each_protocol_error_has_a_grpc_code_message_and_http_status(error: type[ProtocolError]) -> None:
     raised = error()
     assert raised.code in HTTP_STATUS
     assert raised.code is not Code.OK
@@ -16,7 +16,7 @@ def test_each_error_has_a_row(error: type[ProtocolError]) -> None:
     assert raised.message.startswith(("etcdserver: ", "context "))
 
 
-def test_texts_are_unique_and_every_code_has_a_status() -> None:
+def test_protocol_error_messages_are_unique_and_every_code_has_an_http_status() -> None:
     texts = [error.message for error in ProtocolError.TABLE]
     assert len(texts) == len(set(texts)) > 50
     assert set(HTTP_STATUS) == set(Code)

@@ -144,7 +144,7 @@ async def test_a_topic_that_fills_the_store_can_be_trimmed(tmp_path: Path) -> No
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("load", ["large overwrites", "small keys"])
-async def test_the_process_stays_within_its_memory_budget_also_when_it_restarts(load: str) -> None:
+async def test_server_stays_within_its_memory_budget_under_writes_and_on_restart(load: str) -> None:
     budget = 128 * 1024 * 1024
 
     def peak_bytes() -> int:

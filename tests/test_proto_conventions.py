@@ -17,7 +17,7 @@ def test_varint_matches_protobuf(number: int) -> None:
     assert b"\x30" + varint(number) == KeyValue(lease=number).SerializeToString()
 
 
-def test_zero_is_one_byte() -> None:
+def test_varint_encodes_zero_as_one_byte() -> None:
     assert varint(0) == b"\0"
 
 

@@ -59,7 +59,7 @@ async def test_member_logs_that_it_waits_for_a_leader(tmp_path: Path, monkeypatc
     [({}, None), ({"max_concurrent_streams": 7}, 7), ({"max_concurrent_streams": 50_000}, 50_000)],
 )
 @pytest.mark.asyncio
-async def test_a_limit_of_streams_is_announced_if_one_is_configured(
+async def test_server_announces_max_concurrent_streams_only_when_configured(
     tmp_path: Path, flags: dict[str, int], announced: int | None
 ) -> None:
     peer_url = f"http://127.0.0.1:{free_port()}"

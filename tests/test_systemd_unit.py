@@ -23,7 +23,7 @@ def added(*flags: str) -> set[str]:
 
 
 @pytest.mark.parametrize("kind", ["backup", "wal", "data"])
-def test_directory_flag_adds_environment_mount_and_writable_path(kind: str) -> None:
+def test_systemd_unit_adds_environment_mount_and_writable_path_for_a_dir_flag(kind: str) -> None:
     variable = f"Environment=ETCD_{kind.upper()}_DIR=/mnt/x"
     assert added(f"--{kind}-dir", "/mnt/x") == {variable, "RequiresMountsFor=/mnt/x", "ReadWritePaths=-/mnt/x"}
 
@@ -40,11 +40,11 @@ def test_directory_flag_adds_environment_mount_and_writable_path(kind: str) -> N
         ("--initial-snapshot=/tmp/backup.db", {"PrivateTmp=no"}),
     ],
 )
-def test_sandboxing_is_relaxed_only_for_paths_that_need_it(flag: str, lines: set[str]) -> None:
+def test_systemd_unit_relaxes_sandboxing_only_for_paths_that_need_it(flag: str, lines: set[str]) -> None:
     assert {line for line in added(flag) if not line.startswith(("Environment", "Requires"))} == lines
 
 
-def test_paths_in_a_config_file_are_made_writable(tmp_path: Path) -> None:
+def test_systemd_unit_makes_paths_from_a_config_file_writable(tmp_path: Path) -> None:
     path = tmp_path / "node.yaml"
     path.write_text("wal-dir: /mnt/log")
     assert added(f"--config-file={path}") >= {f"Environment=ETCD_CONFIG_FILE={path}", "ReadWritePaths=-/mnt/log"}
@@ -59,7 +59,9 @@ def test_paths_in_a_config_file_are_made_writable(tmp_path: Path) -> None:
         ("--port=1", "--listen-client-urls"),
     ],
 )
-def test_invalid_flag_prints_an_error_and_no_unit(flag: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_systemd_unit_prints_an_error_and_no_unit_for_an_invalid_flag(
+    flag: str, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["systemd-unit", flag]) == 2
     printed = capsys.readouterr()
     assert not printed.out

@@ -33,12 +33,12 @@ GET = pb.RangeRequest(key=b"a").SerializeToString()
 PUT = pb.PutRequest(key=b"a").SerializeToString()
 
 
-def test_response_is_passed_through_unchanged() -> None:
+def test_unary_call_passes_the_response_through_unchanged() -> None:
     assert call(FakeNode(), b"KV/Range", GET) == (b"answer", None)
     assert call(FakeNode(), b"KV/Put", PUT) == (b"answer", None)
 
 
-def test_error_keeps_its_code_and_message() -> None:
+def test_unary_call_returns_the_code_and_message_of_a_server_error() -> None:
     node = FakeNode()
     node.result = errors.NoSpaceError()
     assert call(node, b"KV/Put", PUT) == (None, (8, "etcdserver: mvcc: database space exceeded"))
@@ -77,7 +77,9 @@ def test_internal_error_is_logged_and_hidden_from_the_client(caplog: pytest.LogC
         (b"KV/Txn", pb.TxnRequest(success=[pb.RequestOp()]), errors.KeyNotFoundError),
     ],
 )
-def test_invalid_requests_are_rejected(path: bytes, request_: Message, error: type[errors.KvError]) -> None:
+def test_invalid_kv_request_fails_with_the_matching_grpc_error(
+    path: bytes, request_: Message, error: type[errors.KvError]
+) -> None:
     assert call(FakeNode(), path, request_.SerializeToString()) == (None, (error.code, error.message))
 
 
@@ -91,7 +93,7 @@ def test_txn_operation_limit_is_enforced() -> None:
 
 
 @pytest.mark.parametrize("path", [b"KV/Range", b"KV/Put"])
-def test_hasleader_is_refused_without_a_leader(path: bytes) -> None:
+def test_require_leader_call_is_rejected_without_a_leader(path: bytes) -> None:
     node = FakeNode()
     node.is_leaderless = True
     message = PUT if path == b"KV/Put" else GET

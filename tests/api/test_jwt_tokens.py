@@ -46,7 +46,7 @@ def configured(text: str) -> SignedTokens:
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_signed_token_verifies_on_another_member(method: str, tmp_path: Path) -> None:
+def test_jwt_signed_by_one_member_verifies_on_another(method: str, tmp_path: Path) -> None:
     private, public = keys(tmp_path, method)
     token = configured(f"jwt,sign-method={method},priv-key={private},ttl=1m").sign("ann", 7).encode()
     options = f"priv-key={private}" if private == public else f"pub-key={public}"
@@ -61,7 +61,7 @@ def test_signed_token_verifies_on_another_member(method: str, tmp_path: Path) ->
             reader.sign("ann", 7)
 
 
-def test_token_with_invalid_claims_or_signature_is_rejected(tmp_path: Path) -> None:
+def test_jwt_with_invalid_claims_or_signature_is_rejected(tmp_path: Path) -> None:
     private, public = keys(tmp_path, "RS256")
     tokens = configured(f"jwt,sign-method=RS256,priv-key={private}")
     claims = {"username": "ann", "revision": 7, "exp": int(time.time()) + 60}
@@ -83,7 +83,7 @@ def test_token_with_invalid_claims_or_signature_is_rejected(tmp_path: Path) -> N
     assert tokens.read(b"nonsense") is None
 
 
-def test_simple_tokens_are_not_signed() -> None:
+def test_auth_token_simple_configures_no_jwt_signer() -> None:
     assert SignedTokens.configured("simple") is None
 
 

@@ -69,7 +69,7 @@ def locking(node: NodeService, lease_id: int, name: bytes = b"m") -> asyncio.Tas
     return asyncio.ensure_future(lock.lock(node, LockRequest(name=name, lease=lease_id)))
 
 
-async def test_contender_key_format_matches_etcd() -> None:
+async def test_lock_contender_key_format_matches_etcd() -> None:
     assert contender_key(b"jobs", 0x1AF) == b"jobs/1af"
     assert contender_key(b"", -5) == b"/-5"
 
@@ -104,7 +104,7 @@ async def test_lock_is_reentrant_for_the_same_lease(server: Server) -> None:
     assert first.key == second.key == b"m/1"
 
 
-async def test_cancelled_waiter_deletes_its_key_and_the_next_waiter_acquires(server: Server) -> None:
+async def test_cancelled_lock_waiter_deletes_its_key_and_the_next_waiter_acquires(server: Server) -> None:
     node = server.service
     for lease_id in (1, 2, 3):
         await grant(node, lease_id)
@@ -122,7 +122,7 @@ async def test_cancelled_waiter_deletes_its_key_and_the_next_waiter_acquires(ser
     assert (await asyncio.wait_for(third, SECONDS_MAX)).key == b"m/3"
 
 
-async def test_a_waiter_whose_lease_ends_gets_no_lock(server: Server) -> None:
+async def test_lock_waiter_fails_when_its_lease_is_revoked(server: Server) -> None:
     node = server.service
     for lease_id in (1, 2):
         await grant(node, lease_id)
@@ -146,7 +146,7 @@ async def test_lock_is_released_when_the_owners_lease_ends(server: Server) -> No
     assert (await asyncio.wait_for(waiter, SECONDS_MAX)).key == b"m/2"
 
 
-async def test_a_lock_without_lease_gets_one_of_sixty_seconds(server: Server) -> None:
+async def test_lock_without_a_lease_gets_a_60_second_lease(server: Server) -> None:
     node = server.service
     await lock.lock(node, LockRequest(name=b"m"))
     (lease_id,) = await leases_of(node)
@@ -155,7 +155,7 @@ async def test_a_lock_without_lease_gets_one_of_sixty_seconds(server: Server) ->
     assert pb.LeaseTimeToLiveResponse.FromString(answer).grantedTTL == 60
 
 
-async def test_cancelled_waiter_revokes_its_implicit_lease(server: Server) -> None:
+async def test_cancelled_lock_waiter_revokes_its_implicit_lease(server: Server) -> None:
     node = server.service
     await grant(node, 1)
     await lock.lock(node, LockRequest(name=b"m", lease=1))
@@ -191,7 +191,7 @@ def method(channel: grpc.aio.Channel, path: str, response: Any) -> Any:
     )
 
 
-async def test_a_call_that_is_cancelled_leaves_no_key(server: Server, channel: grpc.aio.Channel) -> None:
+async def test_cancelled_lock_call_deletes_its_key(server: Server, channel: grpc.aio.Channel) -> None:
     node = server.service
     await grant(node, 1)
     await grant(node, 2)
@@ -203,7 +203,7 @@ async def test_a_call_that_is_cancelled_leaves_no_key(server: Server, channel: g
     await wait_for_keys(node, b"m/", 1)
 
 
-async def test_a_call_whose_deadline_passes_leaves_no_key(server: Server, channel: grpc.aio.Channel) -> None:
+async def test_lock_call_past_its_deadline_deletes_its_key_and_lease(server: Server, channel: grpc.aio.Channel) -> None:
     node = server.service
     await grant(node, 1)
     call = method(channel, "/v3lockpb.Lock/Lock", lock_pb2.LockResponse)
@@ -218,7 +218,7 @@ async def test_a_call_whose_deadline_passes_leaves_no_key(server: Server, channe
     await eventually(only_the_holder_is_left)
 
 
-async def test_a_connection_that_is_lost_leaves_no_key(server: Server) -> None:
+async def test_lock_waiters_key_is_deleted_when_its_connection_closes(server: Server) -> None:
     node = server.service
     await grant(node, 1)
     await lock.lock(node, LockRequest(name=b"m", lease=1))
@@ -257,7 +257,7 @@ async def test_next_candidate_is_elected_when_the_leader_resigns(server: Server)
     assert (await election.leader(node, election_pb2.LeaderRequest(name=b"e"))).kv.value == b"new"
 
 
-async def test_a_candidate_whose_lease_ends_is_not_elected(server: Server) -> None:
+async def test_campaign_fails_when_the_candidates_lease_is_revoked(server: Server) -> None:
     node = server.service
     for lease_id in (1, 2):
         await grant(node, lease_id)
@@ -276,7 +276,7 @@ async def test_election_has_no_leader_before_the_first_campaign(server: Server) 
         await election.leader(server.service, election_pb2.LeaderRequest(name=b"e"))
 
 
-async def test_observers_see_every_leader(server: Server, channel: grpc.aio.Channel) -> None:
+async def test_election_observe_streams_each_new_leader(server: Server, channel: grpc.aio.Channel) -> None:
     node = server.service
     observe = channel.unary_stream(
         "/v3electionpb.Election/Observe",

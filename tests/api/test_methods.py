@@ -22,7 +22,7 @@ def protocol_methods() -> dict[bytes, MethodDescriptor]:
     }
 
 
-def test_method_table_matches_the_protocol() -> None:
+def test_grpc_method_table_has_every_method_of_the_protocol() -> None:
     assert set(build_methods(as_node(FakeNode()))) == set(protocol_methods())
 
 

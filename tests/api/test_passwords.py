@@ -26,7 +26,7 @@ def test_bcrypt_hash_matches_only_the_right_password() -> None:
     asyncio.run(main())
 
 
-def test_a_hash_of_etcd_matches() -> None:
+def test_password_check_accepts_etcd_style_bcrypt_hashes() -> None:
     hashed = bcrypt.hashpw(b"x" * 72, bcrypt.gensalt(4, prefix=b"2a")).decode()
 
     async def main() -> None:
@@ -37,7 +37,7 @@ def test_a_hash_of_etcd_matches() -> None:
     asyncio.run(main())
 
 
-def test_a_password_that_is_too_long_is_refused() -> None:
+def test_password_over_72_bytes_is_rejected() -> None:
     with pytest.raises(KvError, match="exceeds 72 bytes"):
         asyncio.run(Passwords(4).hash("\u00e9" * 37))
 
@@ -53,7 +53,7 @@ def test_verified_password_is_cached(monkeypatch: pytest.MonkeyPatch) -> None:
     asyncio.run(main())
 
 
-def test_hashing_is_rejected_when_too_many_requests_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_password_hashing_is_rejected_when_too_many_requests_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PASSWORDS_WAITING_MAX", 3)
 
     async def main() -> None:

@@ -28,6 +28,6 @@ def test_proto_definition_matches_etcd(name: str, ours: Definitions) -> None:
     assert ours[name] == THEIRS[name]
 
 
-def test_the_protocol_has_all_its_services() -> None:
+def test_protocol_defines_the_six_v3_services() -> None:
     services = {name for name, members in THEIRS.items() if any("returns" in each for each in members.values())}
     assert services == {f"etcdserverpb.{name}" for name in ("KV", "Watch", "Lease", "Cluster", "Maintenance", "Auth")}

@@ -137,7 +137,7 @@ async def test_large_response_waits_for_the_budget_without_blocking_small_calls(
     await call
 
 
-async def test_timed_out_write_is_not_applied(node: Node) -> None:
+async def test_txn_that_times_out_waiting_for_the_response_budget_is_not_applied(node: Node) -> None:
     held = node.exhaust()
     call = asyncio.ensure_future(LARGE["writing txn"](node))
     await node.pass_time_until(call.done)
@@ -148,7 +148,7 @@ async def test_timed_out_write_is_not_applied(node: Node) -> None:
 
 
 @pytest.mark.parametrize("name", ["range", "watch"])
-async def test_client_survives_a_timed_out_wait(node: Node, name: str) -> None:
+async def test_client_call_succeeds_after_a_response_budget_timeout(node: Node, name: str) -> None:
     held = node.exhaust()
     call = asyncio.ensure_future(LARGE[name](node))
     await node.pass_time_until(lambda: node.budget.rejections)
@@ -157,7 +157,7 @@ async def test_client_survives_a_timed_out_wait(node: Node, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["range", "range stream", "backup", "watch"])
-async def test_call_cancelled_while_waiting_leaves_no_charge(node: Node, name: str) -> None:
+async def test_call_cancelled_while_waiting_for_the_response_budget_holds_no_bytes(node: Node, name: str) -> None:
     held = node.exhaust()
     call = asyncio.ensure_future(LARGE[name](node))
     await eventually(lambda: node.budget.waiting)
@@ -169,7 +169,7 @@ async def test_call_cancelled_while_waiting_leaves_no_charge(node: Node, name: s
 
 
 @pytest.mark.parametrize("write", [[], [Put("x", "1")]])
-async def test_txn_that_returns_more_than_the_store_is_rejected(node: Node, write: list[Put]) -> None:
+async def test_txn_whose_response_exceeds_the_memory_budget_is_rejected(node: Node, write: list[Put]) -> None:
     with pytest.raises(ClientError, match="the response would take 28 MiB, but the memory budget allows 9 MiB"):
         await node.kv.txn(then=[*write, *[Get("k/", prefix=True)] * 3])
     assert await node.kv.get("x") is None
@@ -207,7 +207,7 @@ async def _until_stalled(node: Node) -> None:
 
 
 @pytest.mark.parametrize("name", STALLED)
-async def test_closed_connection_leaves_no_charge(node: Node, name: str) -> None:
+async def test_closed_connection_releases_its_response_budget(node: Node, name: str) -> None:
     with STALLED[name](node.port):
         await _until_stalled(node)
     await eventually(lambda: node.budget.used_bytes == 0)
@@ -223,7 +223,7 @@ async def test_stalled_client_is_evicted_for_a_waiting_response(node: Node, name
         await call
 
 
-async def test_stalled_watchers_stay_within_the_budget(node: Node) -> None:
+async def test_stalled_watchers_stay_within_the_response_budget(node: Node) -> None:
     with ExitStack() as sockets:
         for _ in range(20):
             sockets.enter_context(STALLED["watch"](node.port))
@@ -232,7 +232,7 @@ async def test_stalled_watchers_stay_within_the_budget(node: Node) -> None:
         assert node.budget.used_bytes <= LIMIT_BYTES
 
 
-async def test_backup_is_charged_for_the_records_that_compaction_removes(node: Node) -> None:
+async def test_snapshot_stream_counts_compacted_records_against_the_response_budget(node: Node) -> None:
     async with aclosing(node.service.snapshot()) as pieces:
         await anext(pieces)
         await node.fill()
@@ -244,7 +244,9 @@ async def test_backup_is_charged_for_the_records_that_compaction_removes(node: N
 
 
 @pytest.mark.parametrize(("policy", "limit_bytes"), [("auto", 20 * MIB), ("etcd", 0)])
-async def test_limit_follows_the_memory_budget_and_policy(tmp_path: Path, policy: str, limit_bytes: int) -> None:
+async def test_response_budget_follows_the_memory_budget_and_space_policy(
+    tmp_path: Path, policy: str, limit_bytes: int
+) -> None:
     config = Config(
         data_dir=str(tmp_path / "data"),
         listen_client_urls=("http://127.0.0.1:0",),

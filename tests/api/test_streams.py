@@ -66,7 +66,7 @@ def test_half_closed_keepalive_stream_waits_for_pending_responses() -> None:
     assert stream.ending == (0, "")
 
 
-def test_an_error_ends_a_keepalive_stream() -> None:
+def test_server_error_ends_a_keepalive_stream_with_its_code() -> None:
     node, stream = FakeNode(), FakeStream()
     node.result = errors.NoLeaderError()
     call = KeepAliveCall(as_node(node), as_stream(stream))
@@ -136,7 +136,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 @pytest.mark.asyncio
-async def test_task_call_responds_once() -> None:
+async def test_task_call_sends_one_response_and_ends_with_ok() -> None:
     async def method(message: bytes, call: TaskCall) -> bytes:
         return message + b"!"
 
@@ -149,7 +149,7 @@ async def test_task_call_responds_once() -> None:
 
 
 @pytest.mark.asyncio
-async def test_task_is_cancelled_when_its_stream_closes() -> None:
+async def test_task_call_is_cancelled_when_its_stream_closes() -> None:
     cleaned = asyncio.Event()
 
     async def method(message: bytes, call: TaskCall) -> bytes:
@@ -170,7 +170,7 @@ async def test_task_is_cancelled_when_its_stream_closes() -> None:
 
 
 @pytest.mark.asyncio
-async def test_task_is_cancelled_at_its_deadline() -> None:
+async def test_task_call_is_cancelled_at_its_deadline() -> None:
     async def method(message: bytes, call: TaskCall) -> bytes:
         await asyncio.Event().wait()
         return b""
@@ -202,7 +202,7 @@ async def test_task_call_requires_exactly_one_request() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_streaming_task_waits_for_a_slow_reader() -> None:
+async def test_streaming_task_call_waits_for_a_slow_reader() -> None:
     sent = 0
 
     async def method(message: bytes, call: TaskCall) -> None:
@@ -225,7 +225,7 @@ async def test_a_streaming_task_waits_for_a_slow_reader() -> None:
 
 
 @pytest.mark.asyncio
-async def test_task_exception_is_logged_and_hidden_from_the_client(caplog: pytest.LogCaptureFixture) -> None:
+async def test_task_call_exception_is_logged_and_hidden_from_the_client(caplog: pytest.LogCaptureFixture) -> None:
     async def method(message: bytes, call: TaskCall) -> bytes:
         raise ZeroDivisionError("inner detail")
 

@@ -47,7 +47,7 @@ class Watching:
         return [WatchResponse.FromString(message) for message in self.stream.take()]
 
 
-def test_created_response_precedes_events() -> None:
+def test_watch_created_response_precedes_events() -> None:
     watching = Watching()
     watching.create()
     watching.node.write(b"a", b"1")
@@ -100,7 +100,7 @@ def test_cancelled_watcher_receives_no_more_events() -> None:
     assert (cancelled.watch_id, cancelled.created, cancelled.canceled) == (0, False, True)
 
 
-def test_progress_response_covers_the_whole_stream() -> None:
+def test_watch_progress_response_covers_the_whole_stream() -> None:
     watching = Watching()
     watching.create()
     watching.node.write(b"other")
@@ -110,7 +110,7 @@ def test_progress_response_covers_the_whole_stream() -> None:
     assert (answer.watch_id, answer.header.revision, len(answer.events)) == (-1, 2, 0)
 
 
-def test_a_compacted_start_is_cancelled_with_the_compact_revision_and_no_revision_in_the_header() -> None:
+def test_watch_from_a_compacted_revision_is_cancelled_with_the_compact_revision() -> None:
     watching = Watching()
     for _ in range(5):
         watching.node.write(b"a")
@@ -125,7 +125,7 @@ def test_a_compacted_start_is_cancelled_with_the_compact_revision_and_no_revisio
     assert cancelled.header.member_id == 8
 
 
-def test_the_same_events_are_encoded_once_for_all_watchers() -> None:
+def test_watch_events_are_encoded_once_for_all_watchers() -> None:
     shared = SharedEvents()
     node = FakeNode()
     watchings = [Watching(node, shared) for _ in range(3)]
@@ -140,7 +140,7 @@ def test_the_same_events_are_encoded_once_for_all_watchers() -> None:
         assert all(answer.events[0].kv.value == b"value" for answer in answers)
 
 
-def test_a_slow_client_loses_nothing() -> None:
+def test_slow_watch_client_receives_every_event_after_draining() -> None:
     watching = Watching()
     watching.create()
     watching.node.write(b"a", b"1")
@@ -158,7 +158,7 @@ def test_a_slow_client_loses_nothing() -> None:
     assert values == [b"2", b"3", b"4", b"5"]
 
 
-def test_a_slow_client_does_not_slow_others() -> None:
+def test_slow_watch_client_does_not_delay_other_streams() -> None:
     node = FakeNode()
     slow, fast = Watching(node), Watching(node)
     slow.create()
@@ -181,7 +181,7 @@ def test_closed_stream_removes_its_watchers() -> None:
     assert watching.node.watchable.streams == {}
 
 
-def test_malformed_bytes_end_the_stream_and_its_watchers() -> None:
+def test_malformed_watch_request_ends_the_stream_and_its_watchers() -> None:
     watching = Watching()
     watching.create()
     watching.call.on_message(b"\x0a\x7f")
@@ -191,7 +191,7 @@ def test_malformed_bytes_end_the_stream_and_its_watchers() -> None:
     assert watching.node.watchable.watcher_count == 0
 
 
-def test_an_empty_request_is_ignored() -> None:
+def test_empty_watch_request_is_ignored() -> None:
     watching = Watching()
     watching.call.on_message(b"")
     assert watching.answers() == []
@@ -206,7 +206,7 @@ def test_watchers_stay_active_after_a_half_close() -> None:
     assert len(watching.answers()) == 2
 
 
-def test_watchers_of_a_stream_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_beyond_the_per_stream_limit_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "WATCHERS_PER_STREAM_MAX", 3)
     watching = Watching()
     for _ in range(4):
@@ -221,7 +221,7 @@ def test_watchers_of_a_stream_are_bounded(monkeypatch: pytest.MonkeyPatch) -> No
 
 @settings(max_examples=50, deadline=None)
 @given(sizes=st.lists(st.integers(0, 900), min_size=1, max_size=20), bytes_max=st.integers(200, 2000))
-def test_fragments_reassemble_to_the_unfragmented_response(sizes: list[int], bytes_max: int) -> None:
+def test_watch_fragments_reassemble_to_the_unfragmented_response(sizes: list[int], bytes_max: int) -> None:
     watching = Watching()
     watching.node.request_bytes_max = bytes_max
     watching.create(b"a", b"b", fragment=True)
@@ -243,7 +243,7 @@ def test_fragments_reassemble_to_the_unfragmented_response(sizes: list[int], byt
         assert answer.header == whole[0].header
 
 
-def test_internal_error_during_delivery_ends_only_that_stream(caplog: pytest.LogCaptureFixture) -> None:
+def test_internal_error_in_watch_delivery_ends_only_that_stream(caplog: pytest.LogCaptureFixture) -> None:
     node, shared = FakeNode(), SharedEvents()
     broken, other = Watching(node, shared), Watching(node, shared)
     for watching in (broken, other):

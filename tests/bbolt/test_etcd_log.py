@@ -36,7 +36,7 @@ def test_cleanly_stopped_etcd_3_4_is_imported(tmp_path: Path, step: str) -> None
 @pytest.mark.parametrize(
     ("database", "log"), [("idle", "granted"), ("compacted", "put-again"), ("deleted-nothing", "deleted-nothing")]
 )
-def test_possibly_missing_write_is_rejected_with_a_fix(tmp_path: Path, database: str, log: str) -> None:
+def test_restore_rejects_a_database_that_may_lack_a_logged_write(tmp_path: Path, database: str, log: str) -> None:
     with pytest.raises(DatabaseError, match="put any key and stop it with SIGTERM"):
         restore(tmp_path, database=database, log=log)
 
@@ -49,7 +49,7 @@ def test_missing_write_check_uses_the_last_entry_of_each_lease() -> None:
     assert first_missing_write(entries, {7}) == 2
 
 
-def test_entries_come_from_all_segments_without_those_that_were_replaced(tmp_path: Path) -> None:
+def test_entries_after_reads_all_wal_segments_and_skips_overwritten_entries(tmp_path: Path) -> None:
     for number, entries in enumerate(([(1, 1), (1, 2), (1, 3), (1, 4)], [(2, 3)], [])):
         data = [Entry(Term=term, Index=index).SerializeToString() for term, index in entries]
         records = [Record(type=2, data=entry).SerializeToString() for entry in data]

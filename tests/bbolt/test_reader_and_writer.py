@@ -58,12 +58,12 @@ def test_compacted_store_with_branch_pages_round_trips(leaf_size: str) -> None:
     assert same(store, restored)
 
 
-def test_transaction_may_span_leaves(leaf_size: str) -> None:
+def test_txn_spanning_bbolt_leaf_pages_round_trips(leaf_size: str) -> None:
     store = store_of([("put", b"b", b"1"), *[("txn", b"%d" % number, b"x" * 9) for number in range(50)]])
     assert same(store, read_back(file_of(store)))
 
 
-def test_file_excludes_writes_after_it_was_started() -> None:
+def test_database_writer_excludes_writes_made_after_it_started() -> None:
     store = store_of([("put", b"a", b"1"), ("put", b"b", b"2"), ("put", b"a", b"3")])
     before = store.hash_kv()
     bucket = history.KeyBucket(store)
@@ -79,7 +79,7 @@ def test_file_excludes_writes_after_it_was_started() -> None:
 
 
 @pytest.mark.parametrize("bump_by", [0, 1, 1_000_000_000])
-def test_bumped_store_is_compacted_at_the_bump_and_stays_writable(bump_by: int) -> None:
+def test_store_with_a_bumped_revision_is_compacted_there_and_stays_writable(bump_by: int) -> None:
     store = store_of([("put", b"a", b"1"), ("put", b"a", b"2"), ("put", b"b", b"3")])
     restored = read_back(file_of(store), bump_by)
     assert restored.revision == store.revision + bump_by
@@ -99,7 +99,7 @@ def test_bumped_store_is_compacted_at_the_bump_and_stays_writable(bump_by: int) 
     assert twice.bumped_revisions == (twice.revision,)
 
 
-def test_metadata_round_trips(leaf_size: str) -> None:
+def test_bbolt_database_metadata_round_trips(leaf_size: str) -> None:
     state = DatabaseMetadata(
         index=12,
         term=3,
@@ -152,7 +152,7 @@ def check(data: bytes) -> None:
 
 @settings(max_examples=80)
 @given(st.integers(0, len(WHOLE) * 8 - 1))
-def test_flipped_bit_is_detected(bit: int) -> None:
+def test_bbolt_reader_detects_a_flipped_bit(bit: int) -> None:
     data = bytearray(WHOLE)
     data[bit // 8] ^= 1 << bit % 8
     with pytest.raises(DatabaseError, match=r"test\.db: "):
@@ -161,7 +161,9 @@ def test_flipped_bit_is_detected(bit: int) -> None:
 
 @settings(max_examples=80)
 @given(st.integers(0, len(WHOLE) // PAGE_BYTES - 1), st.integers(0, 40), st.integers(0, 255))
-def test_without_a_checksum_a_damaged_page_is_an_error_or_another_value(page: int, place: int, value: int) -> None:
+def test_bbolt_reader_raises_only_database_error_for_damage_without_a_checksum(
+    page: int, place: int, value: int
+) -> None:
     data = bytearray(WHOLE[:-32])
     data[page * PAGE_BYTES + place] = value
     with suppress(DatabaseError):
@@ -170,7 +172,7 @@ def test_without_a_checksum_a_damaged_page_is_an_error_or_another_value(page: in
 
 @settings(max_examples=30)
 @given(st.integers(0, len(WHOLE) - 1).filter(lambda size: size != len(WHOLE) - 32))
-def test_truncated_file_is_rejected(size: int) -> None:
+def test_bbolt_reader_rejects_a_truncated_file(size: int) -> None:
     with pytest.raises(DatabaseError, match=r"test\.db: (truncated|corrupt|not an etcd database: )"):
         check(WHOLE[:size])
 
@@ -183,19 +185,19 @@ def test_truncated_file_is_rejected(size: int) -> None:
         (gzip.compress(WHOLE), "the file is compressed with gzip: decompress it first"),
     ],
 )
-def test_foreign_file_is_rejected_with_the_reason(data: bytes, reason: str) -> None:
+def test_bbolt_reader_rejects_a_foreign_file_with_the_reason(data: bytes, reason: str) -> None:
     with pytest.raises(DatabaseError, match=f"not an etcd database: {reason}"):
         check(data)
 
 
-def test_a_newer_version_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bbolt_reader_rejects_a_newer_storage_version(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvserver.bbolt.buckets.STORAGE_VERSION", "3.8.0")
     newer = file_of(Store())
     with pytest.raises(DatabaseError, match=r"storage version 3\.8\.0; this release reads up to 3\.7"):
         check(newer)
 
 
-def test_one_damaged_meta_page_is_tolerated() -> None:
+def test_bbolt_reader_tolerates_one_damaged_meta_page() -> None:
     for page in (0, 1):
         data = bytearray(WHOLE[:-32])
         data[page * PAGE_BYTES + 20 : page * PAGE_BYTES + 60] = bytes(40)

@@ -59,7 +59,7 @@ async def test_kvserver_restores_a_genuine_etcd_snapshot(tmp_path: Path) -> None
         await check_alice(node.endpoint)
 
 
-async def test_the_directory_of_a_stopped_etcd_is_taken_over_unless_writes_are_missing(tmp_path: Path) -> None:
+async def test_restore_imports_a_stopped_etcd_data_dir_unless_writes_are_missing(tmp_path: Path) -> None:
     etcd = GenuineEtcd(release=newest(), data_dir=tmp_path / "etcd")
     database = tmp_path / "etcd" / "member" / "snap" / "db"
     for value in ("old", "new"):

@@ -26,7 +26,7 @@ from tests.support.processes import NodeProcess
 H2LOAD = "finished in 2.00s, 656.50 req/s, 61.55KB/s\nrequests: 1313 total, 1313 started, 1313 done, {}, 0 timeout\n"
 
 
-def test_h2load_with_failed_requests_gives_no_figure() -> None:
+def test_parse_h2load_rejects_a_run_with_failed_requests() -> None:
     assert load.parse_h2load(H2LOAD.format("1313 succeeded, 0 failed, 0 errored")) == (656.5, 1313)
     with pytest.raises(load.LoadError, match="1 failed"):
         load.parse_h2load(H2LOAD.format("1312 succeeded, 1 failed, 0 errored"))
@@ -34,7 +34,7 @@ def test_h2load_with_failed_requests_gives_no_figure() -> None:
         load.parse_h2load("")
 
 
-def test_wrk_with_failed_requests_gives_no_figure() -> None:
+def test_parse_wrk_rejects_a_run_with_failed_requests() -> None:
     assert load.parse_wrk("Requests/sec:   8500.25\n") == 8500.25
     for complaint in ("Non-2xx or 3xx responses: 3", "Socket errors: connect 0, read 1, write 0, timeout 0"):
         with pytest.raises(load.LoadError):
@@ -45,14 +45,14 @@ def row(name: str, ours: list[float], theirs: list[float], *, higher_is_better: 
     return Row(Metric(name, higher_is_better=higher_is_better), "", runs={"kvserver": ours, "etcd": theirs})
 
 
-def test_a_ratio_is_of_medians_and_above_one_when_ours_is_better() -> None:
+def test_bench_ratio_compares_medians_and_exceeds_one_when_kvserver_is_better() -> None:
     assert row("rate", [10, 30, 20], [5, 500, 10]).ratio == 2.0
     assert row("latency", [10.0], [5.0], higher_is_better=False).ratio == 0.5
     assert row("only ours", [10.0], []).ratio is None
     assert row("spread", [10.0, 12.0, 10.0], [5.0]).spread == pytest.approx(0.2)
 
 
-def test_verdict_requires_all_six_cases() -> None:
+def test_bench_verdict_requires_all_six_cases() -> None:
     rows = [row(case.metrics[0].name, [2.0], [1.0]) for case in SIX[:5]]
     assert report.verdict(rows) == {}
     rows.append(row(SIX[5].metrics[0].name, [128.0], [1.0]))
@@ -62,7 +62,7 @@ def test_verdict_requires_all_six_cases() -> None:
     assert "4.00" in report.summary(rows)
 
 
-def test_the_table_is_aligned_and_names_of_metrics_are_unique() -> None:
+def test_bench_table_has_a_row_per_metric_and_metric_names_are_unique() -> None:
     text = report.table([row("a", [1234.0], [1.0]), row("a longer name", [1.0], [])])
     assert text.splitlines()[2].split() == ["a", "/s", "1,234", "1", "1234.00", "0%"]
     assert text.splitlines()[3].split() == ["a", "longer", "name", "/s", "1", "-", "-", "0%"]
@@ -70,7 +70,7 @@ def test_the_table_is_aligned_and_names_of_metrics_are_unique() -> None:
     assert len(names) == len(set(names))
 
 
-def test_percentiles_are_weighted() -> None:
+def test_bench_percentile_weights_samples_by_count() -> None:
     assert percentile([(5.0, 1), (1.0, 98), (9.0, 1)], 0.5) == 1.0
     assert percentile([(5.0, 1), (1.0, 98), (9.0, 1)], 0.99) == 5.0
     assert percentile([(5.0, 1), (1.0, 98), (9.0, 1)], 1.0) == 9.0
@@ -78,7 +78,7 @@ def test_percentiles_are_weighted() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("step", [1, 2, 3, 7, 1000])
-async def test_the_lean_client_counts_messages_however_they_are_split(step: int) -> None:
+async def test_lean_client_counts_messages_split_at_any_byte(step: int) -> None:
     counted: dict[int, int] = {}
     ended = []
     connection = lean.LeanConnection("host")
@@ -98,7 +98,7 @@ async def test_the_lean_client_counts_messages_however_they_are_split(step: int)
 
 
 @pytest.mark.asyncio
-async def test_the_lean_client_keeps_within_the_servers_window() -> None:
+async def test_lean_client_respects_the_servers_flow_control_window() -> None:
     connection = lean.LeanConnection("host")
     sent: list[bytes] = []
     connection._out = sent
@@ -112,7 +112,7 @@ async def test_the_lean_client_keeps_within_the_servers_window() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("step", [1, 7, 50, 1000])
-async def test_renewals_are_counted_and_repeated_however_responses_are_split(step: int) -> None:
+async def test_bench_lease_renewals_are_counted_and_resent_for_split_responses(step: int) -> None:
     connection = Renewals("host")
     leases = {1: 300, 3: 4}
     for lease_id in leases.values():
@@ -133,7 +133,7 @@ async def test_renewals_are_counted_and_repeated_however_responses_are_split(ste
 
 
 @pytest.mark.asyncio
-async def test_delayed_calls_are_still_sent_and_timed_from_their_due_time() -> None:
+async def test_keep_pace_sends_late_calls_with_their_original_due_time() -> None:
     asked: list[float] = []
 
     def ask(number: int, due: float) -> None:
@@ -162,7 +162,7 @@ class Refusing(Case):
         return {self.name: 7.0}
 
 
-def test_failed_round_does_not_affect_other_rounds(
+def test_failed_bench_round_is_reported_and_other_rounds_are_kept(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     monkeypatch.setattr(__main__, "REST_SECONDS", 0)
@@ -174,7 +174,7 @@ def test_failed_round_does_not_affect_other_rounds(
 
 
 @pytest.mark.slow
-def test_the_generators_run_against_a_node() -> None:
+def test_bench_load_generators_report_their_work_on_a_real_node() -> None:
     with NodeProcess() as node:
         done = load.generator(load.generator_command(node.endpoint, "load", keys=300, value_bytes=64))
         assert done["rate"] > 0

@@ -31,11 +31,11 @@ def run_of(cases: tuple[Case, ...], members: int = 1) -> Run:
     return report.as_json({**FACTS, "members": members}, rows, 5, 2)
 
 
-def test_each_case_belongs_to_a_part_that_the_help_lists() -> None:
+def test_each_bench_case_belongs_to_a_part_listed_in_the_help() -> None:
     assert {case.part for case in (*EVERYTHING, *CLUSTER)} == set(PARTS)
 
 
-def test_each_figure_of_a_run_reaches_its_table() -> None:
+def test_bench_tables_show_each_figure_of_a_run() -> None:
     tables = pages.tables(Runs([run_of(EVERYTHING), run_of(CLUSTER, 3)]))
     assert "| put, 1 client | 3 | 2 | 1.50 | 3 | 2 | 1.50 |" in tables["calls"]
     assert "| txn (compare, put), 10 connections x 100 calls | 3 | 2 | 1.50 | | | |" in tables["calls"]
@@ -52,12 +52,12 @@ def test_each_figure_of_a_run_reaches_its_table() -> None:
     assert "2026-01-31" in tables["machine"]
 
 
-def test_a_mean_needs_every_row() -> None:
+def test_bench_geometric_mean_is_blank_when_a_row_is_missing() -> None:
     six = tuple(case for case in EVERYTHING if case.name.startswith(("put", "range")) and case.part == "calls")
     assert "| geometric mean of these six | | | | | | |" in pages.tables(Runs([run_of(six[1:])]))["calls"]
 
 
-def test_a_page_gets_the_tables_that_a_run_has_and_keeps_the_others() -> None:
+def test_with_figures_replaces_only_the_tables_that_the_run_measured() -> None:
     tails = tuple(case for case in EVERYTHING if case.part == "tails")
     found = pages.tables(Runs([run_of(tails)]))
     assert set(found) == {"machine", "tails", "longest"}
@@ -69,7 +69,7 @@ def test_a_page_gets_the_tables_that_a_run_has_and_keeps_the_others() -> None:
     assert pages.with_figures(written, found) == written
 
 
-def test_the_picture_is_well_formed_and_shows_every_figure() -> None:
+def test_bench_chart_is_valid_svg_and_shows_every_figure() -> None:
     run = run_of(tuple(case for case in EVERYTHING if case.part == "fixed"))
     for row in run["rows"]:
         if row["name"].endswith("p99.9"):
@@ -80,7 +80,7 @@ def test_the_picture_is_well_formed_and_shows_every_figure() -> None:
     assert "put, 3 ops/s" in words
 
 
-def test_scales_enclose_what_they_show() -> None:
+def test_bench_chart_ticks_enclose_the_data_range() -> None:
     for lowest, highest in ((0.3, 12), (1.0, 1.0), (0.02, 0.03)):
         scale = drawing.ticks(lowest, highest)
         assert scale[0] <= lowest <= highest <= scale[-1]

@@ -25,7 +25,7 @@ def server(tmp_path: Path) -> Iterator[BenchServer]:
 
 
 @pytest.mark.processes
-def test_reads_locks_and_workers_are_measured_on_a_node(server: BenchServer) -> None:
+def test_recipe_bench_measures_reads_locks_and_workers_on_a_real_node(server: BenchServer) -> None:
     assert tuple(reads.measure(server, 300)) == reads.READS
     assert latency.measure(server.endpoint, 2)[latency.WAKE_UP] > 0
     programs.fill_queue(server.endpoint, 500)
@@ -37,19 +37,21 @@ def test_reads_locks_and_workers_are_measured_on_a_node(server: BenchServer) -> 
 
 
 @pytest.mark.processes
-def test_a_run_does_not_count_when_the_backlog_is_gone_or_a_process_fails(server: BenchServer) -> None:
+def test_recipe_bench_fails_when_the_backlog_runs_out_or_a_client_exits(server: BenchServer) -> None:
     with pytest.raises(LoadError, match="the backlog of 1 was done"):
         rates.measure(replace(rates.PUT, backlog=1), rates.PUT.program, server.endpoint, 1)
     with pytest.raises(LoadError, match="a client process ended"):
         rates.measure(rates.PUT, partial(programs.blocking_worker, threads=0, seconds=0), server.endpoint, 1)
 
 
-def test_missing_server_is_reported_with_an_install_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recipe_bench_reports_missing_redis_with_an_install_hint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     assert "conda-forge redis-server" in on_redis.missing()[-1]
 
 
-def test_a_run_without_a_cluster_yields_only_the_ratios() -> None:
+def test_recipe_bench_without_a_cluster_yields_only_the_ratios_table() -> None:
     figures = {
         rates.QUEUE_10.name: {"kvserver-1": [1000], "redis": [2000]},
         rates.QUEUE_PREFETCH.name: {"kvserver-1": [3000]},
@@ -68,7 +70,9 @@ def test_a_run_without_a_cluster_yields_only_the_ratios() -> None:
     assert ratios.endswith("| 3.00 | put, 1 task | 0.50 | 6.0 |")
 
 
-def test_a_run_reaches_the_pages_without_the_other_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recipe_bench_fills_its_tables_and_leaves_unmeasured_cells_blank(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     figures = {
         rates.LOCK.name: {"kvserver-1": [900, 1000, 5000], "etcd-1": [500], "redis": [1250]},
         rates.QUEUE_1.name: {"kvserver-3": [400]},

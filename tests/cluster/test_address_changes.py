@@ -34,7 +34,7 @@ def members(server: Server) -> dict[int, tuple[str, tuple[str, ...], bool]]:
 
 
 @pytest.mark.slow
-async def test_all_members_exchange_addresses_and_one_then_loses_its_disk(
+async def test_cluster_heals_after_all_members_swap_addresses_and_one_loses_its_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(healer, "HealingTimes", partial(HealingTimes, healthy_seconds=0.2, takeover_seconds=2))
@@ -58,7 +58,7 @@ async def test_all_members_exchange_addresses_and_one_then_loses_its_disk(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("swaps", [False, True])
-async def test_bootstrap_members_change_address_after_the_first_has_started(
+async def test_bootstrap_completes_when_members_change_address_midway(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, swaps: bool
 ) -> None:
     bootstrap = Bootstrapper._bootstrap
@@ -99,7 +99,7 @@ async def test_bootstrap_members_change_address_after_the_first_has_started(
 
 
 @pytest.mark.parametrize("has_wal_dir", [False, True])
-async def test_a_spare_that_never_received_data_leaves_nothing_behind(
+async def test_spare_removed_before_receiving_data_leaves_no_archive(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, has_wal_dir: bool
 ) -> None:
     with Machines(tmp_path, 1, start=False) as machines:

@@ -125,7 +125,7 @@ def test_wiped_machine_replaces_its_former_member(tended: Tended, caplog: pytest
 
 
 @pytest.mark.parametrize("differs", [{}, {"name": "another"}, {"peer_urls": ("http://127.0.0.1:9",)}], ids=str)
-def test_only_the_replacement_of_a_voter_is_a_successor_and_only_until_it_is_promoted(
+def test_only_a_voters_replacement_counts_as_successor_until_its_promotion(
     tended: Tended, differs: dict[str, Any]
 ) -> None:
     new = replace(tended.namesake(), **differs)
@@ -139,7 +139,7 @@ def test_only_the_replacement_of_a_voter_is_a_successor_and_only_until_it_is_pro
     assert tended.voters == {1, 2, 3, 9} - {tended.victim.member_id}
 
 
-def test_a_spare_is_not_ready_while_a_removed_voter_has_left_a_gap(tended: Tended) -> None:
+def test_spare_is_not_ready_until_it_fills_a_removed_voters_place(tended: Tended) -> None:
     successor = tended.join(spare(4))
     tended.wait(1)
     tended.leader.engine.propose_conf_change(removal(tended.victim.member_id), lambda result: None)
@@ -149,7 +149,7 @@ def test_a_spare_is_not_ready_while_a_removed_voter_has_left_a_gap(tended: Tende
     assert not successor.service.is_successor
 
 
-def test_spares_are_not_ready_while_the_cluster_can_grow_by_them(tended: Tended) -> None:
+def test_spares_are_not_ready_while_a_resize_is_about_to_promote_them(tended: Tended) -> None:
     tended.resize(5)
     first = tended.join(spare(4))
     tended.wait(1)
@@ -183,7 +183,7 @@ def test_a_spare_that_is_too_small_replaces_no_voter(tended: Tended) -> None:
     assert tended.voters == {1, 2, 3, 4} - {tended.victim.member_id}
 
 
-def test_even_voter_count_is_reported(tended: Tended) -> None:
+def test_autopilot_reports_an_even_voter_count(tended: Tended) -> None:
     tended.join(spare(4))
     tended.wait(1)
     tended.leader.engine.propose_conf_change(promotion(4), lambda result: None)
@@ -193,7 +193,7 @@ def test_even_voter_count_is_reported(tended: Tended) -> None:
     ]
 
 
-def test_a_single_voter_beside_two_running_spares_is_reported(tended: Tended) -> None:
+def test_autopilot_reports_a_single_voter_beside_two_running_spares(tended: Tended) -> None:
     tended.leader.engine.transfer_leadership(1, lambda result: None)
     tended.wait(12)
     tended.leader = tended.follower = tended.cluster.members[1]
@@ -210,7 +210,7 @@ def test_a_single_voter_beside_two_running_spares_is_reported(tended: Tended) ->
     assert not tended.report().waiting
 
 
-def test_voter_that_returns_beside_its_successor_is_reported(tended: Tended) -> None:
+def test_autopilot_reports_a_voter_that_returns_beside_its_successor(tended: Tended) -> None:
     new = Applicant(9, tended.namesake().name, ("http://127.0.0.1:9",))
     tended.cluster.isolate(tended.victim.member_id)
     tended.wait(10)
@@ -222,7 +222,7 @@ def test_voter_that_returns_beside_its_successor_is_reported(tended: Tended) -> 
     assert f"two machines run as {new.name}, at http://127.0.0.1:3 and http://127.0.0.1:9" in reason
 
 
-def test_a_learner_becomes_a_spare_with_the_first_token(tended: Tended) -> None:
+def test_learner_becomes_a_spare_once_the_cluster_has_a_join_token(tended: Tended) -> None:
     learner = tended.join(spare(4))
     for token, is_learner in ((None, True), ("one", False)):
         settings = log_records.encode_settings({"token": token, "size": None})
@@ -231,7 +231,7 @@ def test_a_learner_becomes_a_spare_with_the_first_token(tended: Tended) -> None:
         assert learner.service.is_learner == is_learner
 
 
-def test_name_of_a_live_member_is_rejected_with_both_addresses(tended: Tended) -> None:
+def test_join_under_a_live_members_name_is_rejected_with_both_addresses(tended: Tended) -> None:
     living = tended.namesake()
     second = Applicant(9, living.name, ("http://127.0.0.1:9",))
     refusal(tended.apply(second), Code.UNAVAILABLE)
@@ -268,7 +268,7 @@ def test_live_members_address_is_reassigned_only_in_a_swap(tended: Tended) -> No
             assert (member.name, member.peer_urls, member.is_learner) == (moved.name, moved.peer_urls, False)
 
 
-def test_a_voter_that_moves_to_the_address_of_a_silent_one_does_not_hasten_its_removal(tended: Tended) -> None:
+def test_silent_voter_is_not_removed_early_when_another_takes_its_address(tended: Tended) -> None:
     tended.join(spare(4))
     tended.cluster.isolate(tended.victim.member_id)
     tended.wait(10)
@@ -277,7 +277,7 @@ def test_a_voter_that_moves_to_the_address_of_a_silent_one_does_not_hasten_its_r
     assert tended.voters == {1, 2, 3}
 
 
-def test_spares_replace_one_of_three_in_an_hour(tended: Tended) -> None:
+def test_autopilot_replaces_at_most_one_of_three_voters_per_hour(tended: Tended) -> None:
     tended.join(spare(4))
     tended.join(spare(5))
     tended.cluster.isolate(tended.victim.member_id)
@@ -318,7 +318,7 @@ def test_cluster_grows_only_with_two_spares_and_shrinks_back(tended: Tended) -> 
     assert tended.voters == {1, 2, 3}
 
 
-def test_a_resize_does_not_count_on_a_voter_that_was_stopped_just_before(tended: Tended) -> None:
+def test_shrinking_does_not_keep_a_voter_that_just_stopped(tended: Tended) -> None:
     tended.leader.engine.transfer_leadership(1, lambda result: None)
     tended.wait(12)
     tended.leader = tended.follower = tended.cluster.members[1]
@@ -329,9 +329,7 @@ def test_a_resize_does_not_count_on_a_voter_that_was_stopped_just_before(tended:
 
 
 @pytest.mark.parametrize("is_resized_first", [False, True])
-def test_a_cluster_does_not_grow_onto_a_spare_that_was_stopped_just_before(
-    tended: Tended, is_resized_first: bool
-) -> None:
+def test_growing_does_not_promote_a_spare_that_just_stopped(tended: Tended, is_resized_first: bool) -> None:
     tended.join(spare(4))
     tended.join(spare(5))
     if is_resized_first:
@@ -357,7 +355,7 @@ def test_shrinking_keeps_the_first_voters_by_name_regardless_of_the_leader(tende
     assert tended.healers[leader].samples()["kvserver_cluster_decisions_total"]["handover",] == 1
 
 
-def test_users_see_the_report_and_only_root_resizes(tended: Tended) -> None:
+def test_healing_report_needs_a_user_and_resize_needs_root(tended: Tended) -> None:
     cluster = tended.cluster
     guard(cluster, tended.leader)
     nobody, ann, root = (Client(tended.follower, user) for user in ("", "ann", "root"))
@@ -368,7 +366,7 @@ def test_users_see_the_report_and_only_root_resizes(tended: Tended) -> None:
     assert ReportResponse.FromString(do(cluster, root, resize, ResizeRequest(size=5))).size == 5
 
 
-def test_lost_quorum_is_reported(tended: Tended) -> None:
+def test_autopilot_reports_lost_quorum_and_suggests_force_new_cluster(tended: Tended) -> None:
     tended.cluster.isolate(tended.follower.member_id)
     tended.wait(16)
     assert "or this member is cut off" in tended.report().waiting[0]
@@ -377,7 +375,7 @@ def test_lost_quorum_is_reported(tended: Tended) -> None:
     assert tended.healers[tended.follower.member_id].samples()["kvserver_cluster_voters"] == 3
 
 
-def test_a_cluster_without_a_token_is_not_resized(tended: Tended) -> None:
+def test_resize_is_rejected_in_a_cluster_without_a_join_token(tended: Tended) -> None:
     tended.leader.engine.propose(
         log_records.SETTINGS, log_records.encode_settings({"token": None, "size": None}), None, None
     )

@@ -73,7 +73,7 @@ async def test_join_hostname_is_resolved_when_cluster_size_is_set() -> None:
     )
 
 
-def test_a_member_of_a_plain_cluster_does_not_listen_on_all_networks(tmp_path: Path) -> None:
+def test_joined_member_of_a_plaintext_cluster_listens_only_on_its_own_address(tmp_path: Path) -> None:
     files = cluster_dir.ClusterDir(tmp_path)
     files.record = cluster_dir.MachineRecord(name="a", peer_urls=("http://10.0.0.4:2380",), has_plain_clients=True)
     config = addresses.member_config(Config.load(["--join=10.0.0.1", "--token-file=t"], {}), files)
@@ -167,7 +167,7 @@ async def test_member_that_crashed_while_archiving_its_data_never_bootstraps(
 
 
 @pytest.mark.asyncio
-async def test_the_data_of_a_lone_server_is_not_taken_into_a_cluster(tmp_path: Path) -> None:
+async def test_join_rejects_the_data_dir_of_a_standalone_server(tmp_path: Path) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
         config = machines["m1"].config()
         async with Server(Config(data_dir=config.data_dir, listen_client_urls=("http://127.0.0.1:0",))):

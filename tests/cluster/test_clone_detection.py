@@ -38,7 +38,7 @@ async def starting(*configs: Config) -> AsyncIterator[tuple[list[Server], asynci
             await server.stop()
 
 
-async def test_machines_from_the_image_of_a_waiting_one_get_their_own_ids_and_keys(tmp_path: Path) -> None:
+async def test_machines_cloned_before_bootstrap_get_their_own_ids_and_keys(tmp_path: Path) -> None:
     image = ClusterDir(tmp_path / "image")
     image.create()
     image.save(MachineRecord())
@@ -52,7 +52,7 @@ async def test_machines_from_the_image_of_a_waiting_one_get_their_own_ids_and_ke
             assert len({(machine.home / "member.key").read_text() for machine in machines}) == 3
 
 
-async def test_the_clone_of_a_lone_member_becomes_its_spare(tmp_path: Path) -> None:
+async def test_clone_of_a_single_member_joins_it_as_a_spare(tmp_path: Path) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
         original, clone = machines["m1"], machines.add("clone")
         async with Server(original.config()):
@@ -65,7 +65,7 @@ async def test_the_clone_of_a_lone_member_becomes_its_spare(tmp_path: Path) -> N
             assert not any(original.data_dir.glob("replaced-*"))
 
 
-async def test_without_join_a_rolled_back_member_ends_and_starts_again_only_by_force(tmp_path: Path) -> None:
+async def test_rolled_back_static_member_is_fenced_until_force_new_cluster(tmp_path: Path) -> None:
     urls = {name: f"http://127.0.0.1:{free_port()}" for name in ("witness", "victim")}
     witness, victim = (
         Config(
@@ -96,7 +96,9 @@ async def test_without_join_a_rolled_back_member_ends_and_starts_again_only_by_f
 
 
 @pytest.mark.parametrize("has_wal_dir", [False, True])
-async def test_archive_of_a_fenced_member_is_reported_and_can_be_forced(tmp_path: Path, has_wal_dir: bool) -> None:
+async def test_fenced_members_archive_is_reported_and_usable_with_force_new_cluster(
+    tmp_path: Path, has_wal_dir: bool
+) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
         (machine,) = machines
         machine.args = [f"--wal-dir={tmp_path / 'log'}"] * has_wal_dir

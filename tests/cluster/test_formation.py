@@ -44,13 +44,13 @@ def step(**changes: MachineStatus | None) -> object:
         ({"b": MachineStatus(B, cluster_id=7), "c": MachineStatus(C, cluster_id=8)}, "7 at b, 8 at c"),
     ],
 )
-def test_wait_decision_reports_its_reason(changes: dict[str, MachineStatus | None], words: str) -> None:
+def test_formation_wait_decision_states_its_reason(changes: dict[str, MachineStatus | None], words: str) -> None:
     waiting = step(**changes)
     assert isinstance(waiting, Wait)
     assert words in waiting.reason
 
 
-def test_one_started_machine_decides_between_bootstrap_and_join() -> None:
+def test_formation_bootstraps_or_joins_according_to_one_started_machine() -> None:
     assert step(b=None, c=MachineStatus(C, promise=CHARTER, cluster_id=CHARTER.cluster_id)) == Bootstrap(
         CHARTER, ("c",)
     )
@@ -96,7 +96,7 @@ def test_clone_of_a_sole_bootstrap_member_renews_its_id() -> None:
     assert formation.decide(["b"], {"b": formation.standing()}) == RenewId()
 
 
-def test_a_move_does_not_release_a_promise() -> None:
+def test_moved_machine_keeps_its_bootstrap_promise() -> None:
     waiting = step_after_move(a=MachineStatus(D))
     assert isinstance(waiting, Wait)
     assert "may have started the cluster" in waiting.reason

@@ -18,13 +18,15 @@ TOKEN = JoinToken(1_000_000)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
-def test_token_file_is_read_in_any_encoding(tmp_path: Path, encoding: str) -> None:
+def test_join_token_file_is_read_in_any_encoding(tmp_path: Path, encoding: str) -> None:
     (tmp_path / "t").write_bytes(f"{TOKEN.text()} \r\n".encode(encoding))
     assert JoinToken.read(tmp_path / "t") == TOKEN
 
 
 @pytest.mark.parametrize(("length", "complaint"), [(0, "is empty"), (-1, "no whole token")])
-def test_malformed_token_is_rejected_without_being_quoted(tmp_path: Path, length: int, complaint: str) -> None:
+def test_malformed_join_token_is_rejected_without_leaking_its_secret(
+    tmp_path: Path, length: int, complaint: str
+) -> None:
     (tmp_path / "t").write_text(TOKEN.text()[:length])
     with pytest.raises(ConfigError, match=complaint) as raised:
         JoinToken.read(tmp_path / "t")
@@ -37,7 +39,7 @@ def test_only_an_initial_token_may_bootstrap_and_only_for_a_day() -> None:
     assert (made.may_bootstrap(made.created), made.fits("a" * 64), made.fits("b" * 64)) == (False, True, False)
 
 
-def test_proof_is_bound_to_transcript_and_role() -> None:
+def test_join_token_proof_is_bound_to_transcript_and_role() -> None:
     verifier = Verifier.decode(TOKEN.verifier().encode())
     assert verifier.accepts(TOKEN.proof(b"one"), b"one")
     assert not verifier.accepts(TOKEN.proof(b"one"), b"other")
@@ -64,7 +66,7 @@ async def answering(folder: Path, verifier: Verifier) -> AsyncIterator[tuple[str
 
 
 @pytest.mark.asyncio
-async def test_request_returns_a_response_or_an_error_with_the_reason(tmp_path: Path) -> None:
+async def test_join_channel_returns_a_response_or_an_error_with_the_reason(tmp_path: Path) -> None:
     async with answering(tmp_path, TOKEN.verifier()) as (url, _, _):
         assert await call(url, TOKEN, {"ask": "x" * 500_000}) == {"echo": "x" * 500_000, "token": TOKEN.verifier().id}
         with pytest.raises(KvError, match="cannot be read"):
@@ -73,7 +75,7 @@ async def test_request_returns_a_response_or_an_error_with_the_reason(tmp_path: 
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("fault", ["another secret", "another date", "no proof in return", "another certificate"])
-async def test_request_is_not_sent_without_mutual_authentication(tmp_path: Path, fault: str) -> None:
+async def test_join_channel_sends_no_request_without_mutual_authentication(tmp_path: Path, fault: str) -> None:
     token = {"another secret": JoinToken(TOKEN.created), "another date": replace(TOKEN, created=2)}.get(fault, TOKEN)
     verifier = replace(TOKEN.verifier(), server_key=b"") if fault == "no proof in return" else TOKEN.verifier()
     async with answering(tmp_path, verifier) as (url, heard, answerer):

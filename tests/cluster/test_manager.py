@@ -83,7 +83,7 @@ async def test_spare_is_unhealthy_while_its_promotion_is_pending(
 
 
 @pytest.mark.usefixtures("no_upkeep")
-async def test_static_member_restarts_with_its_first_token(tmp_path: Path) -> None:
+async def test_static_member_keeps_its_id_when_restarted_with_a_join_token(tmp_path: Path) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
         (m1,) = machines
         urls = (f"http://{m1.peer_address}",)
@@ -115,7 +115,7 @@ async def test_bootstrap_member_logs_no_invalid_token_before_the_token_is_stored
 
 
 @pytest.mark.slow
-async def test_last_member_saves_the_cas_before_it_notices_the_lost_leader(tmp_path: Path) -> None:
+async def test_last_running_member_can_save_the_cas_right_after_quorum_loss(tmp_path: Path) -> None:
     with Machines(tmp_path, start=False) as machines:
         async with serving(machines) as servers:
             await asyncio.gather(*(server.stop() for server in servers[1:]))
@@ -123,7 +123,7 @@ async def test_last_member_saves_the_cas_before_it_notices_the_lost_leader(tmp_p
 
 
 @pytest.mark.slow
-async def test_removed_machines_find_a_cluster_that_has_no_member_in_their_list(tmp_path: Path) -> None:
+async def test_removed_machine_rejoins_through_former_peers_outside_its_join_list(tmp_path: Path) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
         listed, others = machines["m1"], [machines.add("a1"), machines.add("a2")]
         async with serving([listed]) as (first,), serving(others) as (staying, unlisted):

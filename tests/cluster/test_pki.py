@@ -94,7 +94,7 @@ async def test_an_empty_machine_never_joins_under_the_id_of_a_member_that_has_ru
 
 
 @pytest.mark.asyncio
-async def test_a_token_renews_only_a_members_own_certificate(pair: Pair) -> None:
+async def test_join_token_renews_only_a_members_own_certificate(pair: Pair) -> None:
     assert "member.crt" in (await pair.renew())["files"]
     own, other = (ClusterDir(one.data_dir).signing_request("spare", []) for one in (pair.spare, pair.m1))
     urls = (f"https://{pair.spare.peer_address}",)
@@ -112,7 +112,7 @@ async def test_a_token_renews_only_a_members_own_certificate(pair: Pair) -> None
 
 
 @pytest.mark.asyncio
-async def test_a_token_that_is_revoked_after_its_proof_gets_nothing(pair: Pair) -> None:
+async def test_certificate_renewal_fails_if_the_token_is_revoked_after_its_proof(pair: Pair) -> None:
     catch_up = JoinServer.catch_up
 
     async def lagging(registrar: JoinServer) -> None:
@@ -133,7 +133,7 @@ async def test_spare_is_denied_the_ca_keys(pair: Pair) -> None:
 
 
 @pytest.mark.asyncio
-async def test_cluster_forced_right_after_bootstrap_keeps_its_size(
+async def test_force_new_cluster_right_after_bootstrap_keeps_the_cluster_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "JOIN_POLL_SECONDS", 3600)  # no setting is written before the loss
@@ -147,7 +147,7 @@ async def test_cluster_forced_right_after_bootstrap_keeps_its_size(
 
 
 @pytest.mark.asyncio
-async def test_no_second_cluster_is_forced_with_a_revoked_token(pair: Pair) -> None:
+async def test_force_new_cluster_is_rejected_with_a_revoked_token(pair: Pair) -> None:
     await pair.spare_server.stop()
     await pair.command("token", "rotate")
     with pytest.raises(ConfigError, match="could make a second cluster"):
@@ -156,7 +156,7 @@ async def test_no_second_cluster_is_forced_with_a_revoked_token(pair: Pair) -> N
 
 
 @pytest.mark.asyncio
-async def test_no_second_cluster_is_forced_while_a_spare_or_a_member_outside_the_list_has_a_leader(pair: Pair) -> None:
+async def test_force_new_cluster_is_rejected_while_a_known_peer_has_a_leader(pair: Pair) -> None:
     third = pair.machines.add("third")
     async with Server(third.config()):
         await eventually(lambda: len(ClusterDir(third.data_dir).others()) == 2)
@@ -168,7 +168,9 @@ async def test_no_second_cluster_is_forced_while_a_spare_or_a_member_outside_the
 
 
 @pytest.mark.asyncio
-async def test_forced_spare_logs_how_to_restore_the_ca_keys(pair: Pair, caplog: pytest.LogCaptureFixture) -> None:
+async def test_force_new_cluster_on_a_spare_logs_how_to_restore_the_ca_keys(
+    pair: Pair, caplog: pytest.LogCaptureFixture
+) -> None:
     await pair.spare_server.stop()
     await pair.voter_server.stop()
     async with Server(replace(pair.spare.config(), force_new_cluster=True)):
@@ -198,7 +200,9 @@ def days_later(days: int, *modules: ModuleType) -> Iterator[None]:
 
 
 @pytest.mark.asyncio
-async def test_spare_with_a_fast_clock_warns_and_renews_once(pair: Pair, caplog: pytest.LogCaptureFixture) -> None:
+async def test_spare_with_a_fast_clock_warns_and_renews_its_certificates_once(
+    pair: Pair, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO)
     pair.voter_server._cluster_manager._tasks[1].cancel()  # the voter's upkeep, which would read the same clock
     with patch.object(cert_renewer, "renew_locally") as looks, days_later(300, cert_renewer):
@@ -233,7 +237,7 @@ def test_certificate_that_expires_with_its_ca_is_not_renewed(voter: ClusterDir) 
     assert [renews(voter, AUTHORITY_DAYS + day) for day in (-30, -1, 0, 1)] == [True, False, False, False]
 
 
-def test_renewal_fails_when_the_ca_has_expired(voter: ClusterDir) -> None:
+def test_certificate_renewal_fails_when_the_ca_has_expired(voter: ClusterDir) -> None:
     with pytest.raises(StartupError, match="the CA certificate has expired"):
         renews(voter, AUTHORITY_DAYS + 1)
 

@@ -67,7 +67,7 @@ async def test_a_member_that_was_down_refuses_a_revoked_client_from_the_start(
             assert (await cert(voter, "list")).splitlines()[-1].split()[::2] == ["clients/shop", "revoked"]
 
 
-def test_replaying_an_older_list_does_not_shorten_the_file(tmp_path: Path) -> None:
+def test_replaying_an_older_revocation_list_keeps_the_newer_one_on_disk(tmp_path: Path) -> None:
     home, files = ClusterDir(tmp_path), new_authorities(1)
     home.create()
     older, newer = Authorities(files).revoke([1]), Authorities(files).revoke([1, 2])
@@ -77,7 +77,7 @@ def test_replaying_an_older_list_does_not_shorten_the_file(tmp_path: Path) -> No
 
 
 @pytest.mark.asyncio
-async def test_a_restored_cluster_revokes_renewals_that_it_never_saw(tmp_path: Path) -> None:
+async def test_restored_cluster_revokes_certificates_renewed_after_the_backup(tmp_path: Path) -> None:
     saved, lost, backup = tmp_path / "saved", tmp_path / "lost", tmp_path / "backup.db"
     backup.write_bytes(file_of(store_of([("put", b"k", b"v")])))
     with Machines(tmp_path, 1, start=False) as machines:

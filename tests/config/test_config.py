@@ -15,7 +15,7 @@ def load(*argv: str, **environ: str) -> Config:
     return Config.load(argv, environ)
 
 
-def test_defaults_match_etcd() -> None:
+def test_server_config_defaults_match_etcd() -> None:
     config = load()
     assert config.name == "default"
     assert config.data_path == Path("default.etcd")
@@ -52,7 +52,7 @@ def test_flags_accept_every_go_syntax(argv: tuple[str, ...]) -> None:
         (("--pre-vote", "--name", "x"), True),
     ],
 )
-def test_a_bool_takes_its_value_with_an_equals_sign_only(argv: tuple[str, ...], expected: bool) -> None:
+def test_bool_flag_takes_a_value_only_after_an_equals_sign(argv: tuple[str, ...], expected: bool) -> None:
     assert load(*argv).pre_vote is expected
 
 
@@ -72,7 +72,7 @@ def test_flag_values_are_parsed_into_their_types() -> None:
     assert config.cors == ("a", "b")
 
 
-def test_url_lists_are_sorted_and_deduplicated() -> None:
+def test_url_list_flags_are_sorted_and_deduplicated() -> None:
     config = load(
         "--listen-client-urls=http://127.0.0.1:3, http://127.0.0.1:1,http://127.0.0.1:3",
         "--advertise-client-urls=http://h:1",
@@ -80,7 +80,7 @@ def test_url_lists_are_sorted_and_deduplicated() -> None:
     assert config.listen_client_urls == ("http://127.0.0.1:1", "http://127.0.0.1:3")
 
 
-def test_the_environment_is_read_in_both_spellings_and_ours_wins() -> None:
+def test_kvserver_environment_variable_overrides_the_legacy_prefix() -> None:
     assert load(ETCD_NAME="a").name == "a"
     assert load(KVSERVER_NAME="b").name == "b"
     config = load(ETCD_NAME="a", KVSERVER_NAME="b", ETCD_PRE_VOTE="false")
@@ -95,7 +95,7 @@ def test_join_variable_alone_is_ignored_with_a_warning(variable: str) -> None:
     assert load(ETCD_JOIN="127.0.0.1", ETCD_TOKEN_FILE="t").join == ("127.0.0.1",)
 
 
-def test_an_empty_variable_counts_as_unset() -> None:
+def test_empty_environment_variable_counts_as_unset() -> None:
     assert load(ETCD_NAME="", ETCD_SNAPSHOT_COUNT="").name == "default"
 
 
@@ -139,7 +139,7 @@ def test_a_configuration_file_replaces_flags_and_environment(tmp_path: Path) -> 
         ("!!python/object/apply:os.system [x]", "is not YAML"),
     ],
 )
-def test_a_bad_configuration_file_is_refused_by_name(tmp_path: Path, text: str, message: str) -> None:
+def test_invalid_config_file_is_rejected_with_its_name(tmp_path: Path, text: str, message: str) -> None:
     path = tmp_path / "bad.yaml"
     path.write_text(text)
     with pytest.raises(ConfigError, match=message) as caught:
@@ -247,11 +247,11 @@ def test_ignored_flags_are_accepted_with_a_warning() -> None:
     )
 
 
-def test_no_flag_is_both_known_and_ignored() -> None:
+def test_no_server_flag_is_listed_as_both_supported_and_ignored() -> None:
     assert not set(FLAGS) & set(IGNORED)
 
 
-def test_oversized_limits_cause_a_warning() -> None:
+def test_oversized_quota_or_request_limit_causes_a_warning() -> None:
     assert "more than the recommended maximum of 8 GiB" in load("--quota-backend-bytes", str(9 << 30)).notices[0]
     assert "10 MiB" in load("--max-request-bytes", str(11 << 20)).notices[0]
 
@@ -264,7 +264,7 @@ def test_ineffective_flags_warn_only_when_changed_from_the_default() -> None:
     assert load("--max-wals=5", "--unsafe-no-fsync=false").notices == ()
 
 
-def test_text_that_is_not_unicode_is_refused_but_in_paths() -> None:
+def test_non_utf8_flag_values_are_rejected_except_in_paths() -> None:
     with pytest.raises(ConfigError, match=r"--name='n.*udcff' is not UTF-8 text"):
         load("--name", "n\udcff")
     with pytest.raises(ConfigError, match="--initial-cluster-token"):
@@ -272,12 +272,12 @@ def test_text_that_is_not_unicode_is_refused_but_in_paths() -> None:
     assert load("--data-dir", "d\udcff").data_dir == "d\udcff"
 
 
-def test_a_request_size_that_the_log_cannot_take_is_refused() -> None:
+def test_max_request_bytes_above_32_mib_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"--max-request-bytes=33554433 is too large: at most 33554432"):
         load("--max-request-bytes", str((32 << 20) + 1))
 
 
-def test_name_sets_the_default_initial_cluster() -> None:
+def test_name_flag_sets_the_default_initial_cluster() -> None:
     assert load("--name", "n1").initial_members == {"n1": ("http://localhost:2380",)}
     config = load("--name", "n1", "--initial-cluster", "default=http://localhost:2380")
     assert config.initial_members == {"n1": ("http://localhost:2380",)}
@@ -351,7 +351,7 @@ def test_config_constructor_validates_like_the_command_line() -> None:
         config.name = "m"  # type: ignore[misc]
 
 
-def test_an_advertised_port_0_becomes_the_bound_one() -> None:
+def test_advertised_client_port_0_is_replaced_by_the_bound_port() -> None:
     config = Config(listen_client_urls=("http://127.0.0.1:0",), advertise_client_urls=("http://node:0", "http://x:5"))
     assert config.advertised_client_urls(("http://127.0.0.1:4711",)) == ("http://node:4711", "http://x:5")
 

@@ -34,13 +34,13 @@ def flags() -> dict[str, str]:
     return {**found, **MEANT_OTHERWISE}
 
 
-def test_a_command_line_with_every_default_of_etcd_starts(flags: dict[str, str]) -> None:
+def test_config_accepts_every_etcd_flag_with_its_default_value(flags: dict[str, str]) -> None:
     given = [f"--{name}={value}" for name, value in flags.items() if value]
     config = Config.load(given, {})
     assert config.heartbeat_interval == 100
 
 
-def test_no_flag_is_unknown(flags: dict[str, str]) -> None:
+def test_config_recognizes_every_upstream_flag(flags: dict[str, str]) -> None:
     refused = {}
     for name, default in flags.items():
         value = "true" if default in ("", "true", "false") and name not in MEANT_OTHERWISE else default
@@ -81,7 +81,7 @@ def test_zero_flag_value_has_its_documented_effect(flag: str, effect: object) ->
         ("--space-policy=etcd --feature-gates=LeaseCheckpoint=true,LeaseCheckpointPersist=true", True),
     ],
 )
-def test_lease_checkpoints_follow_their_flags_and_else_the_space_policy(flags: str, expected: bool) -> None:
+def test_lease_checkpointing_follows_its_flags_or_else_the_space_policy(flags: str, expected: bool) -> None:
     config = Config.load(flags.split(), {})
     assert config.checkpoints_leases is expected
     assert not any("ignored" in notice for notice in config.notices)
@@ -104,7 +104,7 @@ def test_feature_gates_set_the_matching_flags() -> None:
         ("InitialCorruptCheck=yes", "missing bool value for InitialCorruptCheck"),
     ],
 )
-def test_feature_gates_that_cannot_be_read_are_refused(gates: str, said: str) -> None:
+def test_malformed_feature_gates_are_rejected(gates: str, said: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(said)):
         Config.load([f"--feature-gates={gates}"], {})
 
@@ -147,7 +147,7 @@ tls-max-version: TLS1.3
 """The settings of the sample file that etcd comes with."""
 
 
-def test_a_file_with_the_settings_of_etcds_sample_is_read(tmp_path: Path) -> None:
+def test_config_loads_the_settings_of_etcds_sample_file(tmp_path: Path) -> None:
     path = tmp_path / "etcd.conf.yml"
     path.write_text(SAMPLE)
     config = Config.load([f"--config-file={path}"], {})

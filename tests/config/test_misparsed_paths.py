@@ -39,12 +39,12 @@ def test_yaml_text_settings_are_kept_verbatim(text: str) -> None:
         ("name", "~", "default"),
     ],
 )
-def test_yaml_non_text_settings_are_parsed(setting: str, text: str, value: object) -> None:
+def test_yaml_non_text_settings_are_parsed_into_their_types(setting: str, text: str, value: object) -> None:
     assert getattr(from_yaml(f"{setting}: {text}"), setting.replace("-", "_")) == value
 
 
 @pytest.mark.parametrize("line", ["snapshot-count: 1.5", "snapshot-count: 1e99", "grpc-keepalive-timeout: 5.0"])
-def test_invalid_numbers_are_not_coerced(line: str) -> None:
+def test_yaml_config_rejects_invalid_numbers(line: str) -> None:
     with pytest.raises(ConfigError, match="invalid value"):
         from_yaml(line)
 
@@ -57,7 +57,9 @@ def test_invalid_numbers_are_not_coerced(line: str) -> None:
         ("wal-dir: 3.10", "wal_path", "3.1", "3.10"),
     ],
 )
-def test_files_in_a_misread_place_are_used_until_they_are_moved(line: str, field: str, former: str, right: str) -> None:
+def test_previously_misparsed_path_is_used_until_its_files_are_moved(
+    line: str, field: str, former: str, right: str
+) -> None:
     Path(former, "member").mkdir(parents=True)
     config = from_yaml(line)
     assert getattr(config, field) == Path(former)
@@ -66,7 +68,7 @@ def test_files_in_a_misread_place_are_used_until_they_are_moved(line: str, field
     assert getattr(from_yaml(line), field) == Path(right)
 
 
-def test_previously_misread_name_is_corrected_with_a_warning() -> None:
+def test_previously_misparsed_yaml_name_is_corrected_with_a_warning() -> None:
     Path("data/member").mkdir(parents=True)
     config = from_yaml("name: 007\ndata-dir: data")
     assert (config.name, config.data_dir) == ("007", "data")
@@ -75,7 +77,7 @@ def test_previously_misread_name_is_corrected_with_a_warning() -> None:
 
 @pytest.mark.parametrize("quote", "\"'")
 @pytest.mark.parametrize("field", ["data_dir", "wal_dir", "backup_dir"])
-def test_quotation_marks_are_refused_unless_the_files_are_there(tmp_path: Path, field: str, quote: str) -> None:
+def test_quoted_path_variable_is_rejected_unless_data_exists_under_it(tmp_path: Path, field: str, quote: str) -> None:
     variable, meant = f"ETCD_{field.upper()}", tmp_path / "volume"
     quoted = f"{quote}{meant}{quote}"
     meant.mkdir()

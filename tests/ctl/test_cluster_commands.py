@@ -80,10 +80,10 @@ def twin(kind: Kind, tmp_path_factory: pytest.TempPathFactory) -> Twin:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("name", NAMES)
-def test_outputs_errors_and_exit_codes_are_those_on_etcd(twin: Twin, name: str) -> None:
+def test_cluster_commands_match_etcd_in_output_errors_and_exit_codes(twin: Twin, name: str) -> None:
     differences = [difference for step in SCRIPTS[name] if (difference := twin.difference(step))]
     assert not differences, "\n".join(differences)
 
 
-def test_scripts_cover_at_least_150_commands() -> None:
+def test_cluster_comparison_scripts_cover_at_least_150_commands() -> None:
     assert len({(step.arguments, step.stdin) for name in NAMES for step in SCRIPTS[name]}) >= 150

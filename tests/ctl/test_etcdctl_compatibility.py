@@ -484,12 +484,12 @@ def twin(twins: list[Twin], tmp_path_factory: pytest.TempPathFactory) -> Twin:
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_outputs_errors_and_exit_codes_are_those_of_etcdctl(twin: Twin, name: str) -> None:
+def test_kvctl_matches_etcdctl_in_output_errors_and_exit_codes(twin: Twin, name: str) -> None:
     differences = [difference for step in SCRIPTS[name] if (difference := twin.difference(step))]
     assert not differences, "\n".join(differences)
 
 
-def test_scripts_cover_at_least_120_commands() -> None:
+def test_kvctl_compatibility_scripts_cover_at_least_120_commands() -> None:
     assert sum(map(len, SCRIPTS.values())) >= 120
 
 
@@ -519,7 +519,7 @@ def test_alarms_are_shown_and_cleared_as_etcdctl_does(twin: Twin) -> None:
     assert not differences, "\n".join(differences)
 
 
-def test_a_snapshot_is_saved_as_by_etcdctl(twin: Twin) -> None:
+def test_kvctl_snapshot_save_behaves_like_etcdctl(twin: Twin) -> None:
     for name in ("saved/snapshot", "missing/snapshot"):
         for server in (twin.theirs, twin.ours):
             (server.directory / "saved").mkdir(exist_ok=True)

@@ -45,7 +45,7 @@ async def content(kv: Client, prefix: str = "") -> dict[str, bytes]:
 @pytest.mark.asyncio
 @pytest.mark.processes
 @pytest.mark.parametrize("way", ["to etcd", "from etcd"])
-async def test_mirror_copies_all_keys_and_follows_changes(way: str) -> None:
+async def test_make_mirror_copies_all_keys_and_follows_changes(way: str) -> None:
     etcd = GenuineEtcd(release=newest(), args=["--unsafe-no-fsync"])
     node = NodeProcess()
     source, destination = (node, etcd) if way == "to etcd" else (etcd, node)
@@ -82,7 +82,7 @@ async def test_mirror_copies_all_keys_and_follows_changes(way: str) -> None:
                 await eventually(is_equal)
 
 
-def test_conflicting_arguments_are_usage_errors() -> None:
+def test_make_mirror_rejects_conflicting_arguments_as_usage_errors() -> None:
     for arguments, text in (
         (["a", "b"], "make-mirror takes one destination argument"),
         (["a", "--dest-prefix=x", "--no-dest-prefix"], "`--dest-prefix` and `--no-dest-prefix` cannot be set"),
@@ -94,7 +94,7 @@ def test_conflicting_arguments_are_usage_errors() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.processes
-async def test_long_keys_count_towards_the_size_of_a_request() -> None:
+async def test_make_mirror_counts_long_keys_towards_the_request_size() -> None:
     with NodeProcess() as node:
         async with Client(node.endpoint, timeout=30) as kv:
             await asyncio.gather(*(kv.put(f"app/{number:020000}", "") for number in range(100)))
@@ -110,7 +110,7 @@ async def test_long_keys_count_towards_the_size_of_a_request() -> None:
 
 
 @pytest.mark.processes
-def test_busy_destination_is_retried_and_full_destination_is_fatal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_make_mirror_retries_a_busy_destination_and_fails_on_a_full_one(monkeypatch: pytest.MonkeyPatch) -> None:
     refusals = [TooManyRequestsError(), TooManyRequestsError(), NoSpaceError()]
 
     async def refuse(self: Client, **operations: object) -> None:

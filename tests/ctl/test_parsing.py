@@ -38,7 +38,7 @@ def commands(command: Command) -> list[Command]:
 
 
 @pytest.mark.parametrize("value", [b"", b"plain", b'q"\\', b"\x00\x7f\xff\xfe", "ünï\u200b\U0001f600".encode(), b"\n"])
-def test_quote_round_trips(value: bytes) -> None:
+def test_go_string_quoting_round_trips(value: bytes) -> None:
     assert unquote(quote(value).encode()) == value
 
 
@@ -69,11 +69,11 @@ def test_parse_duration_rejects_invalid_syntax(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["1h2m3.5s", "1.5ms", "999ns", "2µs", "0s", "-3s"])
-def test_duration_round_trips(text: str) -> None:
+def test_go_duration_round_trips_through_parse_and_format(text: str) -> None:
     assert gotext.format_duration(gotext.parse_duration(text)) == text
 
 
-def test_words_are_split_at_spaces_outside_quotes() -> None:
+def test_split_words_splits_at_spaces_outside_quotes() -> None:
     assert split_words(b"put 'single q' \"dou\\tble\" plain --flag=x") == [
         b"put",
         b"single q",
@@ -83,7 +83,7 @@ def test_words_are_split_at_spaces_outside_quotes() -> None:
     ]
 
 
-def test_words_with_unknown_escapes_are_rejected() -> None:
+def test_split_words_rejects_unknown_escapes() -> None:
     with pytest.raises(CommandError):
         split_words(b'put "\\q"')
 
@@ -95,22 +95,22 @@ def test_scan_comparison_parses_partial_input(text: bytes, found: int) -> None:
     assert scan_comparison(text)[0] == found
 
 
-def test_a_lease_is_compared_in_hex() -> None:
+def test_txn_lease_comparison_parses_the_id_as_hex() -> None:
     assert parse_compare(b'lease("k") = "1f"').lease == 31
 
 
-def test_operations_take_the_flags_of_their_commands() -> None:
+def test_txn_operations_accept_the_flags_of_their_commands() -> None:
     operation = parse_operation(b"get --prefix k --limit 3 --order=DESCEND", pytest.fail).request_range
     assert (operation.key, operation.range_end, operation.limit, operation.sort_order) == (b"k", b"l", 3, 2)
 
 
-def test_unambiguous_prefix_selects_a_command() -> None:
+def test_kvctl_selects_a_command_by_an_unambiguous_prefix() -> None:
     root = build()
     assert root.find(["--endpoints", "get", "lea", "gra", "5"])[0].path == "kvctl lease grant"
     assert root.find(["-w", "json", "get", "a"]) == (root.children[0], ["-w", "json", "a"])
 
 
-def test_arguments_after_two_dashes_are_no_flags() -> None:
+def test_kvctl_treats_arguments_after_two_dashes_as_positional() -> None:
     command, rest = build().find(["put", "--prev-kv", "--", "-k", "--v"])
     flags = command.flag_set()
     assert flags.parse(rest) == ["-k", "--v"]
@@ -135,21 +135,21 @@ def test_invalid_flags_raise_flag_error(arguments: list[str], text: str) -> None
     assert str(caught.value) == text
 
 
-def test_error_is_printed_before_the_usage() -> None:
+def test_kvctl_prints_a_flag_error_before_the_usage() -> None:
     screen = io.BytesIO()
     assert main(["get", "a", "--nope"], io.BytesIO(), screen, screen, {}) == 1
     first, second, *_ = screen.getvalue().decode().splitlines()
     assert (first, second) == ("Error: unknown flag: --nope", "Usage:")
 
 
-def test_every_command_can_be_loaded() -> None:
+def test_every_kvctl_command_has_an_importable_handler() -> None:
     for command in commands(build()):
         if command.run:
             module, _, function = command.run.partition(":")
             assert callable(getattr(importlib.import_module(module), function))
 
 
-def test_every_command_has_help() -> None:
+def test_every_kvctl_command_has_help() -> None:
     for command in commands(build()):
         code, out, err = run(*command.path.split()[1:], "--help")
         assert (code, err) == (0, "")
@@ -157,27 +157,27 @@ def test_every_command_has_help() -> None:
         assert f"  {command.path} " in out
 
 
-def test_version_prints_compatibility_api_and_own_versions() -> None:
+def test_kvctl_version_prints_compatibility_api_and_own_versions() -> None:
     code, out, _ = run("version")
     assert code == 0
     assert out.startswith("etcdctl version: 3.7.4\nAPI version: 3.7\nkvctl version: ")
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_completion_scripts_name_the_commands(shell: str) -> None:
+def test_kvctl_completion_scripts_include_subcommands(shell: str) -> None:
     code, out, _ = run("completion", shell)
     assert code == 0
     assert "keep-alive" in out
 
 
-def test_the_bash_completion_completes() -> None:
+def test_kvctl_bash_completion_completes_a_subcommand() -> None:
     script = run("completion", "bash")[1]
     script += '\nCOMP_WORDS=(kvctl lease gr); COMP_CWORD=2; _kvctl; echo "${COMPREPLY[@]}"\n'
     done = subprocess.run(["bash", "-c", script], capture_output=True, check=True)
     assert done.stdout == b"grant\n"
 
 
-def test_completion_of_an_unknown_shell_is_rejected() -> None:
+def test_kvctl_completion_rejects_an_unknown_shell() -> None:
     assert run("completion", "csh")[0] == 128
 
 
@@ -203,17 +203,17 @@ def test_conflicting_etcdctl_variable_and_flag_are_rejected() -> None:
         ("noport", None, False),
     ],
 )
-def test_target_parses_address_and_scheme(text: str, address: object, secure: bool) -> None:
+def test_kvctl_target_parses_address_and_scheme(text: str, address: object, secure: bool) -> None:
     target = Target(text, False)
     assert (target.address, target.secure) == (address, secure)
 
 
-def test_non_etcd_errors_include_the_grpc_code() -> None:
+def test_call_error_text_includes_the_grpc_code_for_non_etcd_errors() -> None:
     assert str(CallError(13, "boom")) == "rpc error: code = Internal desc = boom"
     assert str(CallError(5, "etcdserver: requested lease not found")) == "etcdserver: requested lease not found"
 
 
-def test_startup_imports_neither_event_loop_nor_tls() -> None:
+def test_kvctl_startup_imports_neither_asyncio_nor_ssl() -> None:
     """What a command imports is what it costs: these are the expensive ones."""
     code = "import sys, recipes.ctl.etcdctl.get, recipes.ctl.core.printers.simple; "
     code += "print(sorted({'asyncio', 'ssl'} & set(sys.modules)))"
@@ -221,14 +221,14 @@ def test_startup_imports_neither_event_loop_nor_tls() -> None:
     assert done.stdout == b"[]\n"
 
 
-def test_output_into_a_closed_pipe_ends_quietly() -> None:
+def test_kvctl_exits_quietly_when_its_output_pipe_closes() -> None:
     command = f"{sys.executable} -m recipes.ctl help | true"
     done = subprocess.run(["bash", "-c", command], capture_output=True, env=CLEAN_ENVIRON, check=True)
     assert done.stderr == b""
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
-def test_lists_escape_names_always_and_keys_on_a_terminal(is_terminal: bool) -> None:
+def test_kvctl_lists_escape_names_always_and_keys_only_on_a_terminal(is_terminal: bool) -> None:
     out = io.BytesIO()
     out.isatty = lambda: is_terminal
     printer, name, key = SimplePrinter(out, False), "a\x1b", b"k\x07"
@@ -243,6 +243,6 @@ def test_lists_escape_names_always_and_keys_on_a_terminal(is_terminal: bool) -> 
     assert out.getvalue().count(rb"k\x07" if is_terminal else key) == 3
 
 
-def test_an_argument_that_must_be_utf8_is_rejected_without_echo() -> None:
+def test_kvctl_rejects_a_non_utf8_credential_without_echoing_it() -> None:
     code, _, error = run("user", "add", "ada:secret\udcff", "--endpoints", NOBODY)
     assert (code, "not UTF-8" in error, "secret" in error) == (128, True, False)

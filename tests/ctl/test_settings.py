@@ -180,14 +180,14 @@ def intercepted(files: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
-def test_every_global_flag_is_covered() -> None:
+def test_every_global_kvctl_flag_is_covered_by_the_settings_tests() -> None:
     covered = {word[2:].partition("=")[0] for words in (*EXPECTED, *SECURE) for word in words.split()}
     assert covered | OTHER_FLAGS == {flag.name for flag in GLOBAL_FLAGS}
 
 
 @pytest.mark.usefixtures("intercepted")
 @pytest.mark.parametrize("command", COMMANDS)
-def test_flags_and_variables_reach_the_client(command: str) -> None:
+def test_kvctl_connection_flags_and_variables_reach_the_client(command: str) -> None:
     for table in (EXPECTED, SECURE):
         flags = [*" ".join(table).split(), "--command-timeout=12s"]
         expected = {name: value for settings in table.values() for name, value in settings.items()}
@@ -205,7 +205,7 @@ def test_flags_and_variables_reach_the_client(command: str) -> None:
     assert (code, "discovery by DNS is not supported" in output) == (1, True)
 
 
-def test_a_console_user_does_not_inherit_the_token(intercepted: None) -> None:
+def test_console_user_connection_does_not_inherit_the_base_token(intercepted: None) -> None:
     base = ChannelConfig((SocketFile("localhost", 0, path="kv.sock"),), token=b"root")
     connection = Connection(("unix://kv.sock",), base=base)
     tokens = []
@@ -218,7 +218,7 @@ def test_a_console_user_does_not_inherit_the_token(intercepted: None) -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no Unix sockets")
-def test_commands_work_over_a_unix_socket_with_a_token_and_size_limits() -> None:
+def test_kvctl_works_over_a_unix_socket_with_a_token_and_size_limits() -> None:
     with tempfile.TemporaryDirectory() as directory:  # the path of a socket must be short
         node = NodeProcess()
         node.args.append(f"--listen-client-urls={node.client_url},unix://{directory}/kv.sock")

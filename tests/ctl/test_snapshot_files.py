@@ -36,7 +36,7 @@ def snapshot(tmp_path: Path) -> Path:
 @pytest.mark.skipif(newest() is OLD, reason="etcdutl 3.5 has other columns, and no hashkv")
 @pytest.mark.parametrize("output", ["simple", "json", "fields", "table", "protobuf", "other"])
 @pytest.mark.parametrize(("ours", "theirs"), [("status", "snapshot status"), ("hashkv", "hashkv")])
-def test_files_are_described_as_by_etcdutl(snapshot: Path, output: str, ours: str, theirs: str) -> None:
+def test_kvctl_snapshot_describes_files_like_etcdutl(snapshot: Path, output: str, ours: str, theirs: str) -> None:
     copy = snapshot.with_name("copy.db")
     shutil.copy(snapshot, copy)  # etcdutl hashkv writes to the file
     command = [newest().etcdutl, *theirs.split(), str(copy), "-w", output]
@@ -45,7 +45,7 @@ def test_files_are_described_as_by_etcdutl(snapshot: Path, output: str, ours: st
     assert kvctl("snapshot", ours, str(snapshot), "-w", output) == (done.returncode, done.stdout, errors)
 
 
-def test_a_revision_can_be_hashed(snapshot: Path) -> None:
+def test_snapshot_hashkv_hashes_a_given_revision_unless_compacted(snapshot: Path) -> None:
     code, hashed, _ = kvctl("snapshot", "hashkv", str(snapshot), "--rev", "1700")
     assert code == 0
     assert hashed.endswith(", 1700, 1500\n")
@@ -53,7 +53,7 @@ def test_a_revision_can_be_hashed(snapshot: Path) -> None:
     assert (code, errors) == (1, "Error: etcdserver: mvcc: required revision has been compacted\n")
 
 
-def test_restore_reports_the_data_dir_and_refuses_to_overwrite_it(snapshot: Path, tmp_path: Path) -> None:
+def test_snapshot_restore_reports_the_data_dir_and_refuses_to_overwrite_it(snapshot: Path, tmp_path: Path) -> None:
     made = tmp_path / "made"
     code, output, errors = kvctl("snapshot", "restore", str(snapshot), f"--data-dir={made}")
     assert (code, output) == (0, "")
@@ -73,7 +73,7 @@ def test_restore_reports_the_data_dir_and_refuses_to_overwrite_it(snapshot: Path
         ("absent.db --initial-cluster=a", 1, "--initial-cluster=a: expected name=url pairs separated by commas"),
     ],
 )
-def test_failed_restore_creates_no_data_dir(tmp_path: Path, arguments: str, code: int, error: str) -> None:
+def test_failed_snapshot_restore_creates_no_data_dir(tmp_path: Path, arguments: str, code: int, error: str) -> None:
     made = tmp_path / "made"
     found, _, errors = kvctl("snapshot", "restore", *arguments.split(), f"--data-dir={made}")
     assert found == code

@@ -14,7 +14,7 @@ from tests.support.etcd import newest
 
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", ["kvserver", "etcd"])
-def test_save_prefers_a_healthy_member_and_falls_back_to_an_unhealthy_one(kind: str, tmp_path: Path) -> None:
+def test_snapshot_save_prefers_a_healthy_member_and_falls_back_to_an_unhealthy_one(kind: str, tmp_path: Path) -> None:
     with ClusterProcesses(OURS if kind == "kvserver" else (str(newest().etcd),), 3, directory=tmp_path) as cluster:
         first, second, third = (cluster[name] for name in ("m1", "m2", "m3"))
 

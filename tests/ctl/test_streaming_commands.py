@@ -138,7 +138,7 @@ def test_watch_resumes_after_a_restart_of_the_server(tmp_path_factory: pytest.Te
 
 @pytest.mark.parametrize("program", PROGRAMS)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_lock_is_held_until_a_signal(server: Server, program: str, number: signal.Signals) -> None:
+def test_lock_command_holds_the_lock_until_a_signal(server: Server, program: str, number: signal.Signals) -> None:
     running = server.run(program, "lock", "held")
     key, value = running.lines(2)
     assert key.startswith("held/")
@@ -190,7 +190,7 @@ def contenders(server: Server, name: str, count: int) -> None:
 
 
 @pytest.mark.parametrize(("holder", "waiter"), PAIRS)
-def test_locks_exclude_each_other(server: Server, holder: str, waiter: str) -> None:
+def test_lock_command_waits_until_the_holder_releases(server: Server, holder: str, waiter: str) -> None:
     name = f"contended-{holder}-{waiter}"
     first = server.run(holder, "lock", name)
     first_key = first.lines(2)[0]
@@ -216,7 +216,7 @@ def test_waiting_for_a_lock_can_be_interrupted(server: Server) -> None:
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_lock_ends_when_its_session_does(server: Server, program: str) -> None:
+def test_lock_command_fails_when_its_session_expires(server: Server, program: str) -> None:
     running = server.run(program, "lock", "lost", "--ttl=2")
     lease = running.lines(2)[0].partition("/")[2]
     assert server.kvctl(["lease", "revoke", lease]).code == 0
@@ -224,13 +224,13 @@ def test_lock_ends_when_its_session_does(server: Server, program: str) -> None:
     assert (outcome.code, outcome.stderr) == (1, b"Error: session expired\n")
 
 
-def test_a_lock_outlives_its_ttl_while_it_is_held(server: Server) -> None:
+def test_lock_command_renews_its_lease_beyond_the_ttl(server: Server) -> None:
     outcome = server.run("kvctl", "lock", "long", "--ttl=4", "--", "sleep", "5").end()
     assert (outcome.code, outcome.stderr) == (0, b"")
 
 
 @pytest.mark.parametrize("how", ["revoked", "deleted"])
-def test_stop_on_loss_ends_the_program(server: Server, how: str) -> None:
+def test_lock_with_stop_on_loss_stops_its_program_when_the_lock_is_lost(server: Server, how: str) -> None:
     script = 'echo "$ETCD_LOCK_KEY"; exec sleep 30'
     running = server.run("kvctl", "lock", "beat", "--stop-on-loss", "--", "sh", "-c", script)
     (key,) = running.lines(1)
@@ -249,7 +249,9 @@ def test_lock_runs_its_program_to_the_end(server: Server, words: list[str]) -> N
 
 
 @pytest.mark.parametrize(("leader", "follower"), PAIRS)
-def test_leadership_passes_to_the_next_candidate_and_is_observed(server: Server, leader: str, follower: str) -> None:
+def test_elect_passes_leadership_to_the_next_candidate_and_notifies_listeners(
+    server: Server, leader: str, follower: str
+) -> None:
     name = f"election-{leader}-{follower}"
     observers = [server.run(program, "elect", name, "-l") for program in PROGRAMS]
     first = server.run(leader, "elect", name, "first")
@@ -271,7 +273,7 @@ def test_leadership_passes_to_the_next_candidate_and_is_observed(server: Server,
     assert server.kvctl(["get", f"{name}/", "--prefix"]).stdout == b""
 
 
-def test_data_below_the_name_neither_holds_nor_leads(server: Server) -> None:
+def test_lock_and_elect_ignore_data_keys_under_their_name(server: Server) -> None:
     server.kvctl(["put", "orders/status", "paid"])
     assert server.kvctl(["lock", "orders", "--try", "--", "true"]).code == 0
     early = server.run("kvctl", "elect", "orders", "-l")
@@ -321,7 +323,7 @@ def renewed(server: Server, lease: str) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_keep_alive_renews_until_the_lease_is_gone(server: Server, program: str) -> None:
+def test_lease_keep_alive_renews_until_the_lease_is_revoked(server: Server, program: str) -> None:
     lease = server.kvctl(["lease", "grant", "2"]).stdout.decode().split()[1]
     with renewed(server, lease):  # the program may need longer than the TTL to start
         running = server.run(program, "lease", "keep-alive", lease)

@@ -81,7 +81,7 @@ async def proxy(node: NodeProcess) -> AsyncIterator[Proxy]:
 
 
 @pytest.mark.parametrize("words", [("watch", "--prefix"), ("lock",)])
-async def test_command_keeps_waiting_after_stream_resets(
+async def test_waiting_kvctl_command_survives_stream_resets_by_a_proxy(
     node: NodeProcess, proxy: Proxy, words: tuple[str, ...]
 ) -> None:
     name = words[0]

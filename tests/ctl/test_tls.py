@@ -18,7 +18,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     server.stop()
 
 
-def test_commands_work_over_tls(server: Server) -> None:
+def test_kvctl_commands_work_over_tls(server: Server) -> None:
     assert server.kvctl(["put", "k", "v" * 100_000, *INSECURE]).stdout == b"OK\n"
     assert server.kvctl(["get", "k", "--print-value-only", *INSECURE]).stdout == b"v" * 100_000 + b"\n"
     assert server.kvctl(["endpoint", "health", *INSECURE]).code == 0
@@ -32,7 +32,7 @@ def test_watch_works_over_tls(server: Server) -> None:
     running.interrupt()
 
 
-def test_untrusted_certificate_is_rejected(server: Server) -> None:
+def test_kvctl_rejects_an_untrusted_server_certificate(server: Server) -> None:
     outcome = server.kvctl(["get", "k", "--insecure-transport=false", "--command-timeout=300ms"])
     assert (outcome.code, outcome.stdout) == (1, b"")
     assert outcome.stderr.endswith(b"Error: context deadline exceeded\n")

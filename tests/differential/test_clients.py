@@ -265,6 +265,8 @@ SCENARIOS = [GATEWAY, NATIVE]
 
 
 @pytest.mark.parametrize(("scenario", "step"), cases(SCENARIOS))
-def test_python_client_results_match(pair: Pair, scenario: Scenario, step: Step) -> None:
+def test_third_party_python_clients_get_the_same_results_from_both_servers(
+    pair: Pair, scenario: Scenario, step: Step
+) -> None:
     ours, genuine = pair.run(scenario)[step.name]
     assert ours == genuine

@@ -472,10 +472,12 @@ SCENARIOS = [PUT_GET, RANGES, DELETES, TXNS, WATCHES, LEASES, COMPACTIONS, LOCKS
 
 
 @pytest.mark.parametrize(("scenario", "step"), cases(SCENARIOS))
-def test_etcdctl(pair: Pair, scenario: Scenario, step: Step) -> None:
+def test_etcdctl_gets_the_same_output_from_kvserver_and_the_genuine_server(
+    pair: Pair, scenario: Scenario, step: Step
+) -> None:
     ours, genuine = pair.run(scenario)[step.name]
     assert ours == genuine
 
 
-def test_scenarios_have_at_least_200_steps() -> None:
+def test_differential_scenarios_have_at_least_200_steps() -> None:
     assert sum(len(scenario.steps) for scenario in SCENARIOS) >= 200

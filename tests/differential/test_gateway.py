@@ -304,6 +304,6 @@ SCENARIOS = [KV, REST]
 
 
 @pytest.mark.parametrize(("scenario", "step"), cases(SCENARIOS))
-def test_gateway_responses_match(pair: Pair, scenario: Scenario, step: Step) -> None:
+def test_json_gateway_responses_match_the_genuine_server(pair: Pair, scenario: Scenario, step: Step) -> None:
     ours, genuine = pair.run(scenario)[step.name]
     assert ours == genuine

@@ -678,6 +678,6 @@ SCENARIOS = [RANGES, WRITES, TXNS, WATCHES, LEASES, LOCKS, SERVER]
 
 
 @pytest.mark.parametrize(("scenario", "step"), cases(SCENARIOS))
-def test_grpc_responses_match(pair: Pair, scenario: Scenario, step: Step) -> None:
+def test_grpc_responses_match_the_genuine_server(pair: Pair, scenario: Scenario, step: Step) -> None:
     ours, genuine = pair.run(scenario)[step.name]
     assert ours == genuine

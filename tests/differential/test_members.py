@@ -193,7 +193,7 @@ REMOVAL: list[Step] = [
 
 
 @pytest.mark.processes
-def test_command_output_matches_on_three_members() -> None:
+def test_command_output_on_three_members_matches_the_genuine_cluster() -> None:
     if newest() == OLD:
         pytest.skip("the rules for changes of members are those of a newer etcd, which Go builds")
     etcd = (newest().etcd, "--log-level=info")

@@ -329,11 +329,11 @@ def guarded(genuine: ServerProcess, ours: ServerProcess) -> Iterator[tuple[Pair,
         both.close()
 
 
-def test_every_rpc_is_tried() -> None:
+def test_permission_matrix_covers_or_explicitly_skips_every_rpc() -> None:
     assert {name for name, _, _ in REQUESTS} | UNTRIED.keys() == METHODS.keys()
 
 
-def test_every_rpc_has_a_row() -> None:
+def test_every_rpc_has_an_authorization_policy() -> None:
     paths = {f"/{method.containing_service.full_name}/{method.name}".encode() for method in METHODS.values()}
     assert POLICIES.keys() - paths == {
         b"/grpc.health.v1.Health/Check",

@@ -304,19 +304,19 @@ def guarded() -> Iterator[Pair]:
 
 @pytest.mark.processes
 @pytest.mark.parametrize(("scenario", "step"), cases([GUARDED]))
-def test_results_match_with_auth_enabled(guarded: Pair, scenario: Scenario, step: Step) -> None:
+def test_results_with_auth_enabled_match_the_genuine_server(guarded: Pair, scenario: Scenario, step: Step) -> None:
     ours, genuine = guarded.run(scenario)[step.name]
     assert ours == genuine
 
 
 @pytest.mark.parametrize(("scenario", "step"), cases([MANAGING, CALLS, GATEWAY]))
-def test_user_management_results_match(pair: Pair, scenario: Scenario, step: Step) -> None:
+def test_user_management_results_match_the_genuine_server(pair: Pair, scenario: Scenario, step: Step) -> None:
     ours, genuine = pair.run(scenario)[step.name]
     assert ours == genuine
 
 
 @pytest.mark.processes
-def test_signed_tokens_of_each_server_count_on_the_other(tmp_path: Path) -> None:
+def test_kvserver_and_the_genuine_server_accept_each_others_jwts(tmp_path: Path) -> None:
     private, _ = keys(tmp_path, "ES256")
     flags = ["--bcrypt-cost=4", f"--auth-token=jwt,priv-key={private},sign-method=ES256,ttl=1m"]
     with GenuineEtcd(release=newest(), args=flags) as genuine, NodeProcess(args=flags) as ours:

@@ -69,7 +69,7 @@ STEPS: list[Step] = [
 
 
 @pytest.mark.processes
-def test_user_management_matches_on_every_member() -> None:
+def test_user_management_matches_the_genuine_cluster_on_every_member() -> None:
     quick = ["--bcrypt-cost=4"]
     with (
         ClusterProcesses(OURS, args=quick) as ours,

@@ -55,7 +55,7 @@ def kvctl(data_dir: Path, *arguments: str) -> tuple[int, str]:
 
 
 @pytest.mark.asyncio
-async def test_async_client(shared: Path) -> None:
+async def test_async_client_reads_keys_and_status_from_an_embedded_server(shared: Path) -> None:
     async with Client(f"embedded:{shared}", timeout=60) as kv:
         assert (await kv.get("greeting")).text == "hello"
         assert (await kv.maintenance.status(str(kv.connected_to))).revision > 1
@@ -64,7 +64,7 @@ async def test_async_client(shared: Path) -> None:
 
 
 @pytest.mark.asyncio
-async def test_service_runs_a_task(shared: Path) -> None:
+async def test_service_runs_a_task_on_an_embedded_server(shared: Path) -> None:
     svc = Service("shop", endpoints=f"embedded:{shared}")
     received: asyncio.Queue[int] = asyncio.Queue()
 
@@ -78,7 +78,7 @@ async def test_service_runs_a_task(shared: Path) -> None:
 
 
 @linux_only
-def test_busy_blocking_client_opens_a_direct_connection(shared: Path) -> None:
+def test_busy_blocking_client_opens_a_direct_connection_to_an_embedded_server(shared: Path) -> None:
     with sync.Client(f"embedded:{shared}", timeout=60) as kv:
         direct = kv._inner._channel._direct
 
@@ -101,14 +101,14 @@ def test_busy_blocking_client_opens_a_direct_connection(shared: Path) -> None:
         ("defrag --cluster", "Finished"),
     ],
 )
-def test_kvctl(shared: Path, arguments: str, expected: str) -> None:
+def test_kvctl_commands_succeed_on_an_embedded_server(shared: Path, arguments: str, expected: str) -> None:
     code, output = kvctl(shared, *arguments.split())
     assert code == 0, output
     assert expected in output
 
 
 @pytest.mark.asyncio
-async def test_console_reads_the_release(shared: Path) -> None:
+async def test_console_monitor_reads_the_version_of_an_embedded_server(shared: Path) -> None:
     monitor = Monitor(Connection((f"embedded:{shared}",), timeout=60))
     await monitor.start()
 
@@ -122,36 +122,36 @@ async def test_console_reads_the_release(shared: Path) -> None:
         await monitor.close()
 
 
-def test_http_is_served_too(shared: Path) -> None:
+def test_embedded_server_serves_http_health_checks(shared: Path) -> None:
     with connect(str(shared)) as sock:
         sock.settimeout(60)
         sock.sendall(b"GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n")
         assert sock.recv(4096).startswith(b"HTTP/1.1 200")
 
 
-def test_second_member_is_rejected(shared: Path) -> None:
+def test_embedded_server_rejects_adding_a_second_member(shared: Path) -> None:
     with sync.Client(f"embedded:{shared}", timeout=60) as kv, pytest.raises(ClientError, match="cannot have other"):
         kv.cluster.add_member(["http://127.0.0.1:1"])
 
 
-def test_start_logs_the_absolute_path(shared: Path) -> None:
+def test_embedded_server_logs_its_absolute_data_path_at_startup(shared: Path) -> None:
     assert str(shared).replace("\\", "\\\\") in log_of(shared)
 
 
 @needs_file_modes
-def test_directories_are_private(shared: Path) -> None:
+def test_embedded_server_directories_have_mode_0700(shared: Path) -> None:
     assert [stat.S_IMODE(path.stat().st_mode) for path in (shared, shared / "embedded")] == [0o700, 0o700]
 
 
 @needs_file_modes
-def test_running_server_makes_its_folder_private_again(shared: Path) -> None:
+def test_embedded_server_resets_its_directory_to_mode_0700(shared: Path) -> None:
     folder = shared / "embedded"
     folder.chmod(0o777)
     until(lambda: stat.S_IMODE(folder.stat().st_mode) == 0o700)
 
 
 @linux_only
-def test_server_inherits_nothing_and_listens_on_no_port(shared: Path) -> None:
+def test_embedded_server_inherits_no_descriptors_and_opens_no_tcp_port(shared: Path) -> None:
     pid = server_pid(shared)
 
     def open_files(process: int) -> set[str]:
@@ -164,7 +164,7 @@ def test_server_inherits_nothing_and_listens_on_no_port(shared: Path) -> None:
     assert os.getsid(pid) != os.getsid(0)
 
 
-def test_large_log_is_rotated(shared: Path) -> None:
+def test_embedded_server_rotates_a_large_log(shared: Path) -> None:
     log = Path(EmbeddedFiles(str(shared)).log)
     start = log.read_bytes()
     with log.open("ab") as file:

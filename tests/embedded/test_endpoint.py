@@ -22,7 +22,9 @@ def endpoint_of(client: Client) -> str:
 
 
 @pytest.mark.parametrize("name", ["data", "my data", "a,b", "é #1?"])
-def test_relative_path_is_resolved_at_construction(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relative_embedded_path_is_resolved_when_the_client_is_created(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("KVCTL_ENDPOINTS", f"embedded:{name}")
     clients = [Client(f"embedded:{name}"), Client([f"embedded:./{name}"]), Client.from_env()]
@@ -37,7 +39,9 @@ def test_relative_path_is_resolved_at_construction(name: str, tmp_path: Path, mo
 
 
 @not_on_windows("needs a privilege for symbolic links")
-def test_symlink_and_home_are_resolved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_embedded_endpoint_resolves_symlinks_and_the_home_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "current").symlink_to("release-1")
     assert split_endpoints("embedded:~/current/data") == [f"embedded:{tmp_path.resolve()}/release-1/data"]
@@ -54,7 +58,7 @@ def test_symlink_and_home_are_resolved(tmp_path: Path, monkeypatch: pytest.Monke
         ("embedded:a,embedded:b", "must be the only one"),
     ],
 )
-def test_invalid_endpoints_are_rejected(endpoints: str | list[str], error: str) -> None:
+def test_client_rejects_invalid_embedded_endpoints(endpoints: str | list[str], error: str) -> None:
     with pytest.raises(ValueError, match=error):
         Client(endpoints)
 
@@ -66,7 +70,7 @@ def test_member_list_cannot_select_an_embedded_endpoint() -> None:
 
 @pytest.mark.asyncio
 @not_on_windows("runs these tests on a loop without add_reader")
-async def test_listener_admits_only_connections_with_the_credential() -> None:
+async def test_embedded_listener_admits_only_connections_with_the_credential() -> None:
     credential = os.urandom(32)
     request = b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n"
     admitted: list[socket.socket] = []

@@ -36,7 +36,7 @@ def put_leased(kv: Client, key: str, ttl: int) -> int:
     return lease
 
 
-def test_leases_age_between_two_servers(data_dir: Path) -> None:
+def test_leases_keep_aging_while_the_embedded_server_is_stopped(data_dir: Path) -> None:
     with client(data_dir) as kv:
         put_leased(kv, "short", HOUR)
         long = put_leased(kv, "long", 3 * HOUR)
@@ -47,7 +47,7 @@ def test_leases_age_between_two_servers(data_dir: Path) -> None:
         until(lambda: kv.get("short") is None)
 
 
-def test_outdated_and_incomplete_deadlines_are_ignored(data_dir: Path) -> None:
+def test_embedded_server_ignores_an_outdated_or_truncated_lease_deadline_file(data_dir: Path) -> None:
     with client(data_dir) as kv:
         lease = put_leased(kv, "key", HOUR)
     outdated = deadlines_after(2 * HOUR, data_dir)

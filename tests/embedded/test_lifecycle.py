@@ -40,7 +40,7 @@ def wait_for_exit(data_dir: Path) -> None:
     until(lambda: not is_running(data_dir), lambda: f"the server is still running:\n{log_of(data_dir)}")
 
 
-def test_next_call_restarts_a_killed_server_and_the_lock_survives(data_dir: Path) -> None:
+def test_next_call_restarts_a_killed_embedded_server_and_the_lock_survives(data_dir: Path) -> None:
     with client(data_dir) as kv, Lock(kv, "lock", ttl=300) as held:
         kv.put("key", "value")
         kill_server(data_dir)
@@ -51,7 +51,7 @@ def test_next_call_restarts_a_killed_server_and_the_lock_survives(data_dir: Path
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("short_idle")
-def test_server_outlives_its_starter_and_exits_after_the_last_user(data_dir: Path) -> None:
+def test_embedded_server_outlives_its_starter_and_exits_after_the_last_user(data_dir: Path) -> None:
     command = programs.command("hold", data_dir)
     with (
         subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as starter,
@@ -70,7 +70,7 @@ def test_server_outlives_its_starter_and_exits_after_the_last_user(data_dir: Pat
 @pytest.mark.slow
 @needs_fork
 @pytest.mark.usefixtures("short_idle")
-def test_twelve_processes_count_exactly_while_the_server_is_killed(data_dir: Path) -> None:
+def test_twelve_processes_lose_no_increment_when_the_embedded_server_is_killed(data_dir: Path) -> None:
     with Census(data_dir) as census:
         run(*programs.command("count", data_dir))
         assert start_count(data_dir) == 1 + len(programs.KILL_AT_COUNTS)
@@ -82,7 +82,7 @@ def test_twelve_processes_count_exactly_while_the_server_is_killed(data_dir: Pat
 
 @pytest.mark.slow
 @needs_signals
-def test_after_sigterm_the_server_exits_without_its_idle_time(data_dir: Path) -> None:
+def test_embedded_server_skips_its_idle_timeout_after_sigterm(data_dir: Path) -> None:
     with client(data_dir) as kv:
         kv.put("key", "value")
         os.kill(server_pid(data_dir), signal.SIGTERM)
@@ -92,7 +92,7 @@ def test_after_sigterm_the_server_exits_without_its_idle_time(data_dir: Path) ->
 
 @pytest.mark.slow
 @not_on_windows("cannot move a directory that is in use")
-def test_clients_of_a_replaced_directory_move_to_its_new_server(data_dir: Path) -> None:
+def test_embedded_clients_move_to_a_new_server_when_the_directory_is_replaced(data_dir: Path) -> None:
     with client(data_dir) as old, client(data_dir) as new:
         old.put("old", "1")
         data_dir.rename(data_dir.with_name("moved"))
@@ -103,7 +103,7 @@ def test_clients_of_a_replaced_directory_move_to_its_new_server(data_dir: Path) 
 
 @pytest.mark.slow
 @not_on_windows("cannot move a directory that is in use")
-def test_server_stops_writing_to_a_removed_member_directory(data_dir: Path) -> None:
+def test_embedded_server_stops_serving_a_removed_member_directory(data_dir: Path) -> None:
     with client(data_dir) as kv:
         kv.put("old", "1")
         (data_dir / "member").rename(data_dir.with_name("moved"))
@@ -112,13 +112,13 @@ def test_server_stops_writing_to_a_removed_member_directory(data_dir: Path) -> N
 
 @pytest.mark.slow
 @needs_fork
-def test_forked_child_is_a_user_of_its_own(data_dir: Path) -> None:
+def test_forked_child_counts_as_a_separate_user_of_the_embedded_server(data_dir: Path) -> None:
     run(*programs.command("fork", data_dir))
 
 
 @pytest.mark.slow
 @not_on_windows("is tested without gevent")
-def test_under_gevent(data_dir: Path) -> None:
+def test_client_restarts_a_killed_embedded_server_under_gevent(data_dir: Path) -> None:
     pytest.importorskip("gevent")
     patched = "from gevent import monkey; monkey.patch_all(); import runpy; "
     patched += "runpy.run_module('tests.embedded.programs', run_name='__main__')"
@@ -127,7 +127,7 @@ def test_under_gevent(data_dir: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["init", "under_init"])
-def test_container_without_init_has_no_zombies(name: str, data_dir: Path) -> None:
+def test_embedded_server_leaves_no_zombies_in_a_container_without_init(name: str, data_dir: Path) -> None:
     container = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child"]
     if not shutil.which("unshare") or subprocess.run([*container, "true"]).returncode:
         pytest.skip("cannot create a PID namespace")
@@ -138,7 +138,7 @@ def test_container_without_init_has_no_zombies(name: str, data_dir: Path) -> Non
 @pytest.mark.slow
 @needs_fork
 @pytest.mark.usefixtures("short_idle")
-def test_gunicorn_with_preload_keeps_one_server_across_a_reload(data_dir: Path, tmp_path: Path) -> None:
+def test_gunicorn_with_preload_keeps_one_embedded_server_across_a_reload(data_dir: Path, tmp_path: Path) -> None:
     pytest.importorskip("flask")
     pytest.importorskip("gunicorn")
     port = free_port()

@@ -37,7 +37,7 @@ def error_of(data_dir: Path) -> str:
 
 
 @not_on_windows("words this error differently")
-def test_every_kind_of_caller_gets_the_cause(data_dir: Path) -> None:
+def test_embedded_start_error_gives_clients_recipes_and_kvctl_the_cause(data_dir: Path) -> None:
     data_dir.write_text("not a directory")
     cause = "Not a directory"
     assert cause in error_of(data_dir)
@@ -58,7 +58,9 @@ def test_every_kind_of_caller_gets_the_cause(data_dir: Path) -> None:
         assert cause in output.getvalue().decode()
 
 
-def test_directory_in_use_is_reported_without_a_restart_loop(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_embedded_start_reports_a_directory_in_use_without_a_restart_loop(
+    data_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(user, "RESTART_SECONDS", (LONG_SECONDS,))
     (data_dir / "member").mkdir(parents=True)
     held = OsFileSystem().lock(str(data_dir / "member" / "lock"))  # as an ordinary kvserver does
@@ -74,7 +76,9 @@ def test_directory_in_use_is_reported_without_a_restart_loop(data_dir: Path, mon
 
 
 @pytest.mark.slow
-def test_failed_restart_is_an_outage_that_a_watch_outlasts(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_survives_a_failed_restart_of_the_embedded_server(
+    data_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(user, "RESTART_SECONDS", (0.1,))
     obstacle = data_dir / "member" / "cluster"
     with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv, kv.watch("key") as changes:
@@ -94,7 +98,7 @@ def test_failed_restart_is_an_outage_that_a_watch_outlasts(data_dir: Path, monke
         assert next(changes).is_put
 
 
-def test_waiting_client_gets_the_failure_of_another_clients_start(data_dir: Path) -> None:
+def test_waiting_client_gets_the_error_of_another_clients_embedded_start(data_dir: Path) -> None:
     files = EmbeddedFiles(str(data_dir))
     os.makedirs(files.folder)
     waiting = EmbeddedUser(str(data_dir))
@@ -106,7 +110,7 @@ def test_waiting_client_gets_the_failure_of_another_clients_start(data_dir: Path
     waiting.leave()
 
 
-def test_slow_start_times_out_with_the_logs_path(data_dir: Path) -> None:
+def test_slow_embedded_start_times_out_and_names_the_log_file(data_dir: Path) -> None:
     files = EmbeddedFiles(str(data_dir))
     os.makedirs(files.folder)
     with (
@@ -121,7 +125,9 @@ def test_slow_start_times_out_with_the_logs_path(data_dir: Path) -> None:
 @pytest.mark.parametrize(
     ("script", "cause"), [("kill -9 $$", "killed during each start"), ("echo ImportError >&2", "ImportError")]
 )
-def test_interpreter_that_dies_is_reported(script: str, cause: str, data_dir: Path, tmp_path: Path) -> None:
+def test_embedded_start_reports_an_interpreter_that_dies(
+    script: str, cause: str, data_dir: Path, tmp_path: Path
+) -> None:
     python = tmp_path / "python"
     python.write_text(f"#!/bin/sh\n{script}\n")
     python.chmod(0o755)
@@ -131,7 +137,7 @@ def test_interpreter_that_dies_is_reported(script: str, cause: str, data_dir: Pa
 
 
 @pytest.mark.skipif(os.name != "posix" or os.geteuid() != 0, reason="only root can give a directory away")
-def test_another_users_directory_is_left_untouched(data_dir: Path) -> None:
+def test_embedded_start_rejects_another_users_directory_and_leaves_it_untouched(data_dir: Path) -> None:
     data_dir.mkdir()
     os.chown(data_dir, 12345, -1)
     assert "belongs to user 12345" in error_of(data_dir)
@@ -139,7 +145,7 @@ def test_another_users_directory_is_left_untouched(data_dir: Path) -> None:
 
 
 @pytest.mark.slow
-def test_damaged_data_is_reported(data_dir: Path) -> None:
+def test_embedded_start_error_names_the_damaged_wal_file(data_dir: Path) -> None:
     with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv:
         kv.put("key", "value")
     end_servers(data_dir)
@@ -151,7 +157,7 @@ def test_damaged_data_is_reported(data_dir: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("options", "cause"), [("ro", "Read-only file system"), ("size=4k", "space")])
-def test_read_only_and_full_disks_are_reported(options: str, cause: str, tmp_path: Path) -> None:
+def test_embedded_start_reports_a_read_only_or_full_disk(options: str, cause: str, tmp_path: Path) -> None:
     if sys.platform != "linux" or subprocess.run(["unshare", "-rm", "true"]).returncode:
         pytest.skip("cannot create a mount namespace")
     script = 'mount -t tmpfs -o "$1" tmpfs "$2" && exec "$3" -m recipes.ctl --endpoints "embedded:$2/data" get key'
@@ -162,7 +168,9 @@ def test_read_only_and_full_disks_are_reported(options: str, cause: str, tmp_pat
     assert cause in error
 
 
-def test_output_of_the_interpreter_is_not_a_failure(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_embedded_start_does_not_treat_interpreter_warnings_as_failure(
+    data_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PYTHONWARNINGS", "no-such-action")  # Python complains, and continues
     files = EmbeddedFiles(str(data_dir))
     os.makedirs(files.folder)
@@ -173,7 +181,9 @@ def test_output_of_the_interpreter_is_not_a_failure(data_dir: Path, monkeypatch:
 
 
 @not_on_windows("cannot delete a working directory")
-def test_start_needs_no_working_directory(data_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_embedded_server_starts_from_a_deleted_working_directory(
+    data_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     release = tmp_path / "release"
     release.mkdir()
     with monkeypatch.context() as patch, Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv:
@@ -184,7 +194,7 @@ def test_start_needs_no_working_directory(data_dir: Path, tmp_path: Path, monkey
 
 
 @not_on_windows("has no signal masks")
-def test_ctrl_c_during_the_start_does_not_reach_the_server(
+def test_embedded_server_ignores_ctrl_c_during_startup(
     data_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     python = tmp_path / "python"
@@ -200,7 +210,7 @@ def test_ctrl_c_during_the_start_does_not_reach_the_server(
         assert kv.get("key") is None
 
 
-def test_directory_that_awaits_a_cluster_restore_gets_no_empty_member(data_dir: Path) -> None:
+def test_embedded_start_rejects_a_directory_that_awaits_a_cluster_restore(data_dir: Path) -> None:
     (data_dir / "member" / "cluster" / "restore").mkdir(parents=True)
     assert "belongs to a member of a cluster" in error_of(data_dir)
     assert os.listdir(data_dir / "member") == ["cluster"]

@@ -34,7 +34,7 @@ def promised(name: str) -> str:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("name", PROGRAMS)
-async def test_output_matches_the_docstring_on_repeated_runs(
+async def test_example_output_matches_its_docstring_on_repeated_runs(
     name: str, kv: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for _ in range(2):
@@ -43,13 +43,13 @@ async def test_output_matches_the_docstring_on_repeated_runs(
         assert capsys.readouterr().out == promised(name)
 
 
-def test_runs_as_a_program(kv_node: EmbeddedNode) -> None:
+def test_lock_example_runs_as_a_program_and_prints_its_documented_output(kv_node: EmbeddedNode) -> None:
     command = [sys.executable, "-m", "examples.lock", "--endpoints", kv_node.endpoint]
     done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS, check=True)
     assert done.stdout == promised("lock")
 
 
-def test_unreachable_server_is_reported_without_a_traceback() -> None:
+def test_example_reports_an_unreachable_server_without_a_traceback() -> None:
     nowhere = f"127.0.0.1:{refusing_port()}"
     command = [sys.executable, "-m", "examples.lock", "--endpoints", nowhere]
     done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS, check=False)

@@ -30,7 +30,9 @@ def shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[program.Sho
         yield shop
 
 
-def test_orders_survive_failures_and_are_charged_once(shop: program.Shop, capsys: pytest.CaptureFixture[str]) -> None:
+def test_shop_example_orders_survive_failures_and_are_charged_once(
+    shop: program.Shop, capsys: pytest.CaptureFixture[str]
+) -> None:
     program.tour(shop)
     assert capsys.readouterr().out == textwrap.dedent(program.__doc__.partition("It prints::\n\n")[2])
     events = [message.json(Order) for message in Topic(shop.kv, "order-events").messages()]
@@ -62,7 +64,7 @@ def test_orders_survive_failures_and_are_charged_once(shop: program.Shop, capsys
     assert {name: process.returncode for name, process in shop.processes.items() if process.returncode > 0} == {}
 
 
-def test_its_own_tests_pass(tmp_path: Path) -> None:
+def test_shop_example_passes_its_own_billing_tests(tmp_path: Path) -> None:
     """They run in another process, because Django's settings are global."""
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'inner'}"]
     tests = Path(program.__file__).with_name("test_billing.py")

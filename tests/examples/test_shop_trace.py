@@ -17,7 +17,7 @@ from tests.support.processes import free_port
 pytestmark = pytest.mark.processes
 
 
-def test_an_order_with_its_retries_and_events_is_one_trace(tmp_path: Path) -> None:
+def test_shop_example_order_is_one_trace_with_its_retries_and_events(tmp_path: Path) -> None:
     file = tmp_path / "spans.jsonl"
 
     def named(name: str) -> list[dict]:

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.processes
 
 
 @pytest.mark.parametrize(("first", "last", "count"), [(0, 1, 0), (0, 10, 4), (10, 20, 4), (24, 29, 0), (0, 1000, 168)])
-def test_counts_primes(first: int, last: int, count: int) -> None:
+def test_worker_pool_example_counts_the_primes_in_a_range(first: int, last: int, count: int) -> None:
     assert count_primes(first, last) == count
 
 

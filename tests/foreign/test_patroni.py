@@ -13,7 +13,7 @@ from tests.support.processes import NodeProcess, ServerProcess
 pytestmark = [pytest.mark.processes]
 
 
-def test_a_failover_goes_as_on_etcd() -> None:
+def test_patroni_failover_behaves_as_on_etcd() -> None:
     servers: list[ServerProcess] = [GenuineEtcd(release=newest()), NodeProcess()]
     with servers[0], servers[1]:
         theirs, ours = (

@@ -92,7 +92,7 @@ async def test_corrupt_alarm_identifies_the_member(
 
 
 @pytest.mark.asyncio
-async def test_a_corrupt_member_does_not_serve_again(tmp_path: Path) -> None:
+async def test_corrupt_member_fails_the_initial_corruption_check_on_restart(tmp_path: Path) -> None:
     async with three_members(tmp_path, initial_corrupt_check=True) as servers:
         bad, good = servers[0], servers[1]
         await put(bad, b"1")

@@ -53,7 +53,7 @@ def test_a_member_far_behind_catches_up_by_a_snapshot() -> None:
         assert "received the snapshot" in follower.log_tail(1 << 20)
 
 
-def test_a_lost_member_is_replaced_and_a_removed_one_ends() -> None:
+def test_cluster_replaces_a_lost_member_and_a_removed_leader_exits() -> None:
     with Trial() as trial:
         trial.load()
         trial.wait_for_writes(50)

@@ -58,7 +58,7 @@ def test_last_member_of_a_lost_quorum_forces_a_new_cluster_that_grows_again() ->
         assert names(newcomer) == ["m2", "m4"]
 
 
-def test_a_member_moves_to_another_address() -> None:
+def test_member_serves_again_after_its_peer_url_is_updated() -> None:
     with ClusterProcesses() as cluster:
         mover, other = cluster["m3"], cluster["m1"]
         mover.stop()

@@ -63,7 +63,7 @@ def labels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str]]:
     return found
 
 
-def test_metrics_of_etcds_mixin_alerts_exist(labels: dict[str, set[str]]) -> None:
+def test_server_exports_the_metrics_that_etcds_mixin_alerts_read(labels: dict[str, set[str]]) -> None:
     assert not {
         alert: name for alert, (name, wanted) in READ_BY_ALERTS.items() if not wanted <= labels.get(name, {"missing"})
     }
@@ -80,7 +80,7 @@ def queries() -> list[str]:
     return [alert["expr"] for alert in alerts()] + [one["expr"] for panel in panels for one in panel.get("targets", ())]
 
 
-def test_metrics_of_our_alerts_and_panels_exist(labels: dict[str, set[str]]) -> None:
+def test_shipped_alerts_and_dashboards_query_only_existing_metrics(labels: dict[str, set[str]]) -> None:
     labels = labels | {f"recipes_{name}": {"name", "state"} for name in GAUGES}
     with_token = {"kvserver_cluster_waiting", "kvserver_cluster_voters"}  # see tests/cluster/test_autopilot.py
     known = {*labels, "up", *with_token}
@@ -101,7 +101,7 @@ def test_the_documentation_explains_every_alert() -> None:
     assert f"{len(alerts())} alerts" in page
 
 
-def test_each_of_our_alerts_fires_when_it_should() -> None:
+def test_each_shipped_alert_fires_in_its_promtool_scenario() -> None:
     promtool = shutil.which("promtool")
     if promtool is None:
         pytest.skip("promtool, a part of Prometheus, is not installed")

@@ -75,7 +75,7 @@ def test_every_module_can_be_imported() -> None:
                 importlib.import_module(module.name)
 
 
-def test_the_program_of_the_readme(node: EmbeddedNode) -> None:
+def test_readme_program_prints_its_documented_output(node: EmbeddedNode) -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     program, printed = re.search(r"```python\n([^`]*)```\s+```text\n(.*?)\n```", readme, re.DOTALL).groups()
     program, count = re.subn(r"Client\(.*?\)", f"Client({node.endpoint!r}, timeout=60)", program)
@@ -127,7 +127,7 @@ def test_a_cluster_with_tls_replaces_a_paused_leader() -> None:
             assert kv.get("k").text == "v"
 
 
-def test_kvserver_cluster_serves_the_console_and_leaves_nothing() -> None:
+def test_kvserver_cluster_serves_the_console_and_removes_its_data_on_exit() -> None:
     with running("-m", "kvserver", "cluster", "--size=1") as cluster:
         directory = Path(read_until(cluster, r"(?<=data in ).*(?= \(removed)"))
         browser = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor())
@@ -138,7 +138,7 @@ def test_kvserver_cluster_serves_the_console_and_leaves_nothing() -> None:
     assert not directory.exists()
 
 
-def test_watch_and_elect(node: EmbeddedNode) -> None:
+def test_kvctl_watch_sees_elect_campaign_and_resign_and_exits_on_a_closed_pipe(node: EmbeddedNode) -> None:
     with running(*kvctl(node), "watch", "--prefix", "--rev=1", "boss/") as watch:
         with running(*kvctl(node), "elect", "boss", "ada") as elect:
             read_until(elect, "^ada$")
@@ -151,7 +151,7 @@ def test_watch_and_elect(node: EmbeddedNode) -> None:
         assert watch.wait(PATIENCE_SECONDS) == EXIT_BY_SIGPIPE
 
 
-def test_lock_gives_a_program_its_streams_and_passes_its_exit_code_on(node: EmbeddedNode) -> None:
+def test_kvctl_lock_passes_streams_and_exit_code_through(node: EmbeddedNode) -> None:
     lock = (*kvctl(node), "lock", "streams", "--")
     program = "import sys; print(input(), sys.argv[1]); sys.exit(3)"
     assert run(*lock, sys.executable, "-c", program, 'a "b"', stdin="typed\n") == (3, 'typed a "b"')
@@ -160,7 +160,7 @@ def test_lock_gives_a_program_its_streams_and_passes_its_exit_code_on(node: Embe
 
 
 @pytest.mark.parametrize("fate", ["stopped", "killed", "paused"])
-def test_a_program_and_its_children_end_with_the_lock(node: EmbeddedNode, fate: str) -> None:
+def test_kvctl_lock_program_and_its_children_exit_when_the_lock_ends(node: EmbeddedNode, fate: str) -> None:
     parent = (sys.executable, "-c", "import subprocess, sys; subprocess.run([sys.executable, '-c', sys.argv[1]])")
     ttl = 5 if fate == "paused" else 600
     with socket.create_server(("127.0.0.1", 0)) as listener:

@@ -19,7 +19,9 @@ pytestmark = pytest.mark.processes
     [((FIRST,), False), ((SECOND,), True), ((THIRD,), True), ((FOURTH,), True), (RELEASES, False)],
     ids=["from 0.1.0", "restored by 0.2.0", "restored by 0.3.0", "restored by 0.4.0", "through every release"],
 )
-def test_a_member_with_a_wal_dir_changes_its_release(tmp_path: Path, releases: tuple[str, ...], restored: bool) -> None:
+def test_member_with_a_wal_dir_keeps_its_data_across_an_upgrade(
+    tmp_path: Path, releases: tuple[str, ...], restored: bool
+) -> None:
     args = [f"--wal-dir={tmp_path / 'log'}"]
     expected = []
     if restored:

@@ -76,9 +76,9 @@ def test_examples_of_later_releases_print_their_documented_output(
     assert run(name, kv_node, release) == promised(checkout(release, "examples") / f"examples/{name}.py")
 
 
-def test_queue_example_differs_only_by_the_retry_backoff(kv_node: EmbeddedNode) -> None:
+def test_released_queue_example_differs_only_by_the_retry_backoff(kv_node: EmbeddedNode) -> None:
     assert run("queue", kv_node) == "to ada: sent\nto bob: sent\nto nobody: failed at try 1\n"
 
 
-def test_the_worker_pool_loses_a_worker_and_counts_right(kv_node: EmbeddedNode) -> None:
+def test_released_worker_pool_example_prints_the_correct_prime_count(kv_node: EmbeddedNode) -> None:
     assert run("worker_pool", kv_node).splitlines()[-1] == "33860 primes below 400000"

@@ -53,13 +53,13 @@ def test_exported_names_are_the_same_objects_under_their_released_paths(commit: 
     ] == []
 
 
-def test_the_table_points_to_files() -> None:
+def test_moved_modules_table_points_to_existing_modules() -> None:
     assert not set(MOVED.values()) & (set(MOVED) - {"recipes.discovery"})
     for target in MOVED.values():
         assert target.endswith(NOT_IMPORTED) or Path(import_module(target).__file__).is_file()
 
 
-def test_every_form_of_import_in_a_fresh_process() -> None:
+def test_released_paths_work_with_every_import_form_in_a_fresh_process() -> None:
     program = """
 import recipes.queue.job
 from recipes.rwlock import *
@@ -75,19 +75,19 @@ assert recipes.semaphore.Semaphore is recipes.Semaphore
     subprocess.run([sys.executable, "-W", "error", "-c", program], check=True, timeout=60)
 
 
-def test_an_unknown_module_is_still_not_found() -> None:
+def test_unknown_module_under_a_moved_path_raises_module_not_found() -> None:
     with pytest.raises(ModuleNotFoundError):
         import_module("recipes.lock.nonsense")
 
 
-def test_patching_an_old_path_patches_the_module() -> None:
+def test_patching_an_old_import_path_patches_the_moved_module() -> None:
     module = import_module("recipes.locks.lock")
     with mock.patch("recipes.lock.HeldLock") as patched:
         assert module.HeldLock is patched
     assert module.HeldLock is recipes.HeldLock
 
 
-def test_a_pickle_with_an_old_path_loads() -> None:
+def test_pickle_with_an_old_import_path_still_loads() -> None:
     assert pickle.loads(b"crecipes.instance\nStatus\n(Vup\ntR.") is recipes.Status.UP
 
 

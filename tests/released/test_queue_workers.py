@@ -112,7 +112,7 @@ class Judge:
 
 
 @pytest.mark.parametrize("program", ["etcd", "kvserver"])
-async def test_each_item_is_finished_once(program: str) -> None:
+async def test_queue_workers_of_mixed_releases_finish_each_item_once(program: str) -> None:
     judge = Judge()
     releases = (ROOT, checkout(THIRD), ROOT, checkout(SECOND), ROOT, checkout(FOURTH))
     flags = ["--unsafe-no-fsync"]

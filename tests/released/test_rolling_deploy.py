@@ -157,7 +157,9 @@ def endpoint(request: pytest.FixtureRequest) -> Iterator[str]:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("endpoint", "has_auth"), [("kvserver", True), ("etcd", False)], indirect=["endpoint"])
-def test_rolling_deploy_loses_nothing_and_runs_no_time_twice(endpoint: str, has_auth: bool, tmp_path: Path) -> None:
+def test_rolling_deploy_from_0_4_0_loses_no_work_and_repeats_no_cron_run(
+    endpoint: str, has_auth: bool, tmp_path: Path
+) -> None:
     environ = {**os.environ, "ETCDCTL_ENDPOINTS": endpoint, "ETCDCTL_COMMAND_TIMEOUT": "60s"}
     login = {}
     if has_auth:

@@ -45,7 +45,7 @@ def broken(before: list[Parameter], after: list[Parameter]) -> list[str]:
 
 
 @pytest.mark.parametrize(("release", "module"), [(name, module) for name in PROMISED for module in PROMISED[name]])
-def test_what_was_released_can_be_called_as_before(release: str, module: str) -> None:
+def test_released_public_api_keeps_compatible_signatures(release: str, module: str) -> None:
     faults = {}
     for path, before in PROMISED[release][module].items():
         value: object = import_module(module)
@@ -75,6 +75,6 @@ def test_what_was_released_can_be_called_as_before(release: str, module: str) ->
         ),
     ],
 )
-def test_the_comparison_finds_what_breaks_a_caller(after: list[Parameter], fault: str | None) -> None:
+def test_signature_comparison_detects_breaking_changes(after: list[Parameter], fault: str | None) -> None:
     found = broken([["name", "POSITIONAL_OR_KEYWORD"], ["ttl", "KEYWORD_ONLY", "10"]], after)
     assert found == [] if fault is None else any(fault in one for one in found)

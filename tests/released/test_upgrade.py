@@ -45,7 +45,7 @@ def wait_for_writes(acknowledged: list[int]) -> None:
     until(lambda: len(acknowledged) > enough, "no writes")
 
 
-def test_members_move_to_this_release_one_by_one_and_back_until_the_last_has_moved() -> None:
+def test_upgrade_from_0_1_0_keeps_writes_and_allows_rollback_until_complete() -> None:
     old = server(FIRST)
     with ClusterProcesses(old) as cluster:
         first, second, third = cluster.members.values()
@@ -107,7 +107,7 @@ def put_until_full(kv: Client, prefix: str) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("leader", ["m1", "m3"], ids=["0.4.0 leads", "this release leads"])
-def test_members_of_the_fourth_release_respect_a_small_disk_and_do_not_diverge(leader: str) -> None:
+def test_mixed_cluster_with_0_4_0_respects_a_small_disk_and_does_not_diverge(leader: str) -> None:
     cluster = ClusterProcesses(server(FOURTH))
     old, new, small = cluster.members.values()
     new.program = OURS
@@ -140,7 +140,7 @@ def store_hash(member: MemberProcess) -> tuple[str, str]:
     return fields["header"]["revision"], fields["hash"]
 
 
-def test_a_cluster_with_a_join_token_is_upgraded_from_the_third_release(tmp_path: Path) -> None:
+def test_join_token_cluster_keeps_members_and_writes_in_an_upgrade_from_0_3_0(tmp_path: Path) -> None:
     machines = Machines(tmp_path)
     for machine in machines:
         machine.program = server(THIRD)
@@ -159,7 +159,7 @@ def test_a_cluster_with_a_join_token_is_upgraded_from_the_third_release(tmp_path
                 assert {int(item.text) for item in kv.range("n/", prefix=True)} >= set(acknowledged)
 
 
-def test_a_cluster_gets_users_once_its_last_member_has_moved_and_the_older_release_never_serves_them() -> None:
+def test_auth_needs_a_fully_upgraded_cluster_and_0_1_0_never_serves_its_data() -> None:
     old = server(FIRST)
     with ClusterProcesses(old) as cluster:
         first, second, third = cluster.members.values()

@@ -18,7 +18,7 @@ def hosts_of(certificate: Path) -> set[str]:
     return {str(name.value) for name in names}
 
 
-def test_member_and_client_directories_hold_only_the_files_they_need(
+def test_cert_command_writes_only_the_files_that_members_and_clients_need(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     certs = tmp_path / "certs"
@@ -36,7 +36,7 @@ def test_member_and_client_directories_hold_only_the_files_they_need(
     assert hosts_of(member / "member.crt") == {"10.0.0.1", "m1.example.com", "localhost", "127.0.0.1", "::1"}
 
 
-def test_the_list_shows_what_expires_next(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_cert_list_shows_expiry_and_revocation_status(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     certs = str(tmp_path)
     assert main(["list", certs]) == 1
     main(["init", certs])
@@ -57,7 +57,7 @@ def test_the_list_shows_what_expires_next(tmp_path: Path, capsys: pytest.Capture
     assert "clients-ca.crl is corrupt" in capsys.readouterr().err
 
 
-def test_a_renewed_certificate_is_for_the_same_hosts(tmp_path: Path) -> None:
+def test_cert_member_renewal_keeps_the_certificates_hosts(tmp_path: Path) -> None:
     certs, certificate = str(tmp_path), tmp_path / "members" / "m1" / "member.crt"
     main(["init", certs])
     main(["member", certs, "m1", "10.0.0.1"])
@@ -75,7 +75,7 @@ def serial(path: Path) -> int:
     return x509.load_pem_x509_certificate(path.read_bytes()).serial_number
 
 
-def test_revocation_lists_are_written_to_each_members_directory(
+def test_cert_revoke_writes_revocation_lists_to_each_members_directory(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     certs, client = str(tmp_path), tmp_path / "clients" / "deploy" / "client.crt"
@@ -102,14 +102,14 @@ def test_revocation_lists_are_written_to_each_members_directory(
     assert listed.is_signature_valid(authority.public_key())  # type: ignore[arg-type]
 
 
-def test_no_user_certificate_has_no_common_name(tmp_path: Path) -> None:
+def test_cert_client_with_no_user_omits_the_common_name(tmp_path: Path) -> None:
     main(["init", str(tmp_path)])
     main(["client", str(tmp_path), "web", "--no-user"])
     certificate = x509.load_pem_x509_certificate((tmp_path / "clients" / "web" / "client.crt").read_bytes())
     assert certificate.subject.rfc4514_string() == "OU=web"
 
 
-def test_usage_errors_are_explained(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_cert_command_explains_usage_errors(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     steps = [  # each finds what those before have made
         (["client", "deploy"], "members-ca.crt does not exist|clients-ca.crt does not exist; create it with"),
         (["init"], ""),
@@ -141,7 +141,7 @@ def test_cert_dir_sets_all_tls_flags(tmp_path: Path) -> None:
     assert config.peer_tls.key_file == "other.key", "a flag of its own counts more"
 
 
-def test_certificates_pass_strict_verification(tmp_path: Path) -> None:
+def test_issued_certificates_pass_strict_x509_verification(tmp_path: Path) -> None:
     """OpenSSL with the flags that Python 3.13 sets by default; Go's are met in ``test_foreign_clients``."""
     main(["init", str(tmp_path)])
     main(["member", str(tmp_path), "m1", "m1.example.com"])

@@ -60,14 +60,14 @@ def no_revocation_list(directory: Path, authority: TestAuthority) -> TlsSettings
         (no_revocation_list, "--client-crl-file=.*/empty: not a PEM or DER revocation list"),
     ],
 )
-def test_unusable_file_is_reported_with_its_flag(
+def test_unusable_tls_file_is_reported_with_its_flag(
     spoil: Spoil, text: str, tmp_path: Path, authority: TestAuthority
 ) -> None:
     with pytest.raises(StartupError, match=text):
         Credentials(spoil(tmp_path, authority))
 
 
-def test_a_generated_certificate_is_made_once_and_renewed_in_time(
+def test_auto_tls_certificate_is_reused_and_renewed_before_it_expires(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pair = Pair(tmp_path / "fixtures" / "cert.pem", tmp_path / "fixtures" / "key.pem")

@@ -35,14 +35,16 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [f"{record.levelname} {record.getMessage().partition(':')[0]}" for record in records]
 
 
-def test_earliest_expiry_counts_except_for_a_renewed_ca(tmp_path: Path) -> None:
+def test_pem_bundle_expiry_is_the_earliest_one_except_for_a_renewed_ca(tmp_path: Path) -> None:
     pem = b"".join(lasting(tmp_path, *one).cert.read_bytes() for one in (("a", 90), ("a", 5), ("b", 40)))
     pem += b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
     assert (days_of(pem), days_of(pem, is_ca_bundle=True)) == (5, 40)
 
 
 @pytest.mark.asyncio
-async def test_expiry_warning_is_logged_daily_until_renewal(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_certificate_expiry_warning_is_logged_daily_until_renewal(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     pair, renewed = lasting(tmp_path, "node", 30.5), lasting(tmp_path, "node", 131)
     now = began = time.time()
     watch = ExpiryWatch([Credentials(TlsSettings(cert_file=str(pair.cert), key_file=str(pair.key)))], lambda: now)

@@ -53,13 +53,13 @@ def run(command: Sequence[str], node: NodeProcess, folder: Path) -> str:
     return done.stdout
 
 
-def test_etcdctl(node: NodeProcess, folder: Path) -> None:
+def test_etcdctl_works_over_mutual_tls(node: NodeProcess, folder: Path) -> None:
     assert run([newest().etcdctl, "put", "go", "1"], node, folder) == "OK\n"
     assert run([newest().etcdctl, "get", "go", "--print-value-only"], node, folder) == "1\n"
     assert run([newest().etcdctl, "endpoint", "health", "--cluster", "-w", "json"], node, folder).count("true") == 1
 
 
-def test_grpcio(node: NodeProcess, folder: Path) -> None:
+def test_grpcio_client_writes_over_mutual_tls(node: NodeProcess, folder: Path) -> None:
     credentials = grpc.ssl_channel_credentials(
         (folder / "members-ca.crt").read_bytes(),
         (folder / "client.key").read_bytes(),
@@ -71,7 +71,7 @@ def test_grpcio(node: NodeProcess, folder: Path) -> None:
         assert rpc_pb2.PutResponse.FromString(answer).header.revision > 1
 
 
-def test_curl(node: NodeProcess, folder: Path) -> None:
+def test_curl_writes_through_the_gateway_over_mutual_tls(node: NodeProcess, folder: Path) -> None:
     curl = shutil.which("curl")
     if curl is None:
         pytest.skip("curl is not installed")
@@ -80,7 +80,9 @@ def test_curl(node: NodeProcess, folder: Path) -> None:
     assert '"revision"' in run(command, node, folder)
 
 
-def test_etcd3gw(node: NodeProcess, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_etcd3gw_reads_and_writes_over_mutual_tls(
+    node: NodeProcess, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for name in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"):
         monkeypatch.delenv(name, raising=False)  # they would count more than what the client is given
     client = etcd3gw.client(
@@ -95,7 +97,7 @@ def test_etcd3gw(node: NodeProcess, folder: Path, monkeypatch: pytest.MonkeyPatc
     assert client.get("gw") == [b"1"]
 
 
-def test_the_recipes_and_kvctl(node: NodeProcess, folder: Path) -> None:
+def test_recipes_client_and_kvctl_work_over_mutual_tls(node: NodeProcess, folder: Path) -> None:
     tls = Tls(ca=folder / "members-ca.crt", cert=folder / "client.crt", key=folder / "client.key")
     with Client(node.endpoint, tls=tls) as kv:
         kv.put("recipes", "1")

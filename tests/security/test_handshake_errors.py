@@ -127,7 +127,7 @@ async def test_system_ca_is_trusted_on_every_python_version(
 
 
 @pytest.mark.asyncio
-async def test_spaces_between_endpoints_are_no_failure(tmp_path: Path, ca: Pair, shown: Pair) -> None:
+async def test_kvctl_accepts_spaces_between_tls_endpoints(tmp_path: Path, ca: Pair, shown: Pair) -> None:
     async with node(tmp_path, shown) as server:
         url = server.client_url
         code, out, _ = await kvctl(f"{url} , {url} {url}", "endpoint", "status", f"--cacert={ca.cert}")
@@ -137,7 +137,9 @@ async def test_spaces_between_endpoints_are_no_failure(tmp_path: Path, ca: Pair,
 @pytest.mark.parametrize(
     ("command", "cert", "key"), [(["get", "k"], "--cert", "--key"), (["console"], "--cert-file", "--key-file")]
 )
-def test_no_passphrase_prompt_without_a_terminal(encrypted: Pair, command: list[str], cert: str, key: str) -> None:
+def test_kvctl_reports_an_encrypted_key_instead_of_prompting_without_a_terminal(
+    encrypted: Pair, command: list[str], cert: str, key: str
+) -> None:
     flags = [f"--endpoints=127.0.0.1:{refusing_port()}", f"{cert}={encrypted.cert}", f"{key}={encrypted.key}"]
     done = subprocess.run(
         [sys.executable, "-m", "recipes.ctl", *command, *flags],
@@ -151,7 +153,7 @@ def test_no_passphrase_prompt_without_a_terminal(encrypted: Pair, command: list[
 
 
 @pytest.mark.asyncio
-async def test_passphrase_prompt_on_a_terminal(
+async def test_kvctl_prompts_for_the_key_passphrase_on_a_terminal(
     tmp_path: Path, ca: Pair, shown: Pair, encrypted: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     typed = iter(("wrong", "secret"))
@@ -165,7 +167,7 @@ async def test_passphrase_prompt_on_a_terminal(
 
 
 @pytest.mark.asyncio
-async def test_a_passphrase_can_be_piped_in(tmp_path, ca, shown, encrypted, monkeypatch) -> None:
+async def test_kvctl_reads_the_key_passphrase_from_piped_stdin(tmp_path, ca, shown, encrypted, monkeypatch) -> None:
     monkeypatch.setattr(settings, "_has_terminal", lambda: False)
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"secret\n")))
     flags = [f"--cacert={ca.cert}", f"--cert={encrypted.cert}", f"--key={encrypted.key}"]

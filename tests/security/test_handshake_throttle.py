@@ -58,20 +58,20 @@ class Work:
         return max(map(passes.count, passes))
 
 
-async def test_long_steps_run_one_per_pass_and_started_handshakes_go_first() -> None:
+async def test_handshake_throttle_runs_one_long_step_per_pass_started_ones_first() -> None:
     work = Work(2 * TLS_HANDSHAKES_SLICE_SECONDS)
     order = await work.all("abcd")
     assert order.index("a ends") < order.index("c begins")
     assert work.most == 1
 
 
-async def test_short_steps_are_batched_up_to_the_time_slice() -> None:
+async def test_handshake_throttle_batches_short_steps_up_to_its_time_slice() -> None:
     work = Work(TLS_HANDSHAKES_SLICE_SECONDS / 10)
     await work.all("abcdefghijklmnopqrstuvwxyz")
     assert 5 <= work.most <= 11
 
 
-async def test_cancelled_waiter_does_not_block_others() -> None:
+async def test_handshake_throttle_skips_a_cancelled_waiter() -> None:
     throttle = HandshakeThrottle(asyncio.get_running_loop())
     taken: list[int] = []
     waiting = [asyncio.create_task(throttle.take(partial(taken.append, n), in_progress=False)) for n in range(4)]
@@ -82,7 +82,7 @@ async def test_cancelled_waiter_does_not_block_others() -> None:
     assert taken == [0, 2, 3]
 
 
-async def test_failed_step_affects_only_its_own_client() -> None:
+async def test_handshake_throttle_fails_only_the_client_whose_step_failed() -> None:
     throttle = HandshakeThrottle(asyncio.get_running_loop())
 
     def fail() -> None:

@@ -20,11 +20,11 @@ from kvserver.security import hostnames
         ("10.0.0.1", "10.0.0.1", False),
     ],
 )
-def test_host_names_are_compared_as_in_go(name: str, host: str, fits: bool) -> None:
+def test_certificate_host_names_are_matched_as_in_go(name: str, host: str, fits: bool) -> None:
     assert hostnames.is_for_host({"subjectAltName": (("DNS", name),)}, host) is fits
 
 
-def test_addresses_are_compared_by_value() -> None:
+def test_certificate_ip_addresses_are_matched_by_value() -> None:
     certificate = {"subjectAltName": (("IP Address", "0:0:0:0:0:0:0:1"), ("IP Address", "10.0.0.1"))}
     assert hostnames.is_for_host(certificate, "::1")
     assert hostnames.is_for_host(certificate, "[::1]")

@@ -34,7 +34,7 @@ async def connected(credentials: Credentials, buffer_bytes: int = 0) -> tuple[Se
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("seed", range(10))
-async def test_data_arrives_intact_despite_partial_writes(seed: int, credentials: Credentials) -> None:
+async def test_secure_socket_delivers_data_intact_despite_partial_writes(seed: int, credentials: Credentials) -> None:
     rng = Random(seed)
     server, client = await connected(credentials, buffer_bytes=rng.choice((4096, 50_000)))
     data = os.urandom(rng.randrange(1, 1_000_000))
@@ -58,7 +58,7 @@ async def test_data_arrives_intact_despite_partial_writes(seed: int, credentials
 
 
 @pytest.mark.asyncio
-async def test_duplicated_socket_keeps_the_connection(credentials: Credentials) -> None:
+async def test_secure_socket_dup_keeps_the_connection_after_the_original_closes(credentials: Credentials) -> None:
     server, client = await connected(credentials)
     client.send(b"before")
     taken = server.dup()
@@ -72,7 +72,7 @@ async def test_duplicated_socket_keeps_the_connection(credentials: Credentials) 
 
 
 @pytest.mark.asyncio
-async def test_finished_socket_rejects_sends_and_discards_input(credentials: Credentials) -> None:
+async def test_finished_secure_socket_rejects_sends_and_discards_input(credentials: Credentials) -> None:
     server, client = await connected(credentials)
     server.finish()
     with pytest.raises(BrokenPipeError):

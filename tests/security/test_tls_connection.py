@@ -38,7 +38,7 @@ def contexts(authority: TestAuthority) -> tuple[ssl.SSLContext, ssl.SSLContext]:
 
 @settings(max_examples=30)
 @given(messages=st.lists(st.binary(min_size=1, max_size=40_000), max_size=5), data=st.data())
-def test_decryption_is_independent_of_how_input_is_split(
+def test_tls_decryption_is_independent_of_how_input_is_split(
     contexts: tuple[ssl.SSLContext, ssl.SSLContext], messages: list[bytes], data: st.DataObject
 ) -> None:
     ours, theirs = connect(*contexts)
@@ -49,7 +49,7 @@ def test_decryption_is_independent_of_how_input_is_split(
     assert ours.is_ended
 
 
-def test_a_changed_byte_is_an_error(contexts: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
+def test_tls_decryption_raises_ssl_error_on_a_changed_byte(contexts: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
     ours, theirs = connect(*contexts)
     encrypted = bytearray(theirs.encrypt(b"hello"))
     encrypted[-1] ^= 1
@@ -57,7 +57,7 @@ def test_a_changed_byte_is_an_error(contexts: tuple[ssl.SSLContext, ssl.SSLConte
         ours.decrypt(bytes(encrypted))
 
 
-def test_the_peers_certificates_are_known(authority: TestAuthority) -> None:
+def test_tls_connection_exposes_the_peers_certificates(authority: TestAuthority) -> None:
     context = server_context(authority.server())
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(authority.file)

@@ -31,7 +31,7 @@ tls-min-version: TLS1.3
 """
 
 
-def test_a_configuration_file_sets_both_sides(tmp_path: Path) -> None:
+def test_config_file_sets_client_and_peer_tls_settings(tmp_path: Path) -> None:
     path = tmp_path / "etcd.yaml"
     path.write_text(FILE)
     config = Config.load([f"--config-file={path}"], {})
@@ -57,7 +57,7 @@ def test_a_configuration_file_sets_both_sides(tmp_path: Path) -> None:
     )
 
 
-def test_a_member_that_makes_its_certificates_keeps_them_with_its_data() -> None:
+def test_auto_tls_keeps_its_certificates_in_the_data_dir() -> None:
     urls = ["--listen-client-urls=https://127.0.0.1:1,https://10.0.0.1:1", "--advertise-client-urls=https://10.0.0.1:1"]
     config = Config.load(["--data-dir=/data", "--auto-tls", *urls], {})
     assert config.client_tls.cert_file == "/data/fixtures/client/cert.pem"

@@ -9,7 +9,7 @@ from tests.support.processes import NodeProcess
 pytest_plugins = ["pytester"]
 
 
-def test_a_process_that_dies_fails_the_run_and_its_test_is_not_tried_again(pytester: pytest.Pytester) -> None:
+def test_crashed_pytest_worker_fails_the_run_without_a_rerun(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
         import ctypes, pathlib
@@ -26,7 +26,7 @@ def test_a_process_that_dies_fails_the_run_and_its_test_is_not_tried_again(pytes
     result.stdout.fnmatch_lines(["*the process gw0 died*", "*Segmentation fault", "*test_first_time"])
 
 
-def test_a_server_that_dies_fails_the_run_although_its_test_passes(pytester: pytest.Pytester) -> None:
+def test_crashed_server_fails_the_pytest_run_although_its_test_passes(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
         import os, signal

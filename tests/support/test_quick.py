@@ -7,7 +7,7 @@ import pytest
 pytest_plugins = ["pytester"]
 
 
-def test_tests_that_start_a_process_are_skipped_before_it_runs(pytester: pytest.Pytester) -> None:
+def test_quick_suite_skips_tests_that_start_a_process(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
         import subprocess, sys, pytest

@@ -40,7 +40,7 @@ def _old_etcd(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(RELEASE_VARIABLE, OLD.version)
 
 
-def test_a_failure_in_the_first_attempt_alone_fails_the_run(pytester: pytest.Pytester) -> None:
+def test_rerun_policy_does_not_rerun_ordinary_failures(pytester: pytest.Pytester) -> None:
     tests = """
 def test_assertion():
     assert not is_first_attempt()
@@ -79,14 +79,16 @@ def test_listed_error_and_assertion_in_teardown(checked_afterwards):
     assert result.ret == pytest.ExitCode.TESTS_FAILED
 
 
-def test_a_worker_that_exits_fails_the_run(pytester: pytest.Pytester) -> None:
+def test_rerun_policy_fails_the_run_when_a_pytest_worker_exits(pytester: pytest.Pytester) -> None:
     result = run(pytester, "def test_exits():\n    if is_first_attempt():\n        os._exit(1)", "-n1")
     assert result.parseoutcomes() == {"failed": 1}
     assert result.ret == pytest.ExitCode.TESTS_FAILED
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_a_slow_start_is_rerun_with_new_fixtures_and_reported(pytester: pytest.Pytester, workers: int) -> None:
+def test_rerun_policy_reruns_a_start_timeout_with_new_fixtures_and_reports_it(
+    pytester: pytest.Pytester, workers: int
+) -> None:
     tests = """
 events = []
 
@@ -115,7 +117,7 @@ def test_next(shared):
     result.stdout.fnmatch_lines(["genuine etcd: 3.5.1*"])
 
 
-def test_there_is_one_rerun_and_leaks_of_passing_tests_count(pytester: pytest.Pytester) -> None:
+def test_rerun_policy_reruns_only_once_and_still_fails_resource_leaks(pytester: pytest.Pytester) -> None:
     tests = """
 def test_never_starts():
     raise StartTimeoutError
@@ -126,7 +128,7 @@ def test_leaks():
     assert run(pytester, tests).parseoutcomes() == {"failed": 2, "rerun": 1}
 
 
-def test_the_panic_of_old_etcd_excuses_a_lost_connection_but_no_assertion(pytester: pytest.Pytester) -> None:
+def test_rerun_policy_excuses_a_lost_connection_but_no_assertion_on_etcd_panic(pytester: pytest.Pytester) -> None:
     tests = """
 @pytest.fixture(scope="module")
 def etcd():
@@ -165,12 +167,12 @@ def test_asserts(etcd):
         (KeyError("bug"), False),
     ],
 )
-def test_a_panic_excuses_only_errors_of_an_unreachable_server(error: Exception, allowed: bool) -> None:
+def test_rerun_policy_excuses_only_unreachable_errors_after_a_server_panic(error: Exception, allowed: bool) -> None:
     assert is_infrastructure(error, etcd_panicked=True) == allowed
     assert not is_infrastructure(error, etcd_panicked=False)
 
 
-def test_a_restart_that_hangs_is_not_on_the_list(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_server_restart_is_not_a_rerunnable_start_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     with NodeProcess() as node:
         node.kill()
         monkeypatch.setattr(node, "_healthy", lambda: False)

@@ -28,7 +28,7 @@ def passed(pytester: pytest.Pytester, *options: str) -> set[str]:
     return {report.nodeid.partition("::")[2] for report in recorder.listoutcomes()[0]}
 
 
-def test_suites_partition_the_tests(pytester: pytest.Pytester) -> None:
+def test_main_and_slow_suites_partition_the_tests(pytester: pytest.Pytester) -> None:
     pytester.makeini("[pytest]\nmarkers = slow")
     pytester.mkdir("tests")
     pytester.makepyfile(

@@ -10,7 +10,9 @@ from kvserver.system.background_tasks import start_background_task
 
 
 @pytest.mark.asyncio
-async def test_a_failure_is_logged_and_an_end_or_a_cancellation_is_not(caplog: pytest.LogCaptureFixture) -> None:
+async def test_background_task_logs_a_failure_but_not_completion_or_cancellation(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def fail() -> None:
         raise KeyError("a defect")
 

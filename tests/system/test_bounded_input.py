@@ -57,7 +57,7 @@ def endpoint() -> Iterator[str]:
         yield node.endpoint
 
 
-def test_input_of_exactly_the_limit_passes(tmp_path: Path) -> None:
+def test_bounded_read_accepts_input_of_exactly_the_limit(tmp_path: Path) -> None:
     path = tmp_path / "five"
     path.write_bytes(b"1234\n")
     assert read_file(path, 5) == read_stream(io.BytesIO(b"1234\n"), 5) == read_line(io.BytesIO(b"1234\n5"), 5)
@@ -112,7 +112,7 @@ def test_kvctl_rejects_endless_files(command: str, limit: int, endpoint: str, tm
 
 
 @has_devices
-def test_certificates_may_still_come_from_pipes(tmp_path: Path) -> None:
+def test_bounded_path_reads_certificates_from_pipes(tmp_path: Path) -> None:
     authority = TestAuthority(tmp_path)
     pair = authority.client()
     pipes = [os.pipe() for _ in range(2)]

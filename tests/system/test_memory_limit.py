@@ -31,7 +31,9 @@ linux = pytest.mark.skipif(sys.platform != "linux", reason="cgroups and /proc")
         ("0::/a", {"a/memory.max": "max", "b/memory.max": 100 * MIB}, None),
     ],
 )
-def test_lowest_cgroup_limit_applies(tmp_path: Path, membership: str, files: dict, limit: int | None) -> None:
+def test_memory_limit_detection_uses_the_lowest_cgroup_limit(
+    tmp_path: Path, membership: str, files: dict, limit: int | None
+) -> None:
     named = {"proc/self/cgroup": membership} | {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
     for name, text in named.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
@@ -42,7 +44,7 @@ def test_lowest_cgroup_limit_applies(tmp_path: Path, membership: str, files: dic
 
 @linux
 @pytest.mark.parametrize("name", ["RLIMIT_AS", "RLIMIT_DATA"])
-def test_a_resource_limit_counts_with_what_is_left_of_it(name: str) -> None:
+def test_memory_limit_detection_uses_the_unused_part_of_an_rlimit(name: str) -> None:
     program = (
         "import mmap, resource; from kvserver.system.memory_limit import detect\n"
         f"resource.setrlimit(resource.{name}, (1000 << 20, 1000 << 20))\n"
@@ -53,7 +55,7 @@ def test_a_resource_limit_counts_with_what_is_left_of_it(name: str) -> None:
     assert 100 * MIB < int(size) - MEMORY_BASE_BYTES <= 300 * MIB
 
 
-def test_a_budget_that_the_interpreter_alone_would_exceed_is_refused() -> None:
+def test_memory_budget_below_the_interpreters_footprint_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"--memory-budget-bytes=1000000 is too small.*--quota-backend-bytes"):
         Config(memory_budget_bytes=1_000_000)
 
@@ -69,7 +71,7 @@ def test_a_budget_that_the_interpreter_alone_would_exceed_is_refused() -> None:
         (["--space-policy=etcd"], {}, False),
     ],
 )
-def test_only_an_explicit_retention_of_0_or_the_etcd_policy_turns_compaction_off(
+def test_pressure_compaction_is_off_only_with_retention_0_or_the_etcd_policy(
     argv: list[str], environment: dict[str, str], compacts: bool
 ) -> None:
     assert Config.load(argv, environment).compacts_under_pressure == compacts

@@ -41,7 +41,7 @@ def all_probe_soon(port: int, connections: int) -> bool:
     return len(ends) >= 2 * connections and all(ends)
 
 
-def test_keepalives_are_turned_on() -> None:
+def test_configure_tcp_enables_keepalive_and_nodelay() -> None:
     with socket.socket() as sock:
         configure_tcp(sock)
         idle = socket.TCP_KEEPALIVE if sys.platform == "darwin" else socket.TCP_KEEPIDLE
@@ -51,7 +51,7 @@ def test_keepalives_are_turned_on() -> None:
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no Unix sockets")
-def test_a_unix_socket_is_left_unchanged() -> None:
+def test_configure_tcp_leaves_a_unix_socket_unchanged() -> None:
     with socket.socket(socket.AF_UNIX) as sock:
         configure_tcp(sock)
         assert not sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)

@@ -15,24 +15,24 @@ TEXT = "name: Café Zürich ☂\nsize: 3\n"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-be"])
-def test_every_unicode_encoding_is_read(encoding: str) -> None:
+def test_decode_text_reads_every_unicode_encoding(encoding: str) -> None:
     assert decode_text(TEXT.encode(encoding)) == TEXT
 
 
-def test_utf_16_with_a_big_endian_bom_is_decoded() -> None:
+def test_decode_text_reads_utf_16_with_a_big_endian_bom() -> None:
     assert decode_text(codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be")) == TEXT
 
 
 @pytest.mark.parametrize("data", [b"", b"\xef\xbb\xbf", b"\xff\xfe"])
-def test_an_empty_document_is_empty_text(data: bytes) -> None:
+def test_decode_text_returns_an_empty_string_for_an_empty_document(data: bytes) -> None:
     assert decode_text(data) == ""
 
 
-def test_single_byte_is_not_decoded_as_utf_16() -> None:
+def test_decode_text_does_not_take_a_single_byte_for_utf_16() -> None:
     assert decode_text(b"3") == "3"
 
 
-def test_bare_carriage_returns_become_newlines() -> None:
+def test_decode_text_turns_bare_carriage_returns_into_newlines() -> None:
     assert decode_text(b"a = 1\rb = 2\r") == "a = 1\nb = 2\n"
     assert decode_text(b"a = 1\r\nb = 2\r\n") == "a = 1\r\nb = 2\r\n"
 
@@ -46,12 +46,12 @@ def test_bare_carriage_returns_become_newlines() -> None:
         ("cp932", "テスト", "Windows-1251, GBK or Shift-JIS: save it as UTF-8"),
     ],
 )
-def test_a_code_page_is_refused_with_its_place_and_what_to_do(encoding: str, name: str, told: str) -> None:
+def test_decode_text_rejects_a_legacy_code_page_with_the_line_and_a_fix(encoding: str, name: str, told: str) -> None:
     with pytest.raises(ValueError, match=f"line 2 is not UTF-8 .*{told}"):
         decode_text(f"size: 3\nname: {name}\n".encode(encoding))
 
 
-def test_utf_16_that_is_cut_off_is_refused() -> None:
+def test_decode_text_rejects_truncated_utf_16() -> None:
     with pytest.raises(ValueError, match="starts as UTF-16 but is corrupt at byte 4"):
         decode_text("ab".encode("utf-16")[:5])
 
@@ -76,7 +76,7 @@ def test_empty_configuration_file_uses_defaults_with_a_warning(tmp_path: Path) -
         assert "node.yaml sets nothing, so all settings have their defaults" in config.notices[1]
 
 
-def test_a_configuration_file_in_a_code_page_or_with_typographic_characters_is_refused(tmp_path: Path) -> None:
+def test_config_file_with_a_legacy_code_page_or_no_break_space_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "node.yaml"
     path.write_bytes("name: Café".encode("cp1252"))
     with pytest.raises(ConfigError, match=r"--config-file: .*node.yaml: line 1 is not UTF-8"):

@@ -42,7 +42,7 @@ async def settled(served: Served) -> None:
 
 @pytest.mark.parametrize("sent", [0, 2, 30, len(PUT) - 1])
 @pytest.mark.parametrize("is_first", [True, False])
-async def test_in_flight_request_is_served_with_connection_close(sent: int, is_first: bool) -> None:
+async def test_draining_serves_an_in_flight_request_with_connection_close(sent: int, is_first: bool) -> None:
     async with serving() as served:
         client = await served.connect()
         if not is_first:
@@ -57,7 +57,7 @@ async def test_in_flight_request_is_served_with_connection_close(sent: int, is_f
         await client.close()
 
 
-async def test_a_connection_that_was_not_accepted_yet_is_served() -> None:
+async def test_draining_serves_a_connection_still_in_the_accept_backlog() -> None:
     async with serving() as served:
         sock = socket.create_connection(("127.0.0.1", served.port))
         sock.sendall(PUT.replace(b"put", b"range"))
@@ -82,7 +82,7 @@ async def test_lock_call_completes_during_draining(monkeypatch: pytest.MonkeyPat
         await client.close()
 
 
-async def test_call_that_outlasts_the_grace_period_fails_as_stopped() -> None:
+async def test_call_that_outlasts_the_shutdown_grace_period_fails_as_stopped() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(PUT.replace(b"put", b"compaction"))
@@ -92,7 +92,7 @@ async def test_call_that_outlasts_the_grace_period_fails_as_stopped() -> None:
         await client.close()
 
 
-async def test_http2_serves_what_crosses_its_goaway_and_ends_endless_calls() -> None:
+async def test_http2_draining_serves_requests_that_race_goaway_and_ends_streams() -> None:
     encoder = Encoder()
 
     def post(stream: int, path: str, flags: int) -> bytes:

@@ -37,7 +37,7 @@ def curl(node: SecureNode, path: str, body: bytes = b"", *flags: str) -> bytes:
     return said.stdout[:-1]
 
 
-def test_curl_reaches_everything_by_http2(node: SecureNode) -> None:
+def test_curl_reaches_health_metrics_grpc_and_json_over_http2(node: SecureNode) -> None:
     assert json.loads(curl(node, "/health"))["health"] == "true"
     assert b"etcd_server_has_leader 1" in curl(node, "/metrics")
     put = frame_message(PutRequest(key=b"c").SerializeToString())
@@ -47,7 +47,7 @@ def test_curl_reaches_everything_by_http2(node: SecureNode) -> None:
     assert json.loads(curl(node, "/v3/kv/range", b'{"key":"Yw=="}'))["kvs"][0]["value"] == value
 
 
-def test_h2load_reaches_everything_by_http2(node: SecureNode, tmp_path: Path) -> None:
+def test_h2load_reaches_health_grpc_and_json_over_http2(node: SecureNode, tmp_path: Path) -> None:
     (tmp_path / "grpc").write_bytes(frame_message(PutRequest(key=b"h").SerializeToString()))
     (tmp_path / "json").write_text('{"key":"aA=="}')
     curl(node, "/v3/kv/deleterange", b'{"key":"aA=="}')
@@ -60,6 +60,6 @@ def test_h2load_reaches_everything_by_http2(node: SecureNode, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("name", PROXIES)
-def test_a_proxy_passes_puts_and_watches_by_grpc_and_json(node: SecureNode, name: str) -> None:
+def test_reverse_proxy_passes_puts_and_watches_over_grpc_and_json(node: SecureNode, name: str) -> None:
     need(name)
     check_through(name, node, idle_seconds=0)

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.asyncio
 
 
 @pytest.mark.parametrize("turns", [0, 1, 2])
-async def test_a_connection_is_closed_whenever_its_task_is_cancelled(turns: int) -> None:
+async def test_spawn_for_socket_closes_the_socket_whenever_its_task_is_cancelled(turns: int) -> None:
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
     tasks: set[asyncio.Task[None]] = set()

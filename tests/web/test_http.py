@@ -18,7 +18,7 @@ from tests.web.support import EchoStream, serving
 PUT_BODY = b'{"key":"Zm9v","value":"YmFy"}'
 
 
-def test_every_path_of_the_gateway_has_an_rpc() -> None:
+def test_gateway_routes_map_paths_to_their_rpcs() -> None:
     routes = build_routes({})
     assert len(routes) == 51
     assert routes["kv/put"].path == b"/etcdserverpb.KV/Put"
@@ -56,7 +56,7 @@ async def test_pipelined_requests_get_responses_in_order() -> None:
 
 
 @pytest.mark.asyncio
-async def test_half_closed_client_gets_its_response() -> None:
+async def test_half_closed_http_client_gets_its_response() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(b"POST /v3/kv/compaction HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}")
@@ -88,7 +88,7 @@ async def test_many_pipelined_requests_get_responses_in_order(pause: bool) -> No
 
 
 @pytest.mark.asyncio
-async def test_response_larger_than_the_socket_buffer_arrives_whole() -> None:
+async def test_http_response_larger_than_the_socket_buffer_arrives_whole() -> None:
     kvs = [KeyValue(key=b"k", value=b"v" * 1_000_000) for _ in range(9)]
     async with serving() as served:
         served.rpcs.range_answer = RangeResponse(header=ResponseHeader(revision=5), kvs=kvs).SerializeToString()
@@ -101,7 +101,7 @@ async def test_response_larger_than_the_socket_buffer_arrives_whole() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_chunked_body_and_expect_continue_are_taken() -> None:
+async def test_http_server_accepts_chunked_bodies_and_expect_continue() -> None:
     async with serving() as served:
         client = await served.connect()
         head = b"POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -119,7 +119,7 @@ async def test_a_chunked_body_and_expect_continue_are_taken() -> None:
 
 
 @pytest.mark.asyncio
-async def test_http_1_0_and_connection_close() -> None:
+async def test_http_server_honours_http_1_0_keep_alive_and_connection_close() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(b"GET /version HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
@@ -136,7 +136,7 @@ async def test_http_1_0_and_connection_close() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_request_without_host_is_refused() -> None:
+async def test_http_request_without_a_host_header_gets_400() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(b"GET /version HTTP/1.1\r\n\r\n")
@@ -159,7 +159,7 @@ async def test_a_request_without_host_is_refused() -> None:
         b"POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n",
     ],
 )
-async def test_malformed_requests_end_their_connection_only(head: bytes) -> None:
+async def test_malformed_http_request_closes_only_its_own_connection(head: bytes) -> None:
     async with serving() as served:
         other = await served.connect()
         client = await served.connect()
@@ -200,7 +200,7 @@ async def test_oversized_messages_and_bodies_get_the_grpc_size_error() -> None:
 
 
 @pytest.mark.asyncio
-async def test_headers_become_metadata() -> None:
+async def test_gateway_passes_http_headers_on_as_grpc_metadata() -> None:
     async with serving() as served:
         client = await served.connect()
         headers = {
@@ -221,7 +221,7 @@ async def test_headers_become_metadata() -> None:
 
 
 @pytest.mark.asyncio
-async def test_first_value_of_a_repeated_header_is_used() -> None:
+async def test_gateway_uses_the_first_value_of_a_repeated_header() -> None:
     first = {"Authorization": "a", "Grpc-Metadata-Hasleader": "true", "Grpc-Timeout": "50S"}
     async with serving() as served:
         client = await served.connect()
@@ -232,7 +232,7 @@ async def test_first_value_of_a_repeated_header_is_used() -> None:
 
 
 @pytest.mark.asyncio
-async def test_call_past_its_deadline_gets_one_response() -> None:
+async def test_gateway_call_past_its_deadline_gets_a_single_504_response() -> None:
     async with serving() as served:
         client = await served.connect()
         answer = await client.request("POST", "/v3/kv/compaction", b"{}", {"Grpc-Timeout": "20m"})
@@ -272,7 +272,7 @@ async def test_handler_exception_is_logged_and_returns_500(caplog: pytest.LogCap
 
 
 @pytest.mark.asyncio
-async def test_a_missing_rpc_is_unimplemented() -> None:
+async def test_gateway_returns_501_for_an_unimplemented_rpc() -> None:
     async with serving() as served:
         client = await served.connect()
         answer = await client.request("POST", "/v3/auth/enable", b"{}")
@@ -300,7 +300,7 @@ STREAM_HEAD = b"POST /v3/lease/keepalive HTTP/1.1\r\nHost: x\r\nTransfer-Encodin
 
 
 @pytest.mark.asyncio
-async def test_stream_responds_per_message_while_the_request_is_still_open() -> None:
+async def test_gateway_stream_responds_per_message_while_the_request_is_still_open() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(STREAM_HEAD + b'b\r\n{"ID":"5"} \r\n')
@@ -317,7 +317,7 @@ async def test_stream_responds_per_message_while_the_request_is_still_open() -> 
 
 
 @pytest.mark.asyncio
-async def test_a_stream_learns_that_its_client_left() -> None:
+async def test_gateway_stream_notifies_its_handler_when_the_client_disconnects() -> None:
     for request in (STREAM_HEAD + b"8\r\n" + b'{"ID":5}' + b"\r\n",):
         async with serving() as served:
             client = await served.connect()
@@ -329,7 +329,7 @@ async def test_a_stream_learns_that_its_client_left() -> None:
 
 
 @pytest.mark.asyncio
-async def test_unread_stream_buffers_and_notifies_its_handler_when_drained() -> None:
+async def test_unread_gateway_stream_buffers_and_notifies_its_handler_when_drained() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(STREAM_HEAD + b"8\r\n" + b'{"ID":5}' + b"\r\n")
@@ -349,7 +349,7 @@ async def test_unread_stream_buffers_and_notifies_its_handler_when_drained() -> 
 
 
 @pytest.mark.asyncio
-async def test_unary_rpc_served_by_a_stream_handler_returns_one_object() -> None:
+async def test_gateway_returns_plain_json_for_a_unary_rpc_with_a_stream_handler() -> None:
     async with serving() as served:
         client = await served.connect()
         answer = await client.request("POST", "/v3/lock/lock", b"{}")
@@ -388,7 +388,7 @@ async def test_large_response_is_written_in_slices_while_others_are_served() -> 
 
 
 @pytest.mark.asyncio
-async def test_cors_and_host_whitelist() -> None:
+async def test_http_server_enforces_the_host_whitelist_and_cors_origins() -> None:
     async with serving(cors=("http://good:80",), host_whitelist=("good.example", "127.0.0.1")) as served:
         client = await served.connect()
         answer = await client.request("GET", "/version", headers={"Host": "evil.example:80"})
@@ -415,7 +415,7 @@ async def test_cors_and_host_whitelist() -> None:
         ("null", 403),  # a file, or a page in a sandbox
     ],
 )
-async def test_pages_of_other_sites_can_make_no_calls_unless_cors_allows_them(origin: str | None, status: int) -> None:
+async def test_gateway_rejects_cross_origin_calls_unless_cors_allows_them(origin: str | None, status: int) -> None:
     headers = {"Host": "node.example:2379", "Content-Type": "text/plain"} | ({"Origin": origin} if origin else {})
     async with serving(cors=("http://good:80",)) as served:
         client = await served.connect()
@@ -448,7 +448,7 @@ async def test_health_reports_alarms_unless_excluded() -> None:
 
 
 @pytest.mark.asyncio
-async def test_livez_and_readyz() -> None:
+async def test_livez_and_readyz_report_their_checks_and_export_metrics() -> None:
     async with serving() as served:
         client = await served.connect()
 
@@ -483,7 +483,7 @@ async def test_livez_and_readyz() -> None:
 @pytest.mark.parametrize(
     ("state", "reason"), [("is_learner", b"not supported for learner\n"), ("is_successor", b"this member is to take")]
 )
-async def test_a_learner_is_alive_and_not_ready(state: str, reason: bytes) -> None:
+async def test_learner_passes_livez_but_fails_readyz(state: str, reason: bytes) -> None:
     async with serving() as served:
         setattr(served.node, state, True)
         client = await served.connect()
@@ -496,7 +496,7 @@ async def test_a_learner_is_alive_and_not_ready(state: str, reason: bytes) -> No
 
 
 @pytest.mark.asyncio
-async def test_version_and_v2_members() -> None:
+async def test_version_and_v2_members_endpoints_return_versions_and_member_list() -> None:
     async with serving() as served:
         client = await served.connect()
         body = (await client.request("GET", "/version")).json
@@ -529,7 +529,7 @@ async def test_the_metrics_port_serves_metrics_and_health_only() -> None:
 
 
 @pytest.mark.asyncio
-async def test_stop_ends_streams_with_a_server_stopped_error(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_web_server_stop_ends_streams_with_a_server_stopped_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(EchoStream, "on_half_close", lambda self: self.half_closed.set())
     async with serving() as served:
         client = await served.connect()
@@ -545,7 +545,7 @@ async def test_stop_ends_streams_with_a_server_stopped_error(monkeypatch: pytest
 
 
 @pytest.mark.asyncio
-async def test_stopping_lets_a_running_request_end_and_closes_idle_connections() -> None:
+async def test_web_server_stop_finishes_running_requests_and_closes_idle_connections() -> None:
     async with serving() as served:
         idle, busy = await served.connect(), await served.connect()
         assert (await idle.request("GET", "/version")).status == 200

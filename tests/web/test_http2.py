@@ -109,7 +109,7 @@ REQUESTS = {
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-async def test_response_equals_that_of_http1(name: str) -> None:
+async def test_http2_response_equals_the_http1_response(name: str) -> None:
     status, *request = REQUESTS[name]
     flags = {"cors": ("http://friend",), "host_whitelist": ("localhost",), "max_request_bytes": 1024}
     async with serving(**flags) as served, connected(served) as client:
@@ -122,7 +122,7 @@ async def test_response_equals_that_of_http1(name: str) -> None:
         assert served.grpc.stream_count == 0
 
 
-async def test_one_connection_carries_grpc_and_json_and_each_is_counted_as_what_it_is() -> None:
+async def test_one_http2_connection_carries_grpc_and_json_with_separate_counters() -> None:
     async with serving() as served, connected(served) as client:
         await client.request("POST", "/etcdserverpb.KV/Put", bytes(5), {"content-type": "application/grpc"})
         await client.request("POST", "/v3/kv/put", b"{}", {"Authorization": "first", "authorization": "second"})
@@ -132,7 +132,7 @@ async def test_one_connection_carries_grpc_and_json_and_each_is_counted_as_what_
         assert (await client.request("POST", "/etcdserverpb.KV/Put", bytes(5))).status == 415
 
 
-async def test_over_tls_http2_is_preferred_and_a_certificate_makes_no_user_of_the_gateway(tmp_path: Path) -> None:
+async def test_tls_prefers_http2_and_its_gateway_ignores_certificate_identities(tmp_path: Path) -> None:
     authority = TestAuthority(tmp_path)
     context = authority.context(authority.client("deploy"), protocols=("http/1.1", "h2"))
     flags = {"trusted_ca_file": str(authority.file), "client_cert_auth": True, "host_whitelist": ("other",)}
@@ -143,12 +143,12 @@ async def test_over_tls_http2_is_preferred_and_a_certificate_makes_no_user_of_th
         assert served.rpcs.callers == [""]
 
 
-async def test_client_urls_that_are_left_to_grpc_serve_no_json() -> None:
+async def test_client_urls_serve_no_json_when_separate_http_urls_are_set() -> None:
     async with serving(listen_client_http_urls=("http://127.0.0.1:0",)) as served, connected(served) as client:
         assert (await client.request("POST", "/v3/kv/put", b"{}")).status == 415
 
 
-async def test_stream_is_full_duplex_and_notices_backpressure_and_reset() -> None:
+async def test_http2_stream_is_full_duplex_and_notices_backpressure_and_reset() -> None:
     async with serving() as served, connected(served) as client:
         stream = client.begin("POST", "/v3/lease/keepalive", {"expect": "100-continue"})
         await client.until(lambda: client.answers[stream].status == 100)
@@ -168,7 +168,7 @@ async def test_stream_is_full_duplex_and_notices_backpressure_and_reset() -> Non
         assert handler.was_closed.is_set()
 
 
-async def test_stream_ends_cleanly_after_header_table_size_is_set_to_zero() -> None:
+async def test_http2_stream_ends_cleanly_after_header_table_size_is_set_to_zero() -> None:
     async with serving() as served, connected(served) as client:
         stream = client.begin("POST", "/v3/lease/keepalive")
         client.h2.send_data(stream, b'{"ID":5}')
@@ -181,7 +181,7 @@ async def test_stream_ends_cleanly_after_header_table_size_is_set_to_zero() -> N
 
 
 @pytest.mark.parametrize("length", ["1", "3", "-2", "two"])
-async def test_body_that_contradicts_content_length_is_rejected(length: str) -> None:
+async def test_http2_body_that_contradicts_content_length_is_rejected(length: str) -> None:
     async with serving() as served, connected(served) as client:
         stream = client.begin("POST", "/v3/kv/put", {"content-length": length})
         client.h2.send_data(stream, b"{}", end_stream=True)
@@ -190,13 +190,13 @@ async def test_body_that_contradicts_content_length_is_rejected(length: str) -> 
 
 
 @pytest.mark.parametrize(("path", "headers"), [("/a b", {}), ("/version", {"a": "1\r\nb: 2"}), ("/", {"a b": "1"})])
-async def test_headers_that_are_invalid_in_http1_are_rejected(path: str, headers: dict[str, str]) -> None:
+async def test_http2_rejects_headers_that_are_invalid_in_http1(path: str, headers: dict[str, str]) -> None:
     async with serving() as served, connected(served) as client:
         assert (await client.request("GET", path, b"", headers)).status == 400
 
 
 @pytest.mark.parametrize("path", ["/v3/kv/put", "/v3/lease/keepalive"])
-async def test_unfinished_bodies_of_a_connection_have_a_limit_and_ended_ones_do_not_count(path: str) -> None:
+async def test_http2_limits_the_bytes_of_unfinished_bodies_per_connection(path: str) -> None:
     async with serving() as served:
         served.grpc.limits = WireLimits(partial_bytes_max=1500)
         async with connected(served) as client:
@@ -211,7 +211,7 @@ async def test_unfinished_bodies_of_a_connection_have_a_limit_and_ended_ones_do_
 
 
 @pytest.mark.parametrize("path", ["/v3/kv/compaction", "/v3/watch"])
-async def test_complete_body_does_not_count_as_unfinished_during_its_response(path: str) -> None:
+async def test_http2_partial_body_limit_excludes_complete_bodies_awaiting_a_response(path: str) -> None:
     async with serving() as served:
         served.grpc.limits = WireLimits(partial_bytes_max=1500)
         async with connected(served) as client:
@@ -223,7 +223,7 @@ async def test_complete_body_does_not_count_as_unfinished_during_its_response(pa
             assert not client.resets
 
 
-async def test_only_a_unary_request_whose_body_stops_coming_is_reset() -> None:
+async def test_http2_resets_only_unary_requests_whose_body_stalls() -> None:
     async with serving() as served, connected(served) as client:
         now = time.monotonic()
         served.grpc._clock = lambda: now

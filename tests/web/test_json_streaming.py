@@ -34,7 +34,7 @@ def sliced(codec: Codec, parts: list[bytes]) -> tuple[list[bytes], int]:
 
 @settings(max_examples=100, deadline=None)
 @given(RESPONSES, st.integers(12, 200), st.integers(1, 100))
-def test_json_is_independent_of_slice_size(message: Message, slice_bytes: int, part_bytes: int) -> None:
+def test_sliced_json_encoding_is_independent_of_slice_size(message: Message, slice_bytes: int, part_bytes: int) -> None:
     codec, data = codec_of(message.DESCRIPTOR), message.SerializeToString()
     with mock.patch.object(limits, "JSON_SLICE_BYTES", slice_bytes):
         pieces, _ = sliced(codec, [data[start : start + part_bytes] for start in range(0, len(data), part_bytes)])
@@ -51,7 +51,7 @@ def test_json_is_independent_of_slice_size(message: Message, slice_bytes: int, p
         EVENTS,
     ],
 )
-def test_no_slice_is_large_whatever_the_shape_of_the_message(message: Message) -> None:
+def test_json_slices_stay_bounded_for_every_message_shape(message: Message) -> None:
     codec, data = codec_of(message.DESCRIPTOR), message.SerializeToString()
     pieces, pauses = sliced(codec, [data])
     assert b"".join(pieces) == codec.to_json(data)
@@ -62,7 +62,7 @@ def test_no_slice_is_large_whatever_the_shape_of_the_message(message: Message) -
 
 
 @pytest.mark.parametrize(("count", "size", "is_few"), [(1, 20_000, True), (2000, 10, False), (1, 200_000, False)])
-def test_has_few_values_only_for_few_moderate_values(count: int, size: int, is_few: bool) -> None:
+def test_has_few_values_is_true_only_for_few_values_of_moderate_size(count: int, size: int, is_few: bool) -> None:
     kvs = [{"key": b"k", "value": bytes(size)}] * count
     for message in (
         RangeResponse(header={"revision": 1}, kvs=kvs, count=count),
@@ -74,7 +74,7 @@ def test_has_few_values_only_for_few_moderate_values(count: int, size: int, is_f
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("headers", [{}, {"Connection": "close"}], ids=["bare socket", "Tornado"])
-async def test_response_spanning_many_writes_arrives_whole(headers: dict[str, str]) -> None:
+async def test_json_response_spanning_many_writes_arrives_whole(headers: dict[str, str]) -> None:
     async with serving() as served:
         data = served.rpcs.range_answer = RangeResponse(
             kvs=[{"value": bytes(range(250)) * 4000}] * 8
@@ -87,7 +87,7 @@ async def test_response_spanning_many_writes_arrives_whole(headers: dict[str, st
 
 
 @pytest.mark.asyncio
-async def test_messages_and_the_end_of_a_stream_wait_for_a_large_message_before_them() -> None:
+async def test_json_stream_keeps_messages_and_its_end_in_order_after_a_large_one() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(b"POST /v3/watch HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n")

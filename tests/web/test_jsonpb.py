@@ -93,25 +93,25 @@ REQUESTS = st.one_of(
 
 @settings(max_examples=150, deadline=None)
 @given(REQUESTS, st.booleans())
-def test_requests_are_read_as_protobuf_itself_writes_them(message: Message, snake: bool) -> None:
+def test_json_codec_parses_requests_written_by_protobufs_json_format(message: Message, snake: bool) -> None:
     text = json_format.MessageToJson(message, preserving_proto_field_name=snake)
     assert codec_of(message.DESCRIPTOR).from_json(text.encode()) == message.SerializeToString()
 
 
-def test_every_message_of_the_protocol_has_a_codec() -> None:
+def test_every_protocol_message_has_a_json_codec() -> None:
     for descriptor in rpc_pb2.DESCRIPTOR.message_types_by_name.values():
         codec = codec_of(descriptor)
         assert codec.from_json(b"{}") == b""
         assert codec.to_json(b"") == b"{}"
 
 
-def test_fields_are_written_in_order_and_text_is_escaped_for_html() -> None:
+def test_json_codec_writes_fields_in_order_and_escapes_html_characters() -> None:
     message = StatusResponse(header=ResponseHeader(revision=3), version="<&>", dbSize=5)
     written = codec_of(StatusResponse.DESCRIPTOR).to_json(message.SerializeToString())
     assert written == b'{"header":{"revision":"3"},"version":"\\u003c\\u0026\\u003e","dbSize":"5"}'
 
 
-def test_base64_is_read_in_both_alphabets_with_and_without_padding() -> None:
+def test_json_codec_reads_both_base64_alphabets_with_or_without_padding() -> None:
     codec = codec_of(PutRequest.DESCRIPTOR)
     for text, key in (
         ("-_-_", b"\xfb\xff\xbf"),
@@ -126,7 +126,7 @@ def test_base64_is_read_in_both_alphabets_with_and_without_padding() -> None:
             codec.from_json(b'{"key":"%b"}' % text.encode())
 
 
-def test_integers_may_have_a_zero_fraction_and_an_exponent() -> None:
+def test_json_codec_accepts_integers_with_a_zero_fraction_or_an_exponent() -> None:
     codec = codec_of(PutRequest.DESCRIPTOR)
     for text in ("100", "1e2", "100.0", '"1e2"', '"100"', "10.0E1"):
         assert PutRequest.FromString(codec.from_json(b'{"lease":%b}' % text.encode())).lease == 100
@@ -136,19 +136,19 @@ def test_integers_may_have_a_zero_fraction_and_an_exponent() -> None:
             codec.from_json(b'{"lease":%b}' % text.encode())
 
 
-def test_of_several_members_of_a_oneof_the_last_in_order_of_numbers_wins() -> None:
+def test_json_codec_keeps_the_oneof_member_with_the_highest_field_number() -> None:
     body = b'{"success":[{"request_put":{"key":"Zg=="},"request_range":{"key":"Zw=="}}]}'
     request = TxnRequest.FromString(codec_of(TxnRequest.DESCRIPTOR).from_json(body))
     assert request.success[0].WhichOneof("request") == "request_put"
 
 
-def test_lists_have_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_json_codec_rejects_a_list_over_the_item_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "JSON_LIST_ITEMS_MAX", 3)
     with pytest.raises(JsonError, match="list of 4 elements, expected at most 3"):
         codec_of(TxnRequest.DESCRIPTOR).from_json(b'{"success":[{},{},{},{}]}')
 
 
-def test_deep_nesting_is_refused() -> None:
+def test_json_codec_rejects_deep_nesting() -> None:
     body = b'{"a":' * 50_000 + b"1" + b"}" * 50_000
     with pytest.raises(JsonError):
         codec_of(PutRequest.DESCRIPTOR).from_json(body)
@@ -167,7 +167,7 @@ VALUES = [
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 1000])
-def test_splitter_output_is_independent_of_chunking(size: int) -> None:
+def test_json_splitter_output_is_independent_of_chunking(size: int) -> None:
     text = b" ".join(VALUES) + b"\n"
     splitter = Splitter()
     found = []
@@ -176,14 +176,14 @@ def test_splitter_output_is_independent_of_chunking(size: int) -> None:
     assert found + splitter.finish() == VALUES
 
 
-def test_a_last_number_ends_with_the_input() -> None:
+def test_json_splitter_emits_a_trailing_number_only_at_end_of_input() -> None:
     splitter = Splitter()
     assert list(splitter.feed(b" 12").values()) == []
     assert splitter.finish() == [b"12"]
     assert Splitter().feed(b"  ").finish() == []
 
 
-def test_values_before_a_fault_are_delivered() -> None:
+def test_json_splitter_yields_the_values_before_a_syntax_error() -> None:
     values = Splitter().feed(b"{}[] x").values()
     assert next(values) == b"{}"
     assert next(values) == b"[]"
@@ -193,7 +193,7 @@ def test_values_before_a_fault_are_delivered() -> None:
 
 @settings(max_examples=300, deadline=None)
 @given(st.text(alphabet='{}[]",:0123456789.eE+-truefalsn\\u \n', max_size=20))
-def test_splitter_accepts_the_same_input_as_pythons_json(text: str) -> None:
+def test_json_splitter_accepts_the_same_input_as_pythons_json(text: str) -> None:
     splitter = Splitter()
     try:
         found = list(splitter.feed(text.encode()).values()) + splitter.finish()
@@ -206,7 +206,7 @@ def test_splitter_accepts_the_same_input_as_pythons_json(text: str) -> None:
                 position = decoder.raw_decode(text, position)[1]
 
 
-def test_first_value_ignores_trailing_data() -> None:
+def test_json_first_value_ignores_trailing_data() -> None:
     assert first_value(b'{"a":1} trailing', 100) == {"a": 1}
     assert first_value(b"  ", 100) is None
     with pytest.raises(JsonError, match="unexpected EOF"):

@@ -37,21 +37,21 @@ PUT = b'POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 14\r\n\r\n{"key":
 
 
 @pytest.mark.parametrize("method", [b"GET", b"POST", b"PUT", b"HEAD", b"DELETE", b"OPTIONS", b"PATCH"])
-def test_every_http_method_is_recognised_when_it_is_complete_and_not_before(method: bytes) -> None:
+def test_detect_protocol_recognises_an_http_method_only_once_complete(method: bytes) -> None:
     line = method + b" / HTTP/1.1"
     for size in range(1, len(method) + 1):
         assert detect_protocol(line[:size]) is None
     assert detect_protocol(line[: len(method) + 1]) == "http"
 
 
-def test_the_http2_preface_is_recognised_when_it_is_complete_and_not_before() -> None:
+def test_detect_protocol_recognises_the_http2_preface_only_after_14_bytes() -> None:
     for size in range(1, 14):
         assert detect_protocol(PREFACE[:size]) is None
     assert detect_protocol(PREFACE[:14]) == "grpc"
 
 
 @pytest.mark.parametrize("data", [b"\x00", b"hello", b"GETX /", b"PRIX", b"get / HTTP/1.1", b"\xff" * 24, b" GET /"])
-def test_garbage_is_detected_immediately(data: bytes) -> None:
+def test_detect_protocol_classifies_garbage_immediately(data: bytes) -> None:
     assert detect_protocol(data) == "garbage"
 
 
@@ -73,14 +73,14 @@ async def put_by_http(served: Served) -> None:
 
 
 @pytest.mark.asyncio
-async def test_both_protocols_are_served_on_one_port() -> None:
+async def test_grpc_and_http_are_served_on_one_port() -> None:
     async with serving() as served:
         await put_by_grpc(served)
         await put_by_http(served)
         assert served.grpc.connections_accepted == 1
 
 
-def test_both_protocols_are_served_under_uvloop_too() -> None:
+def test_grpc_and_http_are_served_on_one_port_under_uvloop() -> None:
     async def main() -> None:
         async with serving() as served:
             await put_by_grpc(served)
@@ -94,7 +94,7 @@ def test_both_protocols_are_served_under_uvloop_too() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_preface_split_at_every_byte_is_grpc() -> None:
+async def test_listener_detects_grpc_when_the_preface_is_split_at_any_byte() -> None:
     async with serving() as served:
 
         async def one(size: int) -> None:
@@ -111,7 +111,7 @@ async def test_a_preface_split_at_every_byte_is_grpc() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_request_split_at_every_byte_is_http() -> None:
+async def test_listener_detects_http_when_the_request_is_split_at_any_byte() -> None:
     async with serving() as served:
 
         async def one(size: int) -> None:
@@ -156,7 +156,7 @@ async def test_unknown_protocol_is_logged_and_closes_only_its_connection(
 
 
 @pytest.mark.asyncio
-async def test_a_connection_that_ends_before_its_first_byte_is_forgotten() -> None:
+async def test_listener_drops_a_connection_that_ends_before_its_first_byte() -> None:
     async with serving() as served:
         for _ in range(20):
             client = await served.connect()
@@ -167,7 +167,9 @@ async def test_a_connection_that_ends_before_its_first_byte_is_forgotten() -> No
 
 
 @pytest.mark.asyncio
-async def test_a_connection_that_ends_within_an_undecided_prefix_is_closed(caplog: pytest.LogCaptureFixture) -> None:
+async def test_listener_closes_a_connection_that_ends_before_protocol_detection(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(b"PO")
@@ -179,7 +181,7 @@ async def test_a_connection_that_ends_within_an_undecided_prefix_is_closed(caplo
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("data", [b"", b"P", b"PRI *"])
-async def test_a_silent_client_is_closed_after_the_deadline_while_others_are_served(
+async def test_listener_times_out_silent_clients_while_serving_others(
     data: bytes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     now = 1000.0
@@ -199,7 +201,7 @@ async def test_a_silent_client_is_closed_after_the_deadline_while_others_are_ser
 
 
 @pytest.mark.asyncio
-async def test_slow_heads_are_closed_after_the_deadline_and_idle_connections_stay(
+async def test_slow_http_request_head_times_out_but_idle_connections_stay_open(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_HEAD_SECONDS", 0.5)
@@ -219,7 +221,7 @@ async def test_slow_heads_are_closed_after_the_deadline_and_idle_connections_sta
 
 
 @pytest.mark.asyncio
-async def test_a_body_that_stops_coming_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_http_request_body_closes_the_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_BODY_PAUSE_SECONDS", 0.5)
     async with serving() as served:
         client = await served.connect()
@@ -229,7 +231,7 @@ async def test_a_body_that_stops_coming_is_closed(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.asyncio
-async def test_a_port_in_use_is_refused_with_flag_url_and_advice() -> None:
+async def test_listener_reports_a_port_in_use_with_the_flag_url_and_a_fix() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         url = f"http://127.0.0.1:{taken.getsockname()[1]}"
         refused = Listener("listen-client-urls", ("http://127.0.0.1:0", url), grpc=None, http=lambda sock, peer: None)
@@ -242,7 +244,7 @@ async def test_a_port_in_use_is_refused_with_flag_url_and_advice() -> None:
 
 
 @pytest.mark.asyncio
-async def test_several_urls_and_unix_sockets_are_served(tmp_path: Path) -> None:
+async def test_listener_serves_several_urls_and_unix_sockets(tmp_path: Path) -> None:
     path = tmp_path / "kv.sock"
     left_behind = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     left_behind.bind(str(path))
@@ -316,7 +318,7 @@ async def test_grpc_on_the_metrics_port_is_refused(caplog: pytest.LogCaptureFixt
 
 
 @pytest.mark.asyncio
-async def test_accepting_pauses_at_the_connection_limit_and_resumes(
+async def test_listener_pauses_accepting_at_the_connection_limit_and_resumes(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(limits, "ACCEPT_PAUSE_SECONDS", 0.05)

@@ -19,7 +19,7 @@ def lines_of(metrics: Metrics) -> list[str]:
     return metrics.render().decode().splitlines()
 
 
-def test_numbers_labels_and_histograms_become_text() -> None:
+def test_metrics_render_numbers_labels_and_histograms_as_prometheus_text() -> None:
     histogram = Histogram((0.5, 1.0))
     for value in (0.1, 0.7, 5.0):
         histogram.observe(value)
@@ -52,7 +52,7 @@ def test_numbers_labels_and_histograms_become_text() -> None:
     assert any(line.startswith("os_fd_used ") for line in lines)
 
 
-def test_sources_are_read_at_each_scrape_and_the_last_one_wins() -> None:
+def test_metric_sources_are_read_at_each_scrape_and_the_last_one_wins() -> None:
     metrics = Metrics()
     number = iter(range(10))
     metrics.add_source(lambda: {"etcd_mvcc_put_total": 100})
@@ -61,7 +61,7 @@ def test_sources_are_read_at_each_scrape_and_the_last_one_wins() -> None:
     assert "etcd_mvcc_put_total 1" in lines_of(metrics)
 
 
-def test_definitions_are_complete() -> None:
+def test_every_metric_definition_has_a_kind_help_and_conventional_name() -> None:
     for name, definition in DEFINITIONS.items():
         assert definition.kind in ("counter", "gauge", "histogram"), name
         assert definition.help, name
@@ -81,7 +81,9 @@ class Loads:
 
 
 @pytest.mark.asyncio
-async def test_first_scrape_imports_its_library_off_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_first_metrics_scrape_imports_prometheus_client_off_the_event_loop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     for name in [name for name in sys.modules if name.partition(".")[0] == "prometheus_client"]:
         monkeypatch.delitem(sys.modules, name)
     loads = Loads("prometheus_client")
@@ -99,7 +101,7 @@ async def test_first_scrape_imports_its_library_off_the_event_loop(monkeypatch: 
 
 
 @pytest.mark.asyncio
-async def test_failed_scrape_returns_500(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_metrics_scrape_returns_500(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(metrics: Metrics) -> None:
         raise ImportError("no such library")
 
@@ -112,7 +114,7 @@ async def test_failed_scrape_returns_500(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.asyncio
-async def test_client_port_traffic_is_counted() -> None:
+async def test_metrics_count_client_port_traffic() -> None:
     async with serving() as served:
         connection = await GrpcConnection.connect("127.0.0.1", served.port)
         await connection.unary(b"/etcdserverpb.KV/Put", PutRequest(key=b"k").SerializeToString(), timeout_seconds=5)

@@ -37,12 +37,12 @@ def answers(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, object]]
 RECORDED_ANSWERS: list[dict[str, object] | None] = json.loads(RECORDED.read_text())
 
 
-def test_recording_has_a_response_for_every_step() -> None:
+def test_gateway_recording_has_a_response_for_every_step() -> None:
     assert len(RECORDED_ANSWERS) == len(STEPS)
 
 
 @pytest.mark.parametrize("number", range(len(STEPS)))
-def test_response_matches_etcd(number: int, answers: list[dict[str, object]]) -> None:
+def test_gateway_response_matches_the_recorded_etcd_response(number: int, answers: list[dict[str, object]]) -> None:
     step = STEPS[number]
     ours, recorded = comparable(answers[number]), RECORDED_ANSWERS[number]
     if (step.path, step.body) in DIFFERENT:

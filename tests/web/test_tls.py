@@ -80,7 +80,7 @@ def test_all_protocols_are_served_on_one_encrypted_port(
 
 
 @pytest.mark.asyncio
-async def test_one_port_is_plain_and_encrypted_when_urls_of_both_kinds_name_it(authority: TestAuthority) -> None:
+async def test_one_port_serves_plaintext_and_tls_when_both_url_schemes_name_it(authority: TestAuthority) -> None:
     pair, port = authority.server(), free_port()
     urls = (f"http://127.0.0.1:{port}", f"https://localhost:{port}")
     files = {"cert_file": str(pair.cert), "key_file": str(pair.key), "trusted_ca_file": str(authority.file)}
@@ -94,7 +94,7 @@ async def test_one_port_is_plain_and_encrypted_when_urls_of_both_kinds_name_it(a
 
 
 @pytest.mark.asyncio
-async def test_urls_with_port_0_get_a_port_each(authority: TestAuthority) -> None:
+async def test_client_urls_with_port_0_each_get_their_own_port(authority: TestAuthority) -> None:
     pair = authority.server()
     async with serving(HTTPS, "http://127.0.0.1:0", cert_file=str(pair.cert), key_file=str(pair.key)) as served:
         assert len({address_of(url).port for url in served.web.client_urls}) == 2
@@ -115,7 +115,7 @@ async def test_protocol_is_detected_from_the_first_bytes_without_alpn(authority:
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_large_messages_pass_both_ways_also_when_the_client_reads_slowly(
+def test_tls_carries_large_messages_both_ways_even_to_a_slow_reader(
     run: Callable[[object], None], authority: TestAuthority
 ) -> None:
     value = os.urandom(1_000_000)
@@ -219,7 +219,7 @@ async def test_the_gateway_refuses_certificates_of_users_while_authentication_is
 
 
 @pytest.mark.asyncio
-async def test_encrypted_requests_may_name_any_host(authority: TestAuthority) -> None:
+async def test_host_whitelist_does_not_apply_to_tls_requests(authority: TestAuthority) -> None:
     both = (HTTPS, "http://127.0.0.1:0")
     async with secure(authority, host_whitelist=("good.example",), listen_client_http_urls=both) as served:
         for url, status in zip(served.web.http_urls, (200, 421), strict=True):
@@ -247,7 +247,7 @@ async def test_only_allowed_certificate_names_are_accepted(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("form", [Encoding.PEM, Encoding.DER])
-async def test_a_revoked_certificate_is_refused_on_every_listener_from_the_next_connection_on(
+async def test_revoked_certificate_is_rejected_on_new_connections_to_every_listener(
     form: Encoding, authority: TestAuthority, tmp_path: Path
 ) -> None:
     crl = tmp_path / "revoked"
@@ -315,7 +315,7 @@ def test_open_connections_of_a_revoked_certificate_are_closed(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("fault", ["revoked", "intermediate revoked", "expired", "intermediate expired", "CA expired"])
-async def test_a_resumed_session_is_checked_like_a_full_handshake(
+async def test_resumed_tls_session_is_checked_like_a_full_handshake(
     fault: str, authority: TestAuthority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def days(when: str) -> tuple[int, int]:
@@ -351,7 +351,7 @@ async def test_a_resumed_session_is_checked_like_a_full_handshake(
 
 
 @pytest.mark.asyncio
-async def test_a_revoked_client_is_refused_by_a_node_that_had_no_list_at_its_start(tmp_path: Path) -> None:
+async def test_revocation_list_created_after_startup_rejects_the_revoked_client(tmp_path: Path) -> None:
     certs = CertDirectory(tmp_path)
     certs.create()
     member = certs.member("m1", ["127.0.0.1"])
@@ -427,7 +427,7 @@ async def test_tls_and_plaintext_mismatch_gets_an_explanatory_error(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("data", [b"", b"\x16\x03\x01\x02\x00\x01\x00"])
-async def test_stalled_handshake_times_out_without_blocking_others(
+async def test_stalled_tls_handshake_times_out_without_blocking_others(
     data: bytes, authority: TestAuthority, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(limits, "TLS_HANDSHAKE_SECONDS", 3600)
@@ -447,7 +447,7 @@ async def test_stalled_handshake_times_out_without_blocking_others(
 
 
 @pytest.mark.asyncio
-async def test_versions_and_cipher_suites_can_be_limited(authority: TestAuthority) -> None:
+async def test_tls_flags_restrict_versions_and_cipher_suites(authority: TestAuthority) -> None:
     async with secure(authority, tls_min_version="TLS1.3") as served:
         context = authority.context()
         context.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -460,7 +460,7 @@ async def test_versions_and_cipher_suites_can_be_limited(authority: TestAuthorit
 
 
 @pytest.mark.asyncio
-async def test_http_on_urls_of_its_own_leaves_the_client_urls_to_grpc(
+async def test_separate_http_urls_leave_the_tls_client_urls_to_grpc(
     authority: TestAuthority, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with secure(authority, listen_client_http_urls=(HTTPS, "http://127.0.0.1:0")) as served:
@@ -477,7 +477,7 @@ async def test_http_on_urls_of_its_own_leaves_the_client_urls_to_grpc(
 
 
 @pytest.mark.asyncio
-async def test_a_unix_socket_speaks_tls_too(authority: TestAuthority, tmp_path: Path) -> None:
+async def test_unixs_url_serves_tls_on_a_unix_socket(authority: TestAuthority, tmp_path: Path) -> None:
     pair = authority.server()
     path = tmp_path / "node.sock"
     async with serving(f"unixs://{path}", cert_file=str(pair.cert), key_file=str(pair.key)):
@@ -498,6 +498,6 @@ async def test_silent_port_probe_logs_no_warning(authority: TestAuthority, caplo
         assert not [record for record in warnings if record.thread == threading.get_ident()]
 
 
-def test_an_encrypted_url_needs_a_certificate() -> None:
+def test_https_listen_url_requires_a_certificate() -> None:
     with pytest.raises(Exception, match=r"TLS key/cert .* must be provided for url https://127.0.0.1:0"):
         Config(listen_client_urls=(HTTPS,))

@@ -61,11 +61,11 @@ def write(history: History, activity: str, *subjects_and_tokens: tuple[str, int]
 
 
 @pytest.mark.parametrize("published", [["handoff-async"], ["handoff-async", *["handoff-blocking"] * 2]])
-def test_missing_or_duplicate_event_fails_the_hand_off_check(history: History, published: list[str]) -> None:
+def test_chaos_hand_off_check_fails_on_a_missing_or_duplicate_event(history: History, published: list[str]) -> None:
     assert failed_checks(replace(history, published=published)) == {"hand-off"}
 
 
-def test_interrupted_workers_finding_fails_its_check(history: History) -> None:
+def test_chaos_checker_fails_on_a_finding_of_an_interrupted_worker(history: History) -> None:
     assert failed_checks(replace(history, findings=["order: a write was overtaken"])) == {"order"}
 
 
@@ -73,16 +73,16 @@ def test_interrupted_workers_finding_fails_its_check(history: History) -> None:
     ("kinds", "check"),
     [(["began", "allowed"] * 4, "limit"), (["began", "rejected"], "limit"), (["won", "won"], "if_absent")],
 )
-def test_wrong_call_count_per_key_fails_the_limit_check(history: History, kinds: list[str], check: str) -> None:
+def test_chaos_limit_check_fails_on_a_wrong_call_count_per_key(history: History, kinds: list[str], check: str) -> None:
     history.limit_events += [(kind, "2") for kind in kinds]
     assert failed_checks(history) == {check}
 
 
-def test_worker_style_without_interrupts_fails_as_too_little_work(history: History) -> None:
+def test_chaos_checker_fails_when_a_worker_style_was_never_interrupted(history: History) -> None:
     assert failed_checks(replace(history, interrupts=["threads/write"])) == {"too little work"}
 
 
-def test_a_clean_history_passes(history: History) -> None:
+def test_chaos_checker_accepts_a_clean_history(history: History) -> None:
     assert history.violations() == []
 
 
@@ -110,14 +110,14 @@ def test_a_clean_history_passes(history: History) -> None:
         (REVIVED, [("-", 101)], {"leftover"}),
     ],
 )
-def test_write_checkers_detect_bad_histories(
+def test_chaos_write_checkers_detect_bad_histories(
     history: History, activity: str, writes: list[tuple[str, int]], failed: set[str]
 ) -> None:
     write(history, activity, *writes)
     assert failed_checks(history) == failed
 
 
-def test_duplicate_write_fails_the_exactly_once_check(history: History) -> None:
+def test_chaos_exactly_once_check_fails_on_a_duplicate_write(history: History) -> None:
     history.writes[-1] = replace(history.writes[-1], times=2)
     assert failed_checks(history) == {"exactly once"}
 
@@ -132,7 +132,7 @@ def test_duplicate_write_fails_the_exactly_once_check(history: History) -> None:
         (DeadLetter(ORDERS, "order-1", 1000), 0, {"healthy dead letter"}),
     ],
 )
-def test_dead_letters_are_checked_against_crashes(
+def test_chaos_checker_accepts_only_dead_letters_explained_by_crashes(
     history: History, letter: DeadLetter, crashes: int, failed: set[str]
 ) -> None:
     history.dead_letters.append(letter)
@@ -150,12 +150,14 @@ def test_dead_letters_are_checked_against_crashes(
         ("errors", "a worker exited", "error"),
     ],
 )
-def test_recorded_evidence_fails_its_check(history: History, evidence: str, value: str, check: str) -> None:
+def test_chaos_checker_fails_the_matching_check_for_recorded_evidence(
+    history: History, evidence: str, value: str, check: str
+) -> None:
     getattr(history, evidence).append(value)
     assert failed_checks(history) == {check}
 
 
-def test_too_little_work_fails(history: History) -> None:
+def test_chaos_checker_fails_a_run_with_too_little_work(history: History) -> None:
     assert failed_checks(History()) == {"too little work"}
     assert failed_checks(replace(history, rounds=5)) == {"too little work"}
     assert failed_checks(replace(history, faults=Counter(FAULTS[1:]))) == {"too little work"}
@@ -168,6 +170,8 @@ def test_too_little_work_fails(history: History) -> None:
     [(["edited", 9, "d", 9], {"schedule"}), (["steady", 4, "d", 5], {"schedule"}), (["steady", 4, "d", 63.5], set())],
     ids=["repeated", "lost", "skipped after an outage"],
 )
-def test_a_scheduled_time_is_enqueued_once(history: History, call: list[object], checks: set[str]) -> None:
+def test_chaos_checker_requires_each_scheduled_time_to_be_enqueued_once(
+    history: History, call: list[object], checks: set[str]
+) -> None:
     history.scheduled_calls.append(call)
     assert failed_checks(history) == checks

@@ -12,7 +12,7 @@ from tests.support.waiting import SECONDS_MAX, eventually
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("kind", [DROPPED, LATE])
-async def test_the_matching_request_is_applied_without_a_response(kind: str) -> None:
+async def test_chaos_proxy_delivers_a_matching_request_without_its_response(kind: str) -> None:
     async with (
         EmbeddedNode() as node,
         Proxy([node.endpoint]) as proxy,

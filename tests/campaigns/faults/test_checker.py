@@ -74,7 +74,7 @@ def correct_history(seed: int = 0, count: int = 200) -> History:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_correct_history_is_accepted(seed: int) -> None:
+def test_history_checker_accepts_a_correct_history(seed: int) -> None:
     log, calls = correct_history(seed)
     model = check(log, calls)
     assert model.revision == log[-1].revision
@@ -216,7 +216,7 @@ BREAKERS: list[Callable[[History], None]] = [
 
 @pytest.mark.parametrize("breaker", BREAKERS, ids=lambda breaker: breaker.__name__)
 @pytest.mark.parametrize("seed", range(3))
-def test_a_broken_history_is_refused(breaker: Callable[[History], None], seed: int) -> None:
+def test_history_checker_rejects_a_broken_history(breaker: Callable[[History], None], seed: int) -> None:
     history = correct_history(seed)
     breaker(history)
     with pytest.raises(HistoryError):
@@ -224,7 +224,7 @@ def test_a_broken_history_is_refused(breaker: Callable[[History], None], seed: i
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_search_linearizes_a_correct_history(seed: int) -> None:
+def test_find_order_linearizes_a_correct_history(seed: int) -> None:
     _, calls = correct_history(seed, 40)
     order = find_order(calls)
     assert [call for call in calls if call.answer is not None and call not in order] == []
@@ -233,7 +233,7 @@ def test_search_linearizes_a_correct_history(seed: int) -> None:
 @pytest.mark.parametrize(
     "breaker", [read_the_past, read_half_a_txn, take_the_wrong_branch], ids=lambda one: one.__name__
 )
-def test_a_search_finds_no_order_where_there_is_none(breaker: Callable[[History], None]) -> None:
+def test_find_order_rejects_a_non_linearizable_history(breaker: Callable[[History], None]) -> None:
     history = correct_history(0, 60)
     find_order(history[1])
     breaker(history)
@@ -241,7 +241,7 @@ def test_a_search_finds_no_order_where_there_is_none(breaker: Callable[[History]
         find_order(history[1])
 
 
-def test_serializable_read_may_be_stale_but_not_wrong() -> None:
+def test_history_checker_allows_stale_but_not_wrong_serializable_reads() -> None:
     log, calls = correct_history()
     reads = [call for call in calls if call.answer and isinstance(call.request.success[0], Get)]
     reads[-1].request, reads[-1].answer = reads[0].request, reads[0].answer
@@ -255,7 +255,7 @@ def test_serializable_read_may_be_stale_but_not_wrong() -> None:
         check(log, calls)
 
 
-def test_a_lease_may_expire_only_where_that_is_expected() -> None:
+def test_history_checker_allows_lease_expiry_only_when_enabled() -> None:
     model = Model()
     put = Call("a", Request((Put(b"k", b"v", 9),)), 0.0, 1.0)
     put.answer, log = model.run(put.request)
@@ -273,7 +273,7 @@ def responses(log: list[Event]) -> list[tuple[int, list[Event]]]:
     ]
 
 
-def test_a_watch_that_equals_the_log_is_accepted() -> None:
+def test_check_watch_accepts_events_that_match_the_log() -> None:
     log, _ = correct_history()
     check_watch(log, responses(log))
     check_watch(log, [(12, []), *responses([event for event in log if event.revision > 12])], start=13)
@@ -285,7 +285,7 @@ def test_a_watch_that_equals_the_log_is_accepted() -> None:
 
 
 @pytest.mark.parametrize("damage", ["gap", "end", "double", "order", "torn", "value", "future"])
-def test_a_watch_that_differs_is_refused(damage: str) -> None:
+def test_check_watch_rejects_events_that_differ_from_the_log(damage: str) -> None:
     log, _ = correct_history()
     got = responses(log)
     if damage == "gap":

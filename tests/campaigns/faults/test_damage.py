@@ -100,7 +100,7 @@ def written_bytes(path: Path) -> int:
     return len(path.read_bytes().rstrip(b"\0"))
 
 
-def test_a_flipped_bit_in_the_middle_of_the_log_is_refused_with_file_and_byte(node: NodeProcess) -> None:
+def test_startup_fails_on_a_flipped_wal_bit_and_names_the_file_and_offset(node: NodeProcess) -> None:
     node.start()
     put(node, *sample(60))
     node.kill()
@@ -124,7 +124,7 @@ def test_a_flipped_bit_in_the_middle_of_the_log_is_refused_with_file_and_byte(no
 
 
 @pytest.mark.parametrize("how", ["truncated", "zeroed"])
-def test_a_torn_tail_is_cut_back_with_a_warning_and_nothing_acknowledged_is_lost(node: NodeProcess, how: str) -> None:
+def test_startup_truncates_a_torn_wal_tail_and_keeps_acknowledged_writes(node: NodeProcess, how: str) -> None:
     node.start()
     put(node, *sample(40))
     node.kill()
@@ -156,7 +156,7 @@ def test_a_torn_tail_is_cut_back_with_a_warning_and_nothing_acknowledged_is_lost
     assert not any("truncated a torn write" in line for line in warnings_of(node))
 
 
-def test_a_damaged_newest_snapshot_is_set_aside_and_the_older_one_serves(node: NodeProcess) -> None:
+def test_startup_falls_back_to_the_older_snapshot_when_the_newest_is_damaged(node: NodeProcess) -> None:
     node.start()
     for first in (0, 100):
         put(node, *sample(first + 100)[first:])
@@ -179,7 +179,7 @@ def test_a_damaged_newest_snapshot_is_set_aside_and_the_older_one_serves(node: N
     assert f"restored the state at index {int(older.stem.split('-')[1], 16)}" in log
 
 
-def test_directory_in_use_is_refused_without_disturbing_its_owner(node: NodeProcess) -> None:
+def test_startup_fails_on_a_data_dir_in_use_without_disturbing_its_owner(node: NodeProcess) -> None:
     node.start()
     put(node, (b"a", b"1"))
     second = NodeProcess(data_dir=node.data_dir)
@@ -192,7 +192,7 @@ def test_directory_in_use_is_refused_without_disturbing_its_owner(node: NodeProc
     assert contents(node) == {b"a": b"1"}
 
 
-def test_the_directory_of_genuine_etcd_is_refused_and_still_serves_etcd() -> None:
+def test_startup_rejects_a_genuine_etcd_data_dir_and_leaves_it_unchanged() -> None:
     genuine = GenuineEtcd()
     try:
         genuine.start()
@@ -213,7 +213,7 @@ def test_the_directory_of_genuine_etcd_is_refused_and_still_serves_etcd() -> Non
         genuine.close()
 
 
-def test_a_port_in_use_is_refused_by_name(node: NodeProcess) -> None:
+def test_startup_fails_on_a_port_in_use_and_names_the_flag(node: NodeProcess) -> None:
     node.start()
     second = NodeProcess()
     second.port = node.port
@@ -225,7 +225,7 @@ def test_a_port_in_use_is_refused_by_name(node: NodeProcess) -> None:
     assert "address already in use" in reason
 
 
-def test_file_that_is_not_a_wal_is_refused(node: NodeProcess) -> None:
+def test_startup_fails_on_a_wal_file_with_foreign_content(node: NodeProcess) -> None:
     node.start()
     node.kill()
     path = log_file(node)

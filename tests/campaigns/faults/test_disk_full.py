@@ -68,7 +68,7 @@ def test_a_server_resumes_after_another_program_has_filled_its_disk(disk: Path) 
 
 
 @pytest.mark.parametrize("keys", [1, 1000], ids=["history", "live data"])
-def test_a_directory_that_the_fourth_release_left_on_a_full_disk_starts_again(disk: Path, keys: int) -> None:
+def test_server_recovers_a_data_dir_that_0_4_0_left_on_a_full_disk(disk: Path, keys: int) -> None:
     (disk / "foreign").write_bytes(bytes(2 * MIB))
     acknowledged = {}
     # The quota is far above the disk, and gives segments of 4 MiB.

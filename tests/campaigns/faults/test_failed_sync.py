@@ -135,7 +135,7 @@ async def test_write_is_invisible_when_its_sync_fails_during_shutdown(tmp_path: 
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("beside", ["a compaction", "a change of rights"])
-async def test_immediately_visible_entries_wait_for_the_sync(tmp_path: Path, beside: str) -> None:
+async def test_changes_stay_invisible_and_unacknowledged_when_their_sync_fails(tmp_path: Path, beside: str) -> None:
     disk, sink, noticed = Disk(), Sink(), []
     server = Server(Config(data_dir=str(tmp_path), listen_client_urls=("http://127.0.0.1:0",)), fs=disk)
     await server.start()

@@ -51,7 +51,7 @@ def test_sigterm_under_load_is_a_clean_stop() -> None:
         assert "Traceback" not in campaign.node.log_path.read_text()
 
 
-def test_an_unknown_crash_point_is_refused() -> None:
+def test_unknown_crash_point_name_raises_value_error() -> None:
     with pytest.raises(ValueError, match="no crash point"):
         CrashPoints("after_lunch")
 

@@ -21,7 +21,7 @@ SAMPLE = 350
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-def test_every_crash_point_recovers_to_a_durable_prefix_with_all_that_was_acknowledged(seed: int) -> None:
+def test_member_recovers_all_acknowledged_writes_at_every_crash_point(seed: int) -> None:
     tried = try_crash_points(seed, steps=60, sample=SAMPLE)
     assert tried.images >= SAMPLE
     assert tried.snapshots >= 3
@@ -29,7 +29,7 @@ def test_every_crash_point_recovers_to_a_durable_prefix_with_all_that_was_acknow
     assert tried.lost_something > 20, "unsynced writes were really lost"
 
 
-def test_two_runs_of_one_seed_are_the_same_operation_by_operation() -> None:
+def test_power_loss_runs_of_one_seed_make_identical_disk_operations() -> None:
     journals = []
     for _ in range(2):
         fs = SimFileSystem(record=True)
@@ -40,7 +40,7 @@ def test_two_runs_of_one_seed_are_the_same_operation_by_operation() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", Bug)
-def test_planted_bugs_are_detected(bug: Bug) -> None:
+def test_power_loss_campaign_detects_planted_bugs(bug: Bug) -> None:
     with pytest.raises((AssertionError, StartupError)):
         for seed in range(4):
             try_crash_points(seed, steps=60, sample=SAMPLE, bug=bug)
@@ -49,7 +49,7 @@ def test_planted_bugs_are_detected(bug: Bug) -> None:
 @pytest.mark.parametrize("outcome", ["lost", "cached", "durable"])
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC])
 @pytest.mark.slow
-def test_the_nth_operation_of_the_disk_fails_for_many_n(
+def test_member_recovers_after_an_io_error_at_the_nth_disk_operation(
     error: int, outcome: Literal["lost", "cached", "durable"]
 ) -> None:
     rng = Random(error)
@@ -103,7 +103,7 @@ def test_repeated_power_loss_during_recovery_loses_nothing(loss: Loss) -> None:
         check_recovery(fs, book, (number, len(book.states) - 1))
 
 
-def test_dying_twice_between_a_snapshot_and_its_marker_loses_nothing() -> None:
+def test_two_crashes_between_a_snapshot_and_its_wal_marker_lose_nothing() -> None:
     """A snapshot whose marker is not in the log does not count; it must not push out those that do."""
     fs = SimFileSystem()
     book = Book()
@@ -181,7 +181,7 @@ def test_repeated_snapshot_keeps_the_log_that_the_fallback_snapshot_needs() -> N
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_recovered_member_has_the_hash_of_one_that_never_stopped(seed: int) -> None:
+def test_recovered_member_has_the_same_hash_as_one_that_never_crashed(seed: int) -> None:
     fs = SimFileSystem()
     book = Book()
     record_run(Member(fs), seed=seed, steps=40, book=book)

@@ -14,6 +14,6 @@ from tests.campaigns.frameworks.harness import running_harness
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_three_beats_killed_in_turn_across_an_outage_send_nothing_twice(tmp_path: Path) -> None:
+def test_celery_beat_sends_nothing_twice_across_kills_and_an_outage(tmp_path: Path) -> None:
     with running_harness(tmp_path) as harness:
         beat(harness, rounds=1, skew=False)

@@ -17,13 +17,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, needs_signals]
 
 
 @pytest.mark.parametrize("name", ["uvicorn", "gunicorn-gthread", "flask"])
-def test_sigterm_lets_a_running_task_finish_once(tmp_path: Path, name: str) -> None:
+def test_app_server_sigterm_lets_a_running_task_finish_once(tmp_path: Path, name: str) -> None:
     with running_harness(tmp_path) as harness:
         servers.terminate(harness, servers.SERVERS[name], timed=False)
 
 
 @pytest.mark.parametrize("name", ["flask", "uvicorn-run"])
-def test_a_reload_finishes_the_running_task_and_leaves_no_old_handlers(tmp_path: Path, name: str) -> None:
+def test_app_server_reload_finishes_the_running_task_and_drops_old_handlers(tmp_path: Path, name: str) -> None:
     with running_harness(tmp_path) as harness:
         servers.reload(harness, servers.RELOADERS[name])
 

@@ -22,7 +22,7 @@ LOG = [Event(b"lock", 2, KeyValue(b"lock", b"h", 2, 2, 1, 7)), Event(b"lock", 3,
         (10.5, 1.0, [], 10.4, True),  # its holder gave it back
     ],
 )
-def test_checker_flags_only_leases_that_expire_early(
+def test_lease_checker_flags_only_leases_that_expire_early(
     ended: float, rate_max: float, jumps: list[float], let_go: float, fine: bool
 ) -> None:
     leases = {7: Lease(7, ttl=3, renewed=10.0, let_go=let_go)}

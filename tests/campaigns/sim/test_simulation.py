@@ -53,7 +53,7 @@ def test_cluster_keeps_its_invariants_under_faults_and_recovers(group: int, runs
             raise run.violation
 
 
-def test_runs_exercise_every_fault_kind(runs: list[Run]) -> None:
+def test_cluster_simulation_exercises_every_fault_kind(runs: list[Run]) -> None:
     """A storm in which nothing happens proves nothing."""
     if len(runs) < 14:
         pytest.skip("too few runs to tell")
@@ -76,7 +76,7 @@ def test_linearizability_search_agrees_with_the_checker() -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_member_with_a_known_bug_is_found(mutant: Mutant) -> None:
+def test_cluster_simulation_finds_each_planted_bug(mutant: Mutant) -> None:
     seed, _ = mutant.hunt()
     assert seed >= 0, f"not found in {mutant.seeds} seeds"
 
@@ -108,7 +108,7 @@ def test_member_recovers_from_a_disk_failure_during_snapshot_install() -> None:
 
 
 @pytest.mark.timeout(600)
-def test_run_is_independent_of_the_hash_seed() -> None:
+def test_cluster_simulation_is_independent_of_the_python_hash_seed() -> None:
     program = (
         "import logging; logging.disable(logging.CRITICAL)\n"
         "from tests.campaigns.sim.campaign import run_seed\n"

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from tests.campaigns.sim.world import World
 
 
-def test_simultaneous_events_run_in_scheduling_order() -> None:
+def test_simulated_world_runs_simultaneous_events_in_scheduling_order() -> None:
     world = World(0)
     due = 0.4044868023703469
     happened: list[int] = []

@@ -63,7 +63,7 @@ def see_a_promise_broken(record: Record) -> None:
     record.broken.append("partition 1 had two owners")
 
 
-def test_a_good_soak_is_accepted() -> None:
+def test_soak_checker_accepts_a_clean_record() -> None:
     assert good_soak().check() == []
 
 
@@ -80,14 +80,14 @@ def test_a_good_soak_is_accepted() -> None:
         (see_a_promise_broken, "two owners"),
     ],
 )
-def test_each_broken_promise_is_found(harm: Callable[[Record], None], verdict: str) -> None:
+def test_soak_checker_detects_each_kind_of_violation(harm: Callable[[Record], None], verdict: str) -> None:
     record = good_soak()
     harm(record)
     (found,) = record.check()
     assert verdict in found
 
 
-def test_scheduled_times_during_an_outage_do_not_count_as_missed() -> None:
+def test_soak_checker_excuses_scheduled_times_missed_during_an_outage() -> None:
     record = good_soak()
     miss_a_time(record)
     record.outages.append((1011.5, 1013.0))

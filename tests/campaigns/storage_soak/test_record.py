@@ -18,7 +18,9 @@ from tests.campaigns.storage_soak.record import MIB, Record
         ("disk", (5, 5, 0), ["not measured"]),
     ],
 )
-def test_memory_and_disk_have_to_level_off(resource: str, mebibytes: tuple[int, ...], verdicts: list[str]) -> None:
+def test_storage_soak_checker_flags_memory_or_disk_that_keeps_growing(
+    resource: str, mebibytes: tuple[int, ...], verdicts: list[str]
+) -> None:
     record = Record(MIB)
     for third, size in enumerate(mebibytes):
         record.sample("m1", resource, third, size * MIB)
@@ -26,6 +28,6 @@ def test_memory_and_disk_have_to_level_off(resource: str, mebibytes: tuple[int, 
     assert [violation.partition(":")[0] for violation in record.violations()] == verdicts
 
 
-def test_an_acknowledged_value_that_never_arrived_is_lost() -> None:
+def test_storage_soak_checker_flags_an_unread_acknowledged_value_as_lost() -> None:
     record = Record(MIB, unread={"orders": {b"checksum"}, "news": set()})
     assert record.violations() == ["lost: 1 acknowledged values of orders"]

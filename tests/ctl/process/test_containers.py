@@ -49,7 +49,9 @@ def container() -> tuple[str, ...]:
 
 
 @pytest.mark.asyncio
-async def test_pid_1_reaps_orphans_and_ends_at_sigterm(endpoint: str, kv: Client, container: tuple[str, ...]) -> None:
+async def test_kvctl_as_pid_1_reaps_orphans_and_exits_on_sigterm(
+    endpoint: str, kv: Client, container: tuple[str, ...]
+) -> None:
     revision = (await kv.txn(then=[])).revision + 1
     await kv.put("key", "value")
     watch = ("watch", "key", f"--rev={revision}", "--", "sh", "-c", "exec 3<&0; sh -c 'cat <&3 &'; echo orphaned")
@@ -87,7 +89,7 @@ sys.addaudithook(pause)
     ],
 )
 @pytest.mark.asyncio
-async def test_pid_1_stops_at_a_signal_during_its_imports(
+async def test_entry_point_as_pid_1_exits_on_a_signal_during_imports(
     container: tuple[str, ...],
     tmp_path: Path,
     number: int,
@@ -119,7 +121,7 @@ def test_importing_the_entry_points_installs_no_signal_handler() -> None:
 
 @pytest.mark.parametrize("words", [("dns",), ("metrics",), ("console", "--open=false")])
 @pytest.mark.asyncio
-async def test_servers_stop_cleanly_at_sigquit(endpoint: str, words: tuple[str, ...]) -> None:
+async def test_kvctl_server_commands_exit_cleanly_on_sigquit(endpoint: str, words: tuple[str, ...]) -> None:
     async with launched(*kvctl_command(endpoint, *words, "--listen=127.0.0.1:0")) as server:
         await line_of(server)
         server.send_signal(signal.SIGQUIT)
@@ -128,14 +130,16 @@ async def test_servers_stop_cleanly_at_sigquit(endpoint: str, words: tuple[str, 
 
 @pytest.mark.parametrize("value", [None, "POSIX", "C.UTF-8"])
 @pytest.mark.asyncio
-async def test_programs_get_the_original_locale(endpoint: str, value: str | None) -> None:
+async def test_kvctl_passes_the_original_locale_to_its_program(endpoint: str, value: str | None) -> None:
     environ = ("env", "-u", "LANG", "-u", "LC_ALL", "-u", "LC_CTYPE", *([f"LC_CTYPE={value}"] if value else []))
     async with launched(*environ, *kvctl_command(endpoint, "lock", "job", "--", "printenv", "LC_CTYPE")) as lock:
         assert (await end_of(lock))[1].split() == ([value] if value else [])
 
 
 @pytest.mark.asyncio
-async def test_a_full_log_pipe_does_not_block_the_loop(endpoint: str, kv: Client, tmp_path: Path) -> None:
+async def test_kvctl_register_keeps_working_when_its_log_pipe_is_full(
+    endpoint: str, kv: Client, tmp_path: Path
+) -> None:
     """The address is reported through ``eprint``, the failed check through ``logging``."""
     source, sink = full_pipe()
     (health := tmp_path / "health").touch()
@@ -157,7 +161,7 @@ async def test_a_full_log_pipe_does_not_block_the_loop(endpoint: str, kv: Client
             await register.wait()
 
 
-def test_keep_alive_renews_while_its_output_is_stalled(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_keep_alive_renews_while_its_output_is_stalled(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
     source, sink = full_pipe()
     os.set_blocking(sink, False)  # so that a write fails the test instead of hanging it
     ttls = [1, 1, 0]
@@ -176,7 +180,7 @@ def test_keep_alive_renews_while_its_output_is_stalled(endpoint: str, monkeypatc
 
 
 @pytest.mark.parametrize("is_blocking", [True, False])
-def test_dropped_log_lines_are_counted(monkeypatch: pytest.MonkeyPatch, is_blocking: bool) -> None:
+def test_background_log_reports_the_count_of_dropped_lines(monkeypatch: pytest.MonkeyPatch, is_blocking: bool) -> None:
     monkeypatch.setattr(log, "PENDING_LINES_MAX", 3)
     monkeypatch.setattr(log, "FLUSH_SECONDS_MAX", 60)
     source, sink = full_pipe()
@@ -191,7 +195,7 @@ def test_dropped_log_lines_are_counted(monkeypatch: pytest.MonkeyPatch, is_block
     assert (lines.count("line") + dropped, dropped >= 6) == (10, True)
 
 
-def test_the_log_escapes_control_characters_but_keeps_lines() -> None:
+def test_background_log_escapes_control_characters_but_keeps_newlines() -> None:
     stream = io.BytesIO()
     with log.BackgroundLog(stream) as background:
         background.write("job \x1b[2J\udcff failed:\n\tné\n")

@@ -52,7 +52,7 @@ async def reached(kv: Client, job: str, state: str, count: int = 1) -> CronRun:
     return found[0]
 
 
-async def test_each_scheduled_time_runs_once_despite_clock_skew(endpoint: str, kv: Client, tmp_path: Path) -> None:
+async def test_cron_runs_each_scheduled_time_once_despite_clock_skew(endpoint: str, kv: Client, tmp_path: Path) -> None:
     words = (*RUN, "--overlap=allow", crontab(tmp_path, "@every 1s", tick="echo $KVCTL_TIME"))
     async with kvctl(endpoint, *words) as first, ahead(endpoint, *words) as second:
         await complaint(first, "is scheduled")
@@ -70,7 +70,7 @@ async def test_each_scheduled_time_runs_once_despite_clock_skew(endpoint: str, k
 
 
 @pytest.mark.parametrize("retry", [False, True])
-async def test_killed_run_is_reported_and_retried_only_with_retry_flag(
+async def test_killed_cron_run_is_reported_and_retried_only_with_retry_flag(
     endpoint: str, kv: Client, tmp_path: Path, retry: bool
 ) -> None:
     words = (*RUN, f"--retry={retry}", crontab(tmp_path, job="echo $KVCTL_TRY; test $KVCTL_TRY = 2 || sleep 600"))
@@ -88,7 +88,7 @@ async def test_killed_run_is_reported_and_retried_only_with_retry_flag(
             assert (await end_of(second))[:2] == (0, "2\n" if retry else "")
 
 
-async def test_history_stores_exit_code_and_output_tail(endpoint: str, kv: Client, tmp_path: Path) -> None:
+async def test_cron_history_stores_exit_code_and_output_tail(endpoint: str, kv: Client, tmp_path: Path) -> None:
     flood = r"head -c 20000000 /dev/zero; printf '\377\nthe\033end\n'"
     jobs = {"flood": flood, "bad": "cat >&2; exit 3%disk full", "missing": "/no/such", "shot": "kill -9 $$"}
     async with kvctl(endpoint, *RUN, "--retry", "--retry-delay=0", crontab(tmp_path, **jobs)) as process:
@@ -111,7 +111,7 @@ async def end_of_flood(process: Process) -> tuple[int, bytes]:
 
 
 @pytest.mark.parametrize(("drain", "state"), [("10m", "ended"), ("0", "failed")])
-async def test_sigterm_lets_a_run_finish_within_the_drain_period(
+async def test_cron_sigterm_lets_a_run_finish_within_the_drain_period(
     endpoint: str, kv: Client, tmp_path: Path, drain: str, state: str
 ) -> None:
     file = crontab(tmp_path, job="""trap 'exit 0' TERM; echo begun; until [ -e "$HERE/go" ]; do sleep 0.1; done""")
@@ -124,18 +124,18 @@ async def test_sigterm_lets_a_run_finish_within_the_drain_period(
         assert (await end_of(process))[0] == 0
 
 
-async def test_overlapping_run_is_skipped(endpoint: str, kv: Client, tmp_path: Path) -> None:
+async def test_cron_skips_an_overlapping_run(endpoint: str, kv: Client, tmp_path: Path) -> None:
     async with kvctl(endpoint, *RUN, crontab(tmp_path, "@every 1s", job="exec sleep 600")):
         await reached(kv, "job", "skipped")
 
 
-async def test_a_run_is_stopped_at_its_timeout(endpoint: str, kv: Client, tmp_path: Path) -> None:
+async def test_cron_stops_a_run_at_its_timeout(endpoint: str, kv: Client, tmp_path: Path) -> None:
     async with kvctl(endpoint, *RUN, "--timeout=100ms", crontab(tmp_path, job="exec sleep 600")):
         report = (await reached(kv, "job", "failed")).report
     assert (report.exit_code, report.interrupted) == (143, True)
 
 
-async def test_sighup_reloads_the_file_and_runs_finish_even_in_the_background(
+async def test_cron_sighup_reloads_the_crontab_and_lets_running_jobs_finish(
     endpoint: str, kv: Client, tmp_path: Path
 ) -> None:
     slow = """(echo begun; until [ -e "$HERE/go" ]; do sleep 0.1; done; echo finished) &"""

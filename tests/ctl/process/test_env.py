@@ -29,7 +29,9 @@ async def is_unlocked(kv: Client) -> bool:
         ("app.YAML", {"app.YAML": "db:\r\n  max-size: 3\r\ndebug: true\r\nat: 22:30\r\n".encode("utf-16")}),
     ],
 )
-async def test_keys_and_documents_give_the_same_variables(endpoint: str, kv: Client, name: str, keys: dict) -> None:
+async def test_env_prints_the_same_variables_for_keys_and_documents(
+    endpoint: str, kv: Client, name: str, keys: dict
+) -> None:
     for key, value in keys.items():
         await kv.put(key, value)
     printed = "export X_AT=22:30\nexport X_DB_MAX_SIZE=3\nexport X_DEBUG=true\n"
@@ -40,7 +42,7 @@ async def test_keys_and_documents_give_the_same_variables(endpoint: str, kv: Cli
     ("key", "sign", "value"),
     [("app.yaml", ":", "2026-03-01T10:00:00Z"), ("app.toml", " =", "2026-03-01T10:00:00+00:00")],
 )
-async def test_timestamps_stay_rfc_3339(endpoint: str, kv: Client, key: str, sign: str, value: str) -> None:
+async def test_env_prints_timestamps_as_rfc_3339(endpoint: str, kv: Client, key: str, sign: str, value: str) -> None:
     await kv.put(key, f"at{sign} 2026-03-01T10:00:00Z\nall{sign} [2026-03-01T10:00:00Z]")
     assert await kvctl_here(endpoint, "env", key) == (0, f"export all='[\"{value}\"]'\nexport at={value}\n", "")
 
@@ -56,14 +58,16 @@ async def test_timestamps_stay_rfc_3339(endpoint: str, kv: Client, key: str, sig
         ({"app/a-b": "1", "app/a/b": "2"}, "both map to a_b"),
     ],
 )
-async def test_no_program_starts_with_unusable_settings(endpoint: str, kv: Client, keys: dict, said: str) -> None:
+async def test_env_starts_no_program_with_unusable_settings(endpoint: str, kv: Client, keys: dict, said: str) -> None:
     for key, value in keys.items():
         await kv.put(key, value)
     code, out, err = await kvctl_here(endpoint, *ENV, "--", "echo", "ran")
     assert (code, out, said in err) == (125, "", True), err
 
 
-async def test_machines_restart_one_at_a_time(endpoint: str, kv: Client, tmp_path: Path) -> None:
+async def test_env_restarts_programs_one_at_a_time_on_a_settings_change(
+    endpoint: str, kv: Client, tmp_path: Path
+) -> None:
     await kv.put("app/size", "1")
     words = (*ENV, f"--check=test -e {tmp_path}/well", *SHOW)
     async with kvctl(endpoint, *words) as one, kvctl(endpoint, *words) as other, Cache(kv, "app@restart") as queue:
@@ -81,7 +85,7 @@ async def test_machines_restart_one_at_a_time(endpoint: str, kv: Client, tmp_pat
         assert await end_of(second) == (143, "", "restarting sh for changed settings: size\n")
 
 
-async def test_invalid_or_deleted_settings_keep_the_last_valid_ones(endpoint: str, kv: Client) -> None:
+async def test_env_keeps_the_last_valid_settings_when_they_break_or_are_deleted(endpoint: str, kv: Client) -> None:
     await kv.put("app", '{"size": 1}')
     async with kvctl(endpoint, *ENV, "--check=test $size != fatal", "--label=zone=a", *SHOW) as env:
         assert await line_of(env) == "1"
@@ -98,7 +102,9 @@ async def test_invalid_or_deleted_settings_keep_the_last_valid_ones(endpoint: st
         assert (await end_of(env))[0] == 0
 
 
-async def test_the_rollout_waits_until_a_failed_machine_is_back(endpoint: str, kv: Client, tmp_path: Path) -> None:
+async def test_env_rollout_waits_until_a_failed_program_is_healthy_again(
+    endpoint: str, kv: Client, tmp_path: Path
+) -> None:
     await kv.put("app/size", "1")
     (up := tmp_path / "up").touch()
     script = f"test -e {up} && echo $size && exec cat; exit 0"
@@ -118,7 +124,7 @@ async def test_the_rollout_waits_until_a_failed_machine_is_back(endpoint: str, k
         await eventually(lambda: is_unlocked(kv))
 
 
-async def test_the_rollout_waits_for_an_inner_run_to_register(endpoint: str, kv: Client, tmp_path: Path) -> None:
+async def test_env_rollout_waits_for_a_nested_kvctl_run_to_register(endpoint: str, kv: Client, tmp_path: Path) -> None:
     await kv.put("app/size", "1")
     (tmp_path / "1").touch()
     check = (f"--check=test -e {tmp_path}/$size", "--check-interval=500ms", "--check-failures=1000")
@@ -133,7 +139,7 @@ async def test_the_rollout_waits_for_an_inner_run_to_register(endpoint: str, kv:
         assert len(await kv.range("services/web/", prefix=True)) == 1
 
 
-async def test_inner_run_drains_before_its_program_is_signalled(endpoint: str, kv: Client) -> None:
+async def test_env_lets_a_nested_kvctl_run_drain_before_its_program_is_signalled(endpoint: str, kv: Client) -> None:
     await kv.put("app/size", "1")
     inner = kvctl_command(endpoint, *RUN, "--drain=1h")
     async with kvctl(endpoint, *ENV, "--", *inner, *SHOW) as env:
@@ -145,5 +151,5 @@ async def test_inner_run_drains_before_its_program_is_signalled(endpoint: str, k
         assert await line_of(env) == "still here"
 
 
-async def test_en_still_abbreviates_endpoint(endpoint: str) -> None:
+async def test_kvctl_en_still_abbreviates_endpoint(endpoint: str) -> None:
     assert (await kvctl_here(endpoint, "en", "status"))[0] == 0

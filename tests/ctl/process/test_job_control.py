@@ -59,7 +59,7 @@ def reaches(pid: str, state: str) -> None:
 
 
 @pytest.mark.parametrize("command", [READER, f"{READER} | cat", SLEEPER])
-def test_ctrl_z_suspends_fg_continues_and_ctrl_c_ends(keyboard: Keyboard, command: str) -> None:
+def test_supervised_program_obeys_ctrl_z_fg_and_ctrl_c(keyboard: Keyboard, command: str) -> None:
     pid = keyboard.start(command)
     for _ in range(2):
         if command != SLEEPER:
@@ -72,13 +72,13 @@ def test_ctrl_z_suspends_fg_continues_and_ctrl_c_ends(keyboard: Keyboard, comman
     assert not Path(f"/proc/{pid}").exists()
 
 
-def test_a_job_in_the_background_waits_for_the_terminal(keyboard: Keyboard) -> None:
+def test_supervised_background_job_stops_on_terminal_input_until_fg(keyboard: Keyboard) -> None:
     keyboard.type(f"{READER} &\n", "Stopped")
     keyboard.type("fg\nline\n", "got-line")
     keyboard.type("\x04", "ready> ")
 
 
-def test_a_script_gets_the_terminal_back_and_ends_at_ctrl_c(keyboard: Keyboard) -> None:
+def test_calling_script_regains_the_terminal_and_exits_on_ctrl_c(keyboard: Keyboard) -> None:
     keyboard.start("bash -c " + shlex.quote(f"{READER}; read word; echo own-$word; {READER}; exit 7"))
     keyboard.type("one\n", "got-one")
     keyboard.type("\x04two\n", "own-two")

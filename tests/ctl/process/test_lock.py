@@ -19,7 +19,7 @@ pytestmark = pytest.mark.asyncio
 WITH_CHILD = ("--", "sh", "-c", "sleep 200 & echo $KVCTL_FENCING_TOKEN; wait")
 
 
-async def test_process_tree_exits_before_the_next_holder_starts(endpoint: str) -> None:
+async def test_lock_holders_process_tree_exits_before_the_next_holder_starts(endpoint: str) -> None:
     starting = asyncio.Lock()
     control, *margins = await asyncio.gather(
         trial(endpoint, "paused", 10, starting, "--keep-running"),
@@ -30,7 +30,7 @@ async def test_process_tree_exits_before_the_next_holder_starts(endpoint: str) -
 
 
 @pytest.mark.parametrize(("command", "what"), [("lock", "lock"), ("elect", "leadership")])
-async def test_a_release_names_the_holder_and_ends_its_program(endpoint: str, kv: Client, command: str, what: str):
+async def test_locks_release_names_the_holder_and_stops_its_program(endpoint: str, kv: Client, command: str, what: str):
     async with kvctl(endpoint, command, "job", "--ttl=200", *WITH_CHILD) as holder:
         token = await line_of(holder)
         assert (await kvctl_here(endpoint, "locks", "release", "job", "--token=1"))[0] == 1
@@ -40,7 +40,7 @@ async def test_a_release_names_the_holder_and_ends_its_program(endpoint: str, kv
         assert await end_of(holder) == (1, "", f"Error: the {what} was lost, so sh was stopped\n")
 
 
-async def test_a_release_frees_only_the_named_lock(endpoint: str, kv: Client) -> None:
+async def test_locks_release_frees_only_the_named_lock(endpoint: str, kv: Client) -> None:
     async with kvctl(endpoint, "lock", "jobs/a", "--owner=ann", "--ttl=200") as holder:
         key = await line_of(holder)
         refused = await kvctl_here(endpoint, "locks", "release", "jobs")
@@ -50,7 +50,7 @@ async def test_a_release_frees_only_the_named_lock(endpoint: str, kv: Client) ->
         assert await end_of(holder) == (1, "ann\n", lost)
 
 
-async def test_keep_running_only_warns(endpoint: str, kv: Client) -> None:
+async def test_lock_with_keep_running_only_warns_when_the_lock_is_lost(endpoint: str, kv: Client) -> None:
     async with kvctl(endpoint, "lock", "job", "--keep-running", "--", "sh", "-c", "echo $ETCD_LOCK_KEY; cat") as holder:
         await kv.delete(await line_of(holder))
         await complaint(holder, "keeps running without it\n")
@@ -59,7 +59,7 @@ async def test_keep_running_only_warns(endpoint: str, kv: Client) -> None:
 
 
 @pytest.mark.parametrize("flag", ["--keep-running", "--stop-on-loss"])
-async def test_without_the_watchdog_no_signal_is_swallowed(endpoint: str, flag: str) -> None:
+async def test_lock_without_a_watchdog_swallows_no_signal(endpoint: str, flag: str) -> None:
     async with kvctl(endpoint, "lock", f"job{flag}", flag, "--", "sh", "-c", "echo runs; cat") as holder:
         assert await line_of(holder) == "runs"
         holder.send_signal(signal.SIGUSR1)
@@ -67,7 +67,7 @@ async def test_without_the_watchdog_no_signal_is_swallowed(endpoint: str, flag: 
         assert (await end_of(holder))[0] == -signal.SIGUSR1
 
 
-async def test_sigterm_keeps_the_lock_until_the_program_is_gone(endpoint: str, kv: Client) -> None:
+async def test_lock_is_held_after_sigterm_until_the_program_exits(endpoint: str, kv: Client) -> None:
     script = 'trap "echo ending; cat; exit 0" TERM; echo $ETCD_LOCK_KEY; while :; do sleep 0.05; done'
     async with kvctl(endpoint, "lock", "job", "--ttl=200", "--", "sh", "-c", script) as holder:
         key = await line_of(holder)
@@ -81,7 +81,7 @@ async def test_sigterm_keeps_the_lock_until_the_program_is_gone(endpoint: str, k
 
 @pytest.mark.parametrize("command", ["lock", "elect"])
 @pytest.mark.parametrize("flag", ["--try", "--timeout=3s", "--timeout=0"])
-async def test_failed_acquire_names_the_holder_and_leaves_no_key(
+async def test_failed_lock_acquire_names_the_holder_and_leaves_no_key(
     endpoint: str, kv: Client, command: str, flag: str
 ) -> None:
     words = (command, "job", flag, "--", "echo", "ran")
@@ -91,7 +91,7 @@ async def test_failed_acquire_names_the_holder_and_leaves_no_key(
 
 
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "<&- >&- 2>&-"])
-async def test_closed_streams_count_as_the_null_device(endpoint: str, kv: Client, closed: str) -> None:
+async def test_lock_treats_closed_standard_streams_as_dev_null(endpoint: str, kv: Client, closed: str) -> None:
     lock = (sys.executable, "-m", "recipes.ctl", f"--endpoints={endpoint}", *PATIENCE, "lock", "job", "--ttl=200")
     async with launched("sh", "-c", f'exec "$@" {closed}', "sh", *lock, "--", "sh", "-c", "cat && echo") as holder:
         holder.stdin.close()
@@ -115,5 +115,5 @@ async def test_single_word_after_dashes_is_the_elect_proposal(endpoint: str, kv:
         "elect a b --owner=c",
     ],
 )
-async def test_conflicting_arguments_are_usage_errors(endpoint: str, line: str) -> None:
+async def test_lock_and_elect_reject_invalid_or_conflicting_arguments(endpoint: str, line: str) -> None:
     assert (await kvctl_here(endpoint, *line.split()))[0] == 128

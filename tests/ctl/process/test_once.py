@@ -14,7 +14,7 @@ ECHO = ("--", "echo", "ran")
 WAITS = ("--", "sh", "-c", "trap 'exit 0' TERM; echo $KVCTL_FENCING_TOKEN; while :; do sleep 0.1; done")
 
 
-async def test_retry_flag_reruns_a_failure_but_not_a_success(endpoint: str) -> None:
+async def test_once_retry_flag_reruns_a_failure_but_not_a_success(endpoint: str) -> None:
     assert (await kvctl_here(endpoint, *ONCE, "--", "/no/such/program"))[0] == 127
     assert await kvctl_here(endpoint, *ONCE, "--", "sh", "-c", "exit 3") == (3, "", "")
     assert "exit code 3" in (await kvctl_here(endpoint, "once"))[1]
@@ -25,7 +25,9 @@ async def test_retry_flag_reruns_a_failure_but_not_a_success(endpoint: str) -> N
 
 
 @pytest.mark.parametrize(("how", "status"), [("terminate", 125), ("kill", -9), ("revoke", 125)])
-async def test_an_interrupted_program_is_not_done(endpoint: str, kv: Client, how: str, status: int) -> None:
+async def test_once_does_not_mark_an_interrupted_program_as_done(
+    endpoint: str, kv: Client, how: str, status: int
+) -> None:
     async with kvctl(endpoint, *ONCE, *WAITS) as process:
         assert int(await line_of(process)) > 0
         if how != "revoke":
@@ -36,7 +38,7 @@ async def test_an_interrupted_program_is_not_done(endpoint: str, kv: Client, how
     assert (await kvctl_here(endpoint, *ONCE, *ECHO))[:2] == (125, "")
 
 
-async def test_waiter_can_time_out_or_be_interrupted_and_skips_completed_work(endpoint: str, kv: Client) -> None:
+async def test_once_waiter_can_time_out_or_be_interrupted_and_skips_completed_work(endpoint: str, kv: Client) -> None:
     async with Once(kv, "migrate", ttl=600):
         async with kv.watch("once/migrate/lock/", prefix=True) as events, kvctl(endpoint, *ONCE, *ECHO) as process:
             await events.next(timeout=STEP_SECONDS)
@@ -47,19 +49,19 @@ async def test_waiter_can_time_out_or_be_interrupted_and_skips_completed_work(en
 
 
 @pytest.mark.parametrize("name", ["run", "r"])
-async def test_names_like_the_subcommand_are_still_listed(endpoint: str, kv: Client, name: str) -> None:
+async def test_once_and_cron_list_jobs_named_like_their_subcommand(endpoint: str, kv: Client, name: str) -> None:
     await kv.put(f"shop/once/{name}/record", '{"state": "done", "owner": "ada", "attempt": "", "text": ""}')
     await kv.put(f"shop/fires/{name}/2026-01-01T00:00:00Z", "ada 1 ended 2")
     for command in ("once", "cron"):
         assert " ada " in (await kvctl_here(endpoint, command, "--namespace", "shop/", name))[1]
 
 
-async def test_zero_timeout_is_rejected(endpoint: str) -> None:
+async def test_once_rejects_a_zero_timeout(endpoint: str) -> None:
     code, out, err = await kvctl_here(endpoint, *ONCE, "--timeout=0", *ECHO)
     assert (code, out, "more than 0" in err) == (128, "", True)
 
 
-async def test_a_program_whose_background_steps_were_stopped_is_not_done(endpoint: str) -> None:
+async def test_once_is_not_marked_done_when_background_processes_were_stopped(endpoint: str) -> None:
     code, _, err = await kvctl_here(endpoint, *ONCE, "--", "sh", "-c", "sleep 200 >&- 2>&- &")
     assert code == 125
     assert "'sh' exited before its background processes" in err

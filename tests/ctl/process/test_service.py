@@ -34,7 +34,7 @@ async def registered(kv: Client, *statuses: str) -> list[Instance]:
     return found
 
 
-async def test_instances_on_one_machine_are_registered_while_they_run(endpoint: str, kv: Client) -> None:
+async def test_kvctl_run_registers_each_instance_while_its_program_runs(endpoint: str, kv: Client) -> None:
     async with (
         kvctl(endpoint, *RUN, *ECHO) as first,
         kvctl(endpoint, "run", "web", "--port=80", "--tag=a,b", "--meta=zone=z", "--weight=2", *ECHO) as second,
@@ -50,7 +50,7 @@ async def test_instances_on_one_machine_are_registered_while_they_run(endpoint: 
         await registered(kv)
 
 
-async def test_the_program_serves_during_the_drain_which_a_second_sigterm_ends(endpoint: str, kv: Client) -> None:
+async def test_kvctl_run_keeps_its_program_during_the_drain_until_a_second_sigterm(endpoint: str, kv: Client) -> None:
     async with kvctl(endpoint, *RUN, "--drain=1h", *ECHO) as run:
         await line_of(run)
         await registered(kv, "up")
@@ -71,7 +71,9 @@ async def test_the_program_serves_during_the_drain_which_a_second_sigterm_ends(e
         ("SIGUSR1", signal.SIGUSR1, signal.SIGUSR1),
     ],
 )
-async def test_the_stop_signal_follows_the_drain(endpoint: str, kv: Client, flag: str, sent: int, received: int):
+async def test_kvctl_run_sends_the_stop_signal_after_the_drain(
+    endpoint: str, kv: Client, flag: str, sent: int, received: int
+):
     script = "ulimit -c 0; echo ready; exec cat"
     async with kvctl(endpoint, *RUN, "--drain=1h", f"--stop-signal={flag}", "--", "sh", "-c", script) as run:
         await line_of(run)
@@ -84,7 +86,7 @@ async def test_the_stop_signal_follows_the_drain(endpoint: str, kv: Client, flag
         assert (await end_of(run))[0] == 128 + received
 
 
-async def test_sigquit_for_a_thread_dump_stops_nothing(endpoint: str, kv: Client) -> None:
+async def test_kvctl_run_forwards_sigquit_without_stopping(endpoint: str, kv: Client) -> None:
     script = "import signal, sys; signal.signal(3, lambda *_: print('dump')); print('ready'); sys.stdin.read()"
     async with kvctl(endpoint, *RUN, "--drain=0s", "--", sys.executable, "-uSc", script) as run:
         await line_of(run)
@@ -97,7 +99,7 @@ async def test_sigquit_for_a_thread_dump_stops_nothing(endpoint: str, kv: Client
         assert (await end_of(run))[0] == 143
 
 
-async def test_after_the_drain_a_program_that_ignores_sigterm_is_killed(endpoint: str, kv: Client) -> None:
+async def test_kvctl_run_kills_a_program_that_ignores_sigterm_after_the_drain(endpoint: str, kv: Client) -> None:
     script = 'trap "" TERM; echo ready; sleep 200'
     async with kvctl(endpoint, *RUN, "--drain=50ms", "--kill-after=50ms", "--", "sh", "-c", script) as run:
         await line_of(run)
@@ -106,7 +108,7 @@ async def test_after_the_drain_a_program_that_ignores_sigterm_is_killed(endpoint
         assert await end_of(run) == (137, "", "")
 
 
-async def test_program_survives_an_outage_and_a_revoked_lease(endpoint: str, kv: Client) -> None:
+async def test_kvctl_run_keeps_its_program_through_an_outage_and_a_revoked_lease(endpoint: str, kv: Client) -> None:
     async with FaultProxy(endpoint) as proxy:
         proxy.cut()
         async with kvctl(proxy.endpoint, *RUN, "--id=one", *ECHO) as run:
@@ -119,7 +121,7 @@ async def test_program_survives_an_outage_and_a_revoked_lease(endpoint: str, kv:
             assert (await end_of(run))[0] == 0
 
 
-async def test_the_program_starts_before_the_servers_name_resolves(
+async def test_kvctl_run_starts_its_program_before_the_endpoint_name_resolves(
     endpoint: str, kv: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started, resolve = tmp_path / "started", socket.getaddrinfo
@@ -165,7 +167,7 @@ async def test_register_deregisters_when_its_tcp_check_fails(endpoint: str, kv: 
             assert (await end_of(register))[0] == 0
 
 
-async def test_a_command_that_hangs_fails_its_check(endpoint: str, kv: Client, tmp_path: Path) -> None:
+async def test_register_deregisters_when_its_check_command_hangs(endpoint: str, kv: Client, tmp_path: Path) -> None:
     check = (f"--check=test ! -e {tmp_path}/hang || sleep 200", "--check-interval=600ms", "--check-timeout=200ms")
     async with kvctl(endpoint, "register", "web", "--address=127.0.0.1:1", "--check-failures=1", *check) as register:
         await registered(kv, "up")
@@ -190,7 +192,7 @@ async def test_a_command_that_hangs_fails_its_check(endpoint: str, kv: Client, t
         ("register web --port=1 --meta=a", 128, "name=value"),
     ],
 )
-async def test_failed_command_leaves_no_registration(
+async def test_failed_run_or_register_leaves_no_registration(
     endpoint: str, kv: Client, line: str, code: int, said: str
 ) -> None:
     ended, out, err = await kvctl_here(endpoint, *line.split())

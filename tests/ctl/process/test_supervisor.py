@@ -53,7 +53,7 @@ def hold(remaining: float) -> SimpleNamespace:
     return SimpleNamespace(session=session, lost=LostEvent(lambda: False), fencing_token=7)
 
 
-async def test_concurrent_programs_have_separate_stdin_and_exit_codes(programs: Supervisor) -> None:
+async def test_supervisor_gives_concurrent_programs_separate_stdin_and_exit_codes(programs: Supervisor) -> None:
     runs = [
         programs.run(["sh", "-c", "cat; exit $N"], stdin=b"%d" % n, environ={"N": str(n)}, tail_bytes=9)
         for n in range(100)
@@ -61,18 +61,20 @@ async def test_concurrent_programs_have_separate_stdin_and_exit_codes(programs: 
     assert [(end.code, end.tail) for end in await asyncio.gather(*runs)] == [(n, b"%d" % n) for n in range(100)]
 
 
-async def test_large_binary_stdin_is_delivered_intact_or_may_go_unread(programs: Supervisor, out: Output) -> None:
+async def test_supervisor_delivers_large_binary_stdin_and_tolerates_unread_input(
+    programs: Supervisor, out: Output
+) -> None:
     item = os.urandom(1 << 20)
     assert [(await programs.run([name], stdin=item)).code for name in ("cat", "true")] == [0, 0]
     assert out.getvalue() == item
 
 
-async def test_only_the_tail_of_large_output_is_kept(programs: Supervisor, out: Output) -> None:
+async def test_supervisor_keeps_only_the_tail_of_large_output(programs: Supervisor, out: Output) -> None:
     ended = await programs.run(["sh", "-c", "yes | head -c 50000000; echo end >&2"], tail_bytes=6, quiet=True)
     assert (ended.code, ended.tail, out.getvalue()) == (0, b"y\nend\n", b"")
 
 
-async def test_a_program_inherits_no_blocked_signals_and_no_descriptors(programs: Supervisor, out: Output) -> None:
+async def test_supervised_program_inherits_no_blocked_signals_or_descriptors(programs: Supervisor, out: Output) -> None:
     await programs.run(["grep", "SigBlk", "/proc/self/status"])
     assert int(out.getvalue().split()[1], 16) == 0
     listed = await programs.run(["ls", "-l", "/proc/self/fd/"], tail_bytes=9999)
@@ -89,7 +91,7 @@ async def test_a_program_inherits_no_blocked_signals_and_no_descriptors(programs
         (b"\xef\xbb\xbf#!/bin/sh\n", 0o755, 126, "without BOM or CR"),
     ],
 )
-async def test_start_failure_has_the_shell_exit_code(
+async def test_supervisor_reports_a_start_failure_with_the_shell_exit_code(
     programs: Supervisor, tmp_path: Path, text: bytes | None, mode: int, code: int, said: str
 ) -> None:
     script = tmp_path / "script"
@@ -102,14 +104,16 @@ async def test_start_failure_has_the_shell_exit_code(
 
 
 @pytest.mark.parametrize("environ", [{"A": "\0"}, {"A=B": ""}, {"A": "x" * 3_000_000}, {"PATH": "/nowhere"}])
-async def test_an_impossible_environment_fails_that_program_only(programs: Supervisor, environ: dict[str, str]) -> None:
+async def test_supervisor_fails_only_the_program_with_an_invalid_environment(
+    programs: Supervisor, environ: dict[str, str]
+) -> None:
     with pytest.raises(ProgramStartError):
         await programs.run(["true"], environ=environ)
     assert (await programs.run(["true"])).code == 0
 
 
 @pytest.mark.parametrize(("child", "alone"), [("{} &", False), ("setsid {} &", False), ("(setsid {} &);", True)])
-async def test_a_cancellation_ends_descendants_that_ignore_sigterm(
+async def test_cancelled_supervisor_run_kills_descendants_that_ignore_sigterm(
     programs: Supervisor, out: Output, child: str, alone: bool
 ) -> None:
     other = None if alone else await programs.start(["sleep", "200"])
@@ -123,7 +127,7 @@ async def test_a_cancellation_ends_descendants_that_ignore_sigterm(
 
 
 @pytest.mark.parametrize("leaves", [False, True])
-async def test_children_are_killed_on_exit_unless_leaves_children_is_set(
+async def test_supervisor_kills_leftover_children_unless_leaves_children_is_set(
     programs: Supervisor, out: Output, leaves: bool
 ) -> None:
     await programs.run(["sh", "-c", "sleep 200 >&- 2>&- & echo $!"], leaves_children=leaves)
@@ -146,7 +150,7 @@ async def test_program_that_loses_its_lock_is_reported_as_lost(programs: Supervi
     assert (await child.wait()).lost
 
 
-async def test_program_does_not_start_after_lock_loss_or_stop(programs: Supervisor, out: Output) -> None:
+async def test_supervisor_starts_no_program_after_lock_loss_or_stop(programs: Supervisor, out: Output) -> None:
     held = hold(0.1)
     asyncio.get_running_loop().call_soon(held.lost.set)
     assert (await programs.run(["echo", "ran"], held=held)).lost
@@ -155,14 +159,14 @@ async def test_program_does_not_start_after_lock_loss_or_stop(programs: Supervis
     assert out.getvalue() == b""
 
 
-async def test_a_start_waits_for_an_overdue_renewal(programs: Supervisor, out: Output) -> None:
+async def test_supervisor_delays_a_start_until_an_overdue_lease_is_renewed(programs: Supervisor, out: Output) -> None:
     held = hold(0.1)
     asyncio.get_running_loop().call_soon(setattr, held.session, "remaining", 200)
     assert not (await programs.run(["echo", "ran"], held=held)).lost
     assert out.getvalue() == b"ran\n"
 
 
-async def test_a_hold_does_not_keep_its_past_programs_in_memory(programs: Supervisor) -> None:
+async def test_held_lock_keeps_no_reference_to_finished_programs(programs: Supervisor) -> None:
     held = hold(200)
     child = await programs.start(["true"], held=held)
     await child.wait()
@@ -172,7 +176,7 @@ async def test_a_hold_does_not_keep_its_past_programs_in_memory(programs: Superv
     assert past() is None
 
 
-async def test_without_its_watchdog_the_command_fails(out: Output) -> None:
+async def test_supervisor_fails_with_exit_code_125_when_its_watchdog_dies(out: Output) -> None:
     with pytest.raises(CommandError, match="watchdog process died") as raised:
         async with supervisor_on((io.BytesIO(), out, out)) as programs:
             child = await programs.start(["sh", "-c", "echo $PPID; sleep 200"])
@@ -181,7 +185,7 @@ async def test_without_its_watchdog_the_command_fails(out: Output) -> None:
     assert raised.value.code == 125
 
 
-async def test_signals_are_forwarded() -> None:
+async def test_supervisor_forwards_signals_to_its_program() -> None:
     numbers = [signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT, signal.SIGINT, signal.SIGTERM]
     script = f"""import signal
 numbers = {[int(number) for number in numbers]}
@@ -197,12 +201,12 @@ raise SystemExit(3)"""
         assert await end_of(host) == (3, "", "")
 
 
-async def test_nohup_reaches_the_program() -> None:
+async def test_supervised_program_ignores_sighup_under_nohup() -> None:
     async with launched("nohup", *HOST, "sh", "-c", "kill -HUP $$; echo alive") as host:
         assert await end_of(host) == (0, "alive\n", "")
 
 
-async def test_programs_end_when_the_whole_job_is_killed() -> None:
+async def test_supervised_programs_exit_when_the_process_group_is_killed() -> None:
     async with launched(*HOST, "sh", "-c", "sleep 200 & echo ready; wait") as host:
         await line_of(host)
         os.killpg(host.pid, signal.SIGKILL)

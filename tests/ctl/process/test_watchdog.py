@@ -13,7 +13,9 @@ from recipes.ctl.process.watchdog import NEVER, SupervisedProcess
 @pytest.mark.parametrize(
     ("deadline", "stop_at", "term_at", "kill_at"), [(10, NEVER, 7, 9), (10, 1, 1, 9), (NEVER, 1, 1, 31)]
 )
-def test_sends_sigterm_once_then_sigkill(deadline: float, stop_at: float, term_at: float, kill_at: float) -> None:
+def test_watchdog_sends_sigterm_once_then_sigkill(
+    deadline: float, stop_at: float, term_at: float, kill_at: float
+) -> None:
     now, sent = 0.0, []
     tree = SimpleNamespace(terminate=lambda _: sent.append(("term", now)), kill=lambda: sent.append(("kill", now)))
     process = SupervisedProcess(tree, deadline, ttl=10, ending=(15, 30, False, False))
@@ -24,7 +26,7 @@ def test_sends_sigterm_once_then_sigkill(deadline: float, stop_at: float, term_a
     assert process.expired == (deadline < NEVER)
 
 
-def test_awaited_children_run_until_the_lease_is_in_doubt() -> None:
+def test_watchdog_lets_awaited_children_run_until_the_lease_is_in_doubt() -> None:
     now, sent = 0.0, []
     tree = SimpleNamespace(terminate=lambda number: sent.append((number, now)))
     process = SupervisedProcess(tree, 10, ttl=10, ending=(3, 30, False, True))
@@ -34,7 +36,7 @@ def test_awaited_children_run_until_the_lease_is_in_doubt() -> None:
     assert (sent, process.expired) == ([(3, 7)], True)
 
 
-def test_messages_are_parsed_byte_by_byte() -> None:
+def test_watchdog_messages_are_parsed_when_received_byte_by_byte() -> None:
     messages = [("stop", 1), ("start", 2, [b"x" * 300])]
     received, taken = bytearray(), []
     for byte in b"".join(map(encode, messages)):

@@ -65,7 +65,9 @@ async def dead_letters(endpoint: str, side: Side) -> dict[str, tuple[int, str]]:
     return {one["value"]: (one["tries"], one["error"]) for one in json.loads(out)}
 
 
-async def test_a_mebibyte_passes_unchanged_both_ways(endpoint: str, side: Side, tmp_path: Path) -> None:
+async def test_kvctl_sender_and_worker_pass_a_binary_mebibyte_unchanged(
+    endpoint: str, side: Side, tmp_path: Path
+) -> None:
     async with kvctl(endpoint, *side.sends) as sender:
         assert (await sender.communicate(BINARY))[1] == b""
     assert await side.take() == (BINARY, 1)
@@ -76,13 +78,13 @@ async def test_a_mebibyte_passes_unchanged_both_ways(endpoint: str, side: Side, 
     assert (tmp_path / "item").read_bytes() == BINARY
 
 
-async def test_an_item_with_an_id_is_sent_once(endpoint: str, side: Side) -> None:
+async def test_push_and_publish_deduplicate_items_by_id(endpoint: str, side: Side) -> None:
     for words in (("a", "--id=7"), ("b", "--id=7"), ("",)):
         assert (await kvctl_here(endpoint, *side.sends, *words))[0] == 0
     assert [await side.take(), await side.take()] == [(b"a", 1), (b"", 1)]
 
 
-async def test_exit_code_acks_retries_or_dead_letters_the_item(endpoint: str, side: Side) -> None:
+async def test_worker_acks_retries_or_dead_letters_an_item_by_exit_code(endpoint: str, side: Side) -> None:
     for value in ("0", "65", "3"):
         await side.put(value)
     program = ("sh", "-c", "c=$(cat); : ${KVCTL_ITEM_ID:?} ${KVCTL_FENCING_TOKEN:?}; echo $c:$KVCTL_TRY; exit $c")
@@ -97,20 +99,22 @@ async def test_exit_code_acks_retries_or_dead_letters_the_item(endpoint: str, si
     assert await side.take() == (b"next", 1)
 
 
-async def test_jobs_flag_runs_programs_concurrently(endpoint: str, side: Side, tmp_path: Path) -> None:
+async def test_worker_jobs_flag_runs_programs_concurrently(endpoint: str, side: Side, tmp_path: Path) -> None:
     os.mkfifo(fifo := tmp_path / "fifo")
     await side.put(f"cat '{fifo}'")
     await side.put(f"echo met > '{fifo}'")
     assert await kvctl_here(endpoint, *side.works, "--jobs=2", "--count=2", "--", "sh") == (0, "met\n", "")
 
 
-async def test_timed_out_program_is_a_failed_attempt(endpoint: str, side: Side) -> None:
+async def test_worker_counts_a_timed_out_program_as_a_failed_attempt(endpoint: str, side: Side) -> None:
     await side.put("a")
     await kvctl_here(endpoint, *side.works, "--count=1", "--tries=1", "--timeout=100ms", *OBEYS)
     assert await dead_letters(endpoint, side) == {"a": (1, "sh did not end in 0.1 s")}
 
 
-async def test_missing_program_uses_no_attempt(endpoint: str, side: Side, tmp_path: Path) -> None:
+async def test_worker_counts_no_attempt_when_its_program_cannot_start(
+    endpoint: str, side: Side, tmp_path: Path
+) -> None:
     script = tmp_path / "script"
     works = (*side.works, "--tries=1", "--jobs=3", "--", str(script))
     assert (await kvctl_here(endpoint, *works))[0] == 127
@@ -124,7 +128,9 @@ async def test_missing_program_uses_no_attempt(endpoint: str, side: Side, tmp_pa
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP])
-async def test_stop_signal_drains_the_program_and_claims_no_new_item(endpoint: str, side: Side, number: int) -> None:
+async def test_worker_drains_its_program_and_claims_no_new_item_on_a_stop_signal(
+    endpoint: str, side: Side, number: int
+) -> None:
     await side.put("a")
     await side.put("b")
     script = "trap 'exit 0' USR2; trap 'echo alive' USR1; echo begun; while :; do sleep 0.05; done"
@@ -139,7 +145,9 @@ async def test_stop_signal_drains_the_program_and_claims_no_new_item(endpoint: s
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 0), (signal.SIGINT, -signal.SIGINT)])
-async def test_stopped_program_uses_no_attempt(endpoint: str, side: Side, number: int, status: int) -> None:
+async def test_worker_counts_no_attempt_when_a_signal_stops_its_program(
+    endpoint: str, side: Side, number: int, status: int
+) -> None:
     await side.put("a")
     async with kvctl(endpoint, *side.works, "--drain=0" if status == 0 else "--drain=5m", *OBEYS) as worker:
         await line_of(worker)
@@ -161,7 +169,7 @@ async def test_lost_claim_terminates_the_program_and_the_worker_continues(
         assert (said, int(second) != first) == ("term", True)
 
 
-async def test_a_shard_is_handed_over_only_when_its_program_is_gone(
+async def test_topics_consume_hands_over_a_shard_only_after_its_program_exits(
     endpoint: str, kv: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(group_subscriber, "DRAIN_SECONDS", 0)
@@ -183,7 +191,7 @@ async def test_a_shard_is_handed_over_only_when_its_program_is_gone(
 
 
 @pytest.mark.parametrize("line", ["queue push", "queue work", "queue dead", "topics publish", "topics consume"])
-async def test_the_name_of_a_subcommand_is_still_a_name(endpoint: str, kv: Client, line: str) -> None:
+async def test_queue_or_topic_named_like_a_subcommand_is_still_listed(endpoint: str, kv: Client, line: str) -> None:
     command, name = line.split()
     await Queue(kv, name).put("a")
     await Topic(kv, name).publish("a")
@@ -211,12 +219,14 @@ async def test_the_name_of_a_subcommand_is_still_a_name(endpoint: str, kv: Clien
         ("topics consume mail -- cat", "--group"),
     ],
 )
-async def test_invalid_arguments_are_reported(endpoint: str, line: str, text: str) -> None:
+async def test_queue_and_topics_commands_reject_invalid_arguments_with_the_cause(
+    endpoint: str, line: str, text: str
+) -> None:
     code, out, err = await kvctl_here(endpoint, *line.split())
     assert (code != 0, out, text in err) == (True, "", True), err
 
 
-async def test_an_item_whose_background_steps_were_stopped_is_reported(endpoint: str, side: Side) -> None:
+async def test_worker_warns_when_it_acks_an_item_with_stopped_background_processes(endpoint: str, side: Side) -> None:
     await side.put("a", id="seven")
     async with kvctl(endpoint, *side.works, "--count=1", "--", "sh", "-c", "sleep 200 >&- 2>&- &") as process:
         code, _, err = await end_of(process)

@@ -23,7 +23,7 @@ GREETING=
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_parsing_is_independent_of_encoding_and_line_endings(encoding: str, end: str) -> None:
+def test_crontab_parsing_is_independent_of_encoding_and_line_endings(encoding: str, end: str) -> None:
     backup, cat = Crontab(TEXT.replace("\n", end).encode(encoding)).entries.values()
     assert (backup.name, backup.schedule, str(backup.zone)) == ("backup", "0 3 * * mon-fri", "Europe/Berlin")
     assert (backup.command, backup.stdin) == ("./backup  $(date +%F) A=b", "")
@@ -59,7 +59,7 @@ def test_invalid_crontab_is_rejected_with_the_cause(data: bytes, said: str) -> N
         Crontab(data)
 
 
-def test_surprising_lines_get_a_note() -> None:
+def test_crontab_warns_about_surprising_lines() -> None:
     notes = Crontab(b"MAILTO=me\nTZ=Asia/Tokyo\n@daily a\n*/90 * * * * b\n@daily date +%F").notes
     expected = [("no mail", 1), ("UTC", 3), ("@every", 4), ("percent", 5)]
     for (note, line), (word, number) in zip(notes.items(), expected, strict=True):
@@ -83,7 +83,7 @@ def test_surprising_lines_get_a_note() -> None:
         (r"monit \&", ""),
     ],
 )
-def test_commands_that_may_be_misread_are_noted(tmp_path: Path, command: str, said: str) -> None:
+def test_crontab_warns_about_commands_that_may_be_misread(tmp_path: Path, command: str, said: str) -> None:
     for program in ("nobody", "monit"):
         (tmp_path / program).touch(0o755)
     notes = Crontab(f"PATH={tmp_path}\n@every 1h {command}".encode()).notes
@@ -91,12 +91,12 @@ def test_commands_that_may_be_misread_are_noted(tmp_path: Path, command: str, sa
 
 
 @pytest.mark.parametrize(("weekdays", "expected"), [("sat-sun", {6, 7}), ("5-0", {5, 6, 7}), ("sun-sun", {7})])
-def test_a_range_may_end_on_sunday(weekdays: str, expected: set[int]) -> None:
+def test_crontab_weekday_range_may_end_on_sunday(weekdays: str, expected: set[int]) -> None:
     (entry,) = Crontab(f"0 9 * * {weekdays} true".encode()).entries.values()
     assert {entry.times().next(datetime(2026, 1, day, tzinfo=UTC)).isoweekday() for day in range(1, 8)} == expected
 
 
 @pytest.mark.parametrize("above", ["# job: my backup", "# job: backup\n", "# job: backup\n# all of /home"])
-def test_ineffective_job_name_comment_gets_a_note(above: str) -> None:
+def test_crontab_warns_about_an_ineffective_job_name_comment(above: str) -> None:
     (note,) = Crontab(f"{above}\n@every 1h a\n@every 1h b\n# job: c\n@every 1h c".encode()).notes
     assert "line 1 does not name this job" in note

@@ -118,7 +118,7 @@ def texts(section: list[dns.rrset.RRset]) -> list[str]:
         *((f"{name}.kv", "A", None) for name in ("web", "no.service", "a.b.web.service", "zz.addr", "a\\000b")),
     ],
 )
-def test_queries_return_expected_records_case_insensitively(name: str, kind: str, expected: list[str] | None) -> None:
+def test_dns_returns_the_expected_records_case_insensitively(name: str, kind: str, expected: list[str] | None) -> None:
     server = loaded()
     for spelling in (name, name.upper(), name):
         response = ask(server, spelling, kind)
@@ -129,7 +129,7 @@ def test_queries_return_expected_records_case_insensitively(name: str, kind: str
         assert {records.ttl for records in response.answer + response.authority} == {5}
 
 
-def test_srv_records_rotate_and_include_addresses() -> None:
+def test_dns_srv_records_rotate_and_include_addresses() -> None:
     server = loaded()
     responses = [ask(server, "web.service.kv", "SRV") for _ in WEB]
     assert texts([response.answer[0] for response in responses]) == WEB
@@ -138,12 +138,12 @@ def test_srv_records_rotate_and_include_addresses() -> None:
         assert found == {"0a000001.addr.kv.": "10.0.0.1", "0a000002.addr.kv.": "10.0.0.2", IPV6: "fd00::1"}
 
 
-def test_an_srv_target_outside_the_zone_comes_with_its_addresses() -> None:
+def test_dns_srv_response_includes_addresses_of_a_target_outside_the_zone() -> None:
     assert texts(ask(loaded(), "db.service.kv", "SRV").additional) == ["192.0.2.1", "fd00::9"]
 
 
 @pytest.mark.processes
-def test_the_command_resolves_host_names(tmp_path: Path) -> None:
+def test_kvctl_dns_resolves_instance_host_names_to_addresses(tmp_path: Path) -> None:
     with (
         EmbeddedNode() as node,
         Client(node.endpoint, timeout=SECONDS) as kv,
@@ -155,7 +155,7 @@ def test_the_command_resolves_host_names(tmp_path: Path) -> None:
         until(lambda: addresses(port, "db.service.kv") == ["127.0.0.1"])
 
 
-def test_cached_responses_follow_the_addresses_of_host_names() -> None:
+def test_dns_cache_follows_address_changes_of_host_names() -> None:
     known: dict[str, list[IpAddress]] = {}
     zone = ServiceZone("kv", 5, lambda host: known.get(host, []))
     server = DnsResponder(zone)
@@ -171,7 +171,7 @@ def test_cached_responses_follow_the_addresses_of_host_names() -> None:
     assert not zone.external_hosts()
 
 
-def test_bad_or_unanswerable_queries_get_the_matching_rcode() -> None:
+def test_dns_returns_the_matching_rcode_for_bad_or_unanswerable_queries() -> None:
     server = DnsResponder(ServiceZone("kv", 5, resolve))
     assert ask(server, "web.service.kv").rcode() == Rcode.SERVFAIL
     server.update({})
@@ -186,7 +186,7 @@ def test_bad_or_unanswerable_queries_get_the_matching_rcode() -> None:
     assert dns.message.from_wire(server.answer(query.to_wire(), False)).rcode() == Rcode.NOTIMP
 
 
-def test_large_response_is_truncated_to_the_client_payload_size() -> None:
+def test_dns_truncates_a_large_response_to_the_client_payload_size() -> None:
     server = loaded({f"services/web/{number}": record(f"10.0.0.{number}:80") for number in range(100)})
     for options, count in [({}, 30), ({"payload": 1232}, 74), ({"payload": 4096}, 100), ({"tcp": True}, 100)] * 2:
         response = ask(server, "web.service.kv", **options)
@@ -198,7 +198,7 @@ SERVICES = ["a", "A", "b", "a.b", "_a"]
 
 @given(st.lists(st.tuples(st.sampled_from(SERVICES), st.integers(1, 2), st.booleans()), max_size=4))
 @settings(max_examples=20)
-def test_cached_responses_match_a_fresh_responder(steps: list[tuple[str, int, bool]]) -> None:
+def test_dns_cached_responses_match_a_fresh_responder(steps: list[tuple[str, int, bool]]) -> None:
     server, records = loaded({}), {}
     for service, number, is_there in steps:
         change = {
@@ -211,7 +211,7 @@ def test_cached_responses_match_a_fresh_responder(steps: list[tuple[str, int, bo
             assert (old.rcode(), texts(old.answer)) == (new.rcode(), texts(new.answer))
 
 
-def test_response_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dns_response_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(responder, "CACHE_BYTES_MAX", 5000)
     server = loaded()
     for number in range(50):
@@ -219,7 +219,7 @@ def test_response_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         assert 0 < len(server._cache) <= 5
 
 
-def test_malformed_query_gets_a_well_formed_response_or_none() -> None:
+def test_malformed_dns_query_gets_a_well_formed_response_or_none() -> None:
     server = loaded()
     whole = dns.message.make_query("blue.web.service.kv", "SRV", use_edns=0).to_wire()
     for place in range(len(whole)):
@@ -231,7 +231,7 @@ def test_malformed_query_gets_a_well_formed_response_or_none() -> None:
 
 
 @pytest.mark.asyncio
-async def test_tcp_serves_several_queries_and_evicts_idle_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dns_over_tcp_serves_several_queries_and_evicts_idle_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "CONNECTIONS_MAX", 1)
     monkeypatch.setattr(listener, "IDLE_SECONDS_MAX", 3600)
     query = dns.message.make_query("web.service.kv", "SRV")
@@ -256,11 +256,11 @@ def failure(*arguments: str) -> str:
 
 
 @pytest.mark.parametrize("flag", ["--domain=", "--domain=a..b", "--ttl=-1s", "--ttl=1ms", "--listen=", "--listen=::1"])
-def test_invalid_flag_is_named_in_the_error(flag: str) -> None:
+def test_kvctl_dns_names_an_invalid_flag_in_its_error(flag: str) -> None:
     assert failure("dns", flag).startswith(f"Error: {flag.partition('=')[0]}")
 
 
-def test_port_in_use_is_reported() -> None:
+def test_kvctl_dns_reports_a_port_in_use() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         place = f"127.0.0.1:{taken.getsockname()[1]}"
         assert f"cannot listen on {place}" in failure("dns", "--listen", place)
@@ -269,7 +269,7 @@ def test_port_in_use_is_reported() -> None:
 @pytest.mark.parametrize(
     ("command", "module", "package"), [("dns", "dns", "dnspython"), ("template", "jinja2", "Jinja2")]
 )
-def test_missing_dependency_suggests_pip_install(
+def test_kvctl_suggests_pip_install_for_a_missing_optional_dependency(
     command: str, module: str, package: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, module, None)

@@ -65,7 +65,7 @@ def lead(kv: Client, port: int) -> None:
 
 @needs("haproxy")
 @pytest.mark.parametrize("template", ["haproxy.cfg.j2", "haproxy-patroni.cfg.j2"])
-def test_haproxy_follows_the_leader(site: tuple[Client, Daemons], template: str) -> None:
+def test_haproxy_template_routes_to_the_current_leader(site: tuple[Client, Daemons], template: str) -> None:
     kv, daemons = site
 
     class Member(BaseHTTPRequestHandler):
@@ -104,7 +104,7 @@ def test_haproxy_follows_the_leader(site: tuple[Client, Daemons], template: str)
 
 @needs("pgbouncer")
 @pytest.mark.parametrize("template", ["pgbouncer.ini.j2", "pgbouncer-patroni.ini.j2"])
-def test_pgbouncer_follows_the_leader(site: tuple[Client, Daemons], template: str) -> None:
+def test_pgbouncer_template_routes_to_the_current_leader(site: tuple[Client, Daemons], template: str) -> None:
     kv, daemons = site
     port = free_port()
     (daemons.folder / "users").write_text('"app" ""\n')
@@ -148,7 +148,7 @@ def render(daemons: Daemons, template: str, check: str = "") -> str:
 
 
 @needs("haproxy", "nginx")
-def test_an_unresolvable_instance_is_left_out_and_a_canary_keeps_its_share(
+def test_example_templates_skip_unresolvable_hosts_and_keep_canary_weights(
     site: tuple[Client, Daemons], hosts: Hosts
 ) -> None:
     kv, daemons = site

@@ -14,7 +14,7 @@ from tests.ctl.sidecar.daemons import SECONDS
 
 
 @pytest.mark.asyncio
-async def test_a_name_is_followed_despite_a_slow_name_and_a_resolver_outage(
+async def test_resolver_follows_a_host_despite_a_slow_lookup_and_a_dns_outage(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(resolver, "REFRESH_SECONDS", 0.005)

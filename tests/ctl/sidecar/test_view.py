@@ -21,7 +21,9 @@ SERVICES = Selection("services/", True)
 
 
 @pytest.mark.asyncio
-async def test_leased_keys_get_a_grace_period_after_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sidecar_view_keeps_leased_keys_for_a_grace_period_after_an_outage(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(module, "SETTLE_SECONDS", 3600)
     told: asyncio.Queue[Changes] = asyncio.Queue()
     async with (
@@ -49,7 +51,7 @@ async def test_leased_keys_get_a_grace_period_after_an_outage(monkeypatch: pytes
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("is_listed_early", [False, True])
-async def test_services_are_retained_after_a_wipe_but_not_after_a_restore(
+async def test_sidecar_view_retains_services_after_a_wipe_but_not_after_a_restore(
     is_listed_early: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "SETTLE_SECONDS", 0)
@@ -95,7 +97,7 @@ async def test_services_are_retained_after_a_wipe_but_not_after_a_restore(
 
 
 @pytest.mark.asyncio
-async def test_rejected_watch_keeps_the_view_and_is_retried(
+async def test_sidecar_view_keeps_its_data_and_retries_a_rejected_watch(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(module, "RETRY_SECONDS", 0.01)
@@ -124,5 +126,5 @@ async def test_rejected_watch_keeps_the_view_and_is_retried(
 
 
 @pytest.mark.processes
-def test_files_and_dns_survive_outage_wipe_and_restore(tmp_path: Path) -> None:
+def test_rendered_files_and_dns_survive_outage_wipe_and_restore(tmp_path: Path) -> None:
     outage.run(tmp_path, away_seconds=0)
