@@ -92,7 +92,7 @@ async def test_adaptive_prefetch_buffer_is_bounded_in_bytes(kv: Client, monkeypa
 
 
 @pytest.mark.parametrize("reason", ["slow handlers", "short backlog", "one attempt"])
-async def test_no_prefetch_for_slow_handlers_short_backlog_or_single_attempt(
+async def test_queue_worker_does_not_prefetch_with_slow_handlers_a_short_backlog_or_max_tries_one(
     kv: Client, monkeypatch: pytest.MonkeyPatch, reason: str
 ) -> None:
     queue = Queue(kv, "mail", max_tries=1 if reason == "one attempt" else 5)
@@ -122,7 +122,7 @@ async def test_prefetching_worker_needs_no_separate_txn_to_record_attempts(
 
 
 @pytest.mark.usefixtures("_buffers_expire")
-async def test_no_item_waits_behind_a_slow_one_while_another_worker_is_idle(kv: Client) -> None:
+async def test_idle_queue_worker_takes_over_items_prefetched_behind_a_slow_job(kv: Client) -> None:
     """The slow handlers return only when every other item is done, so an item behind one of them blocks the test."""
     ids, slow, quick_ones_done = await fill(Queue(kv, "mail"), 400), {"80", "250"}, asyncio.Event()
 
@@ -163,7 +163,7 @@ async def test_prefetched_items_are_released_while_a_handler_blocks_the_event_lo
 
 
 @pytest.mark.usefixtures("_buffers_expire")
-async def test_unread_claims_are_released_while_the_workers_event_loop_is_blocked(
+async def test_prefetch_claims_are_released_if_the_event_loop_blocks_before_reading_the_response(
     kv: Client, endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue, original, blocked = Queue(kv, "mail"), Channel.unary, list[bool]()
@@ -288,7 +288,7 @@ async def test_queue_worker_skips_prefetched_items_whose_claims_it_knows_are_los
     assert late in ([], ["81"] if evidence == "count" else [])
 
 
-async def test_a_last_attempt_is_acknowledged_before_the_next_item_can_crash_the_worker(kv: Client) -> None:
+async def test_queue_worker_acks_a_job_on_its_last_attempt_before_starting_the_next_job(kv: Client) -> None:
     queue, jobs, confirmed = Queue(kv, "mail", max_tries=2), list[Job](), list[bool]()
     await queue.put_many(["retried", "poison"])
     async with queue.consumer() as consumer:

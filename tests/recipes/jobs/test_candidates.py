@@ -20,7 +20,9 @@ def contended(*, prefetch: int = 0) -> Candidates:
 
 
 @pytest.mark.parametrize(("prefetch", "choices"), [(0, CHOICES), (19, PREFETCH_CHOICES)])
-def test_contended_claim_batch_starts_at_the_queue_head_with_spread_fallbacks(prefetch: int, choices: int) -> None:
+def test_contended_queue_claim_tries_the_oldest_items_first_with_later_items_as_fallbacks(
+    prefetch: int, choices: int
+) -> None:
     candidates = contended(prefetch=prefetch)
     batches = [candidates.chains(19) for _ in range(500)]
     assert all([chain[0] for chain in chains] == FREE[:19] for chains in batches)
@@ -28,7 +30,9 @@ def test_contended_claim_batch_starts_at_the_queue_head_with_spread_fallbacks(pr
     assert candidates.to_read(19) == choices
 
 
-def test_contended_queue_scan_is_reused_after_a_won_claim_until_it_is_stale(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_consumer_reuses_its_scan_result_after_a_contended_claim_until_it_is_stale(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(module, "now", lambda: 0.0)
     candidates = contended()
     chains = candidates.chains(1)
@@ -39,12 +43,14 @@ def test_contended_queue_scan_is_reused_after_a_won_claim_until_it_is_stale(monk
     assert not candidates.suffice(1)
 
 
-def test_consumer_with_full_prefetch_claims_consecutive_items_despite_contention() -> None:
+def test_queue_consumer_with_maximum_prefetch_claims_consecutive_items_despite_contention() -> None:
     assert contended(prefetch=JOBS_MAX).chains(9) == [[place] for place in FREE[:9]]
 
 
 @pytest.mark.parametrize(("prefetch", "is_crowded"), [(JOBS_MAX - 1, False), (JOBS_MAX, True)])
-def test_two_lost_claim_races_mark_only_a_full_batch_consumer_as_crowded(prefetch: int, is_crowded: bool) -> None:
+def test_queue_consumer_backs_off_after_two_lost_claim_races_only_at_maximum_prefetch(
+    prefetch: int, is_crowded: bool
+) -> None:
     candidates = contended()
     chains = candidates.chains(1)
     candidates.record_txn(chains, {chains[0][-1]}, 3)

@@ -75,7 +75,7 @@ async def test_only_the_queue_item_that_kills_its_process_is_dead_lettered(
 
 
 @pytest.mark.parametrize("kind", [Queue, Work])
-async def test_worker_runs_crash_suspects_alone_and_other_retries_concurrently(
+async def test_worker_runs_jobs_redelivered_after_a_crash_alone_but_nacked_jobs_concurrently(
     kv: Client, kind: type[Queue | Work]
 ) -> None:
     queue, recipe = Queue(kv, "mail"), kind(kv, "mail")
@@ -100,7 +100,7 @@ async def test_worker_runs_crash_suspects_alone_and_other_retries_concurrently(
     assert company[2:] == [("suspect", 2, 1)] * 3
 
 
-async def test_crash_suspects_claimed_together_wait_for_isolation_concurrently(kv: Client) -> None:
+async def test_jobs_redelivered_after_a_crash_all_queue_up_at_once_for_their_turn_to_run_alone(kv: Client) -> None:
     queue, waiting = Queue(kv, "mail"), []
     await queue.put_many(["suspect"] * 3)
     await crash(queue, 3)
@@ -113,7 +113,7 @@ async def test_crash_suspects_claimed_together_wait_for_isolation_concurrently(k
     assert waiting[0] == 3  # otherwise each would wait for a long job in turn
 
 
-async def test_queue_stop_releases_waiting_crash_suspects_without_using_an_attempt(kv: Client) -> None:
+async def test_queue_stop_releases_a_job_waiting_to_rerun_after_a_crash_without_using_an_attempt(kv: Client) -> None:
     queue = Queue(kv, "mail")
     ids = await queue.put_many(["a", "b"])
     await crash(queue, 2)
@@ -131,7 +131,7 @@ async def test_queue_stop_releases_waiting_crash_suspects_without_using_an_attem
         assert (job.id, job.tries, job._is_suspect) == (ids[1], 2, True)
 
 
-async def test_crash_suspect_that_awaits_another_job_does_not_deadlock_its_worker(
+async def test_job_rerun_alone_after_a_crash_can_await_a_child_job_without_deadlock(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(crash_isolation, "ISOLATION_SECONDS", 0.05)
@@ -151,7 +151,7 @@ async def test_crash_suspect_that_awaits_another_job_does_not_deadlock_its_worke
 
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform == "win32", reason="needs a POSIX shell")
-async def test_kvctl_queue_work_runs_crash_suspects_one_at_a_time(
+async def test_cli_queue_worker_runs_jobs_redelivered_after_a_crash_one_at_a_time(
     kv: Client, endpoint: str, namespace: str, tmp_path: Path
 ) -> None:
     queue = Queue(kv, "mail")

@@ -206,7 +206,7 @@ async def test_cron_with_a_slow_clock_does_not_repeat_an_old_run(
 
 
 @pytest.mark.asyncio
-async def test_cron_run_claimed_by_a_cancelled_next_goes_to_the_following_call(kv: Client, clock: Clock) -> None:
+async def test_cancelling_cron_next_does_not_lose_the_run_it_already_claimed(kv: Client, clock: Clock) -> None:
     clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
     cron = Cron(kv, "report", 3600)
     async with kv.watch("fires/report/", prefix=True) as events:
@@ -317,7 +317,9 @@ async def test_unfinished_cron_run_is_retried_by_another_process(kv: Client, con
 
 
 @pytest.mark.asyncio
-async def test_cron_iteration_marks_the_previous_run_as_done(kv: Client, connect: Connect, clock: Clock) -> None:
+async def test_cron_async_for_loop_marks_each_run_done_so_no_other_process_retries_it(
+    kv: Client, connect: Connect, clock: Clock
+) -> None:
     clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
     days = []
     async with Cron(kv, "report", "0 3 * * *", retry=True) as cron:
@@ -451,7 +453,7 @@ def test_cron_step_equal_to_its_field_does_not_warn() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("noticed_by", ["the dropped timetable", "the failed task"])
-async def test_cron_run_is_retried_when_a_loop_without_async_with_raises(
+async def test_cron_run_is_retried_if_the_async_for_body_raises_without_a_context_manager(
     kv: Client, clock: Clock, noticed_by: str
 ) -> None:
     clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)

@@ -79,7 +79,7 @@ async def test_missed_cron_run_is_reported_once_and_can_still_be_caught_up(
     assert await states(kv) == [(1, ""), (2, "")]
 
 
-async def test_cron_records_times_before_a_caught_up_run_as_missed(
+async def test_cron_runs_only_the_latest_overdue_time_and_records_earlier_ones_as_missed(
     kv: Client, clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
     cron = Cron(kv, "report", NIGHTLY)
@@ -209,7 +209,7 @@ async def test_cron_run_is_recorded_as_ended_even_if_its_report_cannot_be_stored
     assert await states(kv) == [(1, "ended")]
 
 
-async def test_cron_on_a_full_store_repeats_no_finished_run_and_delays_the_next(
+async def test_cron_out_of_storage_quota_repeats_no_finished_run_and_delays_the_next_run(
     kv: Client, machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     txn, refused = Client.txn, []
@@ -232,7 +232,7 @@ async def test_cron_on_a_full_store_repeats_no_finished_run_and_delays_the_next(
     await machines.show("ended")  # after a rejection, its record takes the place of the oldest
 
 
-async def test_late_cron_claim_cleanup_keeps_the_next_attempts_claim(kv: Client) -> None:
+async def test_late_cleanup_of_a_cron_attempt_does_not_delete_the_next_attempts_claim(kv: Client) -> None:
     earlier = await kv.put("fires.claims/report/t", "first attempt")
     await kv.put("fires.claims/report/t", "second attempt")
     await ActiveRuns(kv, "report", "me", 10, retry=False).drop_claim("t", earlier.revision)

@@ -107,7 +107,7 @@ async def test_two_schedules_of_one_cron_job_coexist_and_run_a_common_time_once(
 
 
 @pytest.mark.parametrize(("schedule", "expected"), [(MORNING, []), (NIGHTLY, [(2, "missed")])])
-async def test_cron_infers_a_schedule_change_from_the_last_run_recorded_by_0_4_0(
+async def test_cron_detects_a_schedule_change_from_a_run_record_written_by_an_older_release(
     kv: Client, clock: Clock, schedule: str, expected: list[tuple[int, str]]
 ) -> None:
     time = "2026-01-01T03:00:00Z"

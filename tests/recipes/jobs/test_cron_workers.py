@@ -136,7 +136,7 @@ async def test_only_a_few_of_many_cron_workers_check_each_scheduled_time(kv: Cli
         await eventually(has_settled)
 
 
-async def test_off_duty_cron_worker_sends_no_request_at_a_scheduled_time(
+async def test_standby_cron_worker_sends_no_request_when_a_run_is_due(
     kv: Client, fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(WorkerList, "turn", lambda *_: None)
@@ -153,7 +153,7 @@ async def test_off_duty_cron_worker_sends_no_request_at_a_scheduled_time(
     assert len([name for name, _ in requests if name != "range"]) <= 2  # its entry, and the watch of its predecessors
 
 
-async def test_on_duty_cron_worker_sends_no_request_between_scheduled_times(
+async def test_active_cron_worker_sends_no_request_between_scheduled_runs(
     kv: Client, fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     requests = record_requests(kv, monkeypatch)
@@ -195,7 +195,7 @@ async def test_evicted_cron_worker_rejoins_the_worker_list(kv: Client, fleet: Fl
     await fleet.has_workers(1)
 
 
-async def test_evicted_cron_worker_reuses_the_key_of_its_unconfirmed_list_entry(
+async def test_evicted_cron_worker_reregisters_under_the_key_of_its_earlier_unconfirmed_write(
     kv: Client, fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put = Client.put
@@ -306,7 +306,7 @@ async def test_cron_worker_stopped_during_its_claim_still_completes_the_run(
 
 
 @pytest.mark.parametrize("arrives", ["before the worker gives up", "afterwards"])
-async def test_cron_claim_with_an_unknown_outcome_is_released_or_voided(
+async def test_cron_claim_with_an_unknown_outcome_leaves_no_claim_key_and_cannot_commit_later(
     kv: Client, fleet: Fleet, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, arrives: str
 ) -> None:
     txn = Client.txn

@@ -86,7 +86,9 @@ async def test_consumer_joining_a_long_wait_list_reads_only_a_few_entries(kv: Cl
         assert costs.keys == FRONT
 
 
-async def test_consumer_that_moves_up_the_wait_list_bypasses_a_stalled_first_waiter(kv: Client, monkeypatch):
+async def test_queue_consumer_gets_an_item_past_a_stalled_first_waiter_after_those_between_leave(
+    kv: Client, monkeypatch
+):
     monkeypatch.setattr(idle_consumers, "CHECK_SECONDS", TTL)
     async with AsyncExitStack() as stack:
         _, *between = await add_stalled(stack, kv, FRONT + 3)
@@ -98,7 +100,7 @@ async def test_consumer_that_moves_up_the_wait_list_bypasses_a_stalled_first_wai
         await asyncio.wait_for(claim, SECONDS_MAX)
 
 
-async def test_consumer_far_back_in_the_wait_list_bypasses_stalled_waiters(kv: Client, monkeypatch):
+async def test_queue_consumer_gets_an_item_despite_many_stalled_consumers_waiting_ahead_of_it(kv: Client, monkeypatch):
     monkeypatch.setattr(idle_consumers, "CHECK_SECONDS", 0.01)
     async with AsyncExitStack() as stack:
         await add_stalled(stack, kv, FRONT + 1)

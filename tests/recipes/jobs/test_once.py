@@ -18,7 +18,9 @@ SECONDS = 30
 NAME = "migration-42"
 
 
-async def test_once_runs_in_one_caller_and_gives_the_others_its_result(kv: Client, connect: Connect) -> None:
+async def test_run_once_block_executes_in_one_of_many_callers_and_all_get_its_result(
+    kv: Client, connect: Connect
+) -> None:
     done: list[int] = []
 
     async def take_part(client: Client, number: int) -> str:
@@ -42,7 +44,7 @@ async def test_once_runs_in_one_caller_and_gives_the_others_its_result(kv: Clien
     assert [item.key for item in await kv.range("once/", prefix=True)] == [f"once/{NAME}/record"]
 
 
-async def test_once_reruns_a_failed_operation_only_with_retry(kv: Client) -> None:
+async def test_failed_run_once_block_runs_again_only_if_retry_is_requested(kv: Client) -> None:
     with pytest.raises(ZeroDivisionError):
         async with Once(kv, NAME):
             raise ZeroDivisionError("no tables")
@@ -59,7 +61,7 @@ async def test_once_reruns_a_failed_operation_only_with_retry(kv: Client) -> Non
         assert once.mine
 
 
-async def test_once_is_left_unfinished_after_session_loss(kv: Client) -> None:
+async def test_run_once_block_that_lost_its_session_raises_unfinished_error_for_the_next_caller(kv: Client) -> None:
     with pytest.raises(SessionLostError):
         async with Once(kv, NAME) as once:
             assert once.held is not None
@@ -69,7 +71,7 @@ async def test_once_is_left_unfinished_after_session_loss(kv: Client) -> None:
         await Once(kv, NAME).__aenter__()
 
 
-async def test_once_waiter_times_out_while_another_caller_runs(kv: Client) -> None:
+async def test_caller_of_a_run_once_block_times_out_while_another_caller_is_running_it(kv: Client) -> None:
     async with Once(kv, NAME):
         with pytest.raises(AcquireTimeoutError):
             await Once(kv, NAME, timeout=0.1).__aenter__()
@@ -77,7 +79,7 @@ async def test_once_waiter_times_out_while_another_caller_runs(kv: Client) -> No
 
 
 @pytest.mark.parametrize("moment", ["early", "late"])
-async def test_once_cancelled_before_its_body_leaves_no_key_or_lease(kv: Client, moment: Moment) -> None:
+async def test_run_once_block_cancelled_while_entering_leaves_no_key_or_lease(kv: Client, moment: Moment) -> None:
     base = in_use(await kv.leases())
 
     def make() -> Coroutine[Any, Any, Once]:
@@ -94,7 +96,7 @@ async def test_once_cancelled_before_its_body_leaves_no_key_or_lease(kv: Client,
     assert await at_every_await(make, check, moment=moment, unless_done=leave) >= 4
 
 
-async def test_once_writes_its_completion_once_despite_a_lost_response(
+async def test_run_once_block_writes_its_completion_record_once_despite_a_lost_response(
     endpoint: str, namespace: str, connect: Connect
 ) -> None:
     observer = await connect()
@@ -117,7 +119,7 @@ async def test_once_writes_its_completion_once_despite_a_lost_response(
         assert await once.is_done()
 
 
-async def test_once_runs_again_after_its_record_expires(kv: Client) -> None:
+async def test_run_once_block_runs_again_after_its_completion_record_expires(kv: Client) -> None:
     async with Once(kv, NAME, keep=1) as once:
         assert once.mine
     async with Once(kv, NAME, keep=1) as once:
@@ -130,7 +132,7 @@ async def test_once_runs_again_after_its_record_expires(kv: Client) -> None:
     await once.reset()
 
 
-async def test_once_records_completion_after_its_retention_lease_was_revoked(kv: Client) -> None:
+async def test_run_once_block_records_completion_even_if_its_earlier_retention_lease_was_revoked(kv: Client) -> None:
     once = Once(kv, NAME, keep=600)
     for _ in range(2):
         async with once:
@@ -141,7 +143,7 @@ async def test_once_records_completion_after_its_retention_lease_was_revoked(kv:
         assert not await once.is_done()
 
 
-async def test_once_rejects_an_invalid_name_and_a_corrupt_record(kv: Client) -> None:
+async def test_run_once_block_rejects_an_invalid_name_and_a_corrupt_record(kv: Client) -> None:
     with pytest.raises(ValueError, match="work name 'a/b'"):
         Once(kv, "a/b")
     await kv.put(f"once/{NAME}/record", "nonsense")

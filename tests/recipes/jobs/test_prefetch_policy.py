@@ -35,7 +35,7 @@ def test_prefetch_target_reaches_its_maximum_after_one_quick_job() -> None:
     assert [after(0.0001, jobs).target(BACKLOG) for jobs in (0, 1)] == [0, ADAPTIVE_ITEMS_MAX]
 
 
-def test_one_slow_job_resets_prefetch_growth_without_distorting_the_average() -> None:
+def test_prefetch_size_drops_to_zero_after_one_slow_job_and_regrows_after_a_quick_one() -> None:
     policy = after(0.0001)
     policy.record(10)
     assert policy.size(BACKLOG) == 0
@@ -60,7 +60,7 @@ def test_prefetch_buffer_shrinks_immediately_for_large_items_and_regrows_gradual
 
 
 @pytest.mark.parametrize(("backlog", "size"), [(0, 0), (SHORT_BACKLOG, 0), (SHORT_BACKLOG + 3, 3)])
-def test_prefetch_leaves_a_short_backlog_to_other_workers(backlog: int, size: int) -> None:
+def test_prefetch_size_is_reduced_when_the_queue_backlog_is_short(backlog: int, size: int) -> None:
     assert after(0.0001).size(backlog) == size
 
 
@@ -73,7 +73,7 @@ def test_nothing_is_prefetched_when_max_tries_is_one() -> None:
 
 
 @pytest.mark.parametrize("prefetch", [0, 8])
-def test_explicit_prefetch_has_a_fixed_size_and_no_hold_timeout(prefetch: int) -> None:
+def test_explicit_prefetch_size_stays_fixed_and_its_buffered_items_never_time_out(prefetch: int) -> None:
     policy = PrefetchPolicy(prefetch, 1, 1)
     policy.record(10)
     assert (policy.size(0), policy.hold_seconds) == (prefetch, None)

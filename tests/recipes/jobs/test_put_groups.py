@@ -38,7 +38,7 @@ def after_first_read(monkeypatch: pytest.MonkeyPatch, action: Callable[[], Await
     monkeypatch.setattr(Channel, "unary", unary)
 
 
-async def test_concurrent_queue_puts_are_batched_into_two_requests_per_group(kv: Client, meter: Meter) -> None:
+async def test_concurrent_queue_puts_are_batched_and_cost_two_requests_per_batch(kv: Client, meter: Meter) -> None:
     puts = (Queue(kv, "mail").put(str(n), priority=n, headers={"n": str(n)}) for n in range(101))
     ids = await asyncio.gather(*puts)
     assert meter.requests == 2 * 3  # three groups
@@ -106,7 +106,9 @@ async def test_each_batched_queue_put_reports_its_own_outcome_after_a_lost_respo
     assert sum(isinstance(outcome, str) for outcome in outcomes) == len(await take_all(queue)) == 2
 
 
-async def test_queue_put_batch_voided_by_the_fence_key_is_retried(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_batched_queue_puts_are_retried_and_stored_once_after_a_fencing_conflict(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     queue = Queue(kv, "mail")
     after_first_read(monkeypatch, lambda: kv.put(queue._store.fence_key, ""))
     await asyncio.gather(*map(queue.put, TEXTS))

@@ -41,7 +41,7 @@ async def test_put_many_stores_items_once_despite_a_lost_response(
     assert taken + await take_all(queue) == ["to ada"] * count
 
 
-async def test_repeating_a_queue_put_with_its_id_voids_the_delayed_original_request(
+async def test_retrying_a_queue_put_by_id_stops_the_delayed_original_from_adding_a_duplicate(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue = Queue(kv, "mail")
@@ -60,7 +60,9 @@ async def test_repeating_a_queue_put_with_its_id_voids_the_delayed_original_requ
     assert await take_all(queue) == []
 
 
-async def test_queue_put_voided_by_another_producer_is_retried(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_queue_put_is_retried_after_a_fencing_conflict_with_another_producer(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     queue = Queue(kv, "mail")
 
     async def fence_first(delay: float) -> int:
@@ -73,7 +75,7 @@ async def test_queue_put_voided_by_another_producer_is_retried(kv: Client, monke
 
 
 @pytest.mark.parametrize("outcome", ["popped", "dead letter", "result"])
-async def test_submit_with_a_lost_response_is_not_duplicated_after_compaction(
+async def test_work_pool_submit_with_a_lost_response_is_not_duplicated_after_compaction(
     kv: Client, monkeypatch: pytest.MonkeyPatch, outcome: str
 ) -> None:
     work = Work(kv, "mail")

@@ -69,7 +69,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return clock
 
 
-async def test_consumer_claims_guards_and_acks_a_job(kv: Client) -> None:
+async def test_claimed_queue_job_allows_fenced_writes_and_is_deleted_when_acked(kv: Client) -> None:
     queue = Queue(kv, "mail")
     await queue.put("to ada", priority=10)
     await queue.put("a reminder", delay=3600)

@@ -64,7 +64,7 @@ async def test_duplicate_put_succeeds_in_a_full_queue(kv: Client, monkeypatch: p
     assert (await queue.stats()).ready == 2
 
 
-async def test_max_items_bounds_a_work_pool_and_each_worker_inbox(kv: Client) -> None:
+async def test_max_items_bounds_both_the_shared_and_the_per_worker_queues_of_a_work_pool(kv: Client) -> None:
     work = Work(kv, "mail", max_items=1)
     for worker in (None, "ada"):
         await work.submit("x", worker=worker)

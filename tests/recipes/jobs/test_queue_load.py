@@ -165,7 +165,7 @@ async def test_requests_per_queue_item_are_bounded_with_many_open_claims(
 
 
 @pytest.mark.parametrize("seed", range(2))
-async def test_queue_scan_from_a_bookmark_finds_the_same_items_as_a_full_listing(
+async def test_incremental_queue_scan_finds_the_same_unclaimed_items_as_a_full_listing(
     kv: Client, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     for name, small in (("UNMARKED_CLAIMS", 1), ("LONG_BACKLOG", 5), ("REACH", 1)):
@@ -231,7 +231,7 @@ async def test_worker_without_prefetch_claims_no_more_than_its_concurrency(kv: C
 
 
 @pytest.mark.parametrize("arrives", ["at once", "late"])
-async def test_lost_claim_response_loses_no_item_or_attempt(
+async def test_queue_worker_handles_each_item_on_its_first_attempt_despite_a_lost_claim_response(
     kv: Client, monkeypatch: pytest.MonkeyPatch, arrives: str
 ) -> None:
     queue = Queue(kv, "mail", max_tries=1)

@@ -81,7 +81,9 @@ async def test_urgent_delayed_item_written_after_its_due_time_is_popped_first(kv
     assert item.text == "alarm"
 
 
-async def test_worker_scans_due_delayed_items_of_one_priority_only_once(kv: Client, clock: Clock, meter: Meter) -> None:
+async def test_queue_worker_drains_due_delayed_items_with_about_one_request_per_item(
+    kv: Client, clock: Clock, meter: Meter
+) -> None:
     queue = Queue(kv, "mail")
     for _ in range(5):
         await queue.put_many(["x"] * 100, delay=1)

@@ -107,7 +107,7 @@ async def test_puts_to_a_paused_queue_cause_no_consumer_txn(
         assert costs.requests["Txn"] == before
 
 
-async def test_items_can_be_moved_out_of_a_paused_queue(kv: Client) -> None:
+async def test_paused_queue_still_allows_moving_its_items_to_another_queue(kv: Client) -> None:
     await Queue(kv, "mail").put("a")
     await pause(kv, "mail", "ann")
     assert await Queue(kv, "mail").hand_over(Queue(kv, "spare")) == 1
@@ -127,7 +127,7 @@ async def test_queue_is_paused_by_any_value_in_its_paused_key(kv: Client, value:
     assert (await read_counts(kv, "mail")).pause == Pause()
 
 
-async def test_queue_pause_does_not_report_current_consumers_as_outdated(kv: Client) -> None:
+async def test_up_to_date_queue_consumers_are_not_reported_as_too_old_to_honour_a_pause(kv: Client) -> None:
     queue = Queue(kv, "mail")
     await queue.put("a")
     async with queue.consumer(ttl=TTL, owner="with spaces") as jobs:
@@ -137,7 +137,7 @@ async def test_queue_pause_does_not_report_current_consumers_as_outdated(kv: Cli
             assert await old_consumers(kv, "mail") == ""
 
 
-async def test_undelete_treats_a_queue_resume_as_a_routine_deletion(kv: Client) -> None:
+async def test_undelete_does_not_treat_removal_of_a_queue_pause_marker_as_data_loss(kv: Client) -> None:
     await pause(kv, "mail", "ann")
     await Queue(kv, "mail").put("a")
     paused, item = (await kv.range("queues/mail/", prefix=True))._raw.kvs

@@ -95,7 +95,7 @@ async def test_queue_handler_inherits_contextvars_from_run_not_the_previous_hand
     assert seen == ["worker"] * 3
 
 
-async def test_full_batches_of_attempt_counts_and_claims_fit_in_one_txn(
+async def test_queue_worker_at_maximum_batch_size_stays_within_the_txn_operation_limit(
     kv: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     queue, first, others = Queue(kv, "mail"), asyncio.Event(), asyncio.Event()
@@ -142,7 +142,7 @@ async def test_no_prefetched_item_starts_after_stop(kv: Client) -> None:
     assert started == ["0"]
 
 
-async def test_queue_stop_during_attempt_counting_costs_the_item_no_attempt(
+async def test_stopping_a_queue_worker_just_before_a_job_starts_does_not_use_up_an_attempt(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue, original = Queue(kv, "mail"), Claimer.start
@@ -163,7 +163,7 @@ async def test_queue_stop_during_attempt_counting_costs_the_item_no_attempt(
 
 
 @HEADERS
-async def test_dead_worker_uses_an_attempt_of_started_but_not_prefetched_items(
+async def test_worker_death_counts_as_an_attempt_for_started_jobs_but_not_for_prefetched_ones(
     kv: Client, headers: dict[str, str] | None
 ) -> None:
     queue = Queue(kv, "mail", max_tries=1)
@@ -197,7 +197,7 @@ async def test_a_worker_that_lost_its_session_claims_its_prefetched_items_again(
     assert [(job.text, job.tries) for job in jobs] == [("0", 1), ("0", 2), ("1", 1), ("2", 1), ("3", 1)]
 
 
-async def test_prefetched_crash_suspects_run_one_at_a_time(kv: Client) -> None:
+async def test_prefetched_jobs_redelivered_after_a_crash_run_one_at_a_time(kv: Client) -> None:
     queue = Queue(kv, "mail")
     await queue.put_many(["suspect"] * 3)
     await crash(queue, 3)
@@ -216,7 +216,7 @@ async def test_prefetched_crash_suspects_run_one_at_a_time(kv: Client) -> None:
     assert [seen for seen in company if seen[0] == "suspect"] == [("suspect", 2, 1)] * 3
 
 
-async def test_crash_suspect_is_acknowledged_before_the_next_item_starts(kv: Client) -> None:
+async def test_job_redelivered_after_a_crash_is_acked_before_the_next_job_starts(kv: Client) -> None:
     queue, confirmed = Queue(kv, "mail"), []
     await queue.put("suspect")
     await crash(queue, 1)
@@ -232,7 +232,7 @@ async def test_crash_suspect_is_acknowledged_before_the_next_item_starts(kv: Cli
     assert confirmed == [True]
 
 
-async def test_prefetched_items_start_after_a_brief_crash_isolation_on_another_thread(
+async def test_prefetched_jobs_still_start_after_another_thread_briefly_runs_a_job_exclusively(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue, isolating = Queue(kv, "mail"), list[bool]()
@@ -316,7 +316,9 @@ async def test_invalid_prefetch_is_rejected(
 
 
 @pytest.mark.parametrize("obstacle", ["a batch at the head", "a claim within the batch", "headers"])
-async def test_claimer_retries_with_a_flat_txn_only_after_losing_the_queue_head(kv: Client, obstacle: str) -> None:
+async def test_failed_batch_claim_switches_to_per_item_conditions_unless_the_first_item_was_taken(
+    kv: Client, obstacle: str
+) -> None:
     queue = Queue(kv, "mail")
     ids = await queue.put_many(["x"] * 100, headers={"trace": "1"} if obstacle == "headers" else None)
     claimer = Claimer(queue, "worker", Job)

@@ -101,7 +101,7 @@ async def test_maximum_size_queue_item_can_be_retried_dead_lettered_and_revived(
 
 
 @pytest.mark.asyncio
-async def test_item_too_large_to_dead_letter_is_parked_without_blocking_the_queue(
+async def test_item_too_large_to_dead_letter_does_not_block_later_queue_items(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue = Queue(kv, "chunks", max_tries=1)

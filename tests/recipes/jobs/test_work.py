@@ -45,7 +45,9 @@ async def test_work_pool_worker_reports_progress_and_a_result(kv: Client, connec
     assert len(await kv.range("", prefix=True)) == 0
 
 
-async def test_inbox_is_private_to_its_worker_until_reassigned(kv: Client, connect: Connect) -> None:
+async def test_job_addressed_to_one_pool_worker_reaches_no_other_until_it_is_reassigned(
+    kv: Client, connect: Connect
+) -> None:
     work = Work(kv, "thumbnails")
     async with work.worker("ada") as ada, Work(await connect(), "thumbnails").worker("bob") as bob:
         waiting = [asyncio.ensure_future(worker.next()) for worker in (ada, bob)]
@@ -212,7 +214,7 @@ async def test_work_result_can_be_awaited_before_submit(kv: Client, connect: Con
     assert await waiting == b"small"
 
 
-async def test_pool_worker_takes_inbox_jobs_before_the_shared_backlog(kv: Client) -> None:
+async def test_pool_worker_takes_jobs_addressed_to_it_before_jobs_from_the_shared_queue(kv: Client) -> None:
     work = Work(kv, "thumbnails")
     ids = [await work.submit(text) for text in "abc"]
     seen = []

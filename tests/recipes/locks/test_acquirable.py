@@ -144,7 +144,7 @@ class Competitor:
         await self._letting_go
 
 
-async def test_lost_lock_closes_its_watch_without_a_release(kv: Client, kind: Kind) -> None:
+async def test_lost_lock_closes_its_key_watch_even_if_release_is_never_called(kv: Client, kind: Kind) -> None:
     held = await kind.make(kv, ttl=60).acquire()
     for key in await keys(kv):
         await kv.delete(key)

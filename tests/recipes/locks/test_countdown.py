@@ -74,7 +74,7 @@ class SlowQueue:
 
 
 @pytest.mark.parametrize("remembered", [3, 1000])
-async def test_lock_countdown_wakes_exactly_the_unblocked_waiters(
+async def test_counting_departed_lock_contenders_wakes_exactly_the_waiters_that_may_acquire(
     remembered: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(countdown, "RECENT_MAX", remembered)
@@ -184,7 +184,7 @@ async def test_lock_waiter_deleted_with_its_predecessors_raises_session_lost(
 
 
 @pytest.mark.parametrize("contest", ["lock", "semaphore2"])
-async def test_mutual_exclusion_holds_with_countdown_waiters(
+async def test_mutual_exclusion_holds_when_lock_waiters_track_their_turn_by_counting_departures(
     node: EmbeddedNode, namespace: str, contest: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(countdown, "CROWD", 1)

@@ -80,7 +80,7 @@ async def test_election_campaigns_win_in_fifo_order(kv: Client, connect: Connect
     assert tokens == sorted(set(tokens))
 
 
-async def test_proclaim_changes_the_leader_value_and_keeps_the_fencing_token(kv: Client) -> None:
+async def test_election_leader_can_update_its_value_without_changing_its_fencing_token(kv: Client) -> None:
     election = Election(kv, NAME)
     async with election.lead("one") as leadership:
         token = leadership.fencing_token
@@ -93,7 +93,7 @@ async def test_proclaim_changes_the_leader_value_and_keeps_the_fencing_token(kv:
     assert await election.leader() is None
 
 
-async def test_proclaim_raises_after_the_leader_key_is_deleted(kv: Client) -> None:
+async def test_updating_the_election_leader_value_raises_after_the_leader_key_is_deleted(kv: Client) -> None:
     async with Session(kv) as session:
         leadership = await Election(kv, NAME, session=session).campaign("one")
         await kv.delete(leadership.key)
@@ -168,7 +168,7 @@ async def test_observe_never_shows_an_older_leader_after_a_newer(kv: Client, con
     await leadership.resign()
 
 
-async def test_election_observe_starts_with_the_current_leader_after_a_proclaim(kv: Client) -> None:
+async def test_election_observer_first_sees_the_leaders_updated_value_not_a_waiting_candidate(kv: Client) -> None:
     async with Session(kv) as session:
         first = await Election(kv, NAME, session=session).campaign("one")
         second = asyncio.ensure_future(Election(kv, NAME, session=session).campaign("two"))

@@ -45,7 +45,7 @@ async def store(kv: Client, *names: str, folders: tuple[str, ...] = FOLDERS) -> 
 
 
 @pytest.mark.parametrize("kind", [kind for kind in MAKERS if kind != "read"])
-async def test_lock_waiters_acquire_in_order_despite_data_keys_under_the_prefix(
+async def test_lock_waiters_acquire_in_order_despite_unrelated_keys_under_the_lock_prefix(
     kv: Client, costs: Costs, kind: str
 ) -> None:
     places = 2 if kind == "semaphore2" else 1
@@ -79,7 +79,7 @@ async def test_lock_waiters_acquire_in_order_despite_data_keys_under_the_prefix(
     ],
     ids=["lock", "multilock", "write", "semaphore"],
 )
-async def test_try_acquire_ignores_data_keys_under_the_lock_prefix(kv: Client, make) -> None:
+async def test_try_acquire_ignores_unleased_keys_under_the_lock_prefix(kv: Client, make) -> None:
     await store(kv, "status")
     first = make(kv)
     assert await first.try_acquire()
@@ -88,7 +88,7 @@ async def test_try_acquire_ignores_data_keys_under_the_lock_prefix(kv: Client, m
     await first.release()
 
 
-async def test_semaphore_try_acquire_gets_the_last_permit_despite_data_keys(kv: Client) -> None:
+async def test_semaphore_try_acquire_gets_the_last_permit_despite_unrelated_keys_under_its_prefix(kv: Client) -> None:
     await store(kv, "a", "b")
     async with Semaphore(kv, "order", 2):
         second = Semaphore(kv, "order", 2)
@@ -97,7 +97,9 @@ async def test_semaphore_try_acquire_gets_the_last_permit_despite_data_keys(kv: 
 
 
 @pytest.mark.parametrize("kind", ["lock", "election", "write", "read"])
-async def test_data_keys_under_a_free_lock_add_no_requests(kv: Client, costs: Costs, kind: str) -> None:
+async def test_acquiring_a_free_lock_needs_no_extra_request_for_unrelated_keys_under_its_prefix(
+    kv: Client, costs: Costs, kind: str
+) -> None:
     await store(kv, "status")
     for _ in range(2):  # the first gets the lease
         costs.requests.clear()
@@ -106,7 +108,9 @@ async def test_data_keys_under_a_free_lock_add_no_requests(kv: Client, costs: Co
     assert (costs.requests, costs.keys) == ({"Txn": 1, "DeleteRange": 1}, 0)
 
 
-async def test_lock_waiter_reads_only_a_fraction_of_the_data_keys_under_its_prefix(kv: Client, costs: Costs) -> None:
+async def test_lock_waiter_reads_only_a_few_of_many_unrelated_keys_under_the_lock_prefix(
+    kv: Client, costs: Costs
+) -> None:
     waiter = Lock(kv, "order", ttl=TTL)
     await store(kv, *map(str, range(1000)), folders=("",))
     async with Lock(kv, "order", ttl=TTL):
@@ -118,7 +122,9 @@ async def test_lock_waiter_reads_only_a_fraction_of_the_data_keys_under_its_pref
     assert 0 < costs.keys < 100
 
 
-async def test_long_line_of_lock_waiters_acquires_despite_data_keys(kv: Client, costs: Costs, monkeypatch) -> None:
+async def test_many_lock_waiters_all_acquire_despite_an_unrelated_key_under_the_lock_prefix(
+    kv: Client, costs: Costs, monkeypatch
+) -> None:
     monkeypatch.setattr("recipes.locks.contender.POLL_SECONDS", 2 * SECONDS + 1)  # only the prompt check is in time
     lock = Lock(kv, "order", ttl=TTL)
 
@@ -134,7 +140,7 @@ async def test_long_line_of_lock_waiters_acquires_despite_data_keys(kv: Client, 
             await costs.asleep(number + 1)
 
 
-async def test_data_keys_are_not_reported_as_lock_holders_or_waiters(kv: Client) -> None:
+async def test_unleased_keys_under_a_lock_prefix_are_not_reported_as_holders_or_waiters(kv: Client) -> None:
     await store(kv, "status")
     lock, table, permits = Lock(kv, "order", owner="ada"), RWLock(kv, "order"), Semaphore(kv, "order", 1)
     assert (await lock.holder(), await table.holders(), await permits.holders()) == (None, [], [])
@@ -143,7 +149,7 @@ async def test_data_keys_are_not_reported_as_lock_holders_or_waiters(kv: Client)
         assert ((await lock.holder()).key, await lock.waiters()) == (held.key, [])
 
 
-async def test_election_never_reports_a_data_key_as_leader(kv: Client) -> None:
+async def test_election_never_reports_an_unleased_key_under_its_prefix_as_leader(kv: Client) -> None:
     await store(kv, "status")
     election = Election(kv, "order")
     leaders = election.observe()
@@ -155,7 +161,9 @@ async def test_election_never_reports_a_data_key_as_leader(kv: Client) -> None:
     await leaders.aclose()
 
 
-async def test_double_barrier_does_not_count_data_keys_as_members(kv: Client, costs: Costs) -> None:
+async def test_double_barrier_does_not_count_unleased_keys_under_its_prefix_as_members(
+    kv: Client, costs: Costs
+) -> None:
     async def take_part() -> None:
         async with DoubleBarrier(kv, "order", 2):
             pass
@@ -169,7 +177,9 @@ async def test_double_barrier_does_not_count_data_keys_as_members(kv: Client, co
         tasks.create_task(take_part())
 
 
-async def test_sync_lock_ignores_data_keys_under_its_prefix(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_blocking_lock_can_be_reacquired_after_its_holder_stores_data_under_its_prefix(
+    kv: Client, endpoint: str, namespace: str
+) -> None:
     def book_twice() -> None:
         with sync.Client(endpoint, namespace=namespace) as client:
             for status in ("paid", "shipped"):

@@ -47,7 +47,7 @@ async def test_free_lock_is_acquired_again_with_one_small_txn(kv: Client, monkey
     assert joins == [GENERAL, OPTIMISTIC, OPTIMISTIC]
 
 
-async def test_optimistic_acquire_of_a_held_lock_waits_and_is_not_tried_again(
+async def test_lock_fast_path_falls_back_to_waiting_when_contended_and_is_skipped_next_time(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lock = Lock(kv, NAME, ttl=SECONDS)

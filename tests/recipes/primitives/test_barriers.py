@@ -62,7 +62,7 @@ async def test_barrier_blocks_waiters_until_released(kv: Client, connect: Connec
     assert not await barrier.is_held()
 
 
-async def test_barrier_is_released_when_its_session_ends(kv: Client) -> None:
+async def test_barrier_releases_its_waiters_when_the_session_holding_it_ends(kv: Client) -> None:
     barrier = Barrier(kv, "maintenance")
     async with Session(kv, ttl=60) as session:
         await barrier.hold(lease=session)

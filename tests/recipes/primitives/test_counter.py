@@ -233,7 +233,7 @@ async def test_fast_counter_client_does_not_starve_a_slow_one(
         await asyncio.wait({adding})
 
 
-async def test_counter_change_rejects_async_functions_before_any_write(kv: Client) -> None:
+async def test_counter_update_rejects_async_callbacks_before_any_write(kv: Client) -> None:
     async def wrong(_: object) -> int:
         return 1
 

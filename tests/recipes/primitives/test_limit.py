@@ -63,14 +63,16 @@ async def allowed(limit: Limit, key: str, calls: int) -> int:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("calls", [1, 7])
-async def test_limit_allows_exactly_its_quota_per_key_across_concurrent_clients(connect: Connect, calls: int) -> None:
+async def test_rate_limit_allows_exactly_its_quota_per_key_across_concurrent_clients(
+    connect: Connect, calls: int
+) -> None:
     limits = [Limit(await connect(), "login", calls, per=DAY) for _ in range(3)]
     for key in ("ada", "\ud800", ""):
         assert sum(await asyncio.gather(*(limit.allow(key) for limit in limits * 5))) == calls
 
 
 @pytest.mark.asyncio
-async def test_limit_window_starts_with_its_first_call(kv: Client, clock: SimpleNamespace) -> None:
+async def test_rate_limit_window_starts_at_the_first_call_for_a_key(kv: Client, clock: SimpleNamespace) -> None:
     limit = Limit(kv, "login", 3, per=DAY)
     clock.now += DAY - 1
     assert await limit.allow("ada")
@@ -81,7 +83,7 @@ async def test_limit_window_starts_with_its_first_call(kv: Client, clock: Simple
 
 
 @pytest.mark.asyncio
-async def test_limits_of_one_name_share_counts_only_if_their_periods_are_equal(
+async def test_rate_limits_with_the_same_name_share_counts_only_if_their_periods_are_equal(
     kv: Client, clock: SimpleNamespace
 ) -> None:
     hourly = Limit(kv, "login", 2, per=DAY / 24)
@@ -95,7 +97,7 @@ async def test_limits_of_one_name_share_counts_only_if_their_periods_are_equal(
 
 
 @pytest.mark.asyncio
-async def test_limit_costs_one_request_per_allowed_call_and_caches_rejections(
+async def test_rate_limit_costs_one_request_per_allowed_call_and_caches_rejections(
     connect: Connect, requests: list[bytes]
 ) -> None:
     one, two = [Limit(await connect(), "login", 4, per=DAY) for _ in range(2)]
@@ -108,7 +110,7 @@ async def test_limit_costs_one_request_per_allowed_call_and_caches_rejections(
 
 
 @pytest.mark.asyncio
-async def test_limit_stores_only_hashed_keys_that_expire(kv: Client) -> None:
+async def test_rate_limit_stores_caller_keys_only_hashed_and_with_an_expiry(kv: Client) -> None:
     limit = Limit(kv, "login", 3, per=DAY)
     await allowed(limit, "ada@example.com", 3)
     items = await kv.range("", prefix=True)
@@ -126,7 +128,7 @@ async def test_limit_stores_only_hashed_keys_that_expire(kv: Client) -> None:
 @pytest.mark.parametrize(
     ("before", "is_delivered", "between"), [(0, True, 2), (1, False, 0), (1, True, 0), (1, True, 2)]
 )
-async def test_limit_counts_a_call_once_despite_a_lost_response(
+async def test_rate_limit_counts_a_call_once_despite_a_lost_response(
     kv: Client, monkeypatch: pytest.MonkeyPatch, before: int, is_delivered: bool, between: int
 ) -> None:
     limit = Limit(kv, "login", 5, per=DAY)
@@ -144,7 +146,7 @@ async def test_limit_counts_a_call_once_despite_a_lost_response(
 
 
 @pytest.mark.asyncio
-async def test_limit_bounds_storage_under_a_key_flood_without_resetting_any_count(
+async def test_rate_limit_bounds_storage_under_a_flood_of_distinct_keys_without_resetting_counts(
     kv: Client, monkeypatch: pytest.MonkeyPatch, clock: SimpleNamespace, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(limit_module, "windows_max", lambda quota: 5)
@@ -164,7 +166,7 @@ async def test_limit_bounds_storage_under_a_key_flood_without_resetting_any_coun
 
 
 @pytest.mark.asyncio
-async def test_limit_follows_its_on_outage_policy_while_the_cluster_is_unreachable(
+async def test_rate_limit_raises_allows_or_rejects_as_configured_while_the_cluster_is_unreachable(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with Client(f"127.0.0.1:{refusing_port()}") as kv:
@@ -184,7 +186,7 @@ def test_service_limit_caches_rejections_across_calls(endpoint: str, namespace: 
         assert not requests
 
 
-def test_service_limit_rejects_invalid_arguments() -> None:
+def test_service_rate_limit_rejects_invalid_arguments() -> None:
     svc = sync.Service("shop")
     with pytest.raises(ValueError, match="calls=0"):
         svc.limit("login", 0, per=60)

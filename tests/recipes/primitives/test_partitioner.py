@@ -69,7 +69,7 @@ def test_invalid_partition_assignment_record_is_rejected(record: bytes) -> None:
         Assignment.decode(record)
 
 
-def test_members_without_partitions_do_not_change_the_assignment() -> None:
+def test_partition_assignment_is_unchanged_when_a_member_joins_and_no_partition_is_left_for_it() -> None:
     before = rebalance(Assignment(), ["ada", "bob"], 2)
     assert rebalance(before, ["new", "ada", "bob"], 2) is before
     assert dict(rebalance(before, ["newest", "new", "bob"], 2).members) == {"newest": (0,), "bob": (1,)}
@@ -157,7 +157,7 @@ async def test_partitioner_member_rejoins_after_its_key_is_deleted(kv: Client, c
 
 
 @pytest.mark.asyncio
-async def test_partitioner_member_behind_the_standbys_gets_no_join_or_leave_events(
+async def test_partitioner_member_that_is_not_leader_or_standby_gets_no_join_or_leave_events(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bystander_client = await connect()
@@ -179,7 +179,7 @@ async def test_partitioner_member_behind_the_standbys_gets_no_join_or_leave_even
 
 
 @pytest.mark.asyncio
-async def test_partitioner_member_becomes_standby_whichever_predecessors_leave(
+async def test_partitioner_member_takes_over_from_a_hung_leader_once_enough_earlier_members_leave(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rebalancing, "FALLBACK_SECONDS", 0.01)
@@ -198,7 +198,7 @@ async def test_partitioner_member_becomes_standby_whichever_predecessors_leave(
 
 
 @pytest.mark.asyncio
-async def test_only_partitioner_leader_and_standbys_request_a_sorted_range(
+async def test_only_the_partitioner_leader_and_its_standbys_issue_a_sorted_read_of_the_candidates(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sorted_for: set[int] = set()

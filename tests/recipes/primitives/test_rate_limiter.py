@@ -32,7 +32,7 @@ LIMIT = 100.0
 
 
 @given(st.lists(st.floats(0, LIMIT), min_size=1, max_size=20))
-def test_rate_limiter_shares_sum_to_the_limit_and_each_has_a_minimum(demands: list[float]) -> None:
+def test_per_process_rates_sum_to_the_global_rate_limit_and_none_falls_below_a_minimum(demands: list[float]) -> None:
     named = {str(number): demand for number, demand in enumerate(demands)}
     shares = {name: fair_share(LIMIT, named, name) for name in named}
     assert sum(shares.values()) == pytest.approx(LIMIT)
@@ -47,7 +47,7 @@ def test_rate_limiter_shares_sum_to_the_limit_and_each_has_a_minimum(demands: li
     st.lists(st.tuples(st.floats(0, 1), st.integers(0, 4), st.none() | st.floats(0, LIMIT)), max_size=20),
     st.lists(st.floats(0, SETTLE_SECONDS * 0.99), min_size=5, max_size=5),
 )
-def test_rate_limiter_shares_never_exceed_the_limit_while_they_change(
+def test_per_process_rates_never_sum_above_the_global_rate_limit_during_rebalancing(
     changes: list[tuple[float, int, float | None]], delays: list[float]
 ) -> None:
     """Each of five processes hears of a change after a delay of its own; one that leaves stops first."""
@@ -128,7 +128,9 @@ async def test_rate_limiters_on_several_clients_stay_within_one_shared_rate(conn
 
 
 @pytest.mark.asyncio
-async def test_rate_limiter_moves_an_idle_share_to_busy_processes_and_back(kv: Client, connect: Connect) -> None:
+async def test_rate_limiter_moves_unused_rate_from_an_idle_process_to_a_busy_one_and_back(
+    kv: Client, connect: Connect
+) -> None:
     async def work(limiter: RateLimiter) -> None:
         while True:
             await limiter.acquire()
@@ -167,7 +169,7 @@ async def test_rate_limiter_times_out_when_exhausted_and_raises_when_closed(kv: 
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_rate_limiter_keeps_its_share_during_an_outage() -> None:
+async def test_rate_limiter_keeps_allowing_calls_at_its_last_rate_during_a_cluster_outage() -> None:
     with EmbeddedNode() as node:
         async with Client(node.endpoint, timeout=SECONDS) as kv:
             limiter = await RateLimiter(kv, "api", 100, ttl=2).open()
@@ -243,7 +245,7 @@ async def test_rate_limiter_rejects_invalid_arguments(kv: Client) -> None:
         await RateLimiter(kv, "api", 1).acquire(0)
 
 
-def test_token_bucket_refills_idle_time_at_the_share_that_applied_then() -> None:
+def test_token_bucket_refills_each_past_interval_at_the_rate_in_effect_during_it() -> None:
     settled, bucket = SettledShare(0.0), TokenBucket(0.0)
     settled.update(1.0, 2.0)
     for moment, share in settled.steps(1.0 + SETTLE_SECONDS + 3):

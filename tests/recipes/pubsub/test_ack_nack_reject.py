@@ -42,7 +42,7 @@ async def test_ack_nack_and_reject_work_alike_for_queues_pools_and_topics(kv: Cl
 
 
 @pytest.mark.asyncio
-async def test_delivery_still_accepts_the_older_names_done_failed_and_reason(kv: Client) -> None:
+async def test_topic_delivery_accepts_done_and_failed_as_legacy_aliases_of_ack_and_nack(kv: Client) -> None:
     topic = Topic(kv, "mail")
     async with asyncio.timeout(SECONDS), topic.consume("send", shards=1, tries=2, retry_delay=0) as member:
         await topic.publish("good")
@@ -61,7 +61,7 @@ async def test_delivery_still_accepts_the_older_names_done_failed_and_reason(kv:
 
 
 @pytest.mark.asyncio
-async def test_consume_rejects_conflicting_max_tries_and_tries(kv: Client) -> None:
+async def test_topic_consume_raises_if_max_tries_conflicts_with_its_alias_tries(kv: Client) -> None:
     topic = Topic(kv, "mail")
     assert topic.consume("send").max_tries == 5
     assert topic.consume("send", max_tries=3, tries=3).max_tries == 3

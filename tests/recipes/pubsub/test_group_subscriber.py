@@ -333,7 +333,9 @@ async def test_consumer_group_without_replay_skips_earlier_messages(kv: Client) 
         assert await take(consumer, 1) == ["after"]
 
 
-async def test_trimmed_unhandled_messages_are_reported_as_gap(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+async def test_consumer_group_reports_a_gap_for_messages_trimmed_before_it_handled_them(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     topic = Topic(kv, "orders")
     async with topic.consume("billing", shards=1) as consumer:
         await topic.publish("0")
@@ -493,7 +495,9 @@ async def test_consumer_group_loses_nothing_and_keeps_key_order_under_member_chu
     assert len(settled) == len(set(settled))  # what was told to be done never comes again
 
 
-async def test_expired_messages_are_reported_as_gap(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_topic_subscriber_is_notified_of_messages_that_expired_before_it_read_them(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     topic = Topic(kv, "orders", keep_seconds=1)
     forever = Topic(kv, "orders")
     first = await forever.publish("stays")

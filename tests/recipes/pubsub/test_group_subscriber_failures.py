@@ -214,7 +214,7 @@ async def test_only_the_message_that_kills_its_process_is_dead_lettered(
     assert [letter.message.text for letter in await survivor.dead_letters()] == ["poison"]
 
 
-async def test_crash_suspect_message_waits_for_other_handlers_in_its_process(kv: Client) -> None:
+async def test_message_redelivered_after_a_crash_waits_until_other_handlers_in_the_process_end(kv: Client) -> None:
     topic, queue = Topic(kv, "orders"), Queue(kv, "mail")
     await topic.publish("suspect")
     await kv.put("topics.groups/orders/billing/shards/0000", '{"offset": 0, "tries": {}, "owner": 3}')
@@ -334,7 +334,9 @@ asyncio.run(main(*sys.argv[1:]))
 
 @pytest.mark.processes
 @not_through_proxy("adds nothing to this")
-async def test_a_program_of_0_3_0_shares_a_topic_and_a_group(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_older_and_current_releases_exchange_messages_in_the_same_consumer_group(
+    kv: Client, endpoint: str, namespace: str
+) -> None:
     code = checkout(THIRD)
     topic = Topic(kv, "orders", keep_seconds=3600, keep_bytes=100)
     handled: list[str] = []

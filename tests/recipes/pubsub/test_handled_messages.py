@@ -16,7 +16,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.asyncio
 
 
-async def test_publisher_does_not_poll_a_backlog_and_trims_it_once_a_group_handles_it(
+async def test_publisher_trims_messages_once_a_consumer_group_handles_them_without_polling(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handled_messages, "HANDLED_BYTES_MAX", 1)

@@ -149,7 +149,7 @@ async def test_every_subscription_recovers_from_a_lost_session(kv: Client) -> No
 
 
 @pytest.mark.slow
-async def test_revoked_access_costs_no_other_subscription_its_claims() -> None:
+async def test_revoking_one_subscriptions_permission_leaves_other_subscriptions_their_shards() -> None:
     denied = "partitions/orders@billing/"
     with EmbeddedNode() as node:
         async with Client(node.endpoint, timeout=SECONDS) as kv:

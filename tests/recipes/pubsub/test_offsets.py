@@ -76,7 +76,7 @@ class Group:
         self.record = json.dumps({"offset": offset, "tries": tries}).encode()
 
 
-def test_shard_backlog_blocks_only_the_key_of_a_slow_message() -> None:
+def test_slow_message_in_a_shard_blocks_only_later_messages_with_the_same_key() -> None:
     group = Group([[message(offset, key=offset % 3)] for offset in range(1, 10)])
     slow = group.take()
     assert slow is not None
@@ -102,7 +102,7 @@ def test_partly_handled_message_batch_is_redelivered_whole() -> None:
     assert group.take() == first
 
 
-def test_shard_progress_record_is_compatible_with_the_first_release() -> None:
+def test_consumer_offset_record_is_compatible_with_the_first_release() -> None:
     assert ShardProgress.decode(b'{"offset": 7, "tries": {"x": 2}, "owner": 3}') == ShardProgress(
         7, [], 7, {"x": 2}, 3, ahead=1
     )
@@ -114,13 +114,13 @@ def test_shard_progress_record_is_compatible_with_the_first_release() -> None:
 
 
 @pytest.mark.parametrize("far", ["", "gA==", "AYA=", "?", 5])
-def test_shard_progress_decode_rejects_an_invalid_far_field(far: object) -> None:
+def test_decoding_a_consumer_offset_record_rejects_malformed_distant_pending_offsets(far: object) -> None:
     with pytest.raises(ValueError):
         ShardProgress.decode(json.dumps({"offset": 1, "tries": {}, "far": far}).encode())
 
 
 @pytest.mark.parametrize("spread", [1, 2, 30, 1000, SPAN_MAX // LEFT_MAX - 1])
-def test_shard_progress_encodes_pending_offsets_in_four_kibibytes(spread: int) -> None:
+def test_consumer_offset_record_encodes_the_maximum_number_of_pending_offsets_in_4_kib(spread: int) -> None:
     rng = random.Random(spread)
     for _ in range(5):
         left = sorted(rng.sample(range(8, 8 + spread * LEFT_MAX + 1), LEFT_MAX))
@@ -141,12 +141,12 @@ WIDE_RECORDS = [
 
 
 @pytest.mark.parametrize("progress", WIDE_RECORDS)
-def test_shard_progress_round_trips_offsets_that_span_huge_revision_gaps(progress: ShardProgress) -> None:
+def test_consumer_offset_record_round_trips_pending_offsets_with_huge_gaps(progress: ShardProgress) -> None:
     assert len(progress.encode()) <= 4096
     assert ShardProgress.decode(progress.encode()) == progress
 
 
-def test_previous_release_skips_no_pending_message_of_wide_shard_progress() -> None:
+def test_previous_release_skips_no_pending_message_in_an_offset_record_with_huge_gaps() -> None:
     program = (
         "import json, sys\n"
         "from recipes.pubsub.consumer_group.offsets import ShardProgress\n"
@@ -158,7 +158,7 @@ def test_previous_release_skips_no_pending_message_of_wide_shard_progress() -> N
     assert output.split() == ["False"] * len(WIDE_RECORDS)
 
 
-def test_retried_message_from_before_a_restore_blocks_no_later_message() -> None:
+def test_retrying_a_message_from_before_a_snapshot_restore_blocks_no_later_message() -> None:
     old = message(5, key=1)
     handled = message(RESTORED, key=2)
     slow = message(RESTORED + 1, key=3)
@@ -181,7 +181,7 @@ def test_shard_pauses_delivery_at_the_limit_of_pending_offsets() -> None:
     assert many.take() is None
 
 
-def test_a_shard_does_not_wait_for_a_deleted_message_from_before_a_restore() -> None:
+def test_consumer_shard_does_not_wait_for_a_trimmed_message_from_before_a_snapshot_restore() -> None:
     old, new = message(5, key=1), message(10**15, key=2)
     group = Group([[old]])
     assert group.take() == old
@@ -229,7 +229,7 @@ def test_only_the_poison_message_among_those_in_flight_is_dead_lettered(poisonou
     assert deaths <= TRIES_MAX + 1
 
 
-def test_revived_message_is_redelivered_after_a_rebalance() -> None:
+def test_requeued_dead_letter_is_delivered_once_after_a_consumer_group_rebalance() -> None:
     group = Group([[message(offset, key=offset)] for offset in range(5, 9)])
     group.revived.append(message(2, key=2))
     group.backlog.revive(group.revived, are_all=True)
@@ -245,7 +245,7 @@ def test_revived_message_is_redelivered_after_a_rebalance() -> None:
     assert group.take() is None
 
 
-def test_revived_poison_message_runs_alone_and_is_dead_lettered_again() -> None:
+def test_requeued_poison_message_runs_alone_and_is_dead_lettered_again() -> None:
     poison = message(2, key=2)
     group = Group([[message(offset, key=offset)] for offset in range(5, 50)])
     group.revived.append(poison)
@@ -272,7 +272,7 @@ def test_revived_poison_message_runs_alone_and_is_dead_lettered_again() -> None:
 
 @pytest.mark.parametrize("seed", range(60))
 @pytest.mark.slow
-def test_shard_backlog_loses_nothing_and_keeps_key_order_under_member_churn(seed: int) -> None:
+def test_consumer_shard_loses_no_message_and_keeps_per_key_order_under_member_churn(seed: int) -> None:
     rng = random.Random(seed)
     offset = 0
     revisions = []

@@ -89,14 +89,14 @@ async def test_message_larger_than_keep_bytes_is_kept_until_the_next_publish(kv:
         Topic(kv, "orders", keep_bytes=0)
 
 
-async def test_topic_size_index_copied_from_another_store_trims_no_message(kv: Client) -> None:
+async def test_topic_retention_trims_nothing_based_on_size_records_copied_from_another_cluster(kv: Client) -> None:
     await kv.put(KEYS.policy, RetentionPolicy(segments=((10**12, 500), (10**12 + 1, 500))).encode())
     topic = Topic(kv, "orders", keep_bytes=100)
     await topic.publish("x" * 50)
     assert len(await topic.messages()) == 1
 
 
-async def test_topic_at_keep_messages_is_scanned_once_per_tenth_of_its_limit(
+async def test_full_topic_is_scanned_for_trimming_only_after_growing_by_a_tenth_of_its_limit(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(retention, "TRIM_EVERY_MAX", 50)
@@ -216,7 +216,7 @@ async def test_trimmed_in_flight_messages_stop_counting_as_lost_once_acked(kv: C
     assert await lost(kv, "billing") == 1
 
 
-async def test_negative_lost_message_count_does_not_hide_a_later_loss(kv: Client) -> None:
+async def test_consumer_groups_negative_lost_message_counter_does_not_hide_a_later_loss(kv: Client) -> None:
     await join_and_leave(kv, "billing")
     await kv.put(KEYS.lost("billing"), "-50")
     topic = Topic(kv, "orders")

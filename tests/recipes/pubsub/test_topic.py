@@ -178,7 +178,9 @@ async def test_subscriber_catches_up_after_compaction_during_an_outage(
         assert await texts(subscriber, 1) == ["4"]
 
 
-async def test_subscriber_yields_a_resync_for_trimmed_messages(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_topic_subscriber_gets_a_gap_notice_for_trimmed_messages_then_the_remaining_ones(
+    endpoint: str, namespace: str, connect: Connect
+) -> None:
     other = await connect()
     topic = Topic(other, "orders")
     first = await topic.publish("0")
@@ -207,7 +209,7 @@ async def test_subscriber_yields_a_resync_for_trimmed_messages(endpoint: str, na
     fresh.close()
 
 
-async def test_subscriber_messages_calls_on_gap_and_continues_after_a_gap(
+async def test_topic_message_iterator_calls_the_gap_callback_and_continues_after_trimmed_messages(
     kv: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     topic = Topic(kv, "orders")
@@ -227,7 +229,7 @@ async def test_subscriber_messages_calls_on_gap_and_continues_after_a_gap(
         gaps[0].text  # type: ignore[attr-defined]  # noqa: B018
 
 
-async def test_subscribing_after_a_future_offset_yields_a_resync(kv: Client) -> None:
+async def test_subscribing_after_a_future_offset_yields_a_gap_notice_then_replays_the_topic(kv: Client) -> None:
     topic = Topic(kv, "orders")
     first = await topic.publish("0")
     async with topic.subscribe(after=first + 10**9) as subscriber:

@@ -150,7 +150,7 @@ async def test_cancelled_service_stop_does_not_wait_for_a_stuck_resource(kv_serv
     assert "a resource is still closing" in caplog.text
 
 
-def test_resources_outlast_the_handlers_when_the_event_loop_ends_without_stop(kv_service):
+def test_service_resources_close_after_handlers_end_even_if_the_event_loop_exits_without_stop(kv_service):
     svc, log = Service("shop"), []
     svc.resource(logged(log, "plain"))
 

@@ -33,7 +33,7 @@ def call_in_context() -> tuple:
 
 
 @pytest.mark.asyncio
-async def test_plain_around_hook_runs_in_the_thread_and_context_of_every_handler_kind(kv_service):
+async def test_sync_middleware_hook_runs_in_the_thread_and_context_of_every_handler_kind(kv_service):
     svc, seen = Service("shop", pools=["default"]), []
 
     def note(_: object = None) -> None:
@@ -87,7 +87,7 @@ async def test_plain_around_hook_runs_in_the_thread_and_context_of_every_handler
     }
 
 
-def test_around_hooks_nest_and_can_suppress_or_raise_handler_errors(kv_service):
+def test_middleware_hooks_nest_and_can_suppress_or_raise_handler_errors(kv_service):
     svc, log = sync.Service("shop"), []
 
     @svc.around
@@ -121,7 +121,7 @@ def test_around_hooks_nest_and_can_suppress_or_raise_handler_errors(kv_service):
 
 
 @pytest.mark.asyncio
-async def test_async_around_hook_sees_a_timeout_but_is_skipped_for_invalid_arguments(kv_service):
+async def test_async_middleware_hook_sees_a_handler_timeout_but_is_skipped_for_invalid_arguments(kv_service):
     svc, log = Service("shop"), []
 
     @svc.around
@@ -167,12 +167,12 @@ def without_parameter():
         (async_hook, "is async: use a plain def"),
     ],
 )
-def test_service_around_rejects_an_invalid_hook(hook, message):
+def test_service_rejects_an_invalid_middleware_hook_with_type_error(hook, message):
     with pytest.raises(TypeError, match=message):
         sync.Service("shop").around(hook)
 
 
-def test_async_around_hook_with_a_plain_handler_is_rejected_in_either_order():
+def test_service_rejects_async_middleware_with_a_sync_handler_whichever_is_declared_first():
     first, second = Service("shop"), Service("shop")
     first.around(async_hook)
     first.register(port=80, check=lambda: True)  # not a handler
@@ -185,7 +185,7 @@ def test_async_around_hook_with_a_plain_handler_is_rejected_in_either_order():
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("is_async", [False, True])
-async def test_around_hook_that_does_not_yield_is_named_in_the_job_error(kv_service, is_async):
+async def test_middleware_hook_that_does_not_yield_is_named_in_the_job_error(kv_service, is_async):
     svc = Service("shop")
 
     def skip(call):

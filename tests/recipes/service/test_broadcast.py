@@ -153,7 +153,7 @@ async def test_service_stop_waits_for_a_broadcast_handler_declared_after_start(k
     assert log == ["gap", "began", "ended"]
 
 
-def test_harness_waits_for_broadcast_handlers_and_raises_their_failures(kv_service):
+def test_service_test_harness_waits_for_broadcast_handlers_and_raises_their_failures(kv_service):
     svc, cache = sync.Service("shop"), {"a": 1, "b": 2}
 
     @svc.subscribe("cache", broadcast=True, on_gap=cache.clear)

@@ -43,7 +43,7 @@ def queued(store):
     return sync.Queue(store, "shop.ship").stats().ready
 
 
-def test_blocking_service_locks_and_enqueues_before_start_and_after_stop(endpoint, namespace):
+def test_blocking_service_can_lock_and_enqueue_before_start_and_after_stop(endpoint, namespace):
     svc = sync.Service("shop", endpoints=endpoint, namespace=namespace, workers=False)
     task, kv = svc.task(ship), svc.client
 
@@ -119,14 +119,14 @@ def test_closing_the_client_of_a_running_service_keeps_its_connection(node, name
     assert channel.closed
 
 
-def test_short_lived_event_loops_share_one_lease_for_enqueue_receipts(node, namespace, store):
+def test_enqueues_from_short_lived_event_loops_share_one_lease_for_deduplication_keys(node, namespace, store):
     task = Service("shop", endpoints=node.endpoint, namespace=namespace).task(ship)
     for order in range(3):
         store.txn(then=[asyncio.run(task.prepare(order))])
     assert len({item.lease_id for item in store.range("", prefix=True) if "/receipts/" in item.key}) == 1
 
 
-def test_plain_code_locks_and_enqueues_through_an_async_service_that_never_starts(node, namespace, store):
+def test_sync_code_can_lock_and_enqueue_through_an_async_service_that_was_never_started(node, namespace, store):
     svc = Service("shop", endpoints=node.endpoint, namespace=namespace)
     task = svc.task(ship)
 

@@ -85,7 +85,9 @@ def test_describe_handlers_returns_one_record_per_declared_handler(svc):
 @pytest.mark.asyncio
 @pytest.mark.parametrize("between", [lambda function: function, traced, untraced, staticmethod])
 @pytest.mark.parametrize("kind", KINDS)
-async def test_locked_decorator_above_a_handler_also_locks_worker_calls(kv, endpoint, namespace, kind, between):
+async def test_lock_decorator_placed_above_a_handler_decorator_also_applies_when_a_worker_runs_it(
+    kv, endpoint, namespace, kind, between
+):
     svc, holders = Service("shop", endpoints=endpoint, namespace=namespace), []
 
     async def work(event: int = 0):
@@ -110,7 +112,7 @@ def test_task_wrapped_by_locked_keeps_its_task_api_without_a_warning(module, cap
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_locked_wraps_an_already_declared_handler_as_a_separate_entry_point(svc, kind):
+def test_lock_decorator_returns_a_new_wrapper_around_an_already_registered_handler(svc, kind):
     declared = KINDS[kind](svc)(handler_for(kind))
     assert svc.locked("export")(declared).__wrapped__ is declared
 
@@ -118,7 +120,7 @@ def test_locked_wraps_an_already_declared_handler_as_a_separate_entry_point(svc,
 @pytest.mark.asyncio
 @pytest.mark.parametrize("is_async", [True, False])
 @pytest.mark.parametrize("kinds", list(permutations(["task", "cron", "static"])), ids="-".join)
-async def test_handler_decorators_stack_in_any_order(kinds, is_async):
+async def test_function_with_stacked_handler_decorators_runs_for_each_of_them_in_any_order(kinds, is_async):
     svc, calls = Service("shop"), []
 
     async def on_loop():
@@ -217,7 +219,9 @@ def test_service_start_warns_about_decorators_that_workers_bypass(module, caplog
         ("class Delivery: ...", "Delivery", False),
     ],
 )
-def test_unresolved_annotation_marks_the_context_only_if_imported_from_recipes(module, binding, annotation, is_context):
+def test_type_checking_only_annotation_marks_a_handler_context_parameter_only_for_library_types(
+    module, binding, annotation, is_context
+):
     module("shop_exports", "from recipes import Delivery")
     module(
         "shop_tasks",

@@ -18,7 +18,7 @@ def make(kv, endpoint, namespace, monkeypatch):
 
 
 @pytest.mark.parametrize("skew", [0, 600, 86_400, -600])
-def test_call_with_mismatched_arguments_is_deferred_a_bounded_number_of_times(skew):
+def test_job_whose_arguments_mismatch_its_handler_is_postponed_a_bounded_number_of_times(skew):
     age = -skew
     delays = []
     while (delay := delay_seconds(age, DEFERRAL_SECONDS)) is not None:
@@ -30,7 +30,7 @@ def test_call_with_mismatched_arguments_is_deferred_a_bounded_number_of_times(sk
 
 
 @pytest.mark.asyncio
-async def test_call_with_an_unknown_argument_awaits_a_newer_worker_using_no_attempt(make, kv: Client, caplog):
+async def test_job_with_an_unknown_argument_waits_for_a_newer_worker_without_using_an_attempt(make, kv: Client, caplog):
     old, new, ran = make(), make(), asyncio.Queue()
 
     @old.task(name="receipts", max_tries=1)
@@ -51,7 +51,9 @@ async def test_call_with_an_unknown_argument_awaits_a_newer_worker_using_no_atte
 
 
 @pytest.mark.asyncio
-async def test_deferred_task_call_is_dead_lettered_after_the_deferral_limit(make, kv: Client, caplog):
+async def test_job_with_mismatched_arguments_is_dead_lettered_once_its_postponement_limit_passes(
+    make, kv: Client, caplog
+):
     svc, letters = make(), asyncio.Queue()
     svc.task(name="receipts", keep=None, on_dead_letter=letters.put)(lambda order: None)
     await Queue(kv, "receipts").put({"order": 7, "language": "de"})
@@ -63,7 +65,7 @@ async def test_deferred_task_call_is_dead_lettered_after_the_deferral_limit(make
 
 
 @pytest.mark.asyncio
-async def test_mismatched_call_without_an_enqueue_time_is_dead_lettered_not_deferred(make, kv: Client):
+async def test_job_with_mismatched_arguments_and_no_enqueue_time_is_dead_lettered_not_postponed(make, kv: Client):
     svc, queue = make(), Queue(kv, "receipts")
     svc.task(name="receipts", keep=None)(lambda order: None)
     await queue.put({}, id="without-a-time")

@@ -112,7 +112,7 @@ async def test_drained_service_claims_no_work_and_is_recorded_as_draining(make, 
     assert not await states()
 
 
-async def test_service_stop_returns_to_its_caller_before_serve_ends(make):
+async def test_service_serve_does_not_return_before_the_task_that_called_stop_resumes(make):
     svc, leading = make(), asyncio.Event()
 
     @svc.leader("janitor")

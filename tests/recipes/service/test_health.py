@@ -94,7 +94,9 @@ async def test_service_health_names_a_failing_handler_loop_until_it_recovers(mak
         (True, Scheduler, "run", "scheduler"),
     ],
 )
-async def test_health_names_a_failing_broadcast_or_scheduler(make, monkeypatch, workers, broken, method, name):
+async def test_service_health_names_a_failing_broadcast_subscription_or_scheduler_until_it_recovers(
+    make, monkeypatch, workers, broken, method, name
+):
     monkeypatch.setattr(health, "RECOVERY_SECONDS", 0)
     svc = make(workers=workers)
     svc.subscribe("cache", broadcast=True)(invalidate)
@@ -110,7 +112,7 @@ async def test_health_names_a_failing_broadcast_or_scheduler(make, monkeypatch, 
             await eventually(svc.health)
 
 
-async def test_worker_record_lists_broadcast_handlers_without_a_pool(make):
+async def test_service_worker_listing_shows_broadcast_handlers_as_belonging_to_no_worker_pool(make):
     svc = make(pools=["imports"])
     svc.task(name="load", pool="imports")(lambda: None)
     svc.subscribe("cache", broadcast=True)(invalidate)

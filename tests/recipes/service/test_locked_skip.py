@@ -18,7 +18,9 @@ def patient_client(monkeypatch):
 @pytest.mark.asyncio
 @pytest.mark.parametrize("style", ["async", "plain", "blocking"])
 @pytest.mark.parametrize("limit", [1, 2])
-async def test_locked_with_skip_returns_none_while_the_lock_is_taken(kv: Client, endpoint, namespace, style, limit):
+async def test_lock_decorator_with_skip_returns_none_without_running_while_the_lock_is_held(
+    kv: Client, endpoint, namespace, style, limit
+):
     svc = (sync.Service if style == "blocking" else Service)("shop", endpoints=endpoint, namespace=namespace)
 
     async def reindex():
@@ -37,7 +39,9 @@ async def test_locked_with_skip_returns_none_while_the_lock_is_taken(kv: Client,
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("timeout", [None, 0.1])
-async def test_locked_with_skip_raises_when_the_cluster_is_unreachable(monkeypatch, timeout):
+async def test_lock_decorator_with_skip_raises_instead_of_skipping_when_the_cluster_is_unreachable(
+    monkeypatch, timeout
+):
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "100ms")
     endpoint = f"127.0.0.1:{refusing_port()}"
 
@@ -51,7 +55,9 @@ async def test_locked_with_skip_raises_when_the_cluster_is_unreachable(monkeypat
 
 
 @pytest.mark.asyncio
-async def test_locked_with_skip_reenters_and_propagates_the_functions_own_timeout(kv: Client, endpoint, namespace):
+async def test_lock_decorator_with_skip_is_reentrant_and_propagates_a_timeout_raised_in_the_body(
+    kv: Client, endpoint, namespace
+):
     svc = Service("shop", endpoints=endpoint, namespace=namespace)
 
     @svc.locked("reindex", skip=True)

@@ -86,7 +86,7 @@ async def test_asyncio_task_started_by_a_lock_holder_waits_for_the_lock_and_warn
 
 
 @pytest.mark.asyncio
-async def test_nested_locked_call_reenters_via_from_thread_but_raises_via_to_thread(make):
+async def test_nested_lock_is_reentrant_from_thread_to_event_loop_but_raises_in_the_other_direction(make):
     svc = make()
 
     @svc.locked("orders/7")
@@ -139,7 +139,7 @@ def test_a_forked_child_does_not_hold_its_parents_locks():
 
 
 @pytest.mark.asyncio
-async def test_locked_stacks_with_staticmethod_and_classmethod_in_either_order(make, kv: Client):
+async def test_lock_decorator_stacks_with_staticmethod_and_classmethod_in_either_order(make, kv: Client):
     svc = make()
 
     class Orders:

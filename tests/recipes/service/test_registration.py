@@ -45,7 +45,9 @@ async def test_service_is_registered_only_while_its_port_accepts_connections(kv:
 
 
 @pytest.mark.asyncio
-async def test_workers_share_one_registry_record_and_only_the_last_drains_it(kv: Client, endpoint, namespace):
+async def test_service_instance_shared_by_workers_is_marked_draining_only_when_the_last_one_stops(
+    kv: Client, endpoint, namespace
+):
     workers, changes = [Service("orders", endpoints=endpoint, namespace=namespace) for _ in range(3)], []
     async with Registry(kv).discover("orders") as view:
         view.on_change(lambda change: changes.append((change.kind, change.instance.status)))
@@ -128,7 +130,7 @@ async def test_operator_drain_of_an_instance_survives_worker_restarts_until_undo
 
 
 @pytest.mark.asyncio
-async def test_a_drain_can_be_undone_while_the_instance_is_not_running(kv: Client):
+async def test_drain_request_for_a_service_instance_can_be_withdrawn_while_it_is_not_running(kv: Client):
     await kv.put(requested_status_key("orders", "a:1"), "draining")
     assert await set_status(kv, "orders", "a:1", Status.UP)
     assert not await kv.range("services", prefix=True)
@@ -166,7 +168,9 @@ async def test_drain_requests_interoperate_with_older_tools_and_workers(kv: Clie
 @needs_signals
 @pytest.mark.processes
 @pytest.mark.asyncio
-async def test_the_last_live_worker_drains_although_a_killed_sibling_still_has_a_key(kv: Client, endpoint, namespace):
+async def test_last_live_worker_drains_the_service_instance_despite_a_killed_workers_leftover_key(
+    kv: Client, endpoint, namespace
+):
     port = refusing_port()
     svc = await registered(endpoint, namespace, port)
     killed = await asyncio.create_subprocess_exec(sys.executable, "-S", "-c", "")
@@ -182,7 +186,7 @@ async def test_the_last_live_worker_drains_although_a_killed_sibling_still_has_a
 
 
 @pytest.mark.parametrize("identity", ["", own_identity(), "4194305@another machine"], ids=["0.4.0", "live", "remote"])
-def test_has_exited_is_false_unless_the_sibling_worker_is_certainly_gone(identity):
+def test_sibling_worker_process_is_not_considered_exited_if_alive_remote_or_unidentified(identity):
     assert not has_exited(identity)
 
 
@@ -211,7 +215,9 @@ async def test_service_under_a_development_server_stops_without_a_drain_delay(
 
 
 @pytest.mark.asyncio
-async def test_service_with_an_unprobed_address_drains_on_stop_and_ends_its_handlers(kv: Client, endpoint, namespace):
+async def test_stopping_a_service_without_a_health_check_marks_it_draining_and_ends_its_handlers(
+    kv: Client, endpoint, namespace
+):
     svc, leading = Service("orders", endpoints=endpoint, namespace=namespace), []
     svc.register(address="https://localhost", check=None, drain=3600)
 

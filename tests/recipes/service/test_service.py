@@ -47,7 +47,7 @@ def make(kv, endpoint, namespace, monkeypatch):
     return lambda name="orders", **options: Service(name, endpoints=endpoint, namespace=namespace, **options)
 
 
-async def test_a_task_is_retried_and_gets_its_arguments_and_job(make, kv: Client):
+async def test_failed_task_is_retried_with_the_same_job_id_and_arguments(make, kv: Client):
     svc, attempts = make(), asyncio.Queue()
 
     @svc.task(retry_delay=0)
@@ -65,7 +65,7 @@ async def test_a_task_is_retried_and_gets_its_arguments_and_job(make, kv: Client
     assert (stats.ready, stats.delayed, stats.dead) == (0, 1, 0)
 
 
-async def test_a_rate_limiter_entered_before_the_service_serves_its_draining_handlers(make, kv: Client):
+async def test_rate_limiter_opened_before_a_service_stays_usable_by_handlers_during_shutdown(make, kv: Client):
     svc, limiter = make(), RateLimiter(kv, "mail", rate=50)
     started, stopping, sent = asyncio.Event(), asyncio.Event(), []
 
@@ -84,7 +84,7 @@ async def test_a_rate_limiter_entered_before_the_service_serves_its_draining_han
     assert not await kv.range("limits/", prefix=True)
 
 
-async def test_task_ack_publishes_with_headers_that_reach_the_dead_letter_hook(make, endpoint):
+async def test_headers_of_a_message_published_with_a_job_ack_reach_the_dead_letter_callback(make, endpoint):
     svc, letters = make(), asyncio.Queue()
 
     @svc.task
@@ -150,7 +150,7 @@ async def test_subscriber_message_is_parsed_by_the_handlers_annotation(make):
     assert seen == {"model": Order(7), "text": '{"id":7}', "raw": offset}
 
 
-async def test_a_plain_handler_runs_on_a_thread_and_can_lock_and_enqueue(make, kv: Client):
+async def test_sync_task_handler_runs_on_a_worker_thread_and_can_lock_and_enqueue(make, kv: Client):
     svc, done = make(), asyncio.Queue()
 
     @svc.task
@@ -193,7 +193,7 @@ async def test_locked_locks_per_argument_and_cancels_the_call_on_lock_loss(make,
                 await call
 
 
-async def test_decorator_below_task_and_locked_sees_keywords_and_can_inject_arguments(make):
+async def test_user_decorator_under_task_and_lock_decorators_sees_kwargs_and_can_inject_arguments(make):
     svc, seen = make(), asyncio.Queue()
 
     def with_session(function):
@@ -217,7 +217,7 @@ async def test_decorator_below_task_and_locked_sees_keywords_and_can_inject_argu
         assert [await seen.get(), await seen.get()] == [[], "injected"]
 
 
-async def test_plain_wrapper_of_a_coroutine_runs_as_a_task_but_is_rejected_by_locked(make):
+async def test_sync_wrapper_of_a_coroutine_runs_as_a_task_but_the_lock_decorator_rejects_it(make):
     svc, loops = make(), []
 
     async def work():
@@ -254,7 +254,7 @@ async def test_service_stop_during_start_leaves_nothing_running(make):
     assert svc._runtime.loop is None
 
 
-async def test_of_several_instances_one_leads_and_one_runs_each_cron_time(make, kv: Client):
+async def test_service_replicas_elect_one_leader_and_run_each_cron_tick_only_once(make, kv: Client):
     leading, fired = [], []
 
     def instance():

@@ -15,7 +15,7 @@ __all__ = ["kv_env", "kv_service"]
 
 
 @pytest.mark.asyncio
-async def test_harness_runs_work_only_on_request_and_skips_delays_and_backoff(kv_service):
+async def test_service_test_harness_runs_jobs_only_on_request_and_skips_delays_and_backoff(kv_service):
     svc, log = Service("shop", namespace="test/"), []
 
     @svc.task(retry_delay=600)
@@ -48,7 +48,7 @@ async def test_harness_runs_work_only_on_request_and_skips_delays_and_backoff(kv
             harness.run_until_idle()
 
 
-def test_harness_raises_on_dead_letters_unless_they_are_allowed(kv_service):
+def test_service_test_harness_raises_on_dead_letters_unless_they_are_allowed(kv_service):
     svc, compensated = sync.Service("billing"), []
 
     @svc.task(max_tries=3, on_dead_letter=lambda letter: compensated.append(letter.json()))
@@ -69,7 +69,7 @@ def test_harness_raises_on_dead_letters_unless_they_are_allowed(kv_service):
     assert compensated == [{"cents": 5}, "not a number"]
 
 
-def test_harness_fails_a_call_with_wrong_arguments_instead_of_deferring_it(kv_service):
+def test_service_test_harness_raises_for_a_job_with_wrong_arguments_instead_of_postponing_it(kv_service):
     svc = sync.Service("shop")
     svc.task(name="receipts")(lambda order: None)
     harness = kv_service(svc)
@@ -79,7 +79,7 @@ def test_harness_fails_a_call_with_wrong_arguments_instead_of_deferring_it(kv_se
             harness.run_until_idle()
 
 
-def test_harness_run_until_idle_times_out_on_endless_work(kv_service):
+def test_service_test_harness_times_out_waiting_for_idle_if_a_task_keeps_enqueuing_itself(kv_service):
     svc = sync.Service("poller")
 
     @svc.task
@@ -93,7 +93,7 @@ def test_harness_run_until_idle_times_out_on_endless_work(kv_service):
             harness.run_until_idle(timeout=0.2)
 
 
-def test_harness_fire_runs_a_cron_job_with_a_valid_guard_and_raises_its_error(kv_service):
+def test_service_test_harness_triggers_a_cron_job_on_demand_and_propagates_its_error(kv_service):
     svc = sync.Service("billing")
 
     @svc.cron("0 3 * * *")
@@ -116,7 +116,7 @@ def test_harness_fire_runs_a_cron_job_with_a_valid_guard_and_raises_its_error(kv
 
 
 @pytest.mark.asyncio
-async def test_harness_with_workers_runs_handlers_in_the_background(kv_service):
+async def test_service_test_harness_runs_handlers_in_the_background_when_workers_are_enabled(kv_service):
     svc, done = Service("orders", workers=False), asyncio.Queue()
 
     @svc.task
@@ -160,7 +160,9 @@ def application():
 
 
 @pytest.mark.parametrize("name", ["first", "second"])
-def test_harness_gives_each_fastapi_test_an_empty_node_not_the_real_cluster(kv_service, application, name):
+def test_service_test_harness_gives_each_fastapi_test_an_empty_store_not_the_real_cluster(
+    kv_service, application, name
+):
     from fastapi.testclient import TestClient
 
     svc, app, tick, production = application
@@ -174,7 +176,7 @@ def test_harness_gives_each_fastapi_test_an_empty_node_not_the_real_cluster(kv_s
         production.accept()
 
 
-def test_harness_runs_debounced_and_timed_calls_without_waiting(kv_service):
+def test_service_test_harness_runs_debounced_and_future_dated_jobs_without_waiting(kv_service):
     svc, runs = sync.Service("search"), []
 
     @svc.task

@@ -92,7 +92,7 @@ async def test_async(advance, kv_service):
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_the_harness_works_under_freezegun_and_time_machine(tmp_path):
+def test_service_test_harness_works_with_time_frozen_by_freezegun_or_time_machine(tmp_path):
     """In another process, since freezing affects every thread."""
     (tmp_path / "test_frozen.py").write_text(SUITE)
     command = [sys.executable, "-m", "pytest", "-q", "-x", "-p", "no:cacheprovider", "--timeout=120"]

@@ -91,7 +91,7 @@ async def test_service_tasks_hooks_and_leaders_share_one_lease(make, kv: Client)
         assert await kv.leases() == (job.session.lease_id,) == (leadership.session.lease_id,)
 
 
-async def test_closing_a_jobs_session_releases_only_that_tasks_keys(make, kv: Client):
+async def test_closing_one_jobs_session_deletes_its_keys_but_not_those_of_other_handlers(make, kv: Client):
     svc = make()
     closer, other, terms = Holder(svc, "closer"), Holder(svc, "other"), terms_of(svc)
     async with svc:
@@ -109,7 +109,7 @@ async def test_closing_a_jobs_session_releases_only_that_tasks_keys(make, kv: Cl
         assert await is_held(kv, leadership)
 
 
-async def test_closing_a_leaders_session_ends_only_its_term(make, kv: Client):
+async def test_closing_a_leader_handlers_session_ends_its_term_but_keeps_other_handlers_claims(make, kv: Client):
     svc = make()
     other, terms = Holder(svc, "other"), terms_of(svc)
     async with svc:
@@ -120,7 +120,7 @@ async def test_closing_a_leaders_session_ends_only_its_term(make, kv: Client):
         assert await is_held(kv, job)
 
 
-async def test_keys_that_a_leader_attached_end_with_its_term(make, kv: Client):
+async def test_keys_attached_to_a_leaders_session_are_deleted_when_its_term_ends(make, kv: Client):
     svc, terms = make(), asyncio.Queue()
 
     @svc.leader("boss")
@@ -152,7 +152,7 @@ async def test_blocking_task_handler_gets_a_sync_session(kv: Client, endpoint, n
     assert isinstance(sessions[0], sync.Session)
 
 
-async def test_every_handler_learns_of_a_lost_session_and_recovers(make, kv: Client):
+async def test_task_and_leader_handlers_are_notified_and_resume_after_the_service_loses_its_lease(make, kv: Client):
     svc = make()
     busy, idle, terms = Holder(svc, "busy"), Holder(svc, "idle"), terms_of(svc)
     async with svc:
@@ -254,7 +254,7 @@ async def root(guarded: str, namespace: str, monkeypatch) -> AsyncIterator[Clien
 
 
 @pytest.mark.parametrize("noticed_by", ["claim", "renewal", "close"])
-async def test_a_revoked_permission_costs_no_other_handler_its_claims(
+async def test_revoking_access_to_one_task_queue_leaves_other_handlers_their_jobs_and_leadership(
     guarded: str, root: Client, namespace: str, noticed_by: str, caplog
 ):
     svc = Service("shop", endpoints=guarded, namespace=namespace, ttl=TTL, drain=0)

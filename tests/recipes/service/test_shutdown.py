@@ -543,7 +543,7 @@ def test_serve_off_the_main_thread_warns_about_sigterm_and_ends_on_stop(svc, cap
     assert "SIGTERM will kill running handlers" in caplog.text
 
 
-def test_serve_waits_for_the_thread_that_a_handler_started_to_stop_it(svc, monkeypatch):
+def test_service_serve_waits_for_a_handler_spawned_thread_that_called_stop(svc, monkeypatch):
     monkeypatch.setattr("recipes.sync.service.STOPPER_SECONDS_MAX", 60)
     reports = []
 

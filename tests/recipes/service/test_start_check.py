@@ -50,7 +50,9 @@ def test_unstarted_service_warns_once_and_only_if_it_should_run_handlers(in_serv
 
 
 @pytest.mark.asyncio
-async def test_unstarted_service_beside_a_started_one_warns_only_for_unused_lifespan(in_server, node, namespace):
+async def test_never_started_service_warns_only_if_it_has_an_asgi_lifespan_when_another_is_running(
+    in_server, node, namespace
+):
     with_cron_job("shop")  # as when the main module is imported a second time
     with_cron_job("imported-to-enqueue")
     assert with_cron_job("mounted").lifespan
@@ -58,7 +60,7 @@ async def test_unstarted_service_beside_a_started_one_warns_only_for_unused_life
         assert in_server() == ["mounted"]
 
 
-def test_start_check_starts_no_thread_outside_an_asgi_server(monkeypatch):
+def test_never_started_service_warning_spawns_no_thread_outside_an_asgi_server(monkeypatch):
     monkeypatch.setattr(start_check, "is_asgi_server_imported", lambda: False)  # another test may have imported one
     earlier = checks()
     assert with_cron_job("script").lifespan

@@ -51,7 +51,7 @@ def test_sync_service_passes_blocking_context_objects_to_its_handlers(endpoint, 
     assert terms.get_nowait() == ("revoked", True), "the leadership is held until the handler returns"
 
 
-def test_sync_service_passes_txn_handoffs_with_headers_to_dead_letter_hooks(endpoint, namespace):
+def test_blocking_service_dead_letter_callbacks_receive_job_and_message_keys_and_headers(endpoint, namespace):
     svc, letters = Service("billing", endpoints=endpoint, namespace=namespace), SimpleQueue()
 
     def refund(item):
@@ -112,7 +112,7 @@ threading.Thread(target=after_the_main_thread).start()
 
 @needs_fork
 @pytest.mark.processes
-def test_a_forked_child_enqueues_and_runs_handlers_only_if_it_starts_them(node):
+def test_forked_child_of_a_service_can_enqueue_but_runs_handlers_only_after_its_own_start(node):
     environ = {**os.environ, "KVCTL_ENDPOINTS": node.endpoint, "KVCTL_COMMAND_TIMEOUT": "30s"}
     output = subprocess.check_output([sys.executable, "-c", FORKS], env=environ, text=True, timeout=200)
     assert output == "True\n", "the parent's handlers still run, even after its main thread has ended"

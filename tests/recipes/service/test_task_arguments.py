@@ -54,7 +54,7 @@ def test_task_arguments_are_stored_by_name_without_defaults():
         arguments.encode((Order(7), "perhaps"), {})
 
 
-def test_task_arguments_may_be_binary_or_have_a_field_as_their_default():
+def test_task_arguments_round_trip_bytes_and_honour_pydantic_field_defaults():
     def resize(image: bytes, width: int = pydantic.Field(80, gt=0)): ...
 
     arguments = TaskArguments(HandlerSignature(resize, "task"))
@@ -139,7 +139,7 @@ def test_stored_task_argument_with_an_unusable_name_raises_signature_mismatch(it
         pytest.param(b"[" * 100_000, InvalidPayloadError, id="deeply nested"),
     ],
 )
-def test_task_payload_is_a_signature_mismatch_only_if_it_is_a_json_object(item, error):
+def test_invalid_task_payload_raises_signature_mismatch_only_if_it_is_a_json_object(item, error):
     def pack(size: Size): ...
 
     with pytest.raises(InvalidPayloadError) as raised:

@@ -148,7 +148,7 @@ def test_task_schedule_rejects_invalid_input_before_any_request(change, error, m
 
 
 @pytest.mark.asyncio
-async def test_a_running_service_enqueues_a_new_schedule_at_its_times(make, kv: Client):
+async def test_running_service_enqueues_the_job_of_a_newly_added_schedule_when_it_is_due(make, kv: Client):
     svc, _, _ = make()
     jobs: list[Job] = []
     async with svc:
@@ -167,7 +167,7 @@ async def test_a_running_service_enqueues_a_new_schedule_at_its_times(make, kv: 
 
 
 @pytest.mark.asyncio
-async def test_competing_enqueuers_enqueue_each_overdue_schedule_once(kv: Client, caplog):
+async def test_competing_schedulers_enqueue_one_job_for_each_overdue_schedule(kv: Client, caplog):
     users = list(range(BATCH_SCHEDULES + 10))
     await store_overdue(kv, *users)
     before = (await kv.range(BASE)).revision
@@ -270,7 +270,7 @@ async def test_scheduled_calls_wait_for_room_in_a_full_queue(kv: Client, caplog)
 
 
 @pytest.mark.asyncio
-async def test_only_the_first_few_service_processes_run_the_schedule_enqueuer(make, kv: Client, monkeypatch):
+async def test_only_a_bounded_number_of_service_processes_run_the_task_scheduler(make, kv: Client, monkeypatch):
     serving: set[Enqueuer] = set()
     run = Enqueuer.run
 
@@ -326,7 +326,9 @@ svc.serve()
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.asyncio
-async def test_two_schedulers_enqueue_each_time_once_across_an_edit_and_a_kill(kv: Client, endpoint, namespace):
+async def test_two_schedulers_enqueue_each_tick_once_despite_a_schedule_edit_and_a_killed_process(
+    kv: Client, endpoint, namespace
+):
     command = (sys.executable, "-c", WORKER, endpoint, namespace)
     workers = {(process := await asyncio.create_subprocess_exec(*command)).pid: process for _ in range(2)}
 
@@ -360,7 +362,7 @@ async def test_two_schedulers_enqueue_each_time_once_across_an_edit_and_a_kill(k
     assert times == [time_text(start + timedelta(seconds=second)) for second in range(len(times))]
 
 
-def test_the_harness_fires_a_schedule_of_a_blocking_service(kv_service):
+def test_service_test_harness_triggers_a_stored_task_schedule_on_demand(kv_service):
     svc = sync.Service("shop")
     calls = []
 

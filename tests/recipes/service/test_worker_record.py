@@ -48,7 +48,7 @@ async def lists(kv: Client) -> list[list[str]]:
     return sorted([handler["name"] for handler in json.loads(item.value)] for item in stored)
 
 
-async def test_service_processes_with_the_same_handlers_share_one_handler_list(make, kv: Client):
+async def test_service_processes_with_the_same_handlers_store_their_handler_metadata_once(make, kv: Client):
     async with make("a", "b"), make("b", "a"):
         first, second = await records(kv, 2)
         record = json.loads(first.value)
@@ -61,7 +61,7 @@ async def test_service_processes_with_the_same_handlers_share_one_handler_list(m
     assert not await kv.range("services.processes/", prefix=True)
 
 
-async def test_service_start_deletes_only_handler_lists_that_no_process_uses(make, kv: Client):
+async def test_service_start_garbage_collects_only_stored_handler_metadata_that_no_process_uses(make, kv: Client):
     async with make("oldest"):
         await records(kv, 1)
     async with make("old"):
@@ -92,7 +92,9 @@ async def test_worker_record_is_rewritten_after_session_loss(make, kv: Client):
         assert after.value == before.value
 
 
-async def test_the_record_is_retried_and_logged_after_an_unexpected_error(make, kv: Client, monkeypatch, caplog):
+async def test_failed_write_of_a_service_workers_status_record_is_logged_and_retried(
+    make, kv: Client, monkeypatch, caplog
+):
     describe = Mock(side_effect=chain([RuntimeError("unexpected")], repeat([])))
     monkeypatch.setattr("recipes.service.worker_record.describe_handlers", describe)
     async with make("a"):

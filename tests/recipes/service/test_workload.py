@@ -81,7 +81,7 @@ async def test_backlog_of_one_task_does_not_starve_another_task(make):
 
 
 @pytest.mark.asyncio
-async def test_service_start_runs_its_configured_pools_and_serve_those_passed_to_it(make, kv: Client, caplog):
+async def test_service_runs_only_handlers_of_the_worker_pools_configured_or_passed_to_serve(make, kv: Client, caplog):
     caplog.set_level(logging.INFO, "recipes")
     ran = []
 
@@ -229,7 +229,7 @@ def test_two_kvctl_serve_processes_each_run_only_their_own_pool(endpoint, namesp
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(("flag", "message"), [("--pools=improts", "did you mean 'imports'?"), ("--pools=", "empty")])
-def test_kvctl_serve_rejects_a_wrong_pool(node, tmp_path, flag, message):
+def test_cli_serve_rejects_a_misspelled_or_empty_worker_pool_name(node, tmp_path, flag, message):
     (tmp_path / "shop.py").write_text(SHOP.format(package="recipes", namespace=""))
     done = subprocess.run(serve_command(node.endpoint, flag), cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (128, "")

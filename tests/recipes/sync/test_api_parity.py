@@ -42,7 +42,7 @@ def members(kind: type) -> Iterator[tuple[str, object]]:
             yield name, value
 
 
-def test_unproxied_exports_have_no_async_members() -> None:
+def test_exports_without_a_blocking_wrapper_have_no_async_methods() -> None:
     assert len(PROXIES) > 10
     for name in set(recipes.__all__) - set(PROXIES):
         for key, value in members(getattr(recipes, name)):

@@ -75,7 +75,7 @@ def test_blocking_watch_is_an_iterator_of_events(client: Client) -> None:
         assert list(events) == []
 
 
-def test_threads_sharing_an_iterator_get_each_item_once(client: Client) -> None:
+def test_threads_sharing_a_blocking_scan_iterator_get_each_key_once(client: Client) -> None:
     for number in range(40):
         client.put(f"jobs/{number:02}", "")
     found = client.scan("jobs/", page_keys=5)
@@ -247,7 +247,7 @@ def test_config_callbacks_can_call_recipes(client: Client) -> None:
         assert item.text == "1 2"
 
 
-def test_predicate_that_calls_a_recipe_raises_instead_of_deadlocking(client: Client) -> None:
+def test_blocking_client_call_inside_a_wait_for_predicate_raises_instead_of_deadlocking(client: Client) -> None:
     with (
         Registry(client).discover("web") as view,
         pytest.raises(RuntimeError, match="would deadlock"),
@@ -301,7 +301,7 @@ def test_stm_and_partitioner_run_functions_on_threads(client: Client) -> None:
         assert not running.is_alive()
 
 
-def test_partition_handler_error_propagates_and_revokes_the_others(client: Client) -> None:
+def test_partition_handler_error_propagates_and_revokes_the_members_other_partitions(client: Client) -> None:
     others_work = threading.Barrier(3)
 
     def work(partition: Partition) -> None:

@@ -115,7 +115,9 @@ def test_blocking_handler_inherits_no_thread_locals_from_a_failed_handler() -> N
     assert run(as_handler(lambda: dict(vars(local)))()) == {}
 
 
-def test_blocking_handlers_never_wait_for_a_thread_while_idle_threads_exit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_handler_thread_pool_starts_every_handler_even_while_idle_threads_are_exiting(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(threads, "IDLE_SECONDS", 0.0005)
     meet = as_handler(threading.Barrier(20, timeout=SECONDS).wait)
 
@@ -163,7 +165,7 @@ with Client(sys.argv[1], namespace=sys.argv[2]) as kv, Lock(kv, "jobs", ttl=60) 
 """
 
 
-def test_signal_handler_can_read_held_state_at_any_point(endpoint: str, namespace: str) -> None:
+def test_signal_handler_can_read_a_held_locks_state_wherever_it_interrupts(endpoint: str, namespace: str) -> None:
     command = [sys.executable, "-c", INTERRUPTED_EVERYWHERE, endpoint, namespace]
     done = subprocess.run(command, capture_output=True, text=True, timeout=SECONDS, check=False)
     assert done.returncode == 0, done.stderr

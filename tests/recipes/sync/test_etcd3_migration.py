@@ -29,7 +29,7 @@ CHECKS = {
 """By python-etcd3 method: what holds after its row has run, or in place of the row's ``...``."""
 
 
-def test_each_migration_table_row_runs(endpoint: str, namespace: str) -> None:
+def test_every_code_example_in_the_etcd3_migration_guide_runs(endpoint: str, namespace: str) -> None:
     rows = re.findall(r"(?m)^\| `.*?\.(\w+)\(.*` \| `(.*)` \|$", PAGE.read_text())
     assert {method for method, _ in rows} == set(CHECKS)
     with ExitStack() as stack:

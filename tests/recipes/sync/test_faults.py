@@ -10,7 +10,7 @@ from recipes.testing import compact, drop_connection, expire_session, pause_sess
 SECONDS = 30
 
 
-def test_expire_session_makes_a_blocking_lock_lose_its_hold(client: Client) -> None:
+def test_blocking_lock_raises_session_lost_and_fails_fenced_writes_after_session_expiry(client: Client) -> None:
     with pytest.raises(SessionLostError), Lock(client, "jobs", ttl=600) as held:
         expire_session(held.session)
     assert not client.txn(when=[held.guard()])

@@ -80,7 +80,7 @@ for work in (nothing, threads, contend, follow, in_asyncio):
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="calls fork() of the C library")
 @needs_fork
-def test_children_forked_without_hooks_work_and_do_not_affect_the_parent(client: Client) -> None:
+def test_client_works_in_a_child_forked_without_at_fork_hooks_and_the_parent_is_unaffected(client: Client) -> None:
     by_name = f"localhost:{client.endpoints[0].port}"  # looking it up takes a thread
     command = [
         sys.executable,

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.processes, needs_fork]
 
 
 @pytest.mark.parametrize("patch", ["first", "last"])
-def test_recipes_work_on_greenlets(node: EmbeddedNode, namespace: str, patch: str) -> None:
+def test_blocking_api_works_under_gevent_monkey_patching(node: EmbeddedNode, namespace: str, patch: str) -> None:
     pytest.importorskip("gevent")
     program = [sys.executable, "-W", "ignore:Monkey-patching ssl", Path(__file__).with_name("gevent_program.py")]
     done = subprocess.run([*program, node.endpoint, namespace, patch], capture_output=True, text=True, timeout=100)
@@ -57,7 +57,7 @@ assert get_hub_if_exists() is not None
 """
 
 
-def test_gevent_caller_creates_its_hub_before_a_background_loop_starts() -> None:
+def test_creating_a_greenlet_latch_initializes_the_calling_threads_gevent_hub() -> None:
     pytest.importorskip("gevent")
     done = subprocess.run([sys.executable, "-c", FIRST_HUB], capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stderr
@@ -144,7 +144,9 @@ def test_alarm_signals_under_gevent_reach_the_caller_and_later_calls_work(node: 
     run_scenario(node, namespace, "alarms")
 
 
-def test_interrupted_gevent_pool_loses_no_handler_or_listener_call(node: EmbeddedNode, namespace: str) -> None:
+def test_exception_injected_into_the_thread_pool_under_gevent_loses_no_handler_or_listener_call(
+    node: EmbeddedNode, namespace: str
+) -> None:
     run_scenario(node, namespace, "interrupted_pools")
 
 

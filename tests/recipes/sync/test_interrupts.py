@@ -58,7 +58,7 @@ BLOCKS: dict[str, Callable[[Client], Any]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", BLOCKS)
-def test_interrupt_anywhere_in_a_with_block_leaves_no_recipe_held(kv: Client, name: str) -> None:
+def test_interrupt_anywhere_in_a_blocking_primitives_with_block_leaves_no_leased_key(kv: Client, name: str) -> None:
     enter_and_leave(BLOCKS[name](kv))
     for point in each_point():
         manager = BLOCKS[name](kv)
@@ -79,7 +79,7 @@ CALLS: dict[str, tuple[Callable[[Client], Any], str, str]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
-def test_interrupted_blocking_acquire_holds_nothing(kv: Client, name: str) -> None:
+def test_blocking_acquire_interrupted_at_any_point_leaves_no_leased_key(kv: Client, name: str) -> None:
     create, acquire, end = CALLS[name]
     attrgetter(end)(getattr(create(kv), acquire)())()
     results = []
@@ -124,7 +124,7 @@ def test_interrupted_lock_reentry_keeps_the_outer_hold(kv: Client) -> None:
 
 
 @pytest.mark.slow
-def test_interrupted_lock_release_completes_or_has_not_begun(kv: Client) -> None:
+def test_interrupted_lock_release_either_frees_the_lock_or_can_be_called_again(kv: Client) -> None:
     lock = sync.Lock(kv, "x", ttl=TTL)
     for point in each_point():
         lock.acquire()
@@ -161,7 +161,7 @@ def test_an_interrupt_neither_loses_nor_acknowledges_a_job(kv: Client) -> None:
 
 
 @pytest.mark.slow
-def test_interrupted_once_never_records_an_operation_that_did_not_run(kv: Client) -> None:
+def test_interrupted_run_once_block_is_never_recorded_as_done_without_having_run(kv: Client) -> None:
     names = map(str, itertools.count())
     runs = 0
 
@@ -195,7 +195,7 @@ def test_interrupted_locked_function_releases_its_lock(node: EmbeddedNode, names
             until(lambda: not any("report/" in key for key in leased(kv)), point.__repr__)
 
 
-def test_lock_entered_without_a_with_statement_stays_held(kv: Client) -> None:
+def test_lock_entered_manually_or_via_exit_stack_stays_held_until_exited(kv: Client) -> None:
     lock = sync.Lock(kv, "x", ttl=TTL)
     looked_up = lock.__exit__
     held = lock.__enter__()
@@ -207,7 +207,7 @@ def test_lock_entered_without_a_with_statement_stays_held(kv: Client) -> None:
     assert not leased(kv)
 
 
-def test_a_generator_that_moves_to_another_thread_releases_its_own_permit(kv: Client) -> None:
+def test_generator_resumed_on_another_thread_releases_its_own_semaphore_permit(kv: Client) -> None:
     shared = sync.Semaphore(kv, "x", 2, ttl=TTL)
 
     def stream() -> Iterator[None]:

@@ -75,7 +75,9 @@ def without_loop(action: Callable[[], object]) -> None:
     until(stayed)
 
 
-def test_busy_blocking_client_bypasses_the_loop_with_one_extra_connection(behind: Client, proxy: FaultProxy) -> None:
+def test_busy_blocking_client_bypasses_the_background_event_loop_using_one_extra_connection(
+    behind: Client, proxy: FaultProxy
+) -> None:
     large = "x" * 300_000
     behind.put("large", large)
     without_loop(lambda: behind.put("k", "v"))
@@ -99,7 +101,7 @@ def test_direct_connection_closes_when_idle_and_with_the_client(
         kv.get("k")
 
 
-def test_busy_blocking_client_still_sends_some_calls_on_its_main_connection(behind: Client) -> None:
+def test_blocking_client_that_bypasses_the_event_loop_periodically_uses_its_main_connection(behind: Client) -> None:
     channel = behind._inner._channel
     assert channel._connection is not None
     assert channel._direct._current is not None
@@ -219,7 +221,7 @@ def test_forked_child_does_not_disturb_the_parents_direct_connection(etcd: Any) 
         assert kv._inner._channel._direct._idle == [connection]
 
 
-def test_background_post_does_not_swallow_a_signal_handlers_error() -> None:
+def test_scheduling_on_the_background_loop_propagates_an_error_raised_by_a_signal_handler() -> None:
     loop = Mock(call_soon_threadsafe=Mock(side_effect=RuntimeError("from a handler")), is_closed=lambda: False)
     with (
         patch.object(background, "_background", Mock(wraps=background._background, started=(loop, None))),

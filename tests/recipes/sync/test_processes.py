@@ -93,7 +93,9 @@ queue.run(send, concurrency=2)
 
 @pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM])
 @needs_signals
-def test_stopped_worker_finishes_running_jobs(client: Client, endpoint: str, stop: signal.Signals) -> None:
+def test_queue_worker_finishes_running_jobs_on_sigterm_or_sigint_and_claims_no_more(
+    client: Client, endpoint: str, stop: signal.Signals
+) -> None:
     queue = Queue(client, "mail")
     queue.put_many(["a", "b", "c"])
     arguments = [WORKER, endpoint, client.namespace.decode()]
@@ -135,7 +137,9 @@ billing.run(charge)
 
 @pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM])
 @needs_signals
-def test_stopped_group_member_finishes_running_handlers(client: Client, endpoint: str, stop: signal.Signals) -> None:
+def test_consumer_group_member_finishes_running_handlers_on_sigterm_or_sigint(
+    client: Client, endpoint: str, stop: signal.Signals
+) -> None:
     topic = Topic(client, "orders")
     for text in "ab":
         topic.publish(text, key="same")

@@ -10,7 +10,9 @@ from recipes.sync import Client, RegistrationState, Registry
 SECONDS = 60
 
 
-def test_blocking_health_check_delays_neither_open_nor_close(endpoint: str, namespace: str) -> None:
+def test_slow_health_check_delays_neither_registering_nor_deregistering_an_instance(
+    endpoint: str, namespace: str
+) -> None:
     serving = threading.Event()
 
     def answers() -> bool:

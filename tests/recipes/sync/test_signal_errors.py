@@ -33,7 +33,7 @@ def interrupt(*_: object) -> None:
     signal.raise_signal(signal.SIGUSR1)
 
 
-def test_direct_connection_does_not_treat_a_signal_error_as_a_socket_error() -> None:
+def test_socket_write_does_not_mistake_a_signal_handlers_error_for_a_lost_connection() -> None:
     class Connection:
         def lost(self, error: Exception | None) -> None:
             raise AssertionError(error)
@@ -73,7 +73,7 @@ def test_service_call_does_not_retry_a_wrapped_signal_handler_error() -> None:
         send()
 
 
-def test_keepalive_hub_does_not_treat_a_signal_error_as_a_closed_loop() -> None:
+def test_lease_keepalive_does_not_mistake_a_signal_handlers_error_for_a_closed_event_loop() -> None:
     loop = Mock(call_soon_threadsafe=Mock(side_effect=RuntimeError("time limit")), is_closed=lambda: False)
     with pytest.raises(RuntimeError, match="time limit"):
         KeepaliveHub(Mock(), loop).add(Mock())

@@ -30,7 +30,7 @@ def after_first_read(monkeypatch, step):
     monkeypatch.setattr(cancel, "find_job", find_job)
 
 
-async def test_task_cancel_returns_removed_dead_or_not_found_by_job_state(kv, task):
+async def test_task_cancel_removes_waiting_jobs_and_reports_dead_lettered_or_missing_ones(kv, task):
     dead = await task.enqueue(1)
     retried = await task.enqueue(2)
     async with Queue(kv, "index").consumer() as jobs:
@@ -134,7 +134,7 @@ async def test_task_cancel_returns_removed_despite_a_lost_response(task, monkeyp
     assert await task.stats() == EMPTY
 
 
-async def test_cancel_job_recognises_its_delayed_txn_after_a_claim_and_release(kv, task, monkeypatch):
+async def test_job_cancel_reports_removed_when_its_delayed_txn_commits_after_a_claim_and_release(kv, task, monkeypatch):
     queue = Queue(kv, "index")
     job_id = await task.enqueue(1)
     original = cancel.find_job

@@ -44,7 +44,7 @@ async def test_debounced_call_takes_the_latest_arguments_and_is_never_postponed(
     ],
     ids=["more urgent", "earlier but less urgent", "already due", "later but more urgent"],
 )
-async def test_repeated_debounced_call_can_only_move_its_job_earlier(kv, task, first, second):
+async def test_repeating_a_debounced_enqueue_can_move_its_job_earlier_but_never_later(kv, task, first, second):
     await task.enqueue(0)
     job_id = await task.options(debounce="7", **first).enqueue(1)
 
@@ -99,7 +99,7 @@ async def test_debounced_job_waits_for_its_running_predecessor_and_replaces_its_
         assert await waiting(kv) == [3]
 
 
-async def test_debounced_retry_is_skipped_when_a_newer_call_exists(svc):
+async def test_failed_debounced_job_is_not_retried_when_a_newer_one_has_been_enqueued(svc):
     runs = []
 
     @svc.task(retry_delay=0, prefetch=0)
@@ -115,7 +115,7 @@ async def test_debounced_retry_is_skipped_when_a_newer_call_exists(svc):
     assert runs == [1, 2]
 
 
-async def test_debounced_call_restarts_a_waiting_retry_but_not_a_dead_letter(kv, task):
+async def test_debounced_enqueue_replaces_a_job_awaiting_retry_but_not_a_dead_lettered_one(kv, task):
     queue, debounced = Queue(kv, "index"), task.options(debounce="7")
     first = await debounced.enqueue(1)
     async with queue.consumer() as jobs:
@@ -167,7 +167,7 @@ async def test_debounced_put_with_a_lost_response_neither_duplicates_nor_overwri
     assert await waiting(kv) == [3]
 
 
-async def test_full_queue_accepts_only_debounced_calls_that_add_no_job(svc):
+async def test_full_queue_accepts_a_debounced_enqueue_only_if_it_merges_into_an_existing_job(svc):
     index = svc.task(name="index", max_items=1)(lambda version: None)
     await index.options(debounce="7").enqueue(1)
     await index.options(debounce="7").enqueue(2)

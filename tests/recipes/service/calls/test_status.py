@@ -57,7 +57,7 @@ async def test_task_status_reports_every_job_state_without_scanning_the_queue(kv
     assert [await task.status(unknown) for unknown in (finished, "never-enqueued")] == [None, None]
 
 
-async def test_task_status_finds_jobs_whose_records_have_no_current_location(kv, task):
+async def test_task_status_finds_a_job_whose_stored_queue_position_is_missing_or_stale(kv, task):
     queue = Queue(kv, "index")
     ids = [await queue.put("{}"), await queue.put("{}", id="dead"), await queue.put("{}", id="waiting")]
     async with queue.consumer() as jobs:
@@ -108,7 +108,7 @@ async def test_task_status_and_stats_responses_stay_small_with_a_large_backlog(k
     assert max(sizes) < 1000
 
 
-async def test_task_option_at_delays_until_that_time_or_runs_now_if_past(kv, task):
+async def test_task_enqueued_for_a_datetime_is_delayed_until_then_or_ready_at_once_if_past(kv, task):
     at = datetime.now(timezone(timedelta(hours=9))) + 24 * HOUR
     prepared = await task.options(delay=5).options(at=at).prepare(1)
     await kv.txn(then=[prepared])
@@ -120,7 +120,7 @@ async def test_task_option_at_delays_until_that_time_or_runs_now_if_past(kv, tas
     assert [(await task.status(job_id)).state for job_id in (past, overridden)] == ["queued", "queued"]
 
 
-async def test_task_option_at_rejects_invalid_times_and_names_the_fix(task):
+async def test_enqueuing_a_task_for_an_invalid_datetime_raises_an_error_that_names_the_fix(task):
     with pytest.raises(ValueError, match=r"no time zone: use datetime.now\(UTC\)"):
         task.options(at=datetime(2030, 1, 1))
     for value in (1900000000, date(2030, 1, 1)):

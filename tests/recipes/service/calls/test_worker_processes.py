@@ -117,7 +117,7 @@ def test_cancel_debounce_and_status_work_with_async_and_blocking_workers(shop: S
     assert "in begin" in shop.work.status(broken).traceback
 
 
-def test_previous_release_worker_keeps_debounced_calls_and_drops_cancelled_ones(shop: Shop):
+def test_previous_release_worker_runs_the_latest_debounced_job_and_drops_a_cancelled_one(shop: Shop):
     shop.start("released")
     cancelled = shop.hold("a", debounce="7")
     assert shop.work.status(cancelled).state == "running"
