@@ -58,7 +58,9 @@ def recipes_of(library, kv) -> list:
 
 
 @pytest.mark.asyncio
-async def test_background_tasks_do_not_keep_the_context_variables_of_the_opener(endpoint: str, namespace: str) -> None:
+async def test_async_client_background_tasks_do_not_inherit_the_callers_context_variables(
+    endpoint: str, namespace: str
+) -> None:
     async def request() -> None:
         request_id.set("first")
         kv = await opened.enter_async_context(recipes.Client([endpoint, endpoint], namespace=namespace, timeout=600))
@@ -74,7 +76,9 @@ async def test_background_tasks_do_not_keep_the_context_variables_of_the_opener(
         assert heirs() == []
 
 
-def test_background_tasks_do_not_keep_the_context_variables_of_a_blocking_opener(endpoint: str, namespace: str) -> None:
+def test_blocking_client_background_tasks_do_not_inherit_the_callers_context_variables(
+    endpoint: str, namespace: str
+) -> None:
     def request() -> None:
         request_id.set("first")
         kv = opened.enter_context(sync.Client(endpoint, namespace=namespace, timeout=600))
@@ -87,7 +91,9 @@ def test_background_tasks_do_not_keep_the_context_variables_of_a_blocking_opener
 
 
 @pytest.mark.asyncio
-async def test_callbacks_drop_the_openers_context_and_handlers_inherit_that_of_run(kv: recipes.Client) -> None:
+async def test_queue_handlers_inherit_the_callers_context_variables_but_config_callbacks_do_not(
+    kv: recipes.Client,
+) -> None:
     seen: dict[str, str | None] = {}
     config = recipes.HotConfig(kv, "settings", model=Settings, default=Settings())
     config.on_change("size")(lambda old, new: seen.update(callback=request_id.get(None)))

@@ -134,7 +134,7 @@ async def test_queue_claims_acks_retries_and_dead_letters_on_a_full_store(
 
 
 @pytest.mark.parametrize("kind", [Queue, Work])
-async def test_queue_drains_on_a_full_store_with_more_concurrency_than_the_overdraft(
+async def test_many_concurrent_workers_dead_letter_every_failing_job_on_a_full_store(
     kv: Client, kind: type[Queue | Work]
 ) -> None:
     queue, recipe = Queue(kv, "mail"), kind(kv, "mail", max_tries=1)
@@ -167,7 +167,7 @@ async def test_waiting_and_running_jobs_can_be_cancelled_on_a_full_store(kv: Cli
         assert await has_counts(queue)
 
 
-async def test_full_store_drops_a_failures_traceback_before_shortening_its_error(
+async def test_job_failure_on_a_full_store_is_recorded_with_its_error_but_without_its_traceback(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.jobs.queue.job.format_traceback", lambda _: "x" * QUOTA_BYTES)
@@ -188,7 +188,7 @@ async def test_full_store_drops_a_failures_traceback_before_shortening_its_error
         assert len(await group.dead_letters()) == 1
 
 
-async def test_work_stores_progress_results_and_failures_on_a_full_store(kv: Client, fill: Fill) -> None:
+async def test_worker_pool_stores_job_progress_results_and_failures_on_a_full_store(kv: Client, fill: Fill) -> None:
     work = Work(kv, "thumbnails", max_tries=1)
     bad, good = await work.submit("bad"), await work.submit("good")
     await fill()
@@ -204,7 +204,7 @@ async def test_work_stores_progress_results_and_failures_on_a_full_store(kv: Cli
             await work.result(bad, timeout=SECONDS)
 
 
-async def test_dead_letter_hook_call_is_deferred_and_not_lost_on_a_full_store(
+async def test_dead_letter_hook_blocked_by_a_full_store_runs_once_space_is_freed(
     kv: Client, fill: Fill, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.jobs.queue.job.PARK_SECONDS", 0.05)
@@ -310,7 +310,9 @@ async def test_cron_starts_retries_and_ends_runs_on_a_full_store(kv: Client, fil
         await eventually(lambda: len(runs) >= 2)
 
 
-async def test_once_records_its_end_but_does_not_start_on_a_full_store(kv: Client, fill: Fill) -> None:
+async def test_run_once_task_on_a_full_store_records_its_outcome_but_a_new_one_cannot_start(
+    kv: Client, fill: Fill
+) -> None:
     with pytest.raises(ConnectionError):
         async with Once(kv, "failing"), Once(kv, "migration") as once:
             await fill()
@@ -337,7 +339,7 @@ async def test_subscriber_reads_and_saves_its_position_on_a_full_store(kv: Clien
 
 
 @pytest.mark.slow
-async def test_full_queue_of_tiny_failing_items_drains_and_leaves_room_for_locks(kv: Client) -> None:
+async def test_queue_that_fills_the_store_with_failing_jobs_drains_and_leaves_room_for_locks(kv: Client) -> None:
     queue = Queue(kv, "m", max_tries=2, retry_delay=0.001)
     await kv.put("ballast", bytes(QUOTA_BYTES * 8 // 10))  # keeps the test short
     items = 50 * await until_rejected(lambda _: queue.put_many([""] * 50))
@@ -388,7 +390,7 @@ with Client(sys.argv[1]) as kv:
 
 
 @pytest.mark.slow
-async def test_failing_workers_of_the_previous_release_leave_room_in_a_full_store(
+async def test_queue_drains_and_locks_work_after_workers_of_the_previous_release_fill_the_store(
     kv: Client, endpoint: str, tmp_path: Path
 ) -> None:
     queue, log = Queue(kv, "mail", max_tries=1000), tmp_path / "worker.log"
@@ -428,7 +430,7 @@ async def test_topic_retention_limit_trims_when_a_full_store_rejects_publishes(
 
 
 @pytest.mark.slow
-async def test_service_trims_handled_messages_by_default(
+async def test_service_deletes_topic_messages_by_default_once_subscribers_have_handled_them(
     kv: Client, endpoint: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     svc, handled = Service("shop", endpoints=endpoint), asyncio.Queue()
@@ -476,7 +478,7 @@ async def test_service_topic_applies_its_declared_retention_limits_and_shard_cou
     assert await kv.get("topics.groups/events/shop/shards/0002") is None
 
 
-async def test_topic_backlog_handled_after_the_last_publish_is_trimmed(
+async def test_topic_backlog_is_trimmed_once_consumed_even_without_further_publishes(
     kv: Client, endpoint: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("recipes.pubsub.retention.RECHECK_SECONDS_MIN", 0.05)
@@ -492,7 +494,9 @@ async def test_topic_backlog_handled_after_the_last_publish_is_trimmed(
         assert "group late of topic events is new: messages up to offset" in caplog.text
 
 
-async def test_service_keeps_unhandled_messages_and_trims_past_a_pending_one(kv: Client, endpoint: str) -> None:
+async def test_topic_trimming_keeps_an_unacknowledged_message_but_deletes_later_acknowledged_ones(
+    kv: Client, endpoint: str
+) -> None:
     topic = Topic(kv, "events")
     await topic.publish("first")
     async with topic.consume("billing", shards=1) as group, Service("shop", endpoints=endpoint) as svc:

@@ -120,7 +120,7 @@ async def test_dead_letter_hook_runs_for_a_message_whose_group_members_died(kv: 
     assert (*summary(letter), letter.error) == ("a", HEADERS, 1, "the members that handled it died")
 
 
-async def test_failed_dead_letter_hook_call_is_kept_and_skipped_once_its_letter_is_gone(
+async def test_retrying_a_failed_dead_letter_hook_skips_it_if_the_dead_letter_was_discarded(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dead_letter_hook, "HOOK_TRIES", 1)

@@ -99,7 +99,7 @@ async def test_repr_includes_the_recipe_name(node: EmbeddedNode) -> None:
         assert repr(session) == "Session(ttl=10, not open)"
 
 
-async def test_reading_an_unopened_view_raises(node: EmbeddedNode) -> None:
+async def test_reading_a_cache_or_membership_view_before_opening_it_raises_runtime_error(node: EmbeddedNode) -> None:
     async with node.client() as kv:
         readings: list[Callable[[], object]] = [
             lambda: Cache(kv, "app").get("app/color"),
@@ -143,7 +143,7 @@ async def test_register_validates_status_address_and_metadata(node: EmbeddedNode
             Registry(kv).register("web", "a:1", metadata={"zone": 1})  # type: ignore[dict-item]
 
 
-async def test_registration_that_outlives_its_client_logs_one_line(
+async def test_service_registration_logs_one_message_without_traceback_if_its_client_is_closed_first(
     node: EmbeddedNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     kv: Client = node.client()

@@ -16,7 +16,7 @@ import recipes.sync
 import recipes.testing
 
 
-def test_every_exported_name_exists_once() -> None:
+def test_package_exports_have_no_duplicates_and_all_resolve() -> None:
     assert len(set(recipes.__all__)) == len(recipes.__all__)
     for name in recipes.__all__:
         assert getattr(recipes, name) is not None, name
@@ -52,7 +52,7 @@ def test_every_documented_class_is_importable_from_recipes_and_recipes_sync() ->
     assert [name for name in classes if not (hasattr(recipes, name) and hasattr(recipes.sync, name))] == []
 
 
-def test_the_type_of_txn_operations_is_exported() -> None:
+def test_package_exports_a_union_type_of_all_txn_operations() -> None:
     assert recipes.sync.Operation == recipes.Operation == recipes.Put | recipes.Get | recipes.Delete | recipes.Txn
 
 
@@ -72,7 +72,7 @@ def test_every_export_and_its_public_members_have_docstrings() -> None:
                 assert inspect.getdoc(value), f"{name}.{attribute}"
 
 
-def test_testing_exports_are_sorted_and_exist() -> None:
+def test_testing_module_exports_are_sorted_and_all_resolve() -> None:
     assert recipes.testing.__all__ == sorted(recipes.testing.__all__)
     assert all(hasattr(recipes.testing, name) for name in recipes.testing.__all__)
 

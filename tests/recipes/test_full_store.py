@@ -74,7 +74,9 @@ async def test_queue_resumes_when_space_is_freed(small: str) -> None:
             assert (await queue.stats()).claimed == 0
 
 
-async def test_job_is_not_parked_if_store_space_is_freed_during_its_rejection(small: str, monkeypatch) -> None:
+async def test_rejected_job_is_dead_lettered_at_once_if_a_full_store_gains_space_meanwhile(
+    small: str, monkeypatch
+) -> None:
     grant_lease = Client.grant_lease
 
     async def grant_after_making_room(kv, ttl, **options):

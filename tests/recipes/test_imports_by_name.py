@@ -14,7 +14,7 @@ ROOT = Path(recipes.__file__).parent
 IMPORT_BY_NAME = re.compile(r"""\b(import_module|__import__)\(\s*(f?["'](recipes\b|\.|\{__)|__name__|__package__)""")
 
 
-def test_only_the_exporting_packages_import_recipes_by_name() -> None:
+def test_only_package_init_modules_import_library_modules_dynamically() -> None:
     found = {path for path in ROOT.rglob("*.py") if IMPORT_BY_NAME.search(path.read_text("utf-8"))}
     assert found == {ROOT / "__init__.py", ROOT / "sync" / "__init__.py"}
 
@@ -22,5 +22,5 @@ def test_only_the_exporting_packages_import_recipes_by_name() -> None:
 @pytest.mark.parametrize(
     "source", ['import_module("recipes.sync" + name)', 'import_module(f"recipes.{name}")', 'import_module(".a", top)']
 )
-def test_import_check_pattern_matches_dynamic_imports_by_name(source: str) -> None:
+def test_dynamic_import_lint_detects_each_form_of_import_by_module_name(source: str) -> None:
     assert IMPORT_BY_NAME.search(source)

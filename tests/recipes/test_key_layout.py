@@ -17,7 +17,7 @@ ALLOWED = {
 }
 
 
-def test_key_roots_are_spelled_only_in_keys_modules() -> None:
+def test_recipe_key_prefix_literals_appear_only_in_key_layout_modules() -> None:
     found = set()
     for path in PACKAGE.rglob("*.py"):
         name = path.relative_to(PACKAGE).as_posix()

@@ -53,5 +53,5 @@ def test_no_recipe_module_implements_its_own_retry_policy() -> None:
         "try: call()\nexcept (OSError, ClientError): time.sleep(1)",
     ],
 )
-def test_retry_policy_check_detects_hand_written_retry_code(source: str) -> None:
+def test_retry_policy_lint_detects_hand_written_retry_code(source: str) -> None:
     assert list(violations(source))

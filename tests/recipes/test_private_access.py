@@ -79,6 +79,6 @@ def test_no_package_accesses_private_attributes_of_another() -> None:
         ("ctl/show.py", "sys._getframe()", False),
     ],
 )
-def test_private_access_check_reports_only_access_across_packages(path: str, source: str, is_reported: bool) -> None:
+def test_private_attribute_lint_reports_only_access_across_packages(path: str, source: str, is_reported: bool) -> None:
     queue = "class Queue:\n    def _hook(self):\n        self._store = None"
     assert bool(violations({"jobs/queue.py": queue, path: source})) is is_reported

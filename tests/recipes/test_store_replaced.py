@@ -113,7 +113,7 @@ async def test_views_resync_and_watches_raise_when_the_store_is_replaced(
 
 
 @pytest.mark.parametrize("passed", [False, True], ids=["lower", "already higher"])
-async def test_subscribers_report_a_gap_and_restart_when_the_store_is_replaced(
+async def test_topic_subscribers_report_a_gap_and_resume_when_the_server_data_is_replaced(
     stores: tuple[str, str], proxy: FaultProxy, passed: bool
 ) -> None:
     async with Client(stores[0], timeout=30) as old, Client(stores[1], timeout=30) as new, Client(proxy.endpoint) as kv:
@@ -149,7 +149,7 @@ async def test_subscribers_report_a_gap_and_restart_when_the_store_is_replaced(
             await asyncio.wait([group])
 
 
-async def test_idle_watch_raises_even_if_the_new_store_has_a_higher_revision(
+async def test_idle_watch_raises_compacted_error_when_the_store_is_replaced_by_one_at_a_higher_revision(
     stores: tuple[str, str], proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     learned = asyncio.Event()
@@ -171,7 +171,9 @@ async def test_idle_watch_raises_even_if_the_new_store_has_a_higher_revision(
                 await events.next(timeout=SECONDS)
 
 
-async def test_store_identity_distinguishes_the_same_store_from_another(stores: tuple[str, str]) -> None:
+async def test_client_detects_a_replaced_store_but_not_a_compacted_one_as_a_different_store(
+    stores: tuple[str, str],
+) -> None:
     async with Client(stores[0], timeout=30) as kv, Client(stores[1], timeout=30) as other:
         await kv.put("k", "1")
         await advance(kv, 5)

@@ -62,7 +62,7 @@ async def test_embedded_cluster_over_tls_can_be_partitioned_and_healed() -> None
 
 
 @pytest.mark.asyncio
-async def test_fault_proxy_can_hold_one_direction() -> None:
+async def test_fault_injection_proxy_can_delay_requests_and_responses_independently() -> None:
     async with (
         EmbeddedNode() as node,
         node.client() as direct,
@@ -108,7 +108,9 @@ def test_simulated_network_close_ends_idle_connections_before_and_after_tls_hand
 
 
 @pytest.mark.asyncio
-async def test_fault_proxy_cut_also_breaks_a_connection_that_is_still_dialling(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fault_injection_proxy_cut_also_closes_a_connection_that_is_still_being_established(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     connect, dialling = asyncio.open_connection, asyncio.Event()
 
     async def hang(*_: object) -> None:

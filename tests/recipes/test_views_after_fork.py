@@ -142,7 +142,7 @@ print("done")
 
 @pytest.mark.parametrize("program", [BLOCKING, ASYNC], ids=["blocking", "async"])
 @needs_fork
-def test_views_resume_and_watches_raise_in_a_forked_child(
+def test_forked_child_keeps_inherited_cached_views_updating_but_inherited_watches_raise(
     endpoint: str, namespace: str, program: str, tmp_path: os.PathLike[str]
 ) -> None:
     done = subprocess.run(

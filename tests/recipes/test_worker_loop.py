@@ -195,7 +195,7 @@ async def gone(kv: Client, prefix: str) -> None:
             await events.next()
 
 
-async def test_work_results_and_dead_letters_expire_after_the_keep_period(kv: Client) -> None:
+async def test_worker_pool_results_and_dead_letters_expire_after_their_retention_period(kv: Client) -> None:
     work = Work(kv, "mail", max_tries=1, keep=1)
     job_id, _ = await work.queue.put_many(["good", "bad"])
 
@@ -223,7 +223,9 @@ async def revoke_keeping(kv: Client) -> None:
             await kv.revoke_lease(lease)
 
 
-async def test_results_and_dead_letters_are_stored_after_their_lease_is_revoked(kv: Client) -> None:
+async def test_worker_pool_still_stores_results_and_dead_letters_after_its_retention_lease_is_revoked(
+    kv: Client,
+) -> None:
     work = Work(kv, "mail", max_tries=1, keep=600)
 
     async def handler(job: WorkJob) -> None:
@@ -261,7 +263,7 @@ async def test_queue_retry_requeues_dead_letters(kv: Client) -> None:
 
 
 @both
-async def test_job_claim_and_settlement_honour_timeouts_during_an_outage(
+async def test_job_claim_and_release_honour_timeouts_during_an_outage(
     endpoint: str, namespace: str, connect: Connect, kind: str
 ) -> None:
     outside = Fleet(await connect(), kind)

@@ -85,7 +85,9 @@ async def test_handler_rejects_a_generator_function_with_type_error(function: Ca
 
 
 @pytest.mark.parametrize("timeout", [None, SECONDS])
-async def test_outer_cancellation_is_not_a_handler_failure(timeout: float | None) -> None:
+async def test_cancelling_the_caller_of_a_handler_propagates_instead_of_counting_as_its_failure(
+    timeout: float | None,
+) -> None:
     with pytest.raises(TimeoutError, match=r"^$"):
         async with asyncio.timeout(0.01):
             await Handler(hangs, timeout)(1)
@@ -131,7 +133,7 @@ async def test_serial_executor_continues_after_a_listener_calls_exit() -> None:
     assert await asyncio.to_thread(heard.wait, SECONDS)
 
 
-async def test_stoppable_stop_ends_pending_runs_but_not_later_ones() -> None:
+async def test_stopping_a_run_loop_ends_its_current_runs_but_allows_later_ones() -> None:
     loops = Stoppable()
     started = asyncio.gather(loops.run(hangs(1)), loops.run(hangs(2)))
     loops.stop()
@@ -160,7 +162,9 @@ def runner(library: Any, kv: object, kind: str) -> tuple[Any, Callable[..., Any]
 @pytest.mark.parametrize(
     ("fault", "said"), [(meets_cancellation, "CancelledError"), (exits, "SystemExit(2)"), (hangs, "timed out after")]
 )
-async def test_abnormal_handler_exit_is_a_failed_attempt(kv: Client, kind: str, fault: Any, said: str) -> None:
+async def test_worker_counts_an_abnormal_handler_exit_as_a_failed_attempt_and_continues(
+    kv: Client, kind: str, fault: Any, said: str
+) -> None:
     worker, put, dead_letters = runner(recipes, kv, kind)
     await put("bad")
     await put("good")
@@ -204,12 +208,12 @@ async def test_worker_run_returns_if_stop_was_called_before_it(kv: Client, kind:
 # the other recipes
 
 
-async def test_sync_stm_awaits_a_coroutine_returned_by_a_lambda(endpoint: str) -> None:
+async def test_blocking_stm_awaits_a_coroutine_returned_by_its_transaction_function(endpoint: str) -> None:
     with sync.Client(endpoint) as kv:
         assert sync.STM(kv).run(lambda _: asyncio.sleep(0, "ran")) == "ran"
 
 
-async def test_stm_and_health_checks_accept_plain_functions(kv: Client) -> None:
+async def test_stm_transactions_and_health_checks_accept_non_async_functions(kv: Client) -> None:
     await STM(kv).run(lambda transaction: transaction.put("k", "v"))
     assert await kv.get("k") is not None
     registry = Registry(kv)
@@ -225,7 +229,7 @@ async def test_view_wait_for_rejects_an_async_predicate(kv: Client) -> None:
                 await view.wait_for(hangs)
 
 
-async def test_partitioner_run_raises_runtime_error_for_a_stray_cancellation(kv: Client) -> None:
+async def test_partitioner_raises_runtime_error_when_its_handler_leaks_a_cancelled_error(kv: Client) -> None:
     async with asyncio.timeout(SECONDS), Partitioner(kv, "shards", 1, settle=0) as member:
         with pytest.raises(RuntimeError, match="CancelledError"):
             await member.run(meets_cancellation)

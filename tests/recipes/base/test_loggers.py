@@ -22,7 +22,7 @@ class Job:
         return FORGED
 
 
-def test_log_record_factory_field_overrides_the_librarys_extra_field(caplog):
+def test_logger_prefers_the_applications_log_record_field_to_its_own_of_the_same_name(caplog):
     standard = logging.getLogRecordFactory()
 
     def factory(*args, **kwargs):
@@ -92,7 +92,7 @@ def test_logged_traceback_keeps_its_frames_and_escapes_error_texts(caplog, is_gr
     assert record.exc_info[1] is error
 
 
-def test_no_module_bypasses_get_logger():
+def test_every_module_logs_through_the_librarys_logger_factory():
     bypasses = {"root", "debug", "info", "warning", "error", "exception", "critical", "log"}
     root = Path(recipes.__file__).parent
     found = set()

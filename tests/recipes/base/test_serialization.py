@@ -72,7 +72,7 @@ def test_untyped_and_excluded_fields_serialize_without_error() -> None:
         (None, "not NoneType"),
     ],
 )
-def test_to_value_rejects_values_that_would_serialize_lossily(value: Any, said: str) -> None:
+def test_serializer_rejects_a_value_that_would_lose_data(value: Any, said: str) -> None:
     with pytest.raises((TypeError, ValueError), match=said) as refusal:
         to_value(value)
     assert "s3cret" not in str(refusal.value)
@@ -111,14 +111,16 @@ Door, Shop = Enum("Door", {"OPEN": 1}), Enum("Shop", {"OPEN": 1})
         (Door | Shop, Shop.OPEN, "Shop is read as Door"),
     ],
 )
-def test_to_value_rejects_an_ambiguous_union_member(kind: Any, action: object, said: str) -> None:
+def test_serializer_rejects_a_union_member_that_could_be_read_back_as_another_type(
+    kind: Any, action: object, said: str
+) -> None:
     command = create_model("Command", action=(kind, ...))(action=action)
     for value in (command, [command]):
         with pytest.raises(ValueError, match=said):
             to_value(value)
 
 
-def test_to_value_warns_once_about_a_subclass_in_a_base_class_field(caplog: pytest.LogCaptureFixture) -> None:
+def test_serializer_warns_once_that_a_subclass_is_read_back_as_its_base_class(caplog: pytest.LogCaptureFixture) -> None:
     command = create_model("Command", actions=(list[Delete], ...))(actions=[SoftDelete(account=7)])
     assert to_value(command) == to_value(command) == b'{"actions":[{"account":7}]}'
     assert caplog.text.count("a SoftDelete is read back as its base class Delete") == 1
@@ -137,7 +139,7 @@ def test_distinguishable_union_members_round_trip_through_json() -> None:
     assert parse_model(to_value(command(action=Delete(account=7))), command).action == Delete(account=7)
 
 
-def test_programs_without_models_do_not_load_pydantic() -> None:
+def test_importing_recipes_and_serializing_a_dict_does_not_import_pydantic() -> None:
     program = (
         "import sys; from recipes import Cron, Lock, Queue, Topic; from recipes._base.serialization import to_value; "
         "to_value({'a': [1]}); sys.exit('pydantic_core' in sys.modules)"

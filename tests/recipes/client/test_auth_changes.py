@@ -148,7 +148,7 @@ async def test_changed_password_raises_authentication_failed(root: Client, app: 
         await app.get("k")
 
 
-async def test_denied_renewal_does_not_affect_other_leases(root: Client, app: Client) -> None:
+async def test_permission_denied_on_one_lease_renewal_does_not_stop_other_renewals(root: Client, app: Client) -> None:
     await root.auth.enable()
     async with Session(app, ttl=600) as refused, Session(app, ttl=600) as other:
         await root.put("not-for-app", "", lease=refused)
@@ -157,7 +157,7 @@ async def test_denied_renewal_does_not_affect_other_leases(root: Client, app: Cl
         await root.delete("not-for-app")
 
 
-async def test_waiting_kvctl_commands_survive_auth_changes(address: str, root: Client) -> None:
+async def test_cli_lock_and_elect_commands_keep_waiting_across_auth_changes(address: str, root: Client) -> None:
     async with AsyncExitStack() as stack, asyncio.timeout(SECONDS):
 
         async def start(*words: str) -> asyncio.StreamReader:
@@ -181,7 +181,7 @@ async def test_waiting_kvctl_commands_survive_auth_changes(address: str, root: C
         await listener.readuntil(key)
 
 
-async def test_stale_token_is_renewed_on_old_etcd(tmp_path: Path) -> None:
+async def test_watch_renews_a_stale_auth_token_on_an_old_etcd_release(tmp_path: Path) -> None:
     with GenuineEtcd(release=OLD, args=["--bcrypt-cost=4"]) as server:
         async with Client(server.endpoint, user="root", password="r", timeout=SECONDS) as root:
             await root.auth.add_user("root", "r")

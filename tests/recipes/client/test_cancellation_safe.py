@@ -178,7 +178,7 @@ async def test_lock_acquire_without_a_timeout_fails_at_the_client_timeout_in_an_
         proxy.restore()
 
 
-async def test_acquire_timeout_may_exceed_the_client_timeout(
+async def test_lock_acquire_with_its_own_timeout_outwaits_the_client_timeout_in_an_outage(
     proxy: FaultProxy, namespace: str, connect: Connect
 ) -> None:
     proxy.cut()
@@ -227,7 +227,7 @@ async def test_closing_the_client_cancels_background_cleanup(
     await observer.revoke_lease(held.session)
 
 
-async def test_shared_session_survives_an_acquire_request_that_arrives_late(
+async def test_late_write_of_a_cancelled_lock_acquire_is_deleted_without_ending_the_session(
     proxy: FaultProxy, namespace: str, connect: Connect
 ) -> None:
     observer = await connect()

@@ -83,7 +83,9 @@ async def test_unsent_write_waits_for_the_server_and_is_applied_once(endpoint: s
             assert isinstance(write.exception(), OutcomeUnknownError)
 
 
-async def test_deadline_fails_a_read_and_leaves_a_write_outcome_unknown(endpoint: str, namespace: str) -> None:
+async def test_timed_out_read_raises_deadline_exceeded_and_timed_out_write_outcome_unknown(
+    endpoint: str, namespace: str
+) -> None:
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=0.3) as kv:
         await kv.put("k", "v", timeout=SECONDS_MAX)
         proxy.freeze()

@@ -37,7 +37,7 @@ from tests.support.waiting import SECONDS_MAX
 pytestmark = pytest.mark.asyncio
 
 
-async def test_client_gets_what_it_put_and_deletes_it(kv: Client) -> None:
+async def test_client_put_get_and_delete_round_trip_a_key_with_its_metadata(kv: Client) -> None:
     put = await kv.put("k", "v")
     item = await kv.get("k")
     assert item is not None
@@ -65,7 +65,7 @@ async def test_client_round_trips_binary_keys_and_values_and_rejects_other_types
         await kv.put("k", 7)  # type: ignore[arg-type]
 
 
-async def test_item_json_parses_the_value(kv: Client) -> None:
+async def test_fetched_value_can_be_parsed_as_json(kv: Client) -> None:
     await kv.put("k", '{"a": [1, null]}')
     item = await kv.get("k")
     assert item is not None
@@ -278,7 +278,7 @@ async def test_client_rejects_invalid_timeouts(arguments: dict[str, float]) -> N
 
 
 @pytest.mark.asyncio
-async def test_thousands_of_writes_in_a_row_keep_their_connection(kv: Client) -> None:
+async def test_client_completes_thousands_of_consecutive_writes_without_losing_its_connection(kv: Client) -> None:
     for number in range(2500):  # etcd pings with each
         await kv.put("counted", str(number))
     item = await kv.get("counted")

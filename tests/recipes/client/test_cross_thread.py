@@ -34,7 +34,7 @@ def test_run_blocking_stops_waiting_at_the_timeout() -> None:
 
 
 @pytest.mark.asyncio
-async def test_run_on_loop_passes_on_results_and_cancellation() -> None:
+async def test_coroutine_run_on_another_threads_loop_returns_its_result_and_can_be_cancelled() -> None:
     started = threading.Event()
     ended = threading.Event()
 

@@ -90,7 +90,7 @@ async def test_kvctl_fails_over_from_a_member_that_rejects_every_request(
     await kv.revoke_lease(lease)
 
 
-async def test_learner_as_the_only_endpoint_is_an_error() -> None:
+async def test_client_raises_at_once_if_its_only_endpoint_is_a_raft_learner() -> None:
     async with refusing(*LEARNER) as learner, Client(learner, timeout=600) as kv, asyncio.timeout(SECONDS):
         with pytest.raises(ClientError, match="learner"):
             await kv.put("k", "v")
@@ -109,7 +109,7 @@ async def test_learner_as_the_only_endpoint_is_an_error() -> None:
         ("what a proxy says", OutcomeUnknownError),
     ],
 )
-async def test_resource_exhausted_is_a_definite_failure_only_for_known_messages(
+async def test_write_rejected_as_resource_exhausted_has_an_unknown_outcome_unless_the_message_is_known(
     text: str, kind: type[ClientError]
 ) -> None:
     async with refusing(Code.RESOURCE_EXHAUSTED, text) as full, Client(full, timeout=SECONDS) as kv:

@@ -132,7 +132,7 @@ async def test_unavailable_error_lists_every_endpoint() -> None:
     assert all(endpoint in str(caught.value) for endpoint in endpoints)
 
 
-async def test_clients_spread_over_the_members() -> None:
+async def test_clients_pick_their_first_endpoint_at_random_among_all_members() -> None:
     async def prepare(connection: object) -> None:
         raise AssertionError
 

@@ -34,7 +34,7 @@ def in_child(check: Callable[[], None]) -> None:
 
 
 @needs_fork
-def test_origin_detects_objects_inherited_from_the_parent() -> None:
+def test_fork_guard_rejects_in_the_child_an_object_created_before_the_fork() -> None:
     origin = Origin()
     assert not origin.is_parent
     origin.check("the watch")
@@ -56,7 +56,7 @@ def test_origin_detects_objects_inherited_from_the_parent() -> None:
 
 
 @needs_fork
-def test_fork_hooks_run_all_resets_before_any_resume() -> None:
+def test_forked_child_resets_every_registered_object_before_it_resumes_any() -> None:
     happened: list[str] = []
 
     class View:

@@ -85,7 +85,7 @@ async def test_session_stays_connected_although_grpc_proxy_delays_renewals(proxi
         assert states == []
 
 
-async def test_session_grace_applies_only_behind_a_proxy(proxied: Client, kv: Client) -> None:
+async def test_session_tolerates_late_lease_renewals_only_behind_a_grpc_proxy(proxied: Client, kv: Client) -> None:
     for client, grace in ((proxied, 1.0), (kv, 0.0)):
         async with Session(client, ttl=9, tied_to_loop=True) as session:
             hub = session._hub()

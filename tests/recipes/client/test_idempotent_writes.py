@@ -44,7 +44,7 @@ async def test_lost_response_during_an_outage_raises_outcome_unknown_with_an_id(
         assert await commit_once(kv, "m", [Put("m", "")], timeout=SECONDS) == stored.revision
 
 
-async def test_outcome_unknown_error_has_no_id_by_default() -> None:
+async def test_outcome_unknown_error_keeps_code_and_message_and_defaults_to_an_empty_id() -> None:
     error = OutcomeUnknownError(Code.UNAVAILABLE, "lost")
     assert error.id == ""
     assert (error.code, error.message) == (Code.UNAVAILABLE, "lost")
@@ -70,7 +70,7 @@ NO_SPACE = ClientError(Code.RESOURCE_EXHAUSTED, NO_SPACE_TEXT)
 LOST = OutcomeUnknownError(Code.UNAVAILABLE, "lost")
 
 
-async def test_commit_once_treats_a_no_space_error_after_the_commit_as_success(
+async def test_idempotent_txn_succeeds_if_it_committed_despite_a_no_space_error(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(kv, "txn", Refusing(kv, (True, NO_SPACE)))
@@ -85,7 +85,7 @@ async def test_commit_once_treats_a_no_space_error_after_the_commit_as_success(
 
 
 @pytest.mark.parametrize("refusal", [LeaseNotFoundError(), NO_SPACE, UnavailableError("away")])
-async def test_commit_once_keeps_an_unknown_outcome_despite_a_later_rejection(
+async def test_idempotent_txn_raises_outcome_unknown_if_retries_of_a_lost_attempt_are_rejected(
     kv: Client, monkeypatch: pytest.MonkeyPatch, refusal: ClientError
 ) -> None:
     monkeypatch.setattr(kv, "txn", Refusing(kv, (False, LOST), *[(False, refusal)] * 100))

@@ -53,7 +53,7 @@ async def test_lease_deadline_counts_from_the_renewal_request_not_its_response(e
         assert lease.acknowledged_at < released_at - 0.2
 
 
-async def test_sessions_on_a_shared_stream_are_lost_independently(kv: Client) -> None:
+async def test_revoking_one_lease_does_not_end_other_sessions_on_the_same_keepalive_stream(kv: Client) -> None:
     sessions = [await Session(kv, ttl=30).open() for _ in range(20)]
     for session in sessions[::2]:
         await kv.revoke_lease(session)
@@ -67,7 +67,7 @@ async def test_sessions_on_a_shared_stream_are_lost_independently(kv: Client) ->
         await session.close()
 
 
-async def test_keepalive_starts_renewing_after_an_unexpected_stream_error(
+async def test_lease_keepalive_recovers_from_an_unexpected_error_while_opening_its_stream(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     open_stream = Channel.stream

@@ -61,7 +61,7 @@ async def test_uncontended_lock_takes_two_requests_and_reads_no_key(
     assert (costs.requests, costs.keys) == ({"Txn": tasks, "DeleteRange": tasks}, 0)
 
 
-async def test_lock_lease_is_reused_only_for_the_same_ttl(kv: Client) -> None:
+async def test_released_locks_lease_is_reused_only_by_a_lock_with_the_same_ttl(kv: Client) -> None:
     lease = await lease_of_a_lock(kv)
     assert await lease_of_a_lock(kv, TTL + 1) != lease
     assert await lease_of_a_lock(kv, timedelta(seconds=TTL)) == lease
@@ -76,7 +76,7 @@ async def test_lock_release_deletes_keys_attached_to_its_lease(kv: Client, by: s
 
 
 @pytest.mark.parametrize("kind", MAKERS)
-async def test_lock_release_ends_other_holds_on_its_implicit_session(kv: Client, kind: str) -> None:
+async def test_releasing_a_lock_invalidates_other_locks_that_borrowed_its_session(kv: Client, kind: str) -> None:
     async with AsyncExitStack() as later:
         async with Lock(kv, "x", ttl=TTL) as held:
             second = await later.enter_async_context(MAKERS[kind](kv, "y", session=held.session, on_lost="event"))
@@ -84,7 +84,7 @@ async def test_lock_release_ends_other_holds_on_its_implicit_session(kv: Client,
         assert not await kv.txn(when=[second.guard()])
 
 
-async def test_lock_release_ends_a_try_acquire_hold_on_its_implicit_session(kv: Client) -> None:
+async def test_releasing_a_lock_invalidates_a_try_acquired_lock_that_borrowed_its_session(kv: Client) -> None:
     async with Lock(kv, "x", ttl=TTL) as held:
         second = await Lock(kv, "y", session=held.session).try_acquire()
     assert not await kv.txn(when=[second.guard()])
@@ -162,7 +162,7 @@ async def test_closing_the_client_revokes_the_idle_lease(kv: Client, connect: Co
     await revoked(kv, lease)
 
 
-async def test_lease_of_a_paused_session_is_not_reused(kv: Client) -> None:
+async def test_lock_release_revokes_instead_of_reusing_a_lease_whose_renewal_was_paused(kv: Client) -> None:
     async with Lock(kv, "x", ttl=TTL) as held:
         lease = held.session._lease_id
         pause_session(held.session)
@@ -178,7 +178,9 @@ async def test_lock_exit_raises_if_its_key_was_deleted_before_the_watch_began(
             await kv.delete(held.key)
 
 
-async def test_locks_in_a_row_wake_the_lease_loop_once(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_consecutive_lock_releases_schedule_the_idle_lease_cleanup_only_once(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(lease_reuse, "IDLE_SECONDS", 600)
     wake = Mock()
     monkeypatch.setattr(lease_reuse.SpareLeases, "_sweep_later", wake)

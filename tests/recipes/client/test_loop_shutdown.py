@@ -71,7 +71,9 @@ def test_async_generator_closed_at_loop_shutdown_releases_its_lock(endpoint: str
     assert holders == [None]
 
 
-def test_garbage_collecting_a_client_cancels_no_task_of_the_next_client(endpoint: str, namespace: str) -> None:
+def test_garbage_collecting_a_closed_client_does_not_cancel_requests_of_a_new_client(
+    endpoint: str, namespace: str
+) -> None:
     async def use() -> None:
         async with Client(endpoint, namespace=namespace, timeout=60) as kv:
             await asyncio.create_task(kv.put("k", "v"))

@@ -40,7 +40,7 @@ async def test_maintenance_status_and_hash_reflect_writes(kv: Client, endpoint: 
 
 
 @not_through_proxy("answers in place of the members")
-async def test_member_list_matches_status(kv: Client) -> None:
+async def test_member_list_of_a_single_node_has_the_member_id_that_status_reports(kv: Client) -> None:
     status = await kv.maintenance.status()
     (member,) = await kv.cluster.members()
     assert member.id == status.member_id
@@ -94,7 +94,7 @@ async def test_saved_snapshot_is_complete_and_readable(etcd: GenuineEtcd, tmp_pa
             await kv.maintenance.save_snapshot(tmp_path / "absent" / "copy.db")
 
 
-async def test_an_unclosed_client_warns_and_cleans_up(endpoint: str) -> None:
+async def test_garbage_collected_unclosed_client_emits_a_resource_warning_and_ends_its_tasks(endpoint: str) -> None:
     kv = Client(endpoint, timeout=30)
     await kv.get("k")
     watcher = kv.watch("k")

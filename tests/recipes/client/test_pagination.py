@@ -26,7 +26,7 @@ async def filled(kv: Client, monkeypatch: pytest.MonkeyPatch) -> int:
     return result.revision
 
 
-async def test_large_range_is_complete_with_or_without_streaming(
+async def test_large_range_read_returns_every_key_with_or_without_server_streaming(
     kv: Client, endpoint: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     revision = await filled(kv, monkeypatch)

@@ -40,7 +40,7 @@ ROOTED = [(recipe, one) for recipe, rows in RECIPES.items() for one in rows if n
 
 
 @pytest.mark.parametrize("namespace", ["", "eu/shop:"])
-def test_permission_advice_for_a_recipe_key_is_a_grant_recipe_that_covers_it(namespace: str) -> None:
+def test_permission_error_on_a_recipe_key_suggests_a_recipe_grant_that_covers_the_key(namespace: str) -> None:
     for recipe, (access, pattern) in ROOTED:
         key = (namespace + pattern.format("app") + ("some/key" if pattern.endswith(("/", "@")) else "")).encode()
         words = shlex.split(grant_command([Need("read" if access == "read" else "write", key, b"")]))
@@ -50,7 +50,7 @@ def test_permission_advice_for_a_recipe_key_is_a_grant_recipe_that_covers_it(nam
         assert any(one.access == access and (one.key == key or one.key < key < one.range_end) for one in granted), key
 
 
-def test_permission_advice_for_a_range_beyond_one_recipe_grants_the_raw_range() -> None:
+def test_permission_error_on_a_range_wider_than_one_recipe_suggests_granting_that_range() -> None:
     assert grant_command([Need("read", b"queues/", b"queues0")]).endswith("<role> read queues/ --prefix")
     assert grant_command([Need("read", b"queues/a/", b"queues0")]).endswith("<role> read queues/a/ queues0")
 

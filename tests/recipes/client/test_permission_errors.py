@@ -27,7 +27,7 @@ KV = b"/etcdserverpb.KV/"
         (b"\0", b"\0", "may not read all keys: kvctl role grant-permission <role> read '' --prefix"),
     ],
 )
-def test_range_error_names_the_missing_permission(key: bytes, end: bytes, text: str) -> None:
+def test_denied_range_request_error_names_the_missing_permission(key: bytes, end: bytes, text: str) -> None:
     request = pb.RangeRequest(key=key, range_end=end).SerializeToString()
     assert missing_permission(KV + b"Range", request, "ada").endswith(text)
 

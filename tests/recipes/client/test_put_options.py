@@ -134,7 +134,7 @@ async def test_put_if_absent_retry_does_not_claim_the_write_of_a_cancelled_call(
 
 
 @pytest.mark.asyncio
-async def test_put_if_absent_without_ttl_has_an_unknown_outcome_only_for_an_equal_value(
+async def test_put_if_absent_after_a_lost_response_raises_outcome_unknown_only_if_the_value_matches(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lose_response(monkeypatch, b"seen", lambda deliver: deliver())
@@ -145,7 +145,7 @@ async def test_put_if_absent_without_ttl_has_an_unknown_outcome_only_for_an_equa
 
 
 @pytest.mark.asyncio
-async def test_put_with_options_raises_a_definite_error_during_an_outage() -> None:
+async def test_put_with_ttl_to_an_unreachable_server_raises_an_outage_error_not_outcome_unknown() -> None:
     async with Client(f"127.0.0.1:{refusing_port()}", timeout=0.1) as kv:
         puts = [kv.put("k", "v", ttl=HOUR, if_absent=n % 2 == 0) for n in range(6)]
         for error in await asyncio.gather(*puts, return_exceptions=True):

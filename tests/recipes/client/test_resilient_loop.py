@@ -22,18 +22,20 @@ def loop() -> Iterator[ResilientLoop]:
 
 
 @pytest.mark.parametrize("error", [TimeoutError("time limit"), TimeoutError(errno.ETIMEDOUT, "time limit")])
-def test_resilient_loop_wakeup_raises_a_signal_handlers_os_error(loop: ResilientLoop, error: OSError) -> None:
+def test_background_event_loop_wakeup_propagates_an_os_error_from_a_signal_handler(
+    loop: ResilientLoop, error: OSError
+) -> None:
     with patch.object(loop, "_csock", Mock(send=Mock(side_effect=error))), pytest.raises(TimeoutError):
         loop.call_soon_threadsafe(loop.stop)
 
 
-def test_resilient_loop_wakeup_ignores_a_full_socket_buffer(loop: ResilientLoop) -> None:
+def test_background_event_loop_runs_a_callback_although_its_wakeup_socket_is_full(loop: ResilientLoop) -> None:
     with patch.object(loop, "_csock", Mock(send=Mock(side_effect=BlockingIOError))):
         loop.call_soon_threadsafe(loop.stop)
     loop.run_until_stopped()
 
 
-def test_resilient_loop_timers_ignore_a_mocked_monotonic_clock(loop: ResilientLoop) -> None:
+def test_background_event_loop_timers_ignore_a_mocked_monotonic_clock(loop: ResilientLoop) -> None:
     clock = Mock(side_effect=[])
     real = time.monotonic
     thread = threading.get_ident()
@@ -48,7 +50,7 @@ def test_resilient_loop_timers_ignore_a_mocked_monotonic_clock(loop: ResilientLo
     clock.assert_not_called()
 
 
-def test_resilient_loop_resumes_after_a_callback_raises_system_exit(
+def test_background_event_loop_resumes_after_a_callback_raises_system_exit(
     loop: ResilientLoop, caplog: pytest.LogCaptureFixture
 ) -> None:
     later = Mock(side_effect=loop.stop)

@@ -89,7 +89,7 @@ async def test_retry_resets_its_backoff_and_warning_after_a_success(failures, ca
 
 @pytest.mark.parametrize("limit", ["stop", "seconds"])
 @pytest.mark.asyncio
-async def test_retry_cuts_a_backoff_short_at_its_stop_event_or_time_limit(monkeypatch, limit):
+async def test_retry_backoff_ends_early_when_stopped_or_at_the_time_limit(monkeypatch, limit):
     monkeypatch.setattr(policy, "backoff_seconds", lambda _, most: 1e6)
     stop = asyncio.Event()
     asyncio.get_running_loop().call_soon(stop.set)
@@ -114,7 +114,9 @@ def test_conflict_backoff_has_full_jitter_up_to_its_cap(doublings: int, ceiling:
 
 
 @pytest.mark.asyncio
-async def test_stream_backoff_counts_failures_until_reset(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stream_reconnect_backoff_grows_with_each_failure_and_restarts_after_reset(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     rng = random.Random()
     delay = Mock(return_value=0.0)
     monkeypatch.setattr(policy, "backoff_seconds", delay)

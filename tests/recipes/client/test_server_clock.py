@@ -126,12 +126,14 @@ async def test_server_clock_uses_the_median_of_the_members_times(
         assert await error_of(kv) < 0.3
 
 
-async def test_local_clock_breaks_a_tie_between_two_members(members: list[Member]) -> None:
+async def test_server_time_estimate_picks_the_member_nearer_the_local_clock_when_two_disagree(
+    members: list[Member],
+) -> None:
     async with await client_of(members, 0, 24 * HOUR) as kv:
         assert await error_of(kv) < 0.05
 
 
-async def test_concurrent_callers_share_one_time_sample(members: list[Member]) -> None:
+async def test_concurrent_server_time_lookups_share_one_request(members: list[Member]) -> None:
     async with await client_of(members, 0) as kv:
         await asyncio.gather(*(servers_now(kv.namespaced(str(number))) for number in range(100)))
         assert members[0].asked == 1

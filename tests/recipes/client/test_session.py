@@ -84,7 +84,7 @@ async def test_renewal_keeps_the_session_alive_past_its_ttl(kv: Client, connect:
             assert await kv.lease_ttl(each) > 0
 
 
-async def test_blocked_loop_loses_the_session_only_if_tied_to_loop(kv: Client) -> None:
+async def test_blocked_event_loop_expires_only_a_session_that_renews_its_lease_on_that_loop(kv: Client) -> None:
     async with Session(kv, ttl=2) as session, Session(kv, ttl=2, tied_to_loop=True) as tied:
         time.sleep(2.2)  # noqa: ASYNC251 - the application's loop hangs; that is what is tested
         assert tied.lost.is_set()  # on the first step, before any message

@@ -83,7 +83,7 @@ async def test_client_reloads_renewed_tls_files_for_its_next_connection(
     assert caplog.text.count("previous ones stay in use") == 1
 
 
-async def test_an_empty_ca_file_does_not_select_the_systems_cas(tmp_path: Path) -> None:
+async def test_empty_ca_file_is_an_error_instead_of_falling_back_to_system_cas(tmp_path: Path) -> None:
     (tmp_path / "ca.pem").touch()
     flags = Mock(given={"cacert"}, text=lambda name: str(tmp_path / "ca.pem") if name == "cacert" else "")
     with pytest.raises(CommandError, match="failed to find any PEM data"):

@@ -189,7 +189,9 @@ async def test_many_watches_share_one_stream(kv: Client) -> None:
         each.close()
 
 
-async def test_watches_resume_a_few_at_a_time(kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_limits_how_many_watches_it_recreates_concurrently_after_a_reconnect(
+    kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
     writer, hub = await connect(), kv._core.watches
     watchers = [kv.watch(f"k{number}") for number in range(20)]
     for each in watchers:
@@ -260,7 +262,7 @@ async def test_closing_the_client_ends_its_watches(connect: Connect) -> None:
         await events.next(SECONDS)
 
 
-async def test_concurrent_readers_of_one_watcher_raise(kv: Client) -> None:
+async def test_second_concurrent_reader_of_a_watcher_raises_runtime_error(kv: Client) -> None:
     async with kv.watch("k") as events:
         reader = asyncio.ensure_future(events.next())
         await asyncio.sleep(0)

@@ -26,20 +26,22 @@ class Settings(BaseModel):
 
 @pytest.mark.parametrize("format", ["json", "yaml", "toml", None])
 @pytest.mark.parametrize("option", [{"validation_alias": "SIZE"}, {"serialization_alias": "SIZE"}, {"exclude": True}])
-def test_binding_write_rejects_a_field_that_would_not_be_read_back(format: Any, option: dict[str, Any]) -> None:
+def test_config_serialization_rejects_a_model_field_that_would_not_round_trip(
+    format: Any, option: dict[str, Any]
+) -> None:
     pool = create_model("Pool", size=(int, Field(default=4, **option)))
     model = create_model("App", pool=(pool, pool()))
     with pytest.raises(ConfigInvalidError, match=r"pool\.size would not be read back"):
         Binding("app", model, format).write(model(pool={"size": 50, "SIZE": 50}))
 
 
-def test_binding_write_rejects_none_in_toml() -> None:
+def test_config_serialization_to_toml_rejects_a_none_value() -> None:
     with pytest.raises(ConfigInvalidError, match="cannot represent None"):
         Binding("app", Settings, "toml").write(Settings(size=None))
 
 
 @pytest.mark.parametrize("value", [{"size": 8}, Settings().model_copy(update={"size": "8"})])
-def test_binding_write_accepts_a_value_that_is_only_coerced(value: Any) -> None:
+def test_config_serialization_accepts_a_value_that_round_trips_after_type_coercion(value: Any) -> None:
     binding = Binding("app", Settings, "json")
     assert binding.read({b"": binding.write(value).encode()}) == Settings(size=8)
 
@@ -69,7 +71,7 @@ def test_binding_write_accepts_a_value_that_is_only_coerced(value: Any) -> None:
         (int, "0644", 0o644),
     ],
 )
-def test_binding_parses_an_unquoted_yaml_scalar_by_the_models_field_type(
+def test_config_parser_reads_an_unquoted_yaml_scalar_as_the_models_field_type(
     kind: Any, written: str, meant: object
 ) -> None:
     binding = Binding("app", create_model("App", at=(kind, ...)), "yaml")
@@ -87,7 +89,9 @@ def test_binding_parses_an_unquoted_yaml_scalar_by_the_models_field_type(
         (int, "no", "at: no is 0 in YAML 1.1"),
     ],
 )
-def test_ambiguous_yaml_number_is_rejected_by_schema_and_binding(kind: Any, written: str, said: str) -> None:
+def test_ambiguous_yaml_number_is_rejected_by_config_schema_check_and_config_loader(
+    kind: Any, written: str, said: str
+) -> None:
     binding = Binding("app", create_model("App", at=(kind, ...)), "yaml")
     assert said in problems(read_document(f"at: {written}", "yaml"), binding.schema(), is_yaml=True)[0]
     assert said in binding.load({b"": f"at: {written}".encode()}, 1).new_errors(None)[0]
@@ -101,7 +105,7 @@ class Daemon(BaseModel):
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("default", [None, Daemon()])
-async def test_hot_config_uses_and_reports_an_already_stored_yaml_leading_zero(
+async def test_hot_config_accepts_but_warns_about_an_ambiguous_yaml_octal_stored_before_it_started(
     kv: Client, default: Daemon | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     def program() -> HotConfig[Daemon]:
@@ -122,7 +126,7 @@ async def test_hot_config_uses_and_reports_an_already_stored_yaml_leading_zero(
 
 
 @pytest.mark.asyncio
-async def test_new_yaml_leading_zero_is_rejected_by_running_and_starting_hot_configs(kv: Client) -> None:
+async def test_hot_config_rejects_an_update_that_introduces_an_ambiguous_yaml_octal(kv: Client) -> None:
     await kv.put("app.yaml", "retries: 3")
     async with HotConfig(kv, "app.yaml", model=Daemon) as running:
         await running.store.publish("retries: 010")
@@ -145,12 +149,12 @@ async def test_hot_config_logs_an_ambiguous_yaml_scalar_in_an_untyped_field(
 
 
 @pytest.mark.parametrize(("format", "line"), [("yaml", "size: 1"), ("toml", "size = 1")])
-def test_config_error_names_a_markdown_fence_in_every_format(format: Any, line: str) -> None:
+def test_config_wrapped_in_a_markdown_code_fence_is_rejected_with_an_error_that_says_so(format: Any, line: str) -> None:
     with pytest.raises(ConfigInvalidError, match="is a Markdown fence"):
         Binding("app", Settings, format).read({b"": f"```{format}\n{line}\n```\n".encode()})
 
 
-def test_single_digit_hour_is_rejected_by_schema_and_binding() -> None:
+def test_yaml_time_with_a_single_digit_hour_is_rejected_by_config_schema_check_and_parser() -> None:
     binding = Binding("app", create_model("App", at=(time, ...)), "yaml")
     assert "09:30" in problems(read_document("at: 9:30", "yaml"), binding.schema(), is_yaml=True)[0]
     with pytest.raises(ConfigInvalidError, match="at: "):
@@ -168,7 +172,7 @@ def test_single_digit_hour_is_rejected_by_schema_and_binding() -> None:
         ('{"text": ",} // ```" "size": 1}', "line 1 column"),
     ],
 )
-def test_almost_valid_json_error_names_the_cause(document: str, said: str) -> None:
+def test_config_error_for_almost_valid_json_names_the_syntax_mistake(document: str, said: str) -> None:
     with pytest.raises(ValueError, match=said):
         read_document(document, "json")
     with pytest.raises(ConfigInvalidError, match=said):
@@ -185,7 +189,7 @@ async def in_force(config: HotConfig[Settings], size: int) -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("tree", [False, True])
-async def test_hot_config_on_deleted_selects_the_default_or_the_last_config(
+async def test_hot_config_reverts_to_its_default_on_key_deletion_unless_told_to_keep_its_value(
     kv: Client, tree: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with config_of(kv, tree=tree) as plain, config_of(kv, tree=tree, on_deleted="keep") as keeping:
@@ -205,7 +209,9 @@ async def test_hot_config_on_deleted_selects_the_default_or_the_last_config(
 
 
 @pytest.mark.asyncio
-async def test_hot_config_cache_keeps_a_deleted_config_that_has_no_history(kv: Client, tmp_path: Path) -> None:
+async def test_hot_config_restores_a_deleted_config_from_its_cache_file_across_restarts(
+    kv: Client, tmp_path: Path
+) -> None:
     await kv.put("app", '{"size": 8}')
     for _ in range(3):
         async with config_of(kv, on_deleted="keep", cache=tmp_path / "cache") as config:

@@ -106,7 +106,7 @@ async def test_config_validator_exception_rejects_only_that_update(kv: Client) -
         await config.wait_for(lambda settings: settings.size == 2, timeout=SECONDS)
 
 
-async def test_deletion_keeps_the_last_valid_config_or_restores_the_default(kv: Client) -> None:
+async def test_deleted_config_reverts_to_the_default_or_without_one_keeps_the_last_valid_value(kv: Client) -> None:
     await kv.put("config/app", '{"pool_size": 8}')
     async with (
         HotConfig(kv, "config/app", model=Settings) as strict,
@@ -119,7 +119,7 @@ async def test_deletion_keeps_the_last_valid_config_or_restores_the_default(kv: 
         await lenient.wait_for(lambda settings: settings.name == "default", timeout=SECONDS)
 
 
-async def test_open_without_a_valid_config_raises_unless_there_is_a_default(kv: Client) -> None:
+async def test_hot_config_open_raises_without_a_valid_config_unless_it_has_a_default(kv: Client) -> None:
     with pytest.raises(ConfigInvalidError, match="no configuration at config/app: store one, or pass default="):
         await HotConfig(kv, "config/app", model=Settings).open()
     await kv.put("config/app", '{"pool_size": -1}')
@@ -180,7 +180,7 @@ async def test_hot_config_reads_a_tree_of_keys_at_one_revision(kv: Client) -> No
         assert "both a value and a group" in (await config.wait_refused(timeout=SECONDS)).reason
 
 
-async def test_config_callbacks_run_in_order_may_call_the_client_and_may_fail(
+async def test_config_change_callbacks_run_in_order_even_if_one_raises(
     kv: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     await kv.put("c", '{"pool_size": 1}')

@@ -110,7 +110,7 @@ async def test_config_publish_error_names_curly_quotes(kvctl: Kvctl) -> None:
     assert "line 2 has a curly quotation mark" in told
 
 
-async def test_kvctl_env_exports_yaml_scalars_as_written(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_prints_a_yaml_config_as_shell_exports_with_scalars_as_written(kv: Client, kvctl: Kvctl) -> None:
     await kv.put("c.yaml", "a: no\nb: 1.10\nc: {d: 010, e: [1, 0.50]}\nf: True\ng: 2026-03-01T10:00:00Z\nh: null\n")
     assert (await kvctl("env", "c.yaml")).replace("export ", "").splitlines() == [
         "a=no",

@@ -39,12 +39,12 @@ def users(flag: Flag, count: int = 300) -> set[int]:
     return set(filter(flag.enabled_for, range(count)))
 
 
-def test_flag_bucketing_selects_a_pinned_set_of_users() -> None:
+def test_feature_flag_percentage_rollout_always_selects_the_same_users() -> None:
     assert users(Flag(True, 10, salt="a"), 60) == {7, 14, 17, 18, 34, 36}
     assert [Flag(True, percent, salt="a").enabled_for("zoë") for percent in (55.3, 55.31)] == [False, True]
 
 
-def test_flags_with_different_salts_select_users_independently() -> None:
+def test_feature_flags_with_different_salts_select_users_independently() -> None:
     settings = Binding("c", Model, "json").read({b"": b"{}"})
     a, b = users(settings.a, 100_000), users(settings.b, 100_000)
     assert len(a) == 10_079
@@ -58,7 +58,7 @@ def test_raising_a_flag_percentage_only_adds_users() -> None:
     assert selected[0] < selected[1] < selected[2] < selected[3] < selected[4] == set(range(300))
 
 
-def test_flag_off_overrides_its_lists_and_deny_overrides_allow() -> None:
+def test_disabled_feature_flag_ignores_its_allow_list_and_deny_list_overrides_allow_list() -> None:
     flag = Flag(True, 0, allow=[1, "2", UUID(int=3)], deny=["2"])
     assert [flag.enabled_for(one) for one in ("1", 2, UUID(int=3), 4, None)] == [True, False, True, False, False]
     assert not Flag(False, 100, allow=[1]).enabled_for(1)
@@ -69,7 +69,7 @@ def test_flag_off_overrides_its_lists_and_deny_overrides_allow() -> None:
 
 @pytest.mark.parametrize("model", [Model, Data])
 @pytest.mark.parametrize("format", ["json", "yaml", "toml", None])
-def test_flag_salt_defaults_to_its_config_path_however_it_is_loaded(
+def test_feature_flag_hash_salt_defaults_to_the_flags_path_in_the_config(
     model: type[Model], format: DocumentFormat | None
 ) -> None:
     binding = Binding("c", model, format)
@@ -83,7 +83,7 @@ def test_flag_salt_defaults_to_its_config_path_however_it_is_loaded(
             assert users(flag) == users(Flag(True, 10, salt=path))
 
 
-def test_flag_salt_defaults_to_the_field_name_outside_a_config() -> None:
+def test_feature_flag_hash_salt_defaults_to_the_field_name_outside_a_config() -> None:
     class Own(pydantic.BaseModel):
         a: Flag = Flag(True, 10)
         b: Flag
@@ -96,6 +96,6 @@ def test_flag_salt_defaults_to_the_field_name_outside_a_config() -> None:
 
 
 @pytest.mark.parametrize("fields", ['{"percent": 101}', '{"percent": NaN}', '{"allow": "ada"}', "true"])
-def test_an_invalid_flag_is_rejected_with_its_path(fields: str) -> None:
+def test_invalid_feature_flag_in_a_config_is_rejected_with_its_field_path(fields: str) -> None:
     with pytest.raises(ConfigInvalidError, match=r"group\.a"):
         Binding("c", Model, "json").read({b"": f'{{"group": {{"a": {fields}}}}}'.encode()})

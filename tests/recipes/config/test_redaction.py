@@ -96,7 +96,7 @@ def test_redactor_hides_a_yaml_secret(document):
     assert SECRET not in redactor_of().render(document.replace("%s", SECRET), "yaml")
 
 
-def test_redactor_hides_a_short_secret_at_its_anchor_but_not_an_equal_value():
+def test_redactor_hides_the_yaml_anchor_of_a_secret_but_not_an_unrelated_equal_value():
     shown = redactor_of().render("url: &p '8'\ndb: {password: *p}\npassword_length: 8", "yaml")
     assert read_document(shown, "yaml") == {"url": "<secret>", "db": {"password": "<secret>"}, "password_length": 8}
 
@@ -126,7 +126,7 @@ def test_redactor_hides_a_dict_of_secrets_in_a_recursive_model():
     assert SECRET not in redactor_of(Node).render(document, "json")
 
 
-def test_redactor_marks_a_changed_secret():
+def test_redactor_shows_that_a_secret_changed_without_revealing_it():
     shown = redactor_of().render('{"keys": ["a", "c"]}', "json", before='{"keys": ["a", "b"]}')
     assert json.loads(shown) == {"keys": ["<secret>", "<secret, changed>"]}
 
@@ -156,7 +156,7 @@ def test_warnings_about_a_valid_document_do_not_quote_secrets():
 STORED = json.dumps({"db": {"password": "p"}, "replicas": [{"host": host, "password": host * 2} for host in "ab"]})
 
 
-def test_redactor_restore_keeps_secrets_with_their_list_items():
+def test_unredacting_an_edited_config_restores_each_secret_to_its_own_list_item():
     edited = json.loads(redactor_of().render(STORED, "json"))
     edited["db"]["host"] = "new"
     del edited["replicas"][0]
@@ -165,6 +165,6 @@ def test_redactor_restore_keeps_secrets_with_their_list_items():
 
 
 @pytest.mark.parametrize("edited", [{"hmac": "<secret>"}, {"replicas": [{"host": "c", "password": "<secret>"}]}])
-def test_redactor_restore_rejects_an_ambiguous_placeholder(edited):
+def test_unredacting_an_edited_config_rejects_a_placeholder_that_matches_no_single_secret(edited):
     with pytest.raises(ValueError, match="unclear which secret"):
         redactor_of().restore(json.dumps(edited), STORED, "json")

@@ -82,7 +82,7 @@ SCHEMA = ADAPTER.json_schema()
     ],
     ids=json.dumps,
 )
-def test_schema_rejects_exactly_what_the_model_rejects(document: Json) -> None:
+def test_config_schema_check_rejects_exactly_the_documents_that_pydantic_rejects(document: Json) -> None:
     try:
         ADAPTER.validate_json(json.dumps(document))
     except pydantic.ValidationError:
@@ -124,11 +124,11 @@ def test_config_schema_check_validates_recursive_models() -> None:
 
 
 @pytest.mark.parametrize("path", ["pool", "db", "db.host", "db.url", "others.any.size", "price.real"])
-def test_check_field_accepts_valid_paths(path: str) -> None:
+def test_config_field_path_check_accepts_paths_that_exist_in_the_model(path: str) -> None:
     check_field(Settings, path)
 
 
-def test_check_field_rejects_an_unknown_path_with_a_suggestion() -> None:
+def test_config_field_path_check_rejects_a_misspelled_path_with_a_suggestion() -> None:
     with pytest.raises(ValueError, match=r"'db.hots': Database has no field 'hots': did you mean 'host'\?"):
         check_field(Settings, "db.hots")
     check_field(dict[str, int], "anything")

@@ -44,7 +44,7 @@ async def test_hot_config_starts_with_the_newest_valid_version_in_the_history(kv
 
 @pytest.mark.parametrize("tree", [False, True])
 @pytest.mark.parametrize("compacted", [False, True])
-async def test_new_hot_config_loads_the_same_valid_version_as_running_ones_after_bad_puts(
+async def test_hot_config_started_after_invalid_writes_loads_the_same_version_as_running_ones(
     kv: Client, tree: bool, compacted: bool
 ) -> None:
     async def put(size: int) -> int:
@@ -141,7 +141,7 @@ async def test_hot_config_on_change_rejects_an_unknown_field(kv: Client) -> None
         config.on_change("pool_sise")
 
 
-async def test_hot_config_keeps_its_value_when_it_cannot_write_schema_and_reports(endpoint: str, kv: Client) -> None:
+async def test_hot_config_keeps_its_value_after_its_client_is_closed(endpoint: str, kv: Client) -> None:
     """The schema and refusals are told on the side; here the side is a client that is closed."""
     await kv.put("c", '{"pool_size": 2}')
     client = Client(endpoint, namespace=kv.namespace)

@@ -85,7 +85,9 @@ async def test_concurrent_config_publishes_with_expect_version_have_one_winner(k
         await bob.publish("{}", expect_version=0)
 
 
-async def test_txn_with_a_lost_response_commits_once(endpoint: str, namespace: str, connect: Connect) -> None:
+async def test_idempotent_txn_with_a_lost_response_commits_exactly_once(
+    endpoint: str, namespace: str, connect: Connect
+) -> None:
     other = await connect()
     async with (
         FaultProxy(endpoint) as proxy,

@@ -77,7 +77,9 @@ def as_typed(value: object) -> str:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("key", ["c.json", "c.yaml", "c.toml", "tree"])
-async def test_every_config_editor_stores_values_with_their_intended_type(kv: Client, kvctl: Kvctl, key: str) -> None:
+async def test_config_values_keep_their_types_whether_set_by_cli_document_or_api(
+    kv: Client, kvctl: Kvctl, key: str
+) -> None:
     rng = Random(key)
     is_tree = key == "tree"
     store = ConfigStore(kv, key, tree=is_tree)
@@ -123,14 +125,14 @@ async def test_config_get_and_set_handle_keys_that_contain_dots(kv: Client, kvct
         assert config.current.limits == {"api.example.com": 6, "new.example.com": 1}
 
 
-def test_a_stored_nested_field_takes_precedence_over_a_key_with_dots() -> None:
+def test_dotted_config_path_resolves_to_a_nested_field_before_a_key_that_contains_dots() -> None:
     plain = {"a": {"b": 1}, "a.b": 2, "x.y": {"z": 3}}
     assert path_of("a.b", plain, {}) == ("a", "b")
     assert path_of("x.y.new", plain, {}) == ("x.y", "new")
 
 
 @pytest.mark.parametrize("fields", [{"timeout": "30"}, {"day": "31.1.2030"}, {"user": "7"}, {"address": "::1"}])
-def test_shared_schema_rejects_a_malformed_string_without_the_model(fields: dict[str, str]) -> None:
+def test_stored_config_schema_rejects_a_malformed_string_without_needing_the_model(fields: dict[str, str]) -> None:
     (problem,) = problems(fields, Binding("c", Settings, "json").shared_schema())
     assert problem.startswith(f"{next(iter(fields))}: should be a")
 
@@ -153,7 +155,9 @@ def test_shared_schema_rejects_a_malformed_string_without_the_model(fields: dict
         (pydantic.IPvAnyAddress, "localhost", "::1"),
     ],
 )
-def test_shared_schema_rejects_malformed_numbers_urls_dates_and_addresses(kind: Any, wrong: Any, right: Any) -> None:
+def test_stored_config_schema_rejects_malformed_numbers_urls_dates_and_addresses(
+    kind: Any, wrong: Any, right: Any
+) -> None:
     model = pydantic.create_model("Model", field=(kind, ...))
     schema = Binding("c", model, "json").shared_schema()
     (problem,) = problems({"field": wrong}, schema)
@@ -162,7 +166,7 @@ def test_shared_schema_rejects_malformed_numbers_urls_dates_and_addresses(kind: 
     model.model_validate({"field": right})
 
 
-def test_shared_schema_skips_string_checks_for_a_model_with_its_own_parser() -> None:
+def test_stored_config_schema_skips_format_checks_for_a_field_with_a_custom_parser() -> None:
     class Own(pydantic.BaseModel):
         timeout: Annotated[timedelta, pydantic.BeforeValidator(lambda text: 60 * int(text.removesuffix("m")))]
 
@@ -175,14 +179,14 @@ class Flags(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("user", ["+4915550100", "0123", "0x1f", "1_000", "no", "1.10", "22:30", "2030-01-31", "7"])
-def test_unquoted_flag_ids_in_yaml_keep_their_spelling(user: str) -> None:
+def test_unquoted_user_ids_in_a_yaml_feature_flag_keep_their_spelling(user: str) -> None:
     flag = f"{{enabled: true, deny: [{user}]}}"
     assert yaml.safe_load(flag)["deny"] != [user]
     flags = Binding("c", Flags, "yaml").read(raw_of(f"beta: {flag}\nnamed: {{x: {flag}}}", "yaml"))
     assert flags.beta.deny == flags.named["x"].deny == (user,)
 
 
-def test_parse_value_keeps_trailing_zeros_in_a_list_of_strings() -> None:
+def test_config_value_parser_keeps_trailing_zeros_when_the_field_is_a_list_of_strings() -> None:
     rules = rules_at(Binding("c", Flags, "yaml").shared_schema(), ("beta", "allow"))
     assert parse_value("[1.10]", rules, None) == ["1.10"]
     assert parse_value("[1.10]", [{"type": "array", "items": {"type": "number"}}], None) == [1.1]

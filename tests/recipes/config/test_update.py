@@ -74,7 +74,7 @@ async def test_config_update_leaves_other_fields_as_written(kv: Client, key: str
     assert await config.update(size=3) == version
 
 
-def test_config_update_merges_a_dict_into_a_model_and_replaces_other_fields() -> None:
+def test_config_update_merges_into_a_nested_model_but_replaces_a_plain_dict_field() -> None:
     before: Any = {"db": {"host": "a", "newer": 1}, "weights": {"a": 1}, "beta": {"allow": ["qa"], "newer": 2}}
     after: Any = Binding("c", Settings, "json").edit(
         before,
@@ -86,7 +86,7 @@ def test_config_update_merges_a_dict_into_a_model_and_replaces_other_fields() ->
     assert (after["beta"]["allow"], after["beta"]["newer"]) == ([], 2)
 
 
-def test_config_edit_keeps_unstored_defaults_without_storing_environment_values(
+def test_config_field_edit_stores_needed_defaults_but_no_environment_variable_values(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("PW", "s3cret")
@@ -139,7 +139,7 @@ async def test_config_update_also_changes_the_canary_which_can_still_be_promoted
 
 
 @pytest.mark.asyncio
-async def test_instances_targeted_by_a_canary_rollout_report_that_it_reached_them(
+async def test_canary_config_rollout_lists_only_the_instances_whose_labels_match_as_reached(
     kv: Client, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.config.hot_config.REACH_SECONDS", 0)

@@ -57,7 +57,7 @@ async def test_config_publish_from_an_older_model_keeps_the_fields_of_a_newer_on
             assert newer.current == Newer(limit=8, rate=2, db=WeightedServer(weight=3))
 
 
-def test_config_publish_keeps_unknown_fields_of_list_items_or_is_rejected() -> None:
+def test_config_publish_keeps_unknown_fields_of_list_items_and_fails_if_it_would_drop_one() -> None:
     class Pool(BaseModel):
         servers: list[Server]
 
@@ -73,13 +73,15 @@ def test_config_publish_keeps_unknown_fields_of_list_items_or_is_rejected() -> N
         published("a", "c")
 
 
-def test_binding_write_keeps_unknown_yaml_fields_as_written() -> None:
+def test_config_serialization_keeps_unknown_yaml_fields_as_written() -> None:
     stored = {b"": b"version: 1.10\ncountry: no\nzip: 01234\nquoted: '010'\n"}
     assert Binding("app", Server, "yaml").write(Server(), stored) == f"host: a\n{stored[b''].decode()}"
 
 
 @pytest.mark.asyncio
-async def test_strict_model_publish_drops_typos_but_no_field_of_another_version(kv: Client) -> None:
+async def test_strict_config_publish_drops_misspelled_fields_but_refuses_to_drop_a_newer_models_field(
+    kv: Client,
+) -> None:
     class Strict(Older, extra="forbid"):
         pass
 
@@ -115,7 +117,7 @@ async def test_stored_config_schema_merges_the_fields_of_every_model_version(kv:
 
 
 @pytest.mark.asyncio
-async def test_stored_schema_stops_requiring_a_retired_field_absent_from_the_document(kv: Client) -> None:
+async def test_stored_config_schema_stops_requiring_a_field_that_the_current_model_removed(kv: Client) -> None:
     class Retiring(Older):
         token: str
 
@@ -169,7 +171,7 @@ async def test_config_values_from_the_environment_are_neither_stored_nor_require
 
 
 @pytest.mark.usefixtures("_environment")
-def test_binding_write_keeps_a_value_that_differs_from_the_environment() -> None:
+def test_config_serialization_stores_an_explicit_value_that_overrides_an_environment_variable() -> None:
     binding = Binding("app", FromEnvironment, "json")
     document = binding.write(FromEnvironment(token="shared"))
     assert json.loads(document) == {"token": "shared"}
@@ -177,7 +179,7 @@ def test_binding_write_keeps_a_value_that_differs_from_the_environment() -> None
 
 
 @pytest.mark.usefixtures("_environment")
-def test_binding_write_stores_constant_defaults_but_not_environment_defaults() -> None:
+def test_config_serialization_stores_constant_defaults_but_not_environment_variable_defaults() -> None:
     class Plain(BaseModel):
         pool: int = 4
         tags: list[str] = Field(default_factory=list)

@@ -129,7 +129,7 @@ def everything(node: EmbeddedNode, namespace: str) -> Iterator[Client]:
             yield kv
 
 
-def test_console_never_renders_names_or_values_as_markup_or_widens_a_page(
+def test_console_pages_escape_hostile_html_and_do_not_overflow_the_viewport(
     browser: Browser, console: Console, node: EmbeddedNode, everything: Client, namespace: str
 ) -> None:
     url = console(node.endpoint)
@@ -179,7 +179,7 @@ def test_console_never_renders_names_or_values_as_markup_or_widens_a_page(
     assert browser.complaints() == []
 
 
-def test_console_overview_leads_to_a_failing_job_and_cancels_it(
+def test_console_user_can_navigate_from_the_overview_to_a_failing_job_and_cancel_it(
     browser: Browser, url: str, endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
@@ -242,7 +242,7 @@ def test_console_recipe_pages_update_live_in_a_browser(
     assert browser.complaints() == []
 
 
-def test_console_overview_links_to_workers_and_to_draining_an_instance(
+def test_console_user_can_navigate_from_the_overview_to_view_workers_and_drain_an_instance(
     browser: Browser, url: str, endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")

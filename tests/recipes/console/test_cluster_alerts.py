@@ -27,7 +27,7 @@ def reading(number: int, leader: int | None, *, is_spare: bool = False) -> Membe
         (None, 0, {}, ["The cluster has no leader", "m1 is not responding"]),
     ],
 )
-def test_unhealthy_spare_raises_an_alert(
+def test_console_alerts_when_a_standby_cluster_member_is_unhealthy(
     voter: int | None, spare: int | None, silent: dict[int, float], said: list[str]
 ) -> None:
     readings = [reading(1, voter), reading(2, spare, is_spare=True)]

@@ -50,7 +50,7 @@ def is_there(address: str) -> bool:
     return True
 
 
-def test_console_flag_serves_a_console_that_exits_with_its_node() -> None:
+def test_server_started_with_the_console_option_serves_a_web_console_that_exits_with_it() -> None:
     with NodeProcess(args=["--console", "--console-listen=127.0.0.1:0"]) as node:
         address = address_of(node)
         assert get(address, "/keys")[0] == 200
@@ -79,7 +79,7 @@ def test_console_of_a_tls_node_requires_sign_in_once_auth_is_enabled(tmp_path: P
         assert "Sign in" in page
 
 
-def test_missing_client_certificate_error_names_the_flag(tmp_path: Path) -> None:
+def test_console_without_a_client_certificate_logs_which_server_option_provides_one(tmp_path: Path) -> None:
     ca, clients = TestAuthority(tmp_path), TestAuthority(tmp_path, "clients")
     flags = [*ca.server().flags(), f"--trusted-ca-file={clients.file}"]
     node = NodeProcess(args=[*flags, "--console", "--console-listen=127.0.0.1:0"])

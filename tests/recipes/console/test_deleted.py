@@ -22,7 +22,9 @@ def _short_search(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deleted, "SEARCHED_REVISIONS_MAX", 300)
 
 
-async def test_undelete_restores_only_the_previewed_keys(ann: FormClient, kv: Client, namespace: str) -> None:
+async def test_console_undelete_restores_only_previewed_keys_and_skips_those_changed_since(
+    ann: FormClient, kv: Client, namespace: str
+) -> None:
     for key in (*HOSTILE, b"theirs", b"kept"):
         await kv.put(key, key)
     await kv.delete("", prefix=True)

@@ -88,7 +88,7 @@ async def test_abandoned_consumer_group_warning_suggests_a_command_that_clears_i
     await overview(ann, "has no member", has=False, path=path)
 
 
-def test_memberless_group_with_a_small_lag_is_reported_only_after_a_day() -> None:
+def test_consumer_group_with_no_members_and_a_small_lag_triggers_a_warning_only_after_a_day() -> None:
     cases = [(Lag(1, 7), 3600), (Lag(1, 7), 90_000), (Lag(), 90_000)]
     assert [len(list(growth.of_memberless_group("", "t", "g", *case))) for case in cases] == [0, 1, 0]
 
@@ -104,7 +104,7 @@ def test_memberless_group_with_a_small_lag_is_reported_only_after_a_day() -> Non
         (5000, 80, None, 500),
     ],
 )
-def test_overdue_revision_depends_on_revision_count_usage_and_space_policy(
+def test_compaction_is_reported_overdue_by_revision_count_and_quota_usage_unless_automatic(
     revision: int, used: int, report: SpaceReport | None, expected: int
 ) -> None:
     assert overdue_revision(revision, used, 100, report, raft_index=2 * revision) == expected
@@ -125,7 +125,7 @@ RESTORED = 10**13
         (5000, 80, None, RESTORED + 2000),
     ],
 )
-def test_overdue_revision_ignores_revisions_skipped_by_a_restore(
+def test_overdue_compaction_check_ignores_the_revision_jump_of_a_snapshot_restore(
     written: int, used: int, report: SpaceReport | None, expected: int
 ) -> None:
     assert overdue_revision(RESTORED + written, used, 100, report, raft_index=written + written // 5) == expected
@@ -178,7 +178,7 @@ async def test_console_warns_of_a_never_compacted_cluster_and_then_of_a_full_one
 
 @pytest.mark.asyncio
 @pytest.mark.processes
-async def test_console_reports_space_pressure_and_a_self_clearing_alarm_on_kvserver() -> None:
+async def test_console_warns_of_low_space_then_of_a_full_store_and_clears_once_space_is_freed() -> None:
     server = server_of("--space-policy=auto")
     async with looking_at(server) as (kv, ann):
         for _ in range(2 * MANY):

@@ -31,7 +31,9 @@ def top(namespace: str) -> str:
     return namespace
 
 
-async def test_overview_shows_cluster_health(ann: FormClient, top: str) -> None:
+async def test_console_overview_shows_a_healthy_cluster_with_its_member_count_and_leader(
+    ann: FormClient, top: str
+) -> None:
     assert "All is well" in await ann.get(f"/?in={top}")
     assert "1 member," in ann.text
     assert "leader" in ann.text
@@ -156,7 +158,7 @@ async def test_console_creates_and_deletes_a_key(kv: Client, ann: FormClient, to
     assert await kv.get("new") is None
 
 
-async def test_key_version_history_pages_back_to_the_compact_revision(kv: Client) -> None:
+async def test_key_version_history_is_paginated_newest_first_and_stops_at_the_compacted_revision(kv: Client) -> None:
     revisions = []
     for value in ("a", "b", None, "c", "d", None):
         revisions.append((await (kv.delete("k") if value is None else kv.put("k", value))).revision)

@@ -46,7 +46,9 @@ async def test_change_during_page_rendering_triggers_a_live_update(kv: Client, e
         await visitors.close()
 
 
-async def test_live_pages_report_an_outage_immediately(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_live_updating_console_page_reports_a_cluster_outage_immediately(
+    kv: Client, endpoint: str, namespace: str
+) -> None:
     visitors = SessionStore(Connection((endpoint,), timeout=30), Options(port=0))
     try:
         monitor = visitors.anonymous.monitor

@@ -33,7 +33,9 @@ DAYS_2 = 2 * 86_400
         ([BackupState(True, DAYS_2), BackupState(True, 60)], ""),
     ],
 )
-def test_backup_state_raises_the_matching_alert(states: list[BackupState | None], said: str) -> None:
+def test_console_backup_alert_matches_the_backup_status_that_members_report(
+    states: list[BackupState | None], said: str
+) -> None:
     readings = [
         MemberState(Member(1, "a", (), (), False), None, 0, "", "", metrics=MemberMetrics({}, one)) for one in states
     ]

@@ -17,7 +17,7 @@ from recipes.errors import DeadlineExceededError
 pytestmark = pytest.mark.asyncio
 
 
-async def test_console_monitor_knows_the_leader_without_the_member_list(
+async def test_console_identifies_the_leader_even_if_the_member_list_request_times_out(
     endpoint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def members(self: Cluster, *, timeout: float | None = None) -> None:

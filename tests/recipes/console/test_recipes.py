@@ -274,7 +274,7 @@ async def test_topics_page_shows_the_dead_letters_of_a_consumer_group(kv: Client
     assert re.search(row, await look("/topics", topic="orders"))
 
 
-async def test_console_shows_worker_inboxes_with_their_pool_and_not_as_queues(
+async def test_console_lists_per_worker_queues_under_their_worker_pool_and_not_on_the_queues_page(
     kv: Client, look: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.inventory.queues.PAGE_KEYS", 2)
@@ -291,7 +291,7 @@ async def test_console_shows_worker_inboxes_with_their_pool_and_not_as_queues(
 
 
 @pytest.mark.parametrize("first_is", ["published", "put"])
-async def test_config_page_shows_a_rejected_version_and_the_one_that_processes_kept(
+async def test_console_config_page_shows_a_rejected_version_beside_the_version_still_in_use(
     kv: Client, look: Open, monkeypatch: pytest.MonkeyPatch, first_is: str
 ) -> None:
     store = ConfigStore(kv, "config/app", secrets=[("pin",)])

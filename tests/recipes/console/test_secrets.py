@@ -164,7 +164,9 @@ async def test_config_secret_appears_in_no_kvctl_output_console_page_or_log(
     assert PASSWORD not in caplog.text
 
 
-async def test_config_field_is_hidden_if_only_one_old_version_marks_it_secret(kv: Client, operator: Operator) -> None:
+async def test_config_field_stays_redacted_if_any_earlier_version_marked_it_secret(
+    kv: Client, operator: Operator
+) -> None:
     await ConfigStore(kv, "app", secrets=[("pin",)]).publish({"pin": "old"})
     for number in range(12):  # more than a page of the history
         await ConfigStore(kv, "app", secrets=[]).publish({"pin": f"{PASSWORD}-{number}"})

@@ -22,7 +22,7 @@ def expected(keys: list[bytes], below: bytes) -> list[Entry]:
     return [Entry(below + name, name, count) for name, count in found.items()]
 
 
-async def test_key_tree_levels_match_a_plain_listing_of_all_keys(kv: Client) -> None:
+async def test_console_key_tree_lists_the_same_entries_as_a_full_key_listing_at_any_page_size(kv: Client) -> None:
     rng = random.Random(7)
     keys = [
         b"/".join(rng.choice((b"", b"a", b"ab", b"b\xff", b"c0", b"c", b"d-%d" % rng.randrange(40))) for _ in range(n))

@@ -16,7 +16,7 @@ async def waiting_for(lane) -> asyncio.Task:
     return task
 
 
-async def test_dispatcher_enforces_both_its_total_and_per_lane_limits():
+async def test_concurrency_limiter_enforces_both_its_global_and_per_consumer_limits():
     dispatcher = Dispatcher(limit=5)
     small, large = dispatcher.lane(2), dispatcher.lane(10)
     assert [small.try_acquire(9), large.try_acquire(9), large.try_acquire()] == [2, 3, 0]
@@ -24,7 +24,7 @@ async def test_dispatcher_enforces_both_its_total_and_per_lane_limits():
     assert large.try_acquire(9) == 2
 
 
-async def test_dispatcher_lane_cannot_retake_a_slot_that_another_lane_waits_for():
+async def test_concurrency_limiter_gives_a_freed_slot_to_a_waiting_consumer_not_to_its_releaser():
     dispatcher = Dispatcher(limit=1)
     busy, other = dispatcher.lane(), dispatcher.lane()
     await busy.acquire()
@@ -35,7 +35,7 @@ async def test_dispatcher_lane_cannot_retake_a_slot_that_another_lane_waits_for(
     assert other.running == 1
 
 
-async def test_full_dispatcher_lane_does_not_block_waiters_of_other_lanes():
+async def test_concurrency_limiter_does_not_let_a_consumer_at_its_limit_block_other_consumers():
     dispatcher = Dispatcher(limit=2)
     full, other = dispatcher.lane(1), dispatcher.lane()
     await full.acquire()
@@ -49,7 +49,7 @@ async def test_full_dispatcher_lane_does_not_block_waiters_of_other_lanes():
 
 
 @pytest.mark.parametrize("order", ["cancel, release", "release, cancel"])
-async def test_cancelled_dispatcher_waiter_passes_its_slot_to_the_next(order):
+async def test_concurrency_limiter_passes_the_slot_of_a_cancelled_waiter_to_the_next(order):
     dispatcher = Dispatcher(limit=1)
     holder, cancelled, last = dispatcher.lane(), dispatcher.lane(), dispatcher.lane()
     await holder.acquire()

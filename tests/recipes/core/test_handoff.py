@@ -22,7 +22,7 @@ def _expire_receipts(kv: Client, endpoint: str) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("name", [None, "order-7"])
-async def test_txn_applies_prepared_put_and_publish_once_or_not_at_all(kv: Client, name: str | None) -> None:
+async def test_enqueue_and_publish_inside_a_txn_apply_exactly_once_or_not_at_all(kv: Client, name: str | None) -> None:
     queue, topic = Queue(kv, "ship"), Topic(kv, "orders", keep_seconds=3600)
     ship = await queue.prepare_put({"order": 7}, id=name, headers={"a": "b"})
     event = await topic.prepare_publish_many(["paid", "booked"], key="7", id=name, headers={"a": "b"})
@@ -48,7 +48,9 @@ async def test_txn_applies_prepared_put_and_publish_once_or_not_at_all(kv: Clien
     assert (await queue.pop(), await topic.messages()) == (None, [])
 
 
-async def test_prepared_operation_is_rejected_after_its_receipt_lease_expires(kv: Client, endpoint: str) -> None:
+async def test_transactional_enqueue_or_publish_is_rejected_after_its_deduplication_lease_expires(
+    kv: Client, endpoint: str
+) -> None:
     queue, topic = Queue(kv, "ship"), Topic(kv, "orders", keep_seconds=3600)
     operations = [await queue.prepare_put("a"), await topic.prepare_publish("a")]
     await kv.txn(then=operations)
@@ -62,7 +64,7 @@ async def test_prepared_operation_is_rejected_after_its_receipt_lease_expires(kv
     assert ((await queue.stats()).ready, len(await topic.messages())) == (1, 1)
 
 
-async def test_prepared_operations_deduplicate_against_plain_put_and_publish_ids(kv: Client) -> None:
+async def test_transactional_enqueue_and_publish_skip_an_id_already_sent_outside_a_txn(kv: Client) -> None:
     queue, topic = Queue(kv, "ship"), Topic(kv, "orders")
     await queue.put("first", id="7")
     await topic.publish("first", id="7", headers={})
@@ -70,7 +72,7 @@ async def test_prepared_operations_deduplicate_against_plain_put_and_publish_ids
     assert ((await queue.stats()).ready, [one.text for one in await topic.messages()]) == (1, ["first"])
 
 
-async def test_prepared_put_that_found_a_duplicate_is_not_applied_by_a_retry(kv: Client) -> None:
+async def test_transactional_enqueue_skipped_as_a_duplicate_stays_skipped_when_the_txn_is_retried(kv: Client) -> None:
     queue = Queue(kv, "ship")
     await queue.put("first", id="7")
     ship = await queue.prepare_put("second", id="7")
@@ -81,7 +83,7 @@ async def test_prepared_put_that_found_a_duplicate_is_not_applied_by_a_retry(kv:
     assert await queue.pop() is None
 
 
-async def test_full_queue_rejects_prepare_put_unless_it_repeats_an_id(kv: Client) -> None:
+async def test_full_queue_rejects_a_transactional_enqueue_unless_its_id_is_a_duplicate(kv: Client) -> None:
     queue = Queue(kv, "ship", max_items=1)
     await kv.txn(then=[ship := await queue.prepare_put("a")])
     with pytest.raises(QueueFullError):
@@ -90,7 +92,9 @@ async def test_full_queue_rejects_prepare_put_unless_it_repeats_an_id(kv: Client
     assert (await queue.stats()).ready == 1
 
 
-async def test_job_ack_commits_prepared_puts_to_another_namespace(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_job_ack_atomically_enqueues_follow_up_jobs_in_another_namespace(
+    kv: Client, endpoint: str, namespace: str
+) -> None:
     orders = Queue(kv, "orders")
     await orders.put("7")
     async with Client(endpoint, namespace=f"{namespace}depot/", timeout=SECONDS) as other, orders.consumer() as jobs:
@@ -102,7 +106,7 @@ async def test_job_ack_commits_prepared_puts_to_another_namespace(kv: Client, en
     assert (stats.ready, stats.delayed, (await orders.stats()).ready) == (1, 1, 0)
 
 
-async def test_prepared_operations_respect_max_items_and_retention(kv: Client) -> None:
+async def test_transactional_enqueue_and_publish_respect_queue_capacity_and_topic_retention(kv: Client) -> None:
     queue, topic = Queue(kv, "ship", max_items=2), Topic(kv, "orders", keep_messages=2)
     await kv.txn(then=[await queue.prepare_put("a"), await queue.prepare_put("b")])
     with pytest.raises(QueueFullError):
@@ -112,7 +116,9 @@ async def test_prepared_operations_respect_max_items_and_retention(kv: Client) -
     assert [one.text for one in await topic.messages()] == ["c", "d", "e"]
 
 
-async def test_sync_txn_keeps_the_namespace_of_a_prepared_operation(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_transactional_enqueue_keeps_its_namespace_when_another_blocking_client_commits_it(
+    kv: Client, endpoint: str, namespace: str
+) -> None:
     with sync.Client(endpoint, namespace=namespace, timeout=SECONDS) as own, sync.Client(endpoint) as other:
         other.txn(then=[sync.Queue(own, "ship").prepare_put("a")], timeout=SECONDS)
     assert (await Queue(kv, "ship").stats()).ready == 1
@@ -154,7 +160,7 @@ async def test_queue_items_of_one_txn_arrive_in_the_order_of_preparation(
     assert received == NUMBERS
 
 
-async def test_a_prepared_item_keeps_its_place_among_plain_puts(kv: Client) -> None:
+async def test_transactional_enqueue_is_ordered_by_when_it_was_prepared_not_when_it_committed(kv: Client) -> None:
     queue = Queue(kv, "steps")
     await queue.put("before", id="c")
     prepared = await queue.prepare_put("prepared", id="b")
@@ -191,7 +197,7 @@ async def test_a_consumer_group_gets_the_messages_of_one_key_in_the_order_of_pre
     assert received == NUMBERS
 
 
-async def test_prepared_publish_with_keep_seconds_works_in_nested_txns(kv: Client) -> None:
+async def test_transactional_publish_to_a_topic_with_timed_retention_works_in_nested_txns(kv: Client) -> None:
     topic = Topic(kv, "steps", keep_seconds=3600)
     a, b, c, d, e, f = [await topic.prepare_publish(text) for text in "abcdef"]
     false = [Version("missing") > 0]
@@ -202,7 +208,7 @@ async def test_prepared_publish_with_keep_seconds_works_in_nested_txns(kv: Clien
     assert max(item.mod_revision for item in buckets) == published.revision
 
 
-async def test_topic_retention_bucket_is_updated_only_by_a_txn_that_published(kv: Client) -> None:
+async def test_txn_that_publishes_only_duplicates_does_not_update_the_topics_retention_index(kv: Client) -> None:
     topic = Topic(kv, "steps", keep_seconds=3600)
     await topic.publish("first", id="duplicate")
     operations = [await topic.prepare_publish("a", id=f"new-{number}") for number in range(29)]

@@ -70,7 +70,7 @@ async def test_put_and_publish_without_headers_store_no_extra_metadata(kv: Clien
     assert all(is_since(time, start) for time in (item.enqueued_at, short.published_at, long.published_at))
 
 
-async def test_item_with_a_custom_id_has_a_timestamp_only_if_headers_are_passed(kv: Client) -> None:
+async def test_queue_item_or_message_with_a_custom_id_has_a_timestamp_only_if_sent_with_headers(kv: Client) -> None:
     queue, topic = Queue(kv, "mail"), Topic(kv, "orders")
     for name, headers in (("a", None), ("b", {})):
         await queue.put("", id=name, headers=headers)
@@ -108,7 +108,7 @@ async def test_put_submit_and_publish_reject_invalid_headers(
     assert await keys_of(kv, "") == []
 
 
-async def test_a_reassigned_job_keeps_its_headers(kv: Client) -> None:
+async def test_job_reassigned_to_another_worker_keeps_its_headers(kv: Client) -> None:
     work = Work(kv, "pool")
     await work.submit("a", worker="gone", headers=HEADERS)
     assert await work.reassign("gone") == 1
@@ -183,7 +183,9 @@ asyncio.run(main())
 
 
 @pytest.mark.processes
-async def test_previous_release_consumes_items_with_headers(kv: Client, endpoint: str, namespace: str) -> None:
+async def test_previous_library_release_can_consume_queue_items_and_messages_that_have_headers(
+    kv: Client, endpoint: str, namespace: str
+) -> None:
     queue, topic = Queue(kv, "mail"), Topic(kv, "orders")
     for name in (None, "named"):
         await queue.put(VALUE, id=name, headers=HEADERS)

@@ -12,7 +12,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.asyncio
 
 
-async def test_shared_session_opens_a_bounded_number_of_shares_per_round_trip(kv, endpoint, namespace):
+async def test_shared_session_throttles_new_users_to_a_few_per_server_round_trip(kv, endpoint, namespace):
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=60) as client:
         shared = SharedSession(client, 600)
         await shared.live()

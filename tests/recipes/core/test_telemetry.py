@@ -143,7 +143,7 @@ def check_retried_trace(spans: Spans, seen: list[int], kind: str) -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("kind", ["queue", "pool", "topic"])
-async def test_every_attempt_continues_the_producers_trace(
+async def test_every_job_or_message_handler_attempt_continues_the_producers_trace(
     kv: Client, spans: Spans, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen: list[int] = []
@@ -186,7 +186,7 @@ def test_blocking_handlers_run_inside_their_tracing_span(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("kind", ["queue", "topic"])
-async def test_async_with_on_a_job_or_delivery_makes_its_process_span_current(
+async def test_async_context_manager_of_a_job_or_message_activates_its_tracing_span(
     kv: Client, spans: Spans, kind: str
 ) -> None:
     seen: list[int] = []
@@ -205,7 +205,7 @@ async def test_async_with_on_a_job_or_delivery_makes_its_process_span_current(
 
 
 @pytest.mark.parametrize("kind", ["queue", "topic"])
-def test_blocking_with_on_a_job_or_delivery_makes_its_process_span_current(
+def test_blocking_context_manager_of_a_job_or_message_activates_its_tracing_span(
     node: EmbeddedNode, namespace: str, spans: Spans, kind: str
 ) -> None:
     seen: list[int] = []
@@ -223,7 +223,7 @@ def test_blocking_with_on_a_job_or_delivery_makes_its_process_span_current(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("library", [recipes, sync])
-async def test_a_services_plain_handlers_continue_the_trace(
+async def test_non_async_task_and_subscriber_handlers_continue_the_callers_trace(
     node: EmbeddedNode, namespace: str, spans: Spans, library
 ) -> None:
     svc = library.Service("shop", endpoints=node.endpoint, namespace=namespace)
@@ -256,7 +256,7 @@ async def test_a_services_plain_handlers_continue_the_trace(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("kind", ["queue", "topic"])
-async def test_prepared_send_and_its_dead_letter_hook_continue_the_trace(
+async def test_trace_continues_from_a_transactional_enqueue_to_its_handler_and_dead_letter_hook(
     connect: Connect, spans: Spans, kind: str
 ) -> None:
     kv = await connect()  # the lease of the receipt outlives the test
@@ -326,7 +326,9 @@ async def test_tracing_keeps_the_callers_headers_and_never_exceeds_their_limit(k
 
 
 @pytest.mark.asyncio
-async def test_forwarded_headers_get_the_trace_context_of_the_new_send(kv: Client, spans: Spans) -> None:
+async def test_enqueue_with_headers_copied_from_a_job_replaces_traceparent_and_keeps_the_rest(
+    kv: Client, spans: Spans
+) -> None:
     orders, invoices = Queue(kv, "orders"), Queue(kv, "invoices")
     await orders.put("order", headers={"tenant": "a"})
     async with orders.consumer() as jobs, await anext(jobs) as job:
@@ -473,7 +475,7 @@ async def test_prometheus_scrape_shows_the_recipe_metrics(
 
 
 @pytest.mark.asyncio
-async def test_opentelemetry_sdk_without_bucket_advice_still_records_histograms(
+async def test_histograms_are_recorded_on_an_opentelemetry_sdk_without_bucket_boundary_hints(
     node: EmbeddedNode, scrape: Scrape, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create = Meter.create_histogram

@@ -144,7 +144,7 @@ async def test_a_drained_instance_stays_drained_until_undrain(kv: Client, shop: 
     assert "takes a service and the ID" in await kvctl("services", "drain", "shop", code=128)
 
 
-async def test_kvctl_drain_of_a_plain_registration_says_it_ends_with_the_process(
+async def test_kvctl_drain_of_a_registered_instance_warns_that_it_lasts_only_until_the_process_exits(
     kv: Client, shop: Service, kvctl: Kvctl
 ) -> None:
     async with Registry(kv).register("drain", "10.0.0.6:80", instance_id="a", ttl=600) as registration:
@@ -196,7 +196,7 @@ async def test_kvctl_topics_shows_offsets_and_group_lag(kv: Client, kvctl: Kvctl
     assert sorted((one["waiting"], one["dead"]) for one in shards) == [(0, 0), (2, 1)]
 
 
-async def test_kvctl_topics_counts_pending_messages_behind_handled_ones(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_topic_lag_excludes_messages_that_were_acknowledged_out_of_order(kv: Client, kvctl: Kvctl) -> None:
     orders = Topic(kv, "orders")
     for number in range(4):
         await orders.publish(str(number), key=str(number))
@@ -331,7 +331,7 @@ async def test_kvctl_queue_retry_requeues_dead_letters(kv: Client, kvctl: Kvctl)
     assert "requires a queue name" in await kvctl("queue", "retry", code=128)
 
 
-async def test_kvctl_work_shows_workers_progress_and_inboxes(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_shows_a_worker_pools_workers_job_progress_and_per_worker_backlog(kv: Client, kvctl: Kvctl) -> None:
     work = Work(kv, "thumbnails")
     job_id = await work.submit("cat.png")
     async with work.worker("ada", data="4 cores") as ada, work.worker("bob"):
@@ -352,7 +352,7 @@ async def test_kvctl_work_shows_workers_progress_and_inboxes(kv: Client, kvctl: 
     assert "@" not in await kvctl("queue")
 
 
-async def test_kvctl_once_lists_state_and_result(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_lists_run_once_tasks_with_their_state_and_result(kv: Client, kvctl: Kvctl) -> None:
     async with Once(kv, "migration-42") as once:
         once.set_result("3 tables")
     with pytest.raises(ZeroDivisionError):
@@ -406,7 +406,7 @@ async def test_kvctl_topics_retry_redelivers_dead_letters(kv: Client, kvctl: Kvc
     assert "requires a topic" in await kvctl("topics", "dead", code=128)
 
 
-async def test_listings_escape_control_characters_and_bytes_that_are_not_utf8(kv: Client, kvctl: Kvctl) -> None:
+async def test_kvctl_listings_escape_control_characters_and_bytes_that_are_not_utf8(kv: Client, kvctl: Kvctl) -> None:
     name, text, shown = "caf\udce9", "\x1b[2Jé\nnext", r"\x1b[2Jé\nnext"
     queue = Queue(kv, name, max_tries=1)
     await queue.put(text)

@@ -100,7 +100,9 @@ async def test_config_stage_promote_and_rollback_report_rejections(kv: Client, k
         assert config.current.pool_size == 1
 
 
-async def test_config_store_omits_rejections_of_a_superseded_version(kv: Client, connect: Connect) -> None:
+async def test_config_store_stops_listing_rejections_once_a_newer_version_is_stored(
+    kv: Client, connect: Connect
+) -> None:
     store = ConfigStore(kv, "c")
     async with HotConfig(await connect(), "c", model=Settings, default=Settings()) as config:
         bad = await store.publish('{"pool_size": 0}')
@@ -208,7 +210,7 @@ class Pool(pydantic.BaseModel):
         (["size=8", "db.port=1", "db.host=h"], False),
     ],
 )
-async def test_first_config_set_warns_only_if_it_leaves_fields_out(
+async def test_kvctl_config_set_on_a_new_key_warns_only_if_some_fields_are_left_unset(
     kv: Client, endpoint: str, namespace: str, fields: list[str], warns: bool
 ) -> None:
     async with HotConfig(kv, "c", model=Pool, default=Pool(size=2)):

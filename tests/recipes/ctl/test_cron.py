@@ -92,7 +92,7 @@ async def test_cron_job_is_listed_before_its_first_run_and_after_its_last_worker
     assert await listed(kvctl) == []
 
 
-async def test_iterated_cron_is_listed_with_its_latest_schedule_but_cannot_be_triggered(kv: Client, kvctl: Kvctl):
+async def test_cron_job_consumed_as_an_iterator_is_listed_but_cannot_be_triggered_manually(kv: Client, kvctl: Kvctl):
     for zone in ("Asia/Tokyo", "UTC"):
         async with Cron(kv, "report", LEAP_DAY, zone=zone) as cron:
             waiting = asyncio.create_task(anext(cron, None))
@@ -105,7 +105,7 @@ async def test_iterated_cron_is_listed_with_its_latest_schedule_but_cannot_be_tr
     assert "cannot be triggered: use Cron.run" in await kvctl("cron", "trigger", "report", code=1)
 
 
-async def test_failed_manual_cron_run_has_a_traceback_and_alerts_while_declared(
+async def test_failed_manual_cron_run_stores_its_traceback_and_alerts_until_its_worker_stops(
     make, kv: Client, kvctl: Kvctl, endpoint, namespace
 ):
     fires: list[Fire] = []
@@ -174,7 +174,9 @@ async def test_abandoned_cron_run_keeps_its_last_error(kv: Client):
         ("allow", ("running", "running"), ("ended", "ended")),
     ],
 )
-async def test_cron_trigger_follows_the_overlap_policy(make, kv: Client, endpoint, overlap, during, after):
+async def test_manual_cron_trigger_during_a_run_skips_waits_or_starts_as_the_overlap_policy_says(
+    make, kv: Client, endpoint, overlap, during, after
+):
     may_end = asyncio.Event()
 
     async def report() -> None:

@@ -57,7 +57,9 @@ async def test_kvctl_queue_jobs_lists_each_job_once_by_state_and_page(kv: Client
         assert r"no\x1b[2J route" in table
 
 
-async def test_job_listing_page_takes_a_few_small_requests_whatever_the_backlog(kv: Client, monkeypatch) -> None:
+async def test_listing_a_page_of_jobs_takes_a_few_small_requests_despite_a_large_backlog(
+    kv: Client, monkeypatch
+) -> None:
     queue = Queue(kv, "mail")
     for _ in range(5):
         await queue.put_many(["x" * 1000] * 100)

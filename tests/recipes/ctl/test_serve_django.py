@@ -53,7 +53,7 @@ def test_kvctl_serve_runs_a_task_that_imports_django_models(tmp_path: Path) -> N
             assert output == "contenttypes.ContentType\n", worker.stderr.read()
 
 
-def test_grant_service_lets_the_service_module_set_django_settings(tmp_path: Path) -> None:
+def test_kvctl_role_grant_can_import_a_service_module_that_sets_its_own_django_settings(tmp_path: Path) -> None:
     service = 'import os\nos.environ.setdefault("DJANGO_SETTINGS_MODULE", "settings")\n' + SERVICE
     output, errors = kvctl(tmp_path, service, "role", "grant-service", "site", "service:svc", "--dry-run").communicate()
     assert "site.work" in output, errors

@@ -112,7 +112,7 @@ def test_undelete_previews_the_last_deletion_and_restores_it_after_confirmation(
     assert "Nothing to bring back" in folder.kvctl("undelete @")
 
 
-def test_undelete_last_change_also_restores_overwritten_values(folder: Folder) -> None:
+def test_kvctl_undelete_of_a_chosen_change_also_restores_the_values_it_overwrote(folder: Folder) -> None:
     folder.put(a="1", b="2", c="3")
     mistake = folder.kv.txn(then=[Put("a", "x"), Put("b", "x"), Delete("c")]).revision
     last = folder.put(b="newer")
@@ -131,7 +131,7 @@ def test_undelete_reverts_the_whole_txn_of_the_last_deletion(folder: Folder) -> 
     assert folder.state() == {"a": "1", "b": "2"}
 
 
-def test_undelete_skips_routine_deletions_by_recipes(folder: Folder) -> None:
+def test_kvctl_undelete_ignores_routine_deletions_by_queues_topics_and_cron_jobs(folder: Folder) -> None:
     queue, topic = Queue(folder.kv, "mail", retry_delay=0), Topic(folder.kv, "orders")
     queue.put("lost")
     mistake = folder.wipe()
@@ -266,7 +266,9 @@ def test_snapshot_get_and_diff_read_a_backup_unless_it_is_damaged(folder: Folder
     assert "b" not in folder.state()
 
 
-def test_undelete_before_works_on_kvserver_and_is_rejected_on_etcd(folder: Folder, server: object) -> None:
+def test_kvctl_undelete_to_a_point_in_time_works_on_kvserver_and_is_rejected_on_etcd(
+    folder: Folder, server: object
+) -> None:
     revision = folder.put(a="1")
     if isinstance(server, GenuineEtcd):
         assert "does not record revision times" in folder.kvctl("undelete @ --before 1s -y", 1)
@@ -319,7 +321,7 @@ def test_undelete_exits_with_a_usage_error_on_invalid_arguments(line: str) -> No
 
 
 @not_on_windows("cannot change the time zone of a process")
-def test_parse_moment_rejects_an_ambiguous_time(request: pytest.FixtureRequest) -> None:
+def test_point_in_time_parser_rejects_an_ambiguous_or_nonexistent_local_time(request: pytest.FixtureRequest) -> None:
     request.addfinalizer(time.tzset)
     evening = datetime(2026, 7, 1, 20, tzinfo=UTC).timestamp()
     with pytest.MonkeyPatch.context() as patch:

@@ -77,7 +77,7 @@ def _urllib_answer(status: int) -> Exception:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_instance_errors_count_toward_ejection(error: Exception) -> None:
+def test_errors_caused_by_the_called_instance_count_toward_outlier_ejection(error: Exception) -> None:
     assert instance_failed(error)
     assert Ejection().counts(error)
 
@@ -101,7 +101,7 @@ def test_instance_errors_count_toward_ejection(error: Exception) -> None:
     ],
     ids=lambda error: type(error).__name__,
 )
-def test_request_errors_do_not_count_toward_ejection(error: Exception) -> None:
+def test_errors_caused_by_the_request_itself_do_not_count_toward_outlier_ejection(error: Exception) -> None:
     assert not Ejection().counts(error)
 
 

@@ -33,7 +33,7 @@ def test_power_of_two_choices_prefers_less_busy_instances_and_skips_the_busiest(
     assert strategy.pick([SMALL], {}) is SMALL
 
 
-def test_rendezvous_is_weighted_and_remaps_only_keys_of_a_removed_instance() -> None:
+def test_rendezvous_hashing_is_weighted_and_remaps_only_the_keys_of_a_removed_instance() -> None:
     keys = [f"user-{number}" for number in range(2000)]
     everybody = [SMALL, LARGE, THIRD]
     before = {key: Rendezvous().pick(everybody, {}, key).id for key in keys}

@@ -51,7 +51,7 @@ def test_ejection_lasts_longer_each_time_and_ends_with_a_success() -> None:
     assert outliers.keep(both) == both
 
 
-def test_ejection_cap_keeps_the_earliest_ejections() -> None:
+def test_outlier_ejection_at_its_cap_ejects_only_the_instances_that_failed_first() -> None:
     clock = Clock()
     outliers = Outliers(Ejection(failures=1, seconds=10), clock)
     for name in "123":
@@ -71,7 +71,7 @@ def test_invalid_ejection_options_are_rejected(wrong: dict[str, float]) -> None:
         Ejection(**wrong)  # type: ignore[arg-type]
 
 
-def test_ejections_start_and_expire_for_an_unchanged_instance_list() -> None:
+def test_outlier_ejections_take_effect_and_expire_even_if_the_instance_list_never_changes() -> None:
     clock, instances = Clock(), (SMALL, LARGE, THIRD)
     outliers = Outliers(Ejection(failures=1, seconds=10, share_max=1), clock)
     outliers.report(SMALL.id, failed=True)

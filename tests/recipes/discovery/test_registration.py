@@ -112,7 +112,7 @@ async def test_cancelling_registration_close_ends_the_drain_and_deregisters(kv: 
         assert await kv.get("services/web/1") is None
 
 
-async def test_unopened_registration_warns_when_dropped(kv: Client) -> None:
+async def test_service_registration_warns_if_garbage_collected_without_being_opened(kv: Client) -> None:
     registration = Registry(kv).register("web", "a:1")
     assert registration.state is RegistrationState.NOT_OPEN
     assert repr(registration).endswith(", not open)")

@@ -267,7 +267,7 @@ async def test_discover_filters_by_tags(kv: Client) -> None:
         assert [instance.address for instance in view.instances] == ["a:1"]
 
 
-async def test_view_pick_is_round_robin_and_borrow_counts_as_outstanding(kv: Client) -> None:
+async def test_discovery_picks_round_robin_by_default_and_counts_borrowed_instances_as_busy(kv: Client) -> None:
     registry = Registry(kv)
     async with (
         registry.register("s", "a:1", instance_id="1"),
@@ -397,7 +397,7 @@ async def test_discovery_view_opens_from_its_cache_file_during_an_outage(
                     assert view.stale_seconds == 0
 
 
-async def test_registry_go_format_writes_records_of_the_go_endpoints_manager(kv: Client) -> None:
+async def test_service_registry_reads_and_writes_records_in_the_go_grpc_resolver_format(kv: Client) -> None:
     registry = Registry(kv, format="grpc-naming")
     # As written by Go's manager for target "prod/payments", once with a struct as metadata, once without any.
     await kv.put("prod/payments/10.0.0.9:80", '{"Op":0,"Addr":"10.0.0.9:80","Metadata":null}')

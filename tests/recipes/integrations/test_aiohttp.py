@@ -46,7 +46,7 @@ def test_aiohttp_builtin_retry_adds_no_attempt_but_outer_middleware_can_retry(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("queued", "waited", "counts"), [(9, 1, False), (1, 9, True)])
-async def test_aiohttp_total_timeout_ejects_only_an_instance_that_had_most_of_the_time(
+async def test_aiohttp_total_timeout_ejects_an_instance_only_if_most_of_it_was_spent_waiting_on_it(
     cluster: sync.Client,
     backend: Start,
     monkeypatch: pytest.MonkeyPatch,
@@ -99,7 +99,9 @@ async def test_aiohttp_total_timeout_ejects_for_a_stalled_body_but_not_a_slow_co
     assert ("ejecting" in caplog.text) == is_reading
 
 
-def test_aiohttp_retry_waits_for_its_own_100_continue(cluster: sync.Client, backend: Start) -> None:
+def test_aiohttp_request_with_expect_100_continue_delivers_its_body_after_failover(
+    cluster: sync.Client, backend: Start
+) -> None:
     good = backend()
     register(cluster, backend("drop").address, good.address)
     with calling("aiohttp", cluster) as caller:
@@ -109,7 +111,7 @@ def test_aiohttp_retry_waits_for_its_own_100_continue(cluster: sync.Client, back
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("limit", ["connect", "total"])
-async def test_aiohttp_pool_that_fills_during_inner_middleware_ejects_no_instance(
+async def test_aiohttp_timeout_waiting_for_a_full_connection_pool_ejects_no_instance(
     cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, limit: str
 ) -> None:
     monkeypatch.setattr("recipes.integrations.aiohttp.now", lambda: 0.0)

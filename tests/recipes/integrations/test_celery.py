@@ -87,7 +87,7 @@ def intercept_next_txn(scheduler: Any, intercept: Callable[..., Any]) -> None:
     scheduler._client = SimpleNamespace(get=client.get, txn=txn)
 
 
-def test_celery_beat_interval_starts_when_the_first_scheduler_sees_it(fleet: Fleet) -> None:
+def test_celery_beat_interval_counts_from_when_the_first_scheduler_loaded_the_entry(fleet: Fleet) -> None:
     first = fleet.start({"poll": 60, "sweep": 90})
     assert fleet.advance(40, first) == []
     second = fleet.start({"poll": 60, "sweep": 90})
@@ -97,7 +97,7 @@ def test_celery_beat_interval_starts_when_the_first_scheduler_sees_it(fleet: Fle
     assert fleet.advance(30, first, second) == ["poll"]
 
 
-def test_celery_beat_that_loses_a_claim_sends_nothing_and_keeps_other_entries(fleet: Fleet) -> None:
+def test_celery_beat_that_loses_the_race_for_a_run_skips_it_and_still_sends_other_entries(fleet: Fleet) -> None:
     loser = fleet.start({"daily": 24 * HOUR, "later": 25 * HOUR})
 
     async def lose(send: Callable[[], Any]) -> Any:
@@ -137,7 +137,7 @@ def test_celery_beat_sends_a_task_once_when_its_claim_response_is_lost(fleet: Fl
     assert fleet.advance(30, unlucky, other) == ["poll"]
 
 
-def test_celery_beat_warns_once_in_an_outage_and_catches_up_once(
+def test_celery_beat_warns_once_during_an_outage_and_sends_one_catch_up_run_afterwards(
     fleet: Fleet, caplog: pytest.LogCaptureFixture
 ) -> None:
     scheduler = fleet.start({"poll": 60})
@@ -236,7 +236,9 @@ def test_celery_beat_restart_catches_up_once_and_does_not_delay_an_interval(flee
     assert fleet.advance(1, fleet.start({"weekly": entries["weekly"]})) == ["weekly"]
 
 
-def test_celery_beat_deletes_a_removed_entry_once_no_scheduler_sends_it(fleet: Fleet, store: Client) -> None:
+def test_celery_beat_deletes_the_record_of_a_removed_entry_once_no_scheduler_has_the_entry(
+    fleet: Fleet, store: Client
+) -> None:
     old, new = fleet.start({"old/name": 60}), fleet.start({"new": 24 * HOUR})
     assert fleet.advance(2 * HOUR, old, new) == ["old/name"]
     assert [each.key for each in store.range("", prefix=True)] == ["new", "old/name"]

@@ -263,7 +263,7 @@ def ca(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.mark.parametrize(("failure", "scenario", "library"), CASES)
-def test_http_clients_retry_and_eject_as_the_failure_table_specifies(
+def test_http_clients_retry_and_eject_instances_as_documented_for_each_kind_of_failure(
     failure: Failure,
     scenario: Scenario,
     library: str,
@@ -309,7 +309,7 @@ def test_http_clients_retry_and_eject_as_the_failure_table_specifies(
             assert outcome == (200, second.address)
 
 
-def test_every_failure_table_row_has_a_scenario_and_is_in_the_reference() -> None:
+def test_every_kind_of_http_call_failure_has_a_test_scenario_and_is_documented() -> None:
     assert {case.values[0] for case in CASES} == set(Failure)
     page = (REFERENCE / "integrations.md").read_text()
     for row in Failure:
@@ -317,7 +317,7 @@ def test_every_failure_table_row_has_a_scenario_and_is_in_the_reference() -> Non
         assert f"| {row.description} | {row.fault} | {row.sent} | {row.retried} | {counts} |" in page
 
 
-def test_connect_failure_classifies_file_descriptor_exhaustion_as_pool_full() -> None:
+def test_running_out_of_file_descriptors_on_connect_is_classified_as_a_full_connection_pool() -> None:
     error = ConnectionError("all connection attempts failed")
     error.__cause__ = OSError(errno.EMFILE, "Too many open files")
     assert connect_failure(error) is Failure.POOL_FULL

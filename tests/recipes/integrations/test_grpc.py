@@ -384,7 +384,7 @@ def test_failing_grpc_call_credentials_do_not_count_toward_ejection(
     assert outcomes.failures == []
 
 
-def test_grpc_deadline_blames_the_instance_only_if_the_caller_was_waiting_for_it() -> None:
+def test_grpc_deadline_counts_against_an_instance_only_if_the_caller_was_waiting_for_it() -> None:
     unary = Progress(3600, streams_requests=False, streams_responses=False)
     assert unary.deadline_failure() is Failure.DEADLINE_EXCEEDED
     stream = Progress(3600, streams_requests=False, streams_responses=True)

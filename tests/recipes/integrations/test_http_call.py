@@ -154,7 +154,7 @@ def test_custom_ejection_filter_sees_http_errors_but_not_the_callers_own_errors(
     assert asked == [dropped.value]
 
 
-def test_port_in_a_service_url_is_honoured_and_its_failures_eject_no_instance(
+def test_http_call_to_an_unregistered_port_of_a_service_uses_that_port_and_ejects_no_instance(
     library: str, cluster: sync.Client, backend: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
     application = backend("503")

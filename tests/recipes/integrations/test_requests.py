@@ -108,7 +108,7 @@ def test_abandoned_requests_stream_stops_counting_as_outstanding(cluster: sync.C
         until(lambda: view._inner._outstanding == {})
 
 
-def test_requests_adapter_fails_over_a_refused_post_without_traceback_inspection(
+def test_requests_adapter_fails_over_a_post_on_connection_refused_without_reading_tracebacks(
     session_for: Open, backend: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.integrations.requests.raised_in", lambda *_: False)

@@ -95,7 +95,7 @@ async def test_discovery_view_pick_avoids_excluded_instances(kv: Client) -> None
 
 
 @pytest.mark.asyncio
-async def test_resolver_bounds_its_watches_of_unknown_hosts_and_keeps_services(kv: Client) -> None:
+async def test_service_resolver_caps_its_watches_of_unknown_hosts_and_never_evicts_a_known_service(kv: Client) -> None:
     resolver = Resolver(kv)
     assert [await resolver.resolve(host) for host in ("localhost", "a.example", "::1", "")] == [None] * 4
     first, second = await asyncio.gather(resolver.resolve("payments"), resolver.resolve("payments"))
@@ -113,7 +113,9 @@ async def test_resolver_bounds_its_watches_of_unknown_hosts_and_keeps_services(k
 
 
 @pytest.mark.asyncio
-async def test_resolver_reports_a_rejected_view_and_reopens_it(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_service_resolver_reports_a_denied_instance_lookup_and_retries_it_later(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     resolver = Resolver(kv, ["payments"])
     with monkeypatch.context() as patch:
         patch.setattr("recipes._core.prefix_mirror.list_range", Mock(side_effect=ClientError(7, "permission denied")))
@@ -142,7 +144,7 @@ def test_http_calls_to_non_service_hosts_work_while_the_cluster_is_unreachable(
             http.get("http://payments/")
 
 
-def test_async_service_httpx_client_survives_restarts_and_new_event_loops(
+def test_async_httpx_client_of_a_service_keeps_working_after_restarts_on_new_event_loops(
     node: EmbeddedNode, namespace: str, cluster: sync.Client, backend: Start
 ) -> None:
     svc = Service("orders", endpoints=node.endpoint, namespace=namespace)
@@ -161,7 +163,7 @@ def test_async_service_httpx_client_survives_restarts_and_new_event_loops(
         assert asyncio.run(run()) == instance.address
 
 
-def test_httpx_transport_on_a_service_client_works_after_that_client_reconnects(
+def test_httpx_discovery_transport_keeps_working_after_its_store_client_is_closed_and_reopened(
     node: EmbeddedNode, namespace: str, cluster: sync.Client, backend: Start
 ) -> None:
     svc = sync.Service("orders", endpoints=node.endpoint, namespace=namespace)

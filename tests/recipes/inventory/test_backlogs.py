@@ -55,7 +55,7 @@ BACKLOGS = (
 
 
 @pytest.mark.asyncio
-async def test_inventory_catalog_counts_backlogs_without_keeping_their_keys(
+async def test_metrics_exporter_counts_backlogs_without_holding_their_keys_in_memory(
     kv: Client, endpoint: str, namespace: str
 ) -> None:
     await fill(kv, (shape.format(number) for shape in BACKLOGS for number in range(MANY)))
@@ -80,7 +80,7 @@ async def test_inventory_catalog_counts_backlogs_without_keeping_their_keys(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("streams", [True, False])
-async def test_inventory_scan_yields_each_key_once_unless_it_is_skipped(kv: Client, streams: bool) -> None:
+async def test_batched_key_scan_yields_each_key_once_and_omits_a_skipped_prefix(kv: Client, streams: bool) -> None:
     keys = [f"{folder}/{number:03}" for folder in "abc" for number in range(100)]
     await fill(kv, keys)
     kv.rpc.streams_ranges = streams
@@ -98,7 +98,9 @@ async def test_inventory_scan_yields_each_key_once_unless_it_is_skipped(kv: Clie
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("handled", [0, 150, 195])
-async def test_consumer_group_lag_is_exact_whether_or_not_it_fits_a_page(kv: Client, handled: int) -> None:
+async def test_consumer_group_lag_is_exact_for_backlogs_smaller_and_larger_than_one_read_page(
+    kv: Client, handled: int
+) -> None:
     keys, rng = TopicKeys("orders"), random.Random(7)
     hashes = [rng.getrandbits(32) for _ in range(200)]
     offsets = []
@@ -116,7 +118,7 @@ async def test_consumer_group_lag_is_exact_whether_or_not_it_fits_a_page(kv: Cli
 
 
 @pytest.mark.asyncio
-async def test_oldest_waiting_queue_item_is_found_behind_claims_and_priorities(kv: Client) -> None:
+async def test_queue_backlog_finds_the_oldest_unclaimed_item_across_all_priorities(kv: Client) -> None:
     queue = Queue(kv, "mail")
     await queue.put("claimed", priority=200)
     async with queue.consumer(ttl=600) as jobs:
@@ -130,7 +132,7 @@ async def test_oldest_waiting_queue_item_is_found_behind_claims_and_priorities(k
 
 
 @pytest.mark.asyncio
-async def test_count_retained_flags_only_many_keys_without_a_lease_as_unbounded(kv: Client) -> None:
+async def test_unbounded_growth_check_flags_a_prefix_only_if_it_has_many_keys_without_a_lease(kv: Client) -> None:
     await fill(kv, (f"few/{number}" for number in range(PAGE - 1)))
     await fill(kv, (f"many/{number}" for number in range(PAGE)))
     lease = await kv.grant_lease(600)
@@ -141,7 +143,9 @@ async def test_count_retained_flags_only_many_keys_without_a_lease_as_unbounded(
 
 
 @pytest.mark.asyncio
-async def test_namespaces_are_found_without_reading_every_key(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_namespaces_that_contain_queues_are_discovered_without_reading_every_key(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with EmbeddedNode() as node:
         async with Client(node.endpoint, timeout=SECONDS) as kv:
             shapes = ("a/{:04}", "b/" + BACKLOGS[0], "c/plain-{:04}", "d:{:04}", "e/users/{}/name")

@@ -32,7 +32,7 @@ def scheduler(kv, *tasks: str) -> Scheduler:
     return Scheduler([ScheduleStore(kv, task) for task in tasks], candidates)
 
 
-async def test_team_role_can_list_and_trigger_its_cron_job_but_a_reader_cannot_trigger(guarded):
+async def test_cron_permissions_allow_listing_and_triggering_but_read_only_access_cannot_trigger(guarded):
     granted = permissions("cron", "report")
     reading = [replace(one, access="read") for one in granted]
     async with as_user(guarded, granted) as kv, as_user(guarded, reading) as reader:
@@ -51,7 +51,7 @@ async def test_team_role_can_list_and_trigger_its_cron_job_but_a_reader_cannot_t
 
 
 @pytest.mark.parametrize("may_join", [True, False])
-async def test_queue_grant_covers_the_stored_schedules_of_its_task(guarded, may_join):
+async def test_role_granted_a_task_queue_can_also_store_run_and_remove_that_tasks_schedules(guarded, may_join):
     task = f"sync-{may_join}"
     granted = [*permissions("queue", task), *(permissions("service", "shop") if may_join else ())]
     async with as_user(guarded, granted) as kv:
@@ -68,7 +68,7 @@ async def test_queue_grant_covers_the_stored_schedules_of_its_task(guarded, may_
         await asyncio.wait([serving])
 
 
-async def test_scheduler_exits_instead_of_polling_under_a_role_from_0_4_0(guarded, caplog):
+async def test_task_scheduler_logs_once_and_exits_if_its_role_may_not_read_schedules(guarded, caplog):
     caplog.set_level("INFO", "recipes.schedules")
     granted = [one for one in permissions("queue", "old") if one.key.startswith(b"queues/")]
     async with as_user(guarded, granted) as kv:

@@ -29,14 +29,14 @@ def job_with(keys: dict[str, str]):
 @pytest.mark.parametrize(
     ("lists", "schedule"), [({"old", "new"}, 30), ({"old"}, 60), (set(), 30), ({"a worker of 0.4.0"}, None)]
 )
-def test_cron_state_shows_the_newest_declaration_that_has_a_worker(lists, schedule):
+def test_cron_status_shows_the_newest_schedule_that_a_live_worker_declared(lists, schedule):
     state = job_state({"old": declared(60), "new": declared(30, since=5), "foreign": "{"}, lists, None, 10)
     assert (state.declaration and state.declaration.schedule) == schedule
     assert state.state == ("active" if lists else "no worker")
 
 
 @pytest.mark.parametrize(("now", "state"), [(2 * HOUR + 59, "active"), (2 * HOUR + 61, "no worker")])
-def test_cron_state_counts_an_iterator_as_a_worker_until_a_run_is_overdue(now, state):
+def test_cron_job_consumed_as_an_iterator_counts_as_having_a_worker_until_a_run_is_overdue(now, state):
     assert job_state({"iterators": declared()}, set(), HOUR, now).state == state
 
 
@@ -61,6 +61,6 @@ def test_cron_job_without_a_worker_alerts_for_a_day_from_its_first_missed_run():
     assert job_alerts(job_with(keys | {"fires.workers/report/a/1": "ada"}), 9 * HOUR) == (True, 0)
 
 
-def test_cron_job_of_an_earlier_release_stops_alerting_after_long_inactivity():
+def test_cron_job_recorded_by_an_older_library_release_stops_alerting_after_long_inactivity():
     job = job_with({f"fires/report/1970-01-01T0{hour}:00:00Z": "ada x failed 1" for hour in (1, 2)})
     assert [job_alerts(job, ALERT_SECONDS + hours * HOUR).is_in_use for hours in (3, 5)] == [True, False]

@@ -91,7 +91,7 @@ async def test_queue_metrics_count_items_by_state(kv: Client, exported: Exported
     await exported.reach("queue_items", 1, 1, 0, 0)
 
 
-async def test_inboxes_count_toward_the_queue_of_their_pool(kv: Client, exported: Exported) -> None:
+async def test_queue_metrics_count_per_worker_queues_under_their_worker_pool(kv: Client, exported: Exported) -> None:
     work = Work(kv, "thumbnails", max_tries=1)
     await Queue(kv, "mail@eu").put("not an inbox")
     await work.submit("cat.png", worker="ada")
@@ -125,7 +125,7 @@ async def test_consumer_group_metrics_report_lag_and_dead_letters(
 
 
 @pytest.mark.parametrize("limit", [{"keep_messages": 10}, {"keep_messages": None, "keep_bytes": 100}])
-async def test_a_group_is_reported_before_and_after_it_loses_messages(
+async def test_metrics_warn_before_retention_drops_a_consumer_groups_messages_and_count_the_loss(
     kv: Client, exported: Exported, namespace: str, limit: dict[str, int]
 ) -> None:
     topic = Topic(kv, "orders", **limit)
@@ -155,7 +155,9 @@ async def test_service_metrics_remain_for_a_day_after_the_last_instance_leaves(k
         assert exported.values("service_instances", state="up") == values
 
 
-async def test_lock_held_seconds_count_from_the_handover(kv: Client, exported: Exported, namespace: str) -> None:
+async def test_lock_hold_time_metric_counts_from_acquisition_not_from_the_start_of_waiting(
+    kv: Client, exported: Exported, namespace: str
+) -> None:
     second = Lock(kv, "jobs/nightly", ttl=600)
     async with AsyncExitStack() as stack:
         async with Lock(kv, "jobs/nightly", ttl=600):
@@ -224,7 +226,9 @@ class Settings(BaseModel):
     size: int = 1
 
 
-async def test_config_rejection_metric_counts_until_the_version_is_removed(kv: Client, exported: Exported) -> None:
+async def test_config_rejection_metric_returns_to_zero_when_the_rejected_version_is_removed(
+    kv: Client, exported: Exported
+) -> None:
     store = ConfigStore(kv, "app")
     await store.publish('{"size": 2}')
     async with (

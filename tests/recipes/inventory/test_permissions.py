@@ -92,7 +92,7 @@ EXAMPLES = [
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("recipe", "name", "own"), EXAMPLES)
-async def test_each_example_runs_with_its_recipe_grant_and_fails_with_less(
+async def test_each_example_runs_with_its_recipes_permissions_and_is_denied_with_one_missing(
     guarded: NodeProcess, recipe: str, name: str, own: list[str]
 ) -> None:
     granted = [*permissions.permissions(recipe, name), *(Permission("readwrite", key.encode()) for key in own)]
@@ -106,7 +106,7 @@ async def test_each_example_runs_with_its_recipe_grant_and_fails_with_less(
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("recipe", "name", "own"), EXAMPLES)
-async def test_each_example_runs_with_a_prefix_grant(
+async def test_each_example_runs_with_permissions_granted_on_a_name_prefix(
     guarded: NodeProcess, recipe: str, name: str, own: list[str]
 ) -> None:
     namespace = f"prefix-{recipe}/"
@@ -142,7 +142,7 @@ async def _first(fires: AsyncIterator[Fire], number: int) -> AsyncIterator[Fire]
 
 
 @pytest.mark.asyncio
-async def test_cron_runs_with_the_role_of_an_earlier_release(guarded: NodeProcess) -> None:
+async def test_cron_job_runs_under_an_older_role_that_may_not_write_worker_records(guarded: NodeProcess) -> None:
     granted = [one for one in permissions.permissions("cron", "old") if not one.key.startswith(b"fires.workers/")]
     async with as_user(guarded, granted) as kv:
         cron, times = Cron(kv, "old", 1), set()
@@ -158,7 +158,7 @@ async def test_cron_runs_with_the_role_of_an_earlier_release(guarded: NodeProces
 
 @pytest.mark.slow
 @pytest.mark.asyncio
-async def test_cron_schedules_change_with_one_warning_under_a_role_of_0_4_0(
+async def test_cron_jobs_run_with_one_warning_if_their_role_may_not_record_schedule_changes(
     guarded: NodeProcess, caplog: pytest.LogCaptureFixture
 ) -> None:
     jobs = ("moved", "moved-too")
@@ -182,7 +182,7 @@ async def test_cron_schedules_change_with_one_warning_under_a_role_of_0_4_0(
     ],
     ids=["queue", "pool", "topic", "group"],
 )
-async def test_recipe_delete_needs_no_permission_on_the_dead_letter_hook_queue(
+async def test_deleting_a_queue_or_topic_needs_no_permission_on_its_dead_letter_hook_queue(
     guarded: NodeProcess, recipe: str, key: str, hook: str, create: Callable[[Client, str], Queue | Work | Topic]
 ) -> None:
     granted = permissions.permissions(recipe, "old")
@@ -282,7 +282,7 @@ async def use_ratelimiter(kv: Client, root: Client) -> None:
         ("limit", "login", "", use_limit),
     ],
 )
-async def test_recipe_runs_with_only_its_granted_permissions(
+async def test_each_recipe_works_for_a_user_with_only_that_recipes_permissions(
     guarded: NodeProcess,
     recipe: str,
     name: str,
@@ -308,7 +308,7 @@ async def test_recipe_runs_with_only_its_granted_permissions(
         ("config", "config/app", use_config),
     ],
 )
-async def test_recipe_runs_with_a_prefix_grant(
+async def test_each_recipe_works_with_permissions_granted_on_a_name_prefix(
     guarded: NodeProcess, recipe: str, name: str, use: Callable[[Client, Client], Coroutine[None, None, None]]
 ) -> None:
     namespace = f"prefix-{recipe}/"
@@ -320,7 +320,9 @@ async def test_recipe_runs_with_a_prefix_grant(
 
 
 @pytest.mark.asyncio
-async def test_config_prefix_and_name_grants_together_allow_reports_but_no_edits(guarded: NodeProcess) -> None:
+async def test_config_reader_granted_both_a_prefix_and_a_name_can_store_its_schema_but_not_publish(
+    guarded: NodeProcess,
+) -> None:
     granted = [*permissions.permissions("config", "both/"), *permissions.permissions("config", "both/app")]
     async with as_user(guarded, granted) as kv, HotConfig(kv, "both/app", model=Settings, default=Settings()) as config:
         await eventually(lambda: kv.get("both/app@schema"))
@@ -393,7 +395,7 @@ def test_recipe_permissions_reject_an_empty_name() -> None:
 
 
 @pytest.mark.asyncio
-async def test_celery_beat_runs_with_its_permissions_alone(guarded: NodeProcess) -> None:
+async def test_celery_beat_works_for_a_user_with_only_the_celery_beat_permissions(guarded: NodeProcess) -> None:
     app = pytest.importorskip("celery").Celery("shop", broker="memory://", set_as_current=False)
     app.conf.beat_schedule = {"poll": {"task": "poll", "schedule": 60}}
     scheduler = importlib.import_module("recipes.integrations.celery").Scheduler(app)
@@ -409,7 +411,9 @@ async def test_celery_beat_runs_with_its_permissions_alone(guarded: NodeProcess)
 
 
 @pytest.mark.asyncio
-async def test_put_with_ttl_is_not_denied_by_expiring_keys_outside_the_users_range(guarded: NodeProcess) -> None:
+async def test_put_with_ttl_succeeds_when_its_shared_lease_holds_a_key_the_user_may_not_write(
+    guarded: NodeProcess,
+) -> None:
     """Users who log in by certificate have no name in the client, so they compute the same shared leases."""
     async with (
         Client(guarded.endpoint, user="root", password="root") as root,
@@ -428,7 +432,7 @@ def test_every_recipe_has_a_permission_test() -> None:
     assert tried | rest == permissions.RECIPES.keys()
 
 
-def test_trailing_slash_grants_the_whole_prefix() -> None:
+def test_permissions_for_a_recipe_name_ending_in_a_slash_cover_the_whole_prefix() -> None:
     below = permissions.permissions("lock", "jobs/")
     assert below == (Permission("readwrite", b"jobs/", b"jobs0"),)
     assert permissions.permissions("counter", "counts/") == (Permission("readwrite", b"counts/", b"counts0"),)

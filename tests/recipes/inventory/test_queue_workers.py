@@ -62,7 +62,7 @@ async def test_queue_with_ready_items_and_no_consumer_is_reported_as_having_no_w
     await exported.reach("queue_paused", 0, 0)
 
 
-async def test_consumer_between_two_claims_counts_as_a_queue_worker(
+async def test_queue_is_not_reported_as_having_no_worker_while_its_consumer_is_between_jobs(
     kv: Client,
     exported: Exported,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
@@ -81,7 +81,7 @@ async def test_consumer_between_two_claims_counts_as_a_queue_worker(
 
 
 @pytest.mark.slow
-async def test_service_busy_with_another_task_counts_as_a_queue_worker(
+async def test_queue_is_not_reported_as_having_no_worker_while_its_service_runs_another_task(
     namespace: str,
     kv: Client,
     kvctl: Kvctl,  # noqa: F811

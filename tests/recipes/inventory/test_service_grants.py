@@ -30,7 +30,7 @@ def dry_run(service: str, *flags: str) -> dict[str, str]:
     return {one["keys"].removeprefix(app.NAMESPACE): one["access"] for one in json.loads(out)}
 
 
-def test_grant_service_lets_a_subscriber_write_only_its_own_group() -> None:
+def test_service_role_grant_lets_a_subscriber_write_only_its_own_consumer_group() -> None:
     granted = dry_run("billing")
     assert granted["topics/events/.."] == granted["services/orders/.."] == granted["config/billing"] == "read"
     written = [keys for keys, access in granted.items() if access != "read"]
@@ -38,13 +38,13 @@ def test_grant_service_lets_a_subscriber_write_only_its_own_group() -> None:
     assert [keys for keys in written if "billing" not in keys] == []
 
 
-def test_grant_service_flags_add_grants_and_the_stronger_access_wins() -> None:
+def test_service_role_grant_options_add_permissions_and_readwrite_overrides_read() -> None:
     granted = dry_run("billing", "--publish=events", "--call=billing,mail", "--read=a/", "--read=b/", "--write=b/")
     assert granted["topics/events/.."] == granted["services/billing/.."] == granted["b/.."] == "readwrite"
     assert granted["services/mail/.."] == granted["a/.."] == "read"
 
 
-def test_grant_service_skips_a_lock_without_a_fixed_prefix_with_a_warning() -> None:
+def test_service_role_grant_warns_about_and_skips_a_lock_whose_name_has_no_fixed_prefix() -> None:
     out, err = kvctl(NO_CLUSTER, "role", "grant-service", "r", f"{MODULE}:unbounded", "--dry-run")
     assert out == "ACCESS  KEYS  NEEDED_BY\nDry run: nothing was granted\n"
     assert err.startswith("warning: lock {name} is not granted")
@@ -61,11 +61,11 @@ def test_grant_service_skips_a_lock_without_a_fixed_prefix_with_a_warning() -> N
         (f"r {MODULE}:orders --write a/,", "--write: the prefix is empty"),
     ],
 )
-def test_grant_service_exits_with_a_usage_error_on_invalid_arguments(words: str, problem: str) -> None:
+def test_service_role_grant_command_exits_with_a_usage_error_on_invalid_arguments(words: str, problem: str) -> None:
     assert problem in kvctl(NO_CLUSTER, "role", "grant-service", "--dry-run", *words.split(), code=128)[1]
 
 
-def test_grant_service_is_idempotent_and_never_narrows_a_role(cluster: GuardedCluster) -> None:  # noqa: F811
+def test_service_role_grant_is_idempotent_and_never_removes_permissions(cluster: GuardedCluster) -> None:  # noqa: F811
     cluster.run(f"role grant-service again {MODULE}:orders --dry-run")
     cluster.run("role get again", code=1)
     cluster.run("role add again")

@@ -29,7 +29,9 @@ def make(kv, endpoint, namespace, monkeypatch):
     return make
 
 
-async def test_the_store_and_a_catalog_list_the_same_workers(make, kv: Client, endpoint, namespace):
+async def test_worker_list_from_the_watch_based_cache_matches_a_direct_read_of_the_store(
+    make, kv: Client, endpoint, namespace
+):
     async with Client(endpoint, timeout=30) as root, make("shop"), make("shop-2"):
         await eventually(lambda: read_workers(kv, "shop"))
         live = LiveCatalog(root, prefix=namespace.encode())
