@@ -102,7 +102,7 @@ def test_large_read_txn_sees_one_revision_without_blocking_writes() -> None:
 
 
 @pytest.mark.usefixtures("_small_steps")
-def test_txn_with_limited_reads_is_applied_in_one_step() -> None:
+def test_txn_with_limit_or_count_only_range_reads_is_applied_without_background_work() -> None:
     shell = Shell()
     for number in range(10):
         shell.do(put(b"k%d" % number))
@@ -133,7 +133,9 @@ def large_txn(rng: Random) -> pb.TxnRequest:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_incremental_apply_equals_single_step_apply(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_applying_log_entries_in_slices_gives_the_same_store_and_responses_as_all_at_once(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     hashes = set()
     for at_once in (0, 1_000_000):
         monkeypatch.setattr("kvserver.node.core.state_machine.APPLY_KEYS_AT_ONCE", at_once)
@@ -219,7 +221,7 @@ def test_engine_rejects_long_reads_above_the_pending_limit(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("by_operations", [False, True])
-def test_applier_applies_a_bounded_number_of_entries_per_turn(
+def test_committed_entries_are_applied_in_bounded_batches_per_event_loop_turn(
     by_operations: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvserver.node.core.applier.APPLY_ENTRIES_AT_ONCE", 1000 if by_operations else 4)

@@ -142,7 +142,7 @@ def test_snapshot_with_users_is_written_in_format_2() -> None:
             shell.machine.restore(iter([orjson.dumps(fields), *list(shell.machine.snapshot())[1:]]), "here")
 
 
-def test_request_awaiting_fresh_permissions_fails_as_stopped_when_the_engine_stops() -> None:
+def test_request_waiting_for_a_permission_recheck_fails_with_stopped_error_on_shutdown() -> None:
     shell = Shell(**USERS)
     for name, request in (
         ("UserAdd", pb.AuthUserAddRequest(name="root", hashedPassword="$2b$root")),

@@ -194,7 +194,7 @@ def test_rpc_without_a_policy_is_denied(monkeypatch: pytest.MonkeyPatch) -> None
 # -- races -----------------------------------------------------------------------------------------------------------
 
 
-def test_in_flight_write_is_authorized_at_its_log_position() -> None:
+def test_write_is_allowed_before_a_permission_revoke_in_the_raft_log_and_denied_after_it() -> None:
     cluster, leader = guarded()
     ann, root = Client(leader, "ann"), Client(leader, "root")
     request = pb.AuthRoleRevokePermissionRequest(role="ann", key=A[0], range_end=A[1])
@@ -287,7 +287,7 @@ def test_long_read_txn_is_denied_if_permission_is_revoked_midway(steps: int) -> 
     assert isinstance(outcome, bytes) if done else outcome == told(DENIED)
 
 
-def test_lagging_member_catches_up_before_it_denies_a_request() -> None:
+def test_lagging_member_catches_up_and_allows_a_request_that_its_stale_permissions_deny() -> None:
     cluster, leader = guarded()
     late = cluster.followers()[0]
     cluster.isolate(late.member_id)
@@ -413,7 +413,7 @@ def test_lease_renewal_needs_write_permission_on_its_keys() -> None:
 # -- the cluster itself ----------------------------------------------------------------------------------------------
 
 
-def test_lease_expiry_compaction_and_alarms_need_no_user_with_auth_enabled() -> None:
+def test_lease_expiry_auto_compaction_and_alarms_still_work_with_auth_enabled() -> None:
     cluster, leader = guarded(3, quota_bytes=4000, auto_compaction_revisions=5)
     root = Client(leader, "root")
     assert isinstance(do(cluster, root, "Lease/LeaseGrant", pb.LeaseGrantRequest(ID=7, TTL=2)), bytes)
@@ -450,7 +450,7 @@ def test_proposal_without_a_user_is_rejected_when_auth_is_enabled() -> None:
     cluster.check_equal()
 
 
-def test_token_use_is_replicated_and_idle_tokens_expire() -> None:
+def test_auth_token_used_on_a_follower_stays_valid_cluster_wide_while_idle_tokens_expire() -> None:
     cluster, leader = guarded()
     follower = cluster.followers()[0]
     ann = Client(follower, "ann")

@@ -50,7 +50,7 @@ def test_all_initial_members_compute_the_same_ids_as_etcd() -> None:
     assert [one.name for one in foundings[0].founders] == ["c", "b", "a"]
 
 
-def test_peers_to_query_excludes_the_member_itself() -> None:
+def test_bootstrap_queries_every_initial_cluster_member_except_itself() -> None:
     assert peers_to_query(member("b")) == (URLS["a"], URLS["c"])
     assert peers_to_query(Config()) == ()
 
@@ -107,7 +107,7 @@ def test_joining_member_gets_its_id_from_the_cluster() -> None:
     assert found(member("b", "existing"), running) == Identity(77, 6)
 
 
-def test_is_expected_is_true_only_for_members_that_the_cluster_lists() -> None:
+def test_joining_member_is_recognised_only_if_the_running_cluster_lists_its_peer_url() -> None:
     running = ClusterView(77, (Member(5, (URLS["a"],)), Member(6, (URLS["b"],))))
     assert is_expected(member("b", "existing"), running)
     assert not is_expected(member("c", "existing"), running)
@@ -150,7 +150,7 @@ def test_member_refuses_to_start_on_the_data_dir_of_another_member() -> None:
         check_data_dir_owner(member("a"), 0x819450A5536D704F, founders)
 
 
-def test_data_dir_owner_check_allows_swapped_urls_only_with_may_swap_and_the_same_name() -> None:
+def test_data_dir_owner_check_accepts_another_members_url_only_if_allowed_and_the_name_matches() -> None:
     founders = found(member("a"), None).founders
     swapped = member("b", advertise=URLS["a"])
     check_data_dir_owner(swapped, 0x819450A5536D704F, founders, may_swap=True)

@@ -117,7 +117,7 @@ def test_writes_of_a_partitioned_leader_are_retried_with_the_next_leader() -> No
     cluster.check_equal()
 
 
-def test_uncommitted_write_times_out_as_unavailable() -> None:
+def test_write_to_a_partitioned_leader_times_out_as_unavailable() -> None:
     cluster = Cluster(request_timeout_ticks=40)
     old = cluster.elect()
     cluster.isolate(old.member_id)

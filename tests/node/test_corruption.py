@@ -41,13 +41,17 @@ def test_find_corrupt_reports_members_outside_the_majority_hash(hashes: dict[int
         ("b", "gg", {1}),
     ],
 )
-def test_learners_can_outvote_only_a_single_voter(voters: str, learners: str, corrupt: set[int]) -> None:
+def test_corruption_check_lets_learner_hashes_outvote_a_voter_only_if_it_is_the_sole_voter(
+    voters: str, learners: str, corrupt: set[int]
+) -> None:
     hashes = {member_id: (ord(state), 20, 1) for member_id, state in enumerate(voters + learners, 1)}
     assert find_corrupt(hashes, list(hashes)[len(voters) :]) == corrupt
 
 
 @pytest.mark.asyncio
-async def test_corruption_check_retries_a_tie_caused_by_a_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_corruption_check_compares_hashes_again_when_a_compaction_left_no_majority(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     leader = Cluster().elect()
     checks = CorruptionChecks(leader.engine, 1)
     rounds = [{1: (4, 20, 1), 2: (6, 20, 9), 3: (5, 20, 9)}, {1: (5, 20, 9), 2: (6, 20, 9), 3: (5, 20, 9)}]

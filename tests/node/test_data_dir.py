@@ -55,7 +55,7 @@ def close(data_dir: DataDir) -> None:
 
 
 @pytest.mark.parametrize("last", [10, 30])
-def test_data_dir_log_continues_after_an_installed_snapshot(last: int) -> None:
+def test_raft_log_on_disk_resumes_after_an_installed_snapshot_and_drops_the_old_entries(last: int) -> None:
     """Whether it ended before it, or went beyond with entries that were never committed."""
     fs = SimFileSystem()
     before = start(fs)

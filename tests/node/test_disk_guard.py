@@ -101,7 +101,7 @@ def test_store_growth_stops_at_a_third_of_the_disk_and_resumes_after_a_delete() 
     assert grow_until_rejected(shell) > 20
 
 
-def test_the_disk_limit_applies_before_the_first_tick_after_a_restart() -> None:
+def test_restarted_member_on_a_small_disk_rejects_excess_writes_before_its_first_timer_tick() -> None:
     stopped = on_small_disk()
     fs = SimFileSystem(stopped.fs.disk.after([]))
     fs.capacity_bytes = DISK_BYTES
@@ -114,7 +114,7 @@ def test_the_disk_limit_applies_before_the_first_tick_after_a_restart() -> None:
     assert isinstance(ticket.result, errors.NoSpaceError)
 
 
-def test_wal_leaves_room_for_a_slow_snapshot_whose_marker_overtakes_blocked_writes() -> None:
+def test_writes_blocked_by_a_full_wal_succeed_once_a_slow_snapshot_is_recorded_ahead_of_them() -> None:
     shell = on_small_disk()
     for number in range(20):
         write(shell, item(number))
@@ -157,7 +157,7 @@ def test_writes_resume_once_a_foreign_file_that_filled_the_disk_is_gone() -> Non
         assert isinstance(write(shell, item(0)), bytes)
 
 
-def test_disk_filled_by_a_foreign_file_rejects_growth_but_admits_locks() -> None:
+def test_member_whose_disk_another_program_filled_rejects_puts_but_still_allows_locks() -> None:
     shell = on_small_disk()
     write(shell, item(0))
     take_free_space(shell)
@@ -207,7 +207,7 @@ def test_etcd_space_policy_neither_compacts_nor_rejects_writes_on_a_small_disk()
     assert shell.machine.space.disks == {}
 
 
-def test_member_with_ample_disk_space_proposes_no_disk_limit() -> None:
+def test_member_with_ample_disk_space_does_not_propose_a_lower_cluster_storage_limit() -> None:
     shell = member(**FORMAT_5)
     shell.ticks(MEASURED_TICKS)
     assert not any(log_records.unwrap(entry.data)[:1] == log_records.DISK_LIMIT for entry in shell.durable_entries())
@@ -278,7 +278,7 @@ def test_a_member_catches_up_on_a_backlog_that_is_larger_than_its_disk(victim: s
     assert small.after_crash().raft.log.last >= small.machine.applied_index
 
 
-def test_snapshot_is_saved_although_the_wal_used_part_of_the_free_disk_margin() -> None:
+def test_snapshot_is_still_saved_and_writes_continue_when_the_wal_has_nearly_filled_the_disk() -> None:
     shell = on_small_disk()
     for number in range(24):
         write(shell, item(number))

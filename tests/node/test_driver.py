@@ -20,7 +20,7 @@ from tests.support import member as support
 from tests.support.simfs import SimFileSystem
 
 
-def test_removed_member_becomes_idle_after_its_pending_write() -> None:
+def test_removed_member_is_ready_to_stop_only_after_its_pending_wal_write_finishes() -> None:
     member = Member(SimFileSystem(), quick=0)
     member.settle()
     member.propose(Request((Put(b"a", b"1"),)), lambda result: None)
@@ -33,7 +33,7 @@ def test_removed_member_becomes_idle_after_its_pending_write() -> None:
     assert driver.is_idle
 
 
-def test_request_during_a_long_job_waits_for_one_slice() -> None:
+def test_put_during_a_long_read_completes_before_the_next_slice_of_that_read() -> None:
     member = support.Member(SimFileSystem(), Config(data_dir="/data"), quick=1.0)
     member.settle()
     done: list[object] = []
@@ -74,7 +74,7 @@ class _Witness(NullTransport):
 
 
 @pytest.mark.parametrize("kind", [MessageType.VOTE, MessageType.APPEND])
-def test_single_member_syncs_before_responding_to_a_removed_member(kind: MessageType) -> None:
+def test_sole_member_persists_a_vote_or_append_from_a_removed_member_before_acknowledging_it(kind: MessageType) -> None:
     """One that was removed and does not know it yet may win an election with that vote, or commit with that answer."""
     member = Member(SimFileSystem(), quick=1)
     member.settle()
@@ -109,7 +109,9 @@ def test_single_member_contacts_a_new_member_only_after_the_change_is_durable() 
 
 
 @pytest.mark.parametrize("quick", [0.0, 1.0], ids=["a slow disk", "a quick disk"])
-def test_put_on_a_single_member_calls_engine_ready_only_twice(quick: float, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_put_on_a_single_member_cluster_needs_only_two_passes_of_the_raft_ready_loop(
+    quick: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
     member = support.Member(SimFileSystem(), Config(data_dir="/data"), quick=quick, make_driver=Driver)
     member.settle()
     passes: list[object] = []

@@ -19,7 +19,7 @@ def propose(member: Member, *operations: pb.RequestOp, done=lambda result: None)
 
 
 @pytest.mark.parametrize(("busy_seconds", "applied"), [(0.0, 0), (0.2, JOINS)])
-def test_driver_time_for_sliced_entries_grows_with_the_time_spent_on_requests(
+def test_time_budget_for_applying_large_txns_grows_with_the_time_spent_serving_requests(
     busy_seconds: float, applied: int
 ) -> None:
     member = Member(SimFileSystem(), Config(data_dir="/data"))

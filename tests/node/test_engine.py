@@ -90,7 +90,7 @@ def test_engine_wakes_the_driver_once_for_a_burst_of_proposals() -> None:
     assert shell.driver.wakes > wakes + 1
 
 
-def test_failed_put_gets_its_error_in_order_and_uses_no_revision() -> None:
+def test_put_with_an_unknown_lease_fails_in_request_order_and_consumes_no_revision() -> None:
     shell = Shell()
     first, bad, last = shell.put(b"a"), shell.put(b"b", lease=404), shell.put(b"c")
     shell.settle()
@@ -131,7 +131,7 @@ def test_engine_rejects_writes_above_the_pending_proposal_limit(monkeypatch: pyt
     assert isinstance(shell.do(put(b"again")), bytes)
 
 
-def test_write_times_out_and_its_late_result_is_dropped() -> None:
+def test_write_fails_at_its_request_timeout_but_may_still_be_applied_later() -> None:
     shell = Shell(request_timeout_ticks=50)
     early = shell.put(b"early")
     shell.turns()
@@ -192,7 +192,7 @@ def test_reads_are_retried_after_the_leader_is_lost() -> None:
     assert shell.answered[-3:] == waiting
 
 
-def test_read_times_out_and_its_late_result_is_dropped() -> None:
+def test_linearizable_read_without_a_leader_fails_at_its_own_request_timeout() -> None:
     shell = Shell(request_timeout_ticks=5)
     depose(shell)
     early = shell.read()

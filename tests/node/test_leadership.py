@@ -35,7 +35,7 @@ def test_step_down_transfers_leadership_to_a_live_member() -> None:
     assert alive.engine.is_leader
 
 
-def test_leaderless_callbacks_fire_after_three_election_timeouts() -> None:
+def test_partitioned_follower_calls_its_no_leader_callbacks_after_three_election_timeouts() -> None:
     cluster = Cluster()
     cluster.elect()
     told: list[int] = []

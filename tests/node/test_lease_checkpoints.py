@@ -131,7 +131,7 @@ def test_lease_renewal_is_acknowledged_only_after_its_checkpoint_is_durably_clea
     assert remaining(shell.after_crash()) >= 20
 
 
-def test_new_leader_ignores_a_lease_checkpoint_whose_clearing_is_not_applied_yet() -> None:
+def test_lease_renewed_just_before_a_crash_gets_its_full_ttl_despite_an_older_ttl_checkpoint() -> None:
     shell = Shell(**ENABLED)
     grant(shell, LEASE, 20)
     shell.ticks(105)

@@ -67,7 +67,7 @@ def test_keepalive_response_matches_protobuf_serialization() -> None:
     assert shell.engine.leases_renewed == 4
 
 
-def test_paused_member_accepts_renewals_before_it_expires_leases() -> None:
+def test_member_resuming_from_a_process_pause_lets_overdue_leases_be_renewed_before_expiry() -> None:
     shell = Shell()
     leases = shell.service._leases
     grant(shell, 5, 2)
@@ -137,7 +137,7 @@ def test_only_the_leader_revokes_expired_leases() -> None:
     assert not shell.machine.lessor.exists(5)
 
 
-def test_lease_renewal_confirms_leadership_in_the_same_turn_and_loses_no_wakeup() -> None:
+def test_lease_renewal_starts_a_quorum_check_at_once_and_a_later_put_still_wakes_the_raft_loop() -> None:
     cluster = Cluster()
     leader = cluster.elect()
     cluster.see_through(leader.propose(pb.LeaseGrantRequest(ID=5, TTL=3)))
@@ -195,7 +195,7 @@ def test_partitioned_leader_fails_lease_renewals() -> None:
     assert isinstance(ticket.result, KvError)
 
 
-def test_a_leader_whose_process_ended_is_replaced_without_waiting_for_the_timeout() -> None:
+def test_followers_that_see_the_leader_process_exit_elect_a_new_one_before_the_election_timeout() -> None:
     cluster = Cluster(5)
     leader = cluster.elect()
     cluster.isolate(leader.member_id)

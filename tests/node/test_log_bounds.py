@@ -103,7 +103,7 @@ def test_restarted_member_removes_compacted_history_before_it_serves() -> None:
     assert restarted.machine.store.size_bytes == shell.machine.store.size_bytes < 2 * VALUE_BYTES
 
 
-def test_a_restarted_member_keeps_replayed_entries_for_members_that_lag() -> None:
+def test_restarted_member_keeps_replayed_raft_entries_in_memory_for_lagging_followers() -> None:
     cluster, leader = running()
     for _ in range(10):
         cluster.see_through(leader.put(b"k"))
@@ -138,7 +138,7 @@ def test_long_wal_is_replayed_without_being_held_in_memory(tmp_path: Path) -> No
     assert peak_bytes < 10 * MIB  # of 39 MiB in the log
 
 
-def test_a_follower_that_catches_up_on_compacted_history_raises_no_alarm() -> None:
+def test_follower_briefly_over_quota_while_catching_up_raises_no_nospace_alarm() -> None:
     cluster, leader = running(quota_bytes=QUOTA, snapshot_catchup_entries=5000)
     behind = cluster.followers()[0]
     cluster.see_through(leader.put(b"live", bytes(QUOTA // 2)))

@@ -42,13 +42,13 @@ def test_decode_entries_rejects_a_truncated_record(batch: list[Entry], data: st.
 
 
 @given(batches())
-def test_entries_span_returns_the_first_and_last_index(batch: list[Entry]) -> None:
+def test_index_range_read_from_a_wal_record_matches_its_first_and_last_raft_entry(batch: list[Entry]) -> None:
     for payload in log_records.encode_entries(batch):
         decoded = log_records.decode_entries(payload)
         assert log_records.entries_span(payload) == (decoded[0].index, decoded[-1].index)
 
 
-def test_hard_state_and_marker_round_trip_and_reject_other_lengths() -> None:
+def test_hard_state_and_snapshot_marker_wal_records_round_trip_and_reject_a_wrong_length() -> None:
     state = HardState(3, 2**63 + 5, 99)
     assert log_records.decode_hard_state(log_records.encode_hard_state(state)) == state
     assert log_records.decode_marker(log_records.encode_marker(12, 3)) == (12, 3)
@@ -78,7 +78,7 @@ def test_user_name_in_a_proposal_round_trips_and_truncation_is_rejected() -> Non
     assert log_records.decode_name(log_records.CLUSTER + log_records.PUT) == ("", 0, log_records.PUT)
 
 
-def test_privileged_entry_kinds_are_not_forwardable() -> None:
+def test_followers_may_not_forward_internal_or_unknown_log_entry_types_to_the_leader() -> None:
     for kind in (
         log_records.CLUSTER_VERSION,
         log_records.TOKENS_ENDED,

@@ -150,7 +150,7 @@ NEW_LEARNER = addition(Member(9, ("http://h:9",), is_learner=True))
         (update(4, ["http://h:44"]), errors.UnhealthyError),
     ],
 )
-def test_membership_change_rejected_before_the_second_member_starts_is_never_applied(change, error) -> None:
+def test_membership_change_rejected_before_a_new_voter_starts_is_not_applied_after_it_starts(change, error) -> None:
     cluster, first = running(1)
     cluster.see_through(request(first, VOTER))
     ticket = request(first, change)

@@ -129,7 +129,7 @@ def test_random_membership_changes_under_faults_converge_and_lose_no_write(seed:
 
 
 @pytest.mark.slow
-def test_membership_campaign_completes_writes_and_every_kind_of_change() -> None:
+def test_membership_fuzz_test_achieves_successful_writes_and_every_kind_of_membership_change() -> None:
     """All kinds of changes succeed in it, and writes too."""
     kinds = set()
     writes = 0

@@ -58,7 +58,7 @@ ACK = [*END, delete_op(b"tries")]
     ],
 )
 @pytest.mark.parametrize("share", [0.92, 0.97, 1.01])
-def test_write_on_a_full_store_is_admitted_up_to_the_quota_share_of_its_kind(
+def test_nearly_full_store_admits_each_kind_of_txn_only_up_to_its_own_usage_threshold(
     operations: list[pb.RequestOp], is_guarded: bool, highest_share: float, share: float
 ) -> None:
     shell, guard = claimed_on_a_full_store(share)
@@ -68,7 +68,7 @@ def test_write_on_a_full_store_is_admitted_up_to_the_quota_share_of_its_kind(
     assert restarted.machine.store.hash_kv() == shell.machine.store.hash_kv()
 
 
-def test_one_lease_cannot_use_up_the_quota_overdraft() -> None:
+def test_full_store_caps_new_keys_per_lease_so_that_another_lease_can_still_take_a_lock() -> None:
     shell, _ = claimed_on_a_full_store(1.0)
     next(n for n in count() if not accepts(shell, txn(put_op(b"c/%d" % n, lease=SESSION), put_op(b"t/%d" % n))))
     assert shell.machine.lessor.key_count(SESSION) == limits.OVERDRAFT_LEASE_KEYS
@@ -76,7 +76,7 @@ def test_one_lease_cannot_use_up_the_quota_overdraft() -> None:
     assert accepts(shell, pb.PutRequest(key=b"lock", lease=3))
 
 
-def test_quota_overdraft_ends_at_five_percent_above_the_quota() -> None:
+def test_lease_grants_on_a_full_store_are_rejected_from_five_percent_above_the_quota() -> None:
     shell, _ = claimed_on_a_full_store(1.04)
     assert not accepts(shell, put(b"offsets", bytes(100)))
     next(n for n in count(10) if not accepts(shell, pb.LeaseGrantRequest(ID=n, TTL=60)))
@@ -84,7 +84,9 @@ def test_quota_overdraft_ends_at_five_percent_above_the_quota() -> None:
 
 
 @pytest.mark.parametrize(("share", "admitted"), [(0.97, True), (1.01, False)])
-def test_cluster_on_data_format_4_keeps_its_quota_admission_rules(share: float, admitted: bool) -> None:
+def test_cluster_on_an_older_data_format_admits_no_txn_or_lease_grant_above_the_quota(
+    share: float, admitted: bool
+) -> None:
     shell, guard = claimed_on_a_full_store(share, "3.7.0+4")
     assert accepts(shell, pb.TxnRequest(compare=[guard], success=[*END, put_op(b"tries", bytes(200))])) == admitted
     assert accepts(shell, pb.LeaseGrantRequest(ID=3, TTL=10)) == admitted

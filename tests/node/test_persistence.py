@@ -16,7 +16,7 @@ from tests.node.shell import MEMBER, OTHER, Shell, grant, put
 from tests.support.simfs import Fault
 
 
-def test_snapshot_starts_after_snapshot_count_entries_and_is_marked_once_durable() -> None:
+def test_snapshot_starts_after_the_configured_entry_count_and_is_recorded_in_the_wal_once_saved() -> None:
     shell = Shell(snapshot_count=30)
     while shell.driver.snapshot is None:
         shell.put(b"k")
@@ -42,7 +42,7 @@ def test_snapshot_starts_after_snapshot_count_entries_and_is_marked_once_durable
     assert shell.durable_hard_state().term == shell.raft.term
 
 
-def test_snapshot_marker_is_batched_with_the_next_wal_write() -> None:
+def test_wal_record_of_a_saved_snapshot_is_batched_with_the_next_write_of_entries() -> None:
     """It must not wait for a pause: until it is durable no log is released and no other snapshot begins."""
     shell = Shell()
     asked = shell.defragment()
@@ -66,7 +66,7 @@ def test_snapshot_marker_is_batched_with_the_next_wal_write() -> None:
     shell.settle()
 
 
-def test_put_waits_for_an_in_flight_snapshot_marker_write() -> None:
+def test_put_waits_until_the_wal_write_that_records_a_snapshot_finishes_and_then_succeeds() -> None:
     shell = Shell()
     shell.defragment()
     shell.turns()
@@ -94,7 +94,9 @@ def test_snapshot_interval_grows_with_the_state_size(monkeypatch: pytest.MonkeyP
     assert gaps[-1] > 50
 
 
-def test_compressible_state_is_snapshotted_at_growing_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_interval_grows_with_the_store_even_when_its_data_compresses_well(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(limits, "SNAPSHOT_SMALL_BYTES", 100)
     shell = Shell(snapshot_count=10)
     for number in range(200):
@@ -119,7 +121,7 @@ def test_failed_snapshot_writes_no_marker_and_is_retried_after_snapshot_count_en
     assert shell.driver.snapshots[0] == failed_at + 30
 
 
-def test_snapshot_requested_during_another_waits_for_a_new_snapshot() -> None:
+def test_snapshot_requests_made_while_one_is_running_share_one_later_snapshot() -> None:
     shell = Shell()
     first = shell.defragment()
     shell.turns()
@@ -159,7 +161,7 @@ def test_member_restarts_from_a_snapshot_and_the_following_log() -> None:
     assert isinstance(restarted.do(put(b"more")), bytes)
 
 
-def test_applied_entries_are_evicted_except_for_catch_up_entries() -> None:
+def test_in_memory_raft_log_drops_applied_entries_except_a_tail_for_lagging_followers() -> None:
     shell = Shell(snapshot_catchup_entries=20)
     for number in range(2000):
         shell.put(b"k%d" % number)
@@ -176,7 +178,9 @@ def test_applied_entries_are_evicted_except_for_catch_up_entries() -> None:
     assert 20 <= kept <= 20 + limits.RAFT_LOG_SLACK_ENTRIES + 1
 
 
-def test_catch_up_entries_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_raft_entries_kept_in_memory_for_lagging_followers_are_bounded_in_bytes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(limits, "RAFT_KEPT_BYTES_MAX", 100_000)
     monkeypatch.setattr(limits, "LOG_BOUND_BYTES_MIN", 1)
     shell = Shell(snapshot_catchup_entries=1000)

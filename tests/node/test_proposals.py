@@ -20,7 +20,7 @@ FIRST: Proposal = (log_records.PUT + b"first", None, None, 0)
 SECOND: Proposal = (log_records.PUT + b"second", None, None, 0)
 
 
-def test_pending_proposals_of_two_terms_at_one_index_are_kept_apart() -> None:
+def test_pending_proposals_at_the_same_log_index_are_told_apart_by_their_term() -> None:
     proposals = PendingProposals(1)
     proposals.own[102] = FIRST
     proposals.deposed(5)
@@ -33,7 +33,7 @@ def test_pending_proposals_of_two_terms_at_one_index_are_kept_apart() -> None:
 
 
 @pytest.mark.parametrize("kind", [log_records.FORWARDED, log_records.CLUSTER_VERSION, b"\x3f"])
-def test_decode_batch_rejects_a_forwarded_proposal_that_members_cannot_apply(kind: bytes) -> None:
+def test_forwarded_proposal_of_an_unsupported_entry_type_is_rejected_when_decoded(kind: bytes) -> None:
     batch = encode_batch(3, [log_records.FORWARDED + bytes(16) + kind + b"request"])
     with pytest.raises(errors.NotCapableError):
         decode_batch(batch)
@@ -52,7 +52,7 @@ def test_decode_batch_rejects_a_forwarded_proposal_that_members_cannot_apply(kin
         (leader_calls.HASH, b"\xff"),
     ],
 )
-def test_malformed_leader_call_is_rejected_without_side_effects(kind: int, payload: bytes) -> None:
+def test_leader_rejects_a_malformed_peer_rpc_and_keeps_serving_writes(kind: int, payload: bytes) -> None:
     cluster = Cluster()
     leader = cluster.elect()
     CorruptionChecks(leader.engine, 1)

@@ -103,7 +103,7 @@ def test_burst_of_writes_above_the_quota_waits_for_compaction_and_succeeds() -> 
     assert alarms(shell) == []
 
 
-def test_pressure_compaction_frees_history_behind_live_revisions() -> None:
+def test_overwrites_keep_succeeding_near_the_quota_when_the_oldest_revisions_are_all_live_keys() -> None:
     shell = member()
     for number in range(1000):
         assert accepts(shell, put(b"live/%d" % number))
@@ -123,7 +123,7 @@ def test_writes_succeed_after_one_delete_whose_tombstones_fill_the_memory() -> N
     assert shell.engine.space.usage().total < 0.1
 
 
-def test_without_compaction_history_counts_as_data_until_a_client_compacts() -> None:
+def test_with_auto_compaction_off_old_revisions_fill_the_quota_until_a_client_compacts() -> None:
     shell = member(compacts_under_pressure=False)
     for _ in range(150):
         assert accepts(shell, put(b"k", VALUE))
@@ -135,7 +135,7 @@ def test_without_compaction_history_counts_as_data_until_a_client_compacts() -> 
     assert alarms(shell) == []
 
 
-def test_write_waiting_for_space_fails_on_timeout_or_on_stop() -> None:
+def test_write_waiting_for_compaction_to_free_quota_fails_on_timeout_or_on_shutdown() -> None:
     shell = member()
     shell.machine.store.pin(1)  # as a backup does that is read slowly
     while True:
@@ -187,7 +187,9 @@ GROWS = put_op(b"new", VALUE)
     ],
 )
 @pytest.mark.slow
-def test_full_store_admits_only_writes_that_qualify_for_the_reserve(message: Message, admitted: bool) -> None:
+def test_full_store_rejects_growth_but_admits_leases_small_updates_and_shrinking_txns(
+    message: Message, admitted: bool
+) -> None:
     shell = member()
     assert accepts(shell, pb.LeaseGrantRequest(ID=1, TTL=600))
     assert accepts(shell, put(b"large", bytes(6000)))
@@ -200,7 +202,7 @@ def test_full_store_admits_only_writes_that_qualify_for_the_reserve(message: Mes
 
 
 @pytest.mark.parametrize("operations", [1, 300])
-def test_a_rejected_write_is_freed_without_the_garbage_collector(operations: int) -> None:
+def test_txn_rejected_by_a_full_store_is_freed_without_the_cyclic_garbage_collector(operations: int) -> None:
     shell = member()
     fill(shell)
     message = txn(*(put_op(b"n/%d" % n) for n in range(operations)))
@@ -267,7 +269,7 @@ def test_nospace_alarm_clears_when_the_quota_is_raised() -> None:
     assert accepts(shell, put(b"new", VALUE))
 
 
-def test_client_raised_nospace_alarm_stays_until_disarmed_and_blocks_reserve_writes() -> None:
+def test_client_raised_nospace_alarm_blocks_even_small_updates_until_it_is_disarmed() -> None:
     shell = member()
     fill(shell)
     shell.do(pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, memberID=MEMBER, alarm=pb.NOSPACE))
@@ -280,7 +282,7 @@ def test_client_raised_nospace_alarm_stays_until_disarmed_and_blocks_reserve_wri
     assert accepts(shell, put(b"new"))
 
 
-def test_under_the_etcd_policy_history_that_is_being_removed_raises_no_alarm() -> None:
+def test_history_awaiting_removal_after_a_compaction_raises_no_nospace_alarm_in_etcd_mode() -> None:
     shell = Shell(quota_bytes=10_000)
     for _ in range(100):
         shell.do(put(b"k", VALUE))
@@ -342,7 +344,7 @@ def with_learner(**changes: object) -> tuple[Cluster, Shell, Shell]:
     return cluster, leader, restart_with(cluster, cluster.start(4), **changes)
 
 
-def test_learner_with_a_small_quota_limits_nothing_and_is_promoted_only_if_data_fits() -> None:
+def test_learner_with_a_small_quota_blocks_no_writes_and_is_promoted_only_if_the_data_fits() -> None:
     cluster, leader, learner = with_learner(quota_bytes=QUOTA // 4)
     assert accepts(leader, put(b"new", VALUE), cluster.settle)
     cluster.tick(2)
@@ -358,7 +360,7 @@ def test_learner_with_a_small_quota_limits_nothing_and_is_promoted_only_if_data_
 
 
 @pytest.mark.parametrize(("version", "is_admitted"), [("3.7.0+4", False), ("3.7.0+5", True)])
-def test_learner_with_a_small_quota_does_not_lower_a_leases_share_of_the_reserve(
+def test_learner_with_a_small_quota_does_not_reduce_the_leased_keys_that_a_full_store_admits(
     version: str, is_admitted: bool
 ) -> None:
     cluster, leader = running(3, **{**AUTO, "cluster_version": version, "quota_bytes": 4 * MIB})
@@ -423,7 +425,7 @@ SMALL_MEMORY = {"quota_bytes": 1 << 30, "memory_bytes": limits.MEMORY_BUDGET_BYT
     [(SMALL_MEMORY, 1, 240), (SMALL_MEMORY, 200, 100), ({}, 1, 90)],
     ids=["memory, short keys", "memory, long keys", "quota"],
 )
-def test_burst_of_large_txns_leaves_the_quota_reserve_free_for_locks(
+def test_burst_of_large_txns_stops_short_of_the_quota_so_that_locks_can_still_be_taken(
     changes: dict[str, int], key_bytes: int, txns: int
 ) -> None:
     shell = member(**changes)
@@ -436,7 +438,7 @@ def test_burst_of_large_txns_leaves_the_quota_reserve_free_for_locks(
     assert accepts(shell, pb.PutRequest(key=b"lock", lease=1))
 
 
-def test_writes_waiting_for_space_are_bounded_by_memory_but_a_small_one_is_queued() -> None:
+def test_write_queue_over_its_memory_limit_rejects_large_puts_but_accepts_a_lease_grant() -> None:
     shell = member(**SMALL_MEMORY)
     tickets = [submit(shell, put(b"k", bytes(500_000))) for _ in range(40)]
     assert sum(write.size for write in shell.engine.admission.waiting) <= shell.engine.space.budget.memory_bytes

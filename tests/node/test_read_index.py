@@ -13,7 +13,9 @@ from tests.node.cluster import Cluster
 from tests.node.shell import Ticket
 
 
-def test_read_completes_with_a_late_read_index_response(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_follower_read_accepts_a_read_index_response_that_arrives_after_a_retry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     cluster = Cluster()
     leader = cluster.elect()
     follower = cluster.followers()[0]
@@ -41,7 +43,7 @@ def test_read_completes_with_a_late_read_index_response(monkeypatch: pytest.Monk
     assert not newer.done
 
 
-def test_sole_voter_never_reads_older_state_than_its_learner() -> None:
+def test_linearizable_read_on_a_sole_voter_waits_for_entries_its_learner_may_have_applied() -> None:
     """The learner may apply what is committed first, and answer a client."""
     cluster = Cluster(1)
     leader = cluster.elect()

@@ -13,7 +13,7 @@ int63 = st.integers(0, 2**63 - 1)
 
 
 @given(uint64, uint64, int63, int63)
-def test_header_encoder_output_matches_protobuf_serialization(
+def test_response_header_encoder_output_matches_protobuf_serialization(
     cluster_id: int, member_id: int, revision: int, term: int
 ) -> None:
     encoder = HeaderEncoder(cluster_id or 1, member_id or 1)
@@ -24,7 +24,7 @@ def test_header_encoder_output_matches_protobuf_serialization(
 
 
 @given(st.lists(st.tuples(st.integers(0, 2**63 - 2), st.integers(1, 9)), min_size=1, max_size=20))
-def test_header_encoder_never_returns_a_stale_revision_or_term(steps: list[tuple[int, int]]) -> None:
+def test_response_header_encoder_never_returns_a_stale_revision_or_term(steps: list[tuple[int, int]]) -> None:
     encoder = HeaderEncoder(7, 8)
     for revision, term in steps:
         encoder.set_term(term)

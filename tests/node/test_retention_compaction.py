@@ -41,7 +41,7 @@ def test_history_is_compacted_automatically_by_the_leader() -> None:
     assert shell.machine.store.compact_revision == shell.machine.store.revision - 10
 
 
-def test_periodic_compaction_keeps_one_period_and_at_most_one_more_sample() -> None:
+def test_periodic_compaction_keeps_at_least_the_retention_period_and_only_slightly_more() -> None:
     compactor = AutoCompactor(period_seconds=100.0)
     revision_at = {}
     compacted = []
@@ -80,7 +80,7 @@ def test_auto_compactor_does_not_compact_an_idle_store_again() -> None:
     assert [compactor.due(second * 300.0, 500, compacted=490) for second in range(2, 5)] == [0, 0, 0]
 
 
-def test_disabled_compactor_is_never_due() -> None:
+def test_disabled_auto_compactor_never_requests_a_compaction() -> None:
     compactor = AutoCompactor()
     assert not compactor.enabled
     assert [compactor.due(float(second * 1000), second) for second in range(9)] == [0] * 9

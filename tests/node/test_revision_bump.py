@@ -94,7 +94,7 @@ async def test_second_restore_of_a_backup_starts_at_a_higher_revision_than_the_f
 
 
 @pytest.mark.asyncio
-async def test_restore_of_a_store_with_microsecond_revisions_bumps_to_the_microsecond_clock(
+async def test_restore_of_a_backup_with_timestamp_revisions_starts_at_the_current_time_in_microseconds(
     backup: Path, tmp_path: Path
 ) -> None:
     restored_yesterday = read_back(file_of(STORE), int((time.time() - 86_400) * 1e6))
@@ -105,7 +105,9 @@ async def test_restore_of_a_store_with_microsecond_revisions_bumps_to_the_micros
 
 
 @pytest.mark.asyncio
-async def test_the_metrics_report_the_revision_of_the_restore(backup: Path, tmp_path: Path) -> None:
+async def test_metrics_report_the_revision_at_which_the_store_was_restored_from_a_backup(
+    backup: Path, tmp_path: Path
+) -> None:
     def read_metrics(url: str) -> str:
         with urllib.request.urlopen(f"{url}/metrics") as response:
             return str(response.read().decode())
@@ -126,7 +128,7 @@ async def test_restore_with_bump_revision_adds_exactly_that_amount(backup: Path,
 
 
 @pytest.mark.asyncio
-async def test_restore_of_a_backup_ahead_of_the_clock_uses_the_fixed_revision_bump(
+async def test_restore_of_a_backup_whose_revision_exceeds_the_clock_adds_a_fixed_revision_offset(
     backup: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     ahead = read_back(file_of(STORE), 8 * 10**15)
@@ -156,7 +158,7 @@ async def test_restored_server_does_not_start_until_the_wall_clock_is_set(
 
 
 @pytest.mark.asyncio
-async def test_restore_with_a_join_token_waits_until_the_wall_clock_is_plausible(
+async def test_restored_member_delays_startup_while_its_clock_is_behind_the_join_tokens_creation(
     backup: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
@@ -173,7 +175,7 @@ async def test_restore_with_a_join_token_waits_until_the_wall_clock_is_plausible
         assert clock_revision(began, 1) <= await starting
 
 
-def test_store_bump_equals_a_restore_at_that_revision() -> None:
+def test_bumping_a_stores_revision_gives_the_same_state_as_restoring_it_at_that_revision() -> None:
     bumped, direct = read_back(file_of(STORE), 1), read_back(file_of(STORE), 10**15)
     removal = bumped.bump(direct.revision)
     unfinished = Store.restore(bumped.snapshot())

@@ -57,7 +57,7 @@ async def member(tmp_path: Path) -> AsyncIterator[ClockedMember]:
         yield ClockedMember(server, kv, tmp_path / "times")
 
 
-async def test_revision_times_write_nothing_while_idle_and_resolve_idle_times_after_restart(
+async def test_time_to_revision_index_writes_nothing_while_idle_yet_resolves_idle_times_after_restart(
     member: ClockedMember,
 ) -> None:
     await member.live(10, 11)
@@ -70,7 +70,9 @@ async def test_revision_times_write_nothing_while_idle_and_resolve_idle_times_af
     assert [await member.revision_at(moment) for moment in (10.9, 11.1, 30, 49.9, 70)] == [2, 3, 3, 3, 4]
 
 
-async def test_revision_times_keep_the_idle_period_before_a_write_followed_by_a_stop(member: ClockedMember) -> None:
+async def test_time_to_revision_lookup_resolves_the_idle_time_before_the_last_write_after_a_restart(
+    member: ClockedMember,
+) -> None:
     await member.live(10)
     await member.live(50, writing="")
     await member.kv.delete("app/k")
@@ -79,7 +81,7 @@ async def test_revision_times_keep_the_idle_period_before_a_write_followed_by_a_
     assert await member.revision_at(40) == 2
 
 
-async def test_revision_time_lookup_falls_back_to_another_endpoint(tmp_path: Path) -> None:
+async def test_time_to_revision_lookup_tries_another_member_when_the_first_has_no_record(tmp_path: Path) -> None:
     async with (
         server_in(tmp_path / "a") as one,
         server_in(tmp_path / "b") as two,
@@ -92,7 +94,9 @@ async def test_revision_time_lookup_falls_back_to_another_endpoint(tmp_path: Pat
         assert (await sighting_of_any(kv, b"", 10.5)).revision == 1
 
 
-async def test_revision_time_lookup_in_a_partition_gap_fails_if_the_keys_changed(member: ClockedMember) -> None:
+async def test_time_to_revision_lookup_fails_for_a_time_in_a_partition_during_which_keys_changed(
+    member: ClockedMember,
+) -> None:
     await member.live(10)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(type(member.node), "confirm_read", lambda _, done: done(NoLeaderError()))
@@ -104,7 +108,9 @@ async def test_revision_time_lookup_in_a_partition_gap_fails_if_the_keys_changed
     assert await member.revision_at(25) == 3
 
 
-async def test_revision_time_lookup_rejects_a_time_repeated_by_a_clock_set_back(member: ClockedMember) -> None:
+async def test_time_to_revision_lookup_rejects_a_time_that_occurred_twice_after_a_clock_set_back(
+    member: ClockedMember,
+) -> None:
     await member.live(10, 11, 12, 11, 12, 13)
     member.restart()
     assert [await member.revision_at(moment) for moment in (10.5, 12.5)] == [2, 6]
@@ -112,7 +118,9 @@ async def test_revision_time_lookup_rejects_a_time_repeated_by_a_clock_set_back(
         await member.revision_at(11.5)
 
 
-async def test_revision_times_treat_damage_as_a_gap_and_ignore_the_file_of_another_store(member: ClockedMember) -> None:
+async def test_time_to_revision_index_skips_damaged_records_and_ignores_another_stores_file(
+    member: ClockedMember,
+) -> None:
     await member.live(10, 20, 30)
     data = member.path.read_bytes()
     member.path.write_bytes(data[:28] + b"\x02" + data[29:] + b"torn")
@@ -127,7 +135,7 @@ async def test_revision_times_treat_damage_as_a_gap_and_ignore_the_file_of_anoth
         await member.revision_at(40.5)
 
 
-async def test_oldest_revision_times_are_thinned_to_one_per_hour(
+async def test_full_time_to_revision_index_downsamples_its_oldest_entries_to_one_per_hour(
     member: ClockedMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "REVISION_TIMES_MAX", 16)
@@ -152,7 +160,7 @@ async def test_oldest_revision_times_are_thinned_to_one_per_hour(
     ],
     ids=["right", "ahead now", "behind now", "was behind", "was ahead"],
 )
-async def test_wrong_wall_clock_does_not_inflate_revision_ages(
+async def test_wrong_wall_clock_does_not_make_revisions_look_older_than_they_are(
     member: ClockedMember, seconds: tuple[int, ...], now: int, expected: list[tuple[int, int]]
 ) -> None:
     await member.live(*seconds)
@@ -177,7 +185,7 @@ async def test_compaction_retention_counts_the_time_before_a_restart(tmp_path: P
         assert store.compact_revision == 3
 
 
-async def test_unwritable_revision_times_file_logs_one_warning_and_lookups_still_work(
+async def test_unwritable_time_to_revision_index_file_logs_one_warning_and_lookups_still_work(
     member: ClockedMember, caplog: pytest.LogCaptureFixture
 ) -> None:
     member.path.mkdir()
@@ -186,14 +194,14 @@ async def test_unwritable_revision_times_file_logs_one_warning_and_lookups_still
     assert caplog.text.count("will not survive a restart") == 1
 
 
-async def test_revision_time_index_drops_later_revisions_when_the_revision_goes_back() -> None:
+async def test_time_to_revision_index_drops_higher_revisions_when_a_lower_one_is_added() -> None:
     sightings = RevisionTimeIndex()
     for moment, revision in enumerate((2, 9, 5)):
         sightings.add(moment, revision)
     assert list(sightings.revisions) == [2, 5]
 
 
-async def test_server_keeps_its_revision_times_across_a_restart(
+async def test_server_reports_the_same_timestamp_for_a_revision_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "REVISION_TIME_CONFIRM_SECONDS_MAX", 600)

@@ -166,7 +166,9 @@ async def test_unwritable_backup_dir_fails_the_server_start(tmp_path: Path) -> N
     assert names(tmp_path) == ["file"]
 
 
-def test_backup_dir_check_only_logs_a_full_disk(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_backup_directory_check_logs_a_full_disk_instead_of_raising(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     with mock.patch("tempfile.TemporaryFile", side_effect=OSError(errno.ENOSPC, "No space left on device")):
         check_directory(tmp_path)
     assert "no space left" in caplog.text

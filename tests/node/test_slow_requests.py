@@ -102,7 +102,7 @@ async def test_slow_request_log_attributes_a_slow_wal_write_to_the_disk(
 
 
 @pytest.mark.asyncio
-async def test_slow_request_log_attributes_time_to_apply_scan_or_stall(
+async def test_slow_request_log_says_whether_the_time_went_to_applying_a_range_scan_or_a_stall(
     tmp_path: Path, clock: SteppedClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with node(tmp_path, clock) as server, Client(server.client_url) as kv:

@@ -150,7 +150,7 @@ def test_rejected_snapshots_are_resent_with_backoff(monkeypatch: pytest.MonkeyPa
     cluster.check_equal()
 
 
-def test_entries_queued_behind_a_long_entry_are_not_applied_to_a_newer_snapshot(
+def test_follower_that_gets_a_snapshot_midway_through_a_large_delete_converges_with_the_leader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("kvserver.node.core.state_machine.APPLY_KEYS_AT_ONCE", 3)

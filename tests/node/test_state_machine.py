@@ -279,7 +279,7 @@ def test_alarms_are_listed_by_member_id_and_alarm_responses_list_only_changes() 
     assert not machine.no_space
 
 
-def test_failed_entry_leaves_the_state_machine_unchanged() -> None:
+def test_log_entry_whose_request_fails_leaves_the_state_machine_unchanged() -> None:
     machine = new_machine()
     before = list(machine.snapshot())
     for kind, request, error in (

@@ -28,7 +28,7 @@ def is_readable(shell: Shell, revision: int) -> bool:
 
 @pytest.mark.parametrize("share", [0.69, 0.75, 0.89])
 @pytest.mark.parametrize("restarts", [False, True])
-def test_pressure_compaction_keeps_the_history_of_a_large_delete_during_small_writes(
+def test_compaction_near_the_quota_keeps_bulk_deleted_keys_readable_during_small_writes(
     share: float, restarts: bool
 ) -> None:
     shell = filled_to(share)
@@ -42,7 +42,7 @@ def test_pressure_compaction_keeps_the_history_of_a_large_delete_during_small_wr
     assert is_readable(shell, before)
 
 
-def test_pressure_compaction_keeps_the_history_of_single_key_deletes() -> None:
+def test_compaction_near_the_quota_keeps_individually_deleted_keys_readable_at_old_revisions() -> None:
     shell = filled_to(0.8)
     before = shell.machine.store.revision
     for number in range(1, before):
@@ -52,7 +52,7 @@ def test_pressure_compaction_keeps_the_history_of_single_key_deletes() -> None:
 
 
 @pytest.mark.slow
-def test_tombstones_above_the_memory_budget_are_not_compacted_without_a_write() -> None:
+def test_deleted_keys_stay_readable_at_old_revisions_in_an_idle_store_over_its_memory_budget() -> None:
     shell = member(**SMALL_MEMORY)
     for start in range(0, 23_000, 1000):
         assert accepts(shell, txn(*(put_op(b"item/%05d" % n, b"") for n in range(start, start + 1000))))
@@ -64,7 +64,7 @@ def test_tombstones_above_the_memory_budget_are_not_compacted_without_a_write() 
     assert is_readable(shell, before)
 
 
-def test_history_of_a_delete_is_compacted_for_new_writes_before_the_store_is_full() -> None:
+def test_history_of_deleted_keys_is_compacted_when_new_writes_bring_the_store_near_its_quota() -> None:
     shell = filled_to(0.75)
     assert accepts(shell, delete_items())
     largest = 0
@@ -75,7 +75,7 @@ def test_history_of_a_delete_is_compacted_for_new_writes_before_the_store_is_ful
     assert 0.85 * QUOTA < largest < 0.93 * QUOTA
 
 
-def test_steady_put_and_delete_workload_is_compacted_at_the_usual_pressure_threshold() -> None:
+def test_auto_compaction_keeps_the_store_below_its_quota_under_steady_puts_and_deletes() -> None:
     shell = member()
     for number in range(400):
         assert accepts(shell, put(b"item/%05d" % number, VALUE))
@@ -85,7 +85,7 @@ def test_steady_put_and_delete_workload_is_compacted_at_the_usual_pressure_thres
         assert shell.machine.store.size_bytes < (limits.SPACE_PRESSURE_SHARE + 0.05) * QUOTA
 
 
-def test_new_leader_also_keeps_the_history_of_a_delete_under_pressure() -> None:
+def test_new_leader_of_a_full_store_keeps_recently_deleted_keys_readable_at_old_revisions() -> None:
     cluster, leader = running(3, **AUTO)
     cluster.tick(2)
     fill(leader, cluster.settle)
@@ -98,7 +98,7 @@ def test_new_leader_also_keeps_the_history_of_a_delete_under_pressure() -> None:
     assert is_readable(successor, before)
 
 
-def test_revision_after_counts_entries_not_revisions_across_a_revision_bump() -> None:
+def test_revision_log_percentile_counts_existing_revisions_and_skips_gaps_in_the_numbering() -> None:
     bump = 10**13
     log = RevisionLog(2)
     log.load(array("q", [2, 5, 9]), [b"a", b"b", b"c"])

@@ -70,7 +70,7 @@ def test_second_restore_of_a_backup_rejects_the_wal_of_the_first(marked: bool) -
 
 
 @either_release
-def test_start_with_an_initial_snapshot_and_an_old_wal_is_rejected(marked: bool) -> None:
+def test_member_refuses_to_start_from_a_backup_when_its_wal_dir_holds_an_old_log(marked: bool) -> None:
     start("old", "disk", marked=marked)
     refused("new", "disk", "the data directory is new", initial_snapshot="backup.db")
 
@@ -87,7 +87,7 @@ def test_member_refuses_to_start_when_its_wal_is_missing(marked: bool, given: st
 
 
 @either_release
-def test_data_dir_accepts_a_copy_of_its_wal_and_then_rejects_the_original(marked: bool) -> None:
+def test_member_starts_on_a_relocated_copy_of_its_wal_and_then_rejects_the_original(marked: bool) -> None:
     start("data", marked=marked)
     refused("data", "disk", "has one of its own")
     shutil.copytree("data/member/wal", "disk")
@@ -107,13 +107,13 @@ def test_wal_of_another_member_with_equal_flags_is_rejected() -> None:
     refused("one", "disk2", "the log was used with another data directory")
 
 
-def test_unmarked_data_dir_with_its_own_wal_rejects_the_wal_of_another_member() -> None:
+def test_data_dir_of_an_older_release_rejects_the_wal_of_another_member() -> None:
     start("one", marked=False)
     start("two", "disk", marked=False, initial_cluster_token="other")
     refused("one", "disk", "the log of another member")
 
 
-def test_snapshot_that_may_belong_to_another_wal_is_renamed_to_unknown() -> None:
+def test_snapshot_that_may_belong_to_another_wal_is_set_aside_with_an_unknown_suffix() -> None:
     fs = SimFileSystem()
     member = Member(fs, Config(data_dir="/one", wal_dir="/disk1"))
     member.settle()
@@ -132,7 +132,7 @@ def test_failed_first_start_can_be_retried_with_another_wal_dir() -> None:
     start("data", "disk2")
 
 
-def test_wiped_member_gets_a_new_wal_pairing_mark() -> None:
+def test_wiped_member_gets_a_new_id_linking_its_data_dir_to_its_wal() -> None:
     mark = start("data", "disk")
     shutil.rmtree("data")
     next(Path("disk").glob("*.wal")).unlink()
@@ -145,7 +145,7 @@ def unmarked(image: Image) -> Image:
 
 @pytest.mark.parametrize("wal", ["", "/disk"])
 @pytest.mark.parametrize("upgrade", [False, True], ids=["first start", "upgrade"])
-def test_wal_pairing_marks_survive_power_loss_at_any_step(wal: str, upgrade: bool) -> None:
+def test_data_dir_and_wal_get_matching_ids_despite_power_loss_at_any_step_of_startup(wal: str, upgrade: bool) -> None:
     config = Config(data_dir="/data", wal_dir=wal)
     before = unmarked(Member(SimFileSystem(), config).fs.image()) if upgrade else None
     fs = SimFileSystem(before, record=True)
@@ -161,7 +161,7 @@ def test_wal_pairing_marks_survive_power_loss_at_any_step(wal: str, upgrade: boo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wal", ["", "/disk"])
-def test_initial_snapshot_survives_power_loss_at_any_step(wal: str) -> None:
+def test_first_start_from_a_backup_keeps_its_data_despite_power_loss_at_any_step(wal: str) -> None:
     config = Config(data_dir="/data", wal_dir=wal, initial_snapshot="backup.db")
     fs = SimFileSystem(record=True)
     Member(fs, config, started=False)
@@ -169,7 +169,7 @@ def test_initial_snapshot_survives_power_loss_at_any_step(wal: str) -> None:
         assert Member(SimFileSystem(image), config, started=False).engine.machine.store.get(b"orders")
 
 
-def test_unmarked_data_dir_with_snapshots_and_a_bootstrap_marker_needs_its_wal() -> None:
+def test_older_data_dir_with_snapshots_but_no_wal_refuses_to_start_and_keeps_the_snapshots() -> None:
     member = Member(SimFileSystem(), Config(data_dir="/data", wal_dir="/disk"))
     member.settle()
     member.engine.request_snapshot(lambda result: None)

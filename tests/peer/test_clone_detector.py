@@ -20,7 +20,7 @@ def _quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PEER_PINGS_LOST_MAX", 10_000)
 
 
-def test_peer_is_judged_a_clone_only_after_the_incumbent_answers_a_later_ping() -> None:
+def test_second_process_with_a_members_id_is_a_duplicate_only_if_the_first_still_answers_pings() -> None:
     incumbent = Incumbent("a")
     assert incumbent.judge("b", 10) is Verdict.RETRY
     incumbent.answered(sent_at=9)  # its last words
@@ -41,14 +41,14 @@ def test_member_that_dials_itself_is_refused_as_the_wrong_member_not_as_a_clone(
             own.check(caller.headers(2), lambda member_id: False, "")
 
 
-def test_peer_handshake_of_an_older_release_carries_no_acknowledged_state() -> None:
+def test_peer_handshake_without_the_headers_of_newer_releases_is_accepted_with_defaults() -> None:
     headers = Identity(CLUSTER, 2, ()).headers(1)
     del headers["X-Raft-Acknowledged"], headers["X-Server-Process"]
     assert Identity(CLUSTER, 1, (), "a").check(headers, lambda member_id: False, "").acknowledged == Acknowledged()
 
 
 @pytest.mark.asyncio
-async def test_moved_member_receives_its_witnessed_state_and_is_not_fenced() -> None:
+async def test_member_at_a_new_address_is_told_what_it_last_acknowledged_and_is_not_fenced_as_a_clone() -> None:
     async with cluster() as (one, two):
         one.witnessed[2] = Acknowledged(7, True, 99, (6, 100))
         await two.network.stop()

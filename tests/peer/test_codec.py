@@ -75,7 +75,7 @@ def test_peer_messages_round_trip_however_the_bytes_are_split(sent: list[Message
     assert [codec.decode_message(payload, 1, 2) for _, payload in frames] == sent
 
 
-def test_sender_id_comes_from_the_connection_not_the_message() -> None:
+def test_decoded_peer_message_takes_its_sender_id_from_the_connection_not_the_payload() -> None:
     frame = MessageEncoder().encode(Message(MessageType.HEARTBEAT, to_id=7, from_id=8, term=3))
     [(_, payload)] = FrameReader().feed(frame)
     message = codec.decode_message(payload, 1, 2)

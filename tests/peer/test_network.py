@@ -54,7 +54,7 @@ async def test_unreachable_member_is_reported_and_reconnected() -> None:
             await again.network.stop()
 
 
-async def test_peer_updated_to_a_wrong_url_stays_connected_and_reconnects_after_a_restart() -> None:
+async def test_peer_connection_survives_an_update_to_a_wrong_url_and_a_restart_of_that_peer() -> None:
     nowhere = url_of(free_port())
     async with cluster() as (one, two):
         one.network.set_peers({2: (nowhere,)})
@@ -209,7 +209,7 @@ async def test_removed_member_is_notified_of_its_removal_when_it_reconnects() ->
             await again.network.stop()
 
 
-async def test_unknown_member_is_reached_at_its_advertised_url() -> None:
+async def test_peer_missing_from_the_member_list_is_reachable_at_the_url_that_it_advertised() -> None:
     old, new = Member(1), Member(2)
     try:
         old.start()
@@ -329,7 +329,7 @@ async def test_peer_network_metrics_report_round_trip_times_and_bytes(
     assert "member 2 is connected" in caplog.text
 
 
-async def test_commit_update_is_piggybacked_on_entries_or_sent_after_a_delay() -> None:
+async def test_commit_index_update_is_piggybacked_on_the_next_append_or_sent_after_a_delay() -> None:
     async with cluster() as (one, two):
         news = Message(MessageType.APPEND, 2, 1, 1, 5, 1, commit=5)
         one.network.send_soon([news])
@@ -344,7 +344,7 @@ async def test_commit_update_is_piggybacked_on_entries_or_sent_after_a_delay() -
         assert two.messages[1].entries
 
 
-async def test_commit_update_is_not_flushed_early_by_the_timer_of_an_earlier_one() -> None:
+async def test_delayed_commit_index_update_is_not_sent_early_by_the_timer_of_a_previous_update() -> None:
     async with cluster() as (one, two):
         news = Message(MessageType.APPEND, 2, 1, 1, 5, 1, commit=5)
         one.network.send_soon([news])
@@ -354,7 +354,7 @@ async def test_commit_update_is_not_flushed_early_by_the_timer_of_an_earlier_one
         assert [message.type for message in two.messages] == [MessageType.HEARTBEAT, MessageType.APPEND]
 
 
-async def test_stalled_dial_is_retried_when_the_member_connects(monkeypatch) -> None:
+async def test_hanging_connection_attempt_to_a_peer_is_retried_as_soon_as_that_peer_dials_in(monkeypatch) -> None:
     monkeypatch.setattr(limits, "PEER_DIAL_SECONDS", 3600)
     one, port = Member(1), free_port()
     with socket.create_server(("127.0.0.1", port)) as proxy:

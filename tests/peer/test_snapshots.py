@@ -56,7 +56,7 @@ async def test_snapshot_transfer_fails_when_the_receiver_declines_it() -> None:
         assert not two.installed
 
 
-async def test_snapshot_to_an_unknown_member_fails() -> None:
+async def test_sending_a_snapshot_to_an_unknown_member_reports_failure() -> None:
     async with cluster() as (one, two):
         message = snapshot_message(one, two)
         message.to_id = 99

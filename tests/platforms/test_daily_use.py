@@ -138,7 +138,7 @@ def test_kvserver_cluster_serves_the_console_and_removes_its_data_on_exit() -> N
     assert not directory.exists()
 
 
-def test_kvctl_watch_sees_elect_campaign_and_resign_and_exits_on_a_closed_pipe(node: EmbeddedNode) -> None:
+def test_kvctl_watch_prints_leader_election_events_and_exits_when_its_output_pipe_closes(node: EmbeddedNode) -> None:
     with running(*kvctl(node), "watch", "--prefix", "--rev=1", "boss/") as watch:
         with running(*kvctl(node), "elect", "boss", "ada") as elect:
             read_until(elect, "^ada$")

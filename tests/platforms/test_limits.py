@@ -26,7 +26,9 @@ only_on_windows = pytest.mark.skipif(not WINDOWS, reason="runs with python -m te
 
 
 @pytest.mark.parametrize("implementation", ["c", "python"])
-def test_warns_about_pure_python_crc32c(monkeypatch: pytest.MonkeyPatch, implementation: str) -> None:
+def test_startup_warns_about_slow_checksums_only_when_crc32c_is_pure_python(
+    monkeypatch: pytest.MonkeyPatch, implementation: str
+) -> None:
     monkeypatch.setattr(google_crc32c, "implementation", implementation)
     assert any("checksums" in notice for notice in platform_notices()) == (implementation == "python")
 
@@ -34,27 +36,29 @@ def test_warns_about_pure_python_crc32c(monkeypatch: pytest.MonkeyPatch, impleme
 @only_on_windows
 class TestWindows:
     @pytest.mark.parametrize("flag", ["--listen-client-urls=unix://kv:0", "--socket-reuse-port"])
-    def test_flags_that_cannot_work_are_refused(self, flag: str) -> None:
+    def test_unix_socket_and_reuse_port_flags_are_rejected_on_windows(self, flag: str) -> None:
         with pytest.raises(StartupError, match="Windows"):
             Config.load([flag], {})
 
-    def test_kvctl_cannot_use_a_unix_socket(self) -> None:
+    def test_kvctl_reports_that_unix_sockets_are_not_available_on_windows(self) -> None:
         said = io.BytesIO()
         assert main(["--endpoints=unix://kv:0", "--command-timeout=1s", "get", "k"], io.BytesIO(), said, said, {})
         assert b"not available on windows" in said.getvalue().lower()
 
-    def test_a_server_names_the_loop_that_it_needs(self, tmp_path: Path) -> None:
+    def test_server_start_on_the_default_windows_event_loop_fails_and_asks_for_a_selector_loop(
+        self, tmp_path: Path
+    ) -> None:
         server = Server(Config(data_dir=str(tmp_path), listen_client_urls=("http://127.0.0.1:0",)))
         with pytest.raises(StartupError, match="SelectorEventLoop"):
             asyncio.run(server.start())
 
-    def test_a_missing_drive_is_an_error(self) -> None:
+    def test_mkdir_on_a_missing_windows_drive_raises_os_error(self) -> None:
         drive = next(letter for letter in "QRSTUVW" if not Path(f"{letter}:/").exists())
         with pytest.raises(OSError):
             OsFileSystem().mkdir(f"{drive}:\\data")
 
     @pytest.mark.processes
-    def test_more_connections_than_select_takes_do_not_end_the_node(self) -> None:
+    def test_server_on_windows_keeps_serving_when_connections_exceed_the_select_limit(self) -> None:
         with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv, ExitStack() as crowd:
             host, port = node.endpoint.split(":")
             for _ in range(limits.WINDOWS_SOCKETS_MAX // 20 + 1):

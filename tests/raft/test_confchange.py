@@ -61,7 +61,7 @@ def test_multiple_changes_enter_and_leave_a_joint_configuration() -> None:
     assert apply_change(state, ConfChange()) == ConfState(voters=(1, 4), learners=(3,))
 
 
-def test_explicit_joint_configurations_are_not_left_automatically() -> None:
+def test_explicit_joint_conf_change_enters_joint_consensus_without_auto_leave() -> None:
     state = apply_change(ConfState(voters=(1,)), change((ADD, 2), transition=ConfChangeTransition.JOINT_EXPLICIT))
     assert state == ConfState((1, 2), (), (1,), ())
 

@@ -79,7 +79,7 @@ def test_raft_log_does_not_mark_entries_stable_that_were_overwritten_during_the_
     assert log.stable == 2
 
 
-def test_entry_appended_again_after_truncation_is_written_again() -> None:
+def test_raft_entry_truncated_and_appended_again_during_a_disk_write_is_persisted_again() -> None:
     """Index and term alone do not tell that a write covers what is in the log now."""
     log = log_of()
     log.append(entries(1, 1))
@@ -91,7 +91,7 @@ def test_entry_appended_again_after_truncation_is_written_again() -> None:
     assert len(log.take_unstable()) == 1
 
 
-def test_only_durable_entries_are_handed_out_to_be_applied() -> None:
+def test_raft_log_returns_committed_entries_for_applying_only_once_they_are_durable() -> None:
     log = log_of()
     log.append(entries(1, 1, 1))
     log.commit_to(2)

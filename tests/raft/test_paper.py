@@ -28,7 +28,7 @@ SCRIPTS = Path(__file__).parent / "scripts"
         ("joint", "makes a second membership change before the first is applied"),  # thesis 4.1
     ],
 )
-def test_raft_scenario_script_detects_the_bug_planted_for_it(script: str, mutant: str) -> None:
+def test_each_raft_paper_scenario_detects_its_deliberately_injected_bug(script: str, mutant: str) -> None:
     text = (SCRIPTS / f"{script}.txt").read_text()
     try:
         outcome = Script(MUTANTS[mutant]).run(text)

@@ -42,13 +42,15 @@ def naive_vote(groups: list[tuple[int, ...]], given_votes: dict[int, bool]) -> V
 
 
 @given(voter_sets, matches)
-def test_majority_index_matches_the_naive_model(voters: tuple[int, ...], match: dict[int, int]) -> None:
+def test_majority_quorum_commit_index_matches_a_naive_reference_implementation(
+    voters: tuple[int, ...], match: dict[int, int]
+) -> None:
     expected = naive_index([voters], match) if voters else INDEX_MAX
     assert majority_index(voters, match) == expected
 
 
 @given(voter_sets, voter_sets, matches)
-def test_joint_index_matches_the_naive_model(
+def test_joint_quorum_commit_index_matches_a_naive_reference_implementation(
     incoming: tuple[int, ...], outgoing: tuple[int, ...], match: dict[int, int]
 ) -> None:
     expected = naive_index([incoming, outgoing], match) if incoming or outgoing else INDEX_MAX
@@ -56,19 +58,21 @@ def test_joint_index_matches_the_naive_model(
 
 
 @given(voter_sets, votes)
-def test_majority_vote_matches_the_naive_model(voters: tuple[int, ...], given_votes: dict[int, bool]) -> None:
+def test_majority_quorum_vote_result_matches_a_naive_reference_implementation(
+    voters: tuple[int, ...], given_votes: dict[int, bool]
+) -> None:
     assert majority_vote(voters, given_votes) == naive_vote([voters], given_votes)
 
 
 @given(voter_sets, voter_sets, votes)
-def test_joint_vote_matches_the_naive_model(
+def test_joint_quorum_vote_result_matches_a_naive_reference_implementation(
     incoming: tuple[int, ...], outgoing: tuple[int, ...], given_votes: dict[int, bool]
 ) -> None:
     assert joint_vote(incoming, outgoing, given_votes) == naive_vote([incoming, outgoing], given_votes)
 
 
 @given(voter_sets, voter_sets, matches)
-def test_non_voters_do_not_affect_the_joint_index(
+def test_non_voters_do_not_affect_the_commit_index_of_a_joint_quorum(
     incoming: tuple[int, ...], outgoing: tuple[int, ...], match: dict[int, int]
 ) -> None:
     inside = {voter: index for voter, index in match.items() if voter in incoming or voter in outgoing}

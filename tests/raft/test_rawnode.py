@@ -76,7 +76,7 @@ def leader(initial: InitialState = ONE, **settings: int) -> RawNode:
     return node
 
 
-def test_propose_returns_indexes_and_entries_commit_in_order() -> None:
+def test_raft_proposals_get_consecutive_log_indexes_and_commit_in_order() -> None:
     node = leader()
     assert node.propose(b"a") == 2
     assert node.propose_batch([b"b", b"c"]) == 3
@@ -100,7 +100,7 @@ def test_raft_leader_commits_no_entry_before_it_is_durable() -> None:
     assert [entry.data for entry in second.entries] == [b"b"]
 
 
-def test_rawnode_persisted_accepts_only_the_outstanding_ready() -> None:
+def test_raft_node_rejects_a_persistence_acknowledgement_for_an_unknown_or_finished_batch() -> None:
     node = leader()
     node.propose(b"a")
     ready = turn(node)
@@ -111,7 +111,7 @@ def test_rawnode_persisted_accepts_only_the_outstanding_ready() -> None:
         node.persisted(ready)
 
 
-def test_restart_resumes_from_hard_state_snapshot_and_entries() -> None:
+def test_restarted_raft_node_resumes_from_its_hard_state_snapshot_and_log() -> None:
     initial = InitialState(
         HardState(4, 1, 7),
         Snapshot(5, 3, ConfState(voters=(1,))),
@@ -133,7 +133,7 @@ def test_rawnode_rejects_an_inconsistent_persisted_state() -> None:
         make(InitialState(HardState(1, 0, 0), ONE.snapshot, [Entry(2, 1, 0, b"")]))
 
 
-def test_bootstrap_appends_the_initial_members_to_the_log() -> None:
+def test_raft_bootstrap_appends_the_initial_members_to_the_log_as_conf_changes() -> None:
     node = make(InitialState())
     node.bootstrap([(1, b"one")])
     node.campaign()
@@ -146,7 +146,7 @@ def test_bootstrap_appends_the_initial_members_to_the_log() -> None:
         node.bootstrap([(1, b"")])
 
 
-def test_reads_are_local_once_an_entry_of_the_term_is_committed() -> None:
+def test_sole_raft_voter_serves_reads_only_after_committing_an_entry_in_its_term() -> None:
     """Thesis 6.4: before that the leader's commit index may be behind."""
     node = make()
     node.campaign()
@@ -164,7 +164,7 @@ def test_reads_are_local_once_an_entry_of_the_term_is_committed() -> None:
     assert [(state.index, state.context) for state in turn(node).read_states] == [(1, b"r")]
 
 
-def test_committed_entries_per_ready_are_bounded_by_count_and_bytes() -> None:
+def test_raft_node_delivers_committed_entries_in_batches_bounded_by_count_and_bytes() -> None:
     node = leader(committed_entries_max=3, committed_bytes_max=100)
     node.propose_batch([b"." * 10] * 5 + [b"." * 90, b"." * 90, b"." * 500])
     node.persisted(turn(node))
@@ -176,7 +176,7 @@ def test_committed_entries_per_ready_are_bounded_by_count_and_bytes() -> None:
     assert batches == [[10, 10, 10], [10, 10], [90], [90], [500]]
 
 
-def test_uncommitted_bytes_are_bounded_and_freed_by_commits() -> None:
+def test_raft_leader_rejects_proposals_above_the_uncommitted_byte_limit_until_entries_commit() -> None:
     node = leader(uncommitted_bytes_max=100)
     node.propose(b"." * 60)
     node.propose(b"." * 40)
@@ -231,7 +231,7 @@ def test_conf_change_commit_is_persisted_before_it_is_applied() -> None:
     assert node.conf_state == ConfState(voters=(1,), learners=(2,))
 
 
-def test_commit_index_change_alone_is_persisted_with_the_next_tick() -> None:
+def test_raft_node_defers_persisting_a_commit_index_change_until_the_next_tick() -> None:
     node = leader()
     node.propose(b"a")
     settle(node)
@@ -309,7 +309,7 @@ def test_raft_package_has_no_io_imports_and_no_asserts() -> None:
 
 
 @pytest.mark.parametrize(("ticks", "role"), [(1, Role.CANDIDATE), (10, Role.FOLLOWER)])
-def test_leader_transferee_campaigns_after_a_pending_conf_change_unless_timed_out(ticks, role) -> None:
+def test_leadership_transfer_target_campaigns_once_its_conf_change_is_applied_unless_timed_out(ticks, role) -> None:
     node = make(InitialState(snapshot=Snapshot(0, 0, ConfState(voters=(1, 2, 3)))), election_ticks=10)
     change = ConfChange(changes=(ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, 4),))
     entry = Entry(1, 1, kvserver.raft.EntryType.CONF_CHANGE, change.encode())

@@ -77,7 +77,7 @@ def test_deposed_leader_still_reports_the_committed_entries_followers_acknowledg
     assert [leader.acknowledged_by(one)[:3] for one in (2, 3)] == [(3, True, 2), (0, False, 0)]
 
 
-def test_follower_reports_as_acknowledged_only_what_its_leader_has_persisted() -> None:
+def test_follower_counts_only_the_leaders_persisted_entries_as_acknowledged_by_that_leader() -> None:
     leader = elected()
     leader.propose(b"committed by the followers alone")
     for member_id in (2, 3):
@@ -92,7 +92,9 @@ def test_follower_reports_as_acknowledged_only_what_its_leader_has_persisted() -
     [(HardState(3, 1), (1,)), (HardState(3), (1, 3)), (HardState(2, 1), (1, 2))],
     ids=["entry", "vote", "term"],
 )
-def test_check_acknowledged_detects_a_rollback_without_a_leader(hard_state: HardState, terms: tuple[int, ...]) -> None:
+def test_member_detects_its_disk_rollback_when_a_peer_reports_what_it_had_acknowledged(
+    hard_state: HardState, terms: tuple[int, ...]
+) -> None:
     known = elected().acknowledged_by(2)
     for intact in (HardState(3, 1), HardState(4)):
         member(2, intact, 1, 3).check_acknowledged(1, known)
@@ -101,7 +103,7 @@ def test_check_acknowledged_detects_a_rollback_without_a_leader(hard_state: Hard
 
 
 @pytest.mark.parametrize(("log_term", "index", "is_refused"), [(1, 1, True), (2, 9, True), (3, 2, False)])
-def test_rolled_back_member_refuses_votes_to_candidates_lacking_a_witnessed_commit(
+def test_rolled_back_member_denies_its_vote_to_a_candidate_missing_a_known_committed_entry(
     log_term: int, index: int, is_refused: bool
 ) -> None:
     witness, restored = member(1, HardState(3, 1, commit=2), 1, 3), member(2, HardState(1), 1)

@@ -10,7 +10,7 @@ def progress(match: int, next: int) -> FollowerProgress:
     return FollowerProgress(match, next, is_learner=False)
 
 
-def test_probing_progress_is_paused_until_the_follower_responds() -> None:
+def test_raft_leader_pauses_appends_to_a_probed_follower_until_it_responds() -> None:
     one = progress(0, 5)
     assert not one.is_paused(10, 1000)
     one.sent(6, 2, 10)
@@ -36,7 +36,7 @@ def test_progress_inflight_window_is_bounded_by_messages_and_bytes() -> None:
     assert one.inflight_count == 0
 
 
-def test_progress_match_index_never_decreases_and_stays_below_next() -> None:
+def test_followers_match_index_never_decreases_and_stays_below_its_next_index() -> None:
     one = progress(0, 1)
     assert one.maybe_update(3)
     assert not one.maybe_update(2)
@@ -56,7 +56,7 @@ def test_progress_ignores_a_stale_append_rejection_while_replicating() -> None:
     assert one.next == 6
 
 
-def test_progress_resumes_probing_after_the_snapshot_index() -> None:
+def test_raft_leader_probes_a_follower_from_the_snapshot_index_only_if_the_snapshot_succeeded() -> None:
     one = progress(2, 3)
     one.become_snapshot(9)
     assert one.is_paused(10, 1000)

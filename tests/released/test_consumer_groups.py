@@ -73,7 +73,7 @@ def check_balanced(kv: Client, members: int) -> None:
 
 
 @pytest.mark.parametrize("first_assignor", ["0.4.0", "current"])
-def test_consumer_group_rebalances_shards_between_0_4_0_and_current_members(first_assignor: str) -> None:
+def test_consumer_group_rebalances_shards_across_members_of_an_old_and_the_current_release(first_assignor: str) -> None:
     releases = [checkout(FOURTH), ROOT] if first_assignor == "0.4.0" else [ROOT, checkout(FOURTH)]
     with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv, ExitStack() as stack:
         fleet = []

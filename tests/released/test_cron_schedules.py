@@ -45,7 +45,7 @@ def times(packages: Path, node: NodeProcess, *, ahead: float = 0, count: int = 2
     return [datetime.fromisoformat(line) for line in done.stdout.split()]
 
 
-def test_cron_of_0_1_0_keeps_firing_after_this_release_clears_future_times() -> None:
+def test_old_release_cron_job_fires_again_after_the_current_release_clears_a_future_timestamp() -> None:
     first = checkout(FIRST)
     with NodeProcess() as node:
         right = times(first, node)
@@ -56,7 +56,7 @@ def test_cron_of_0_1_0_keeps_firing_after_this_release_clears_future_times() -> 
     assert (found[-1] - found[0]).total_seconds() < 100
 
 
-def test_cron_of_0_3_0_keeps_firing_after_this_release_records_missed_runs() -> None:
+def test_old_release_cron_job_keeps_firing_after_the_current_release_records_missed_runs() -> None:
     with NodeProcess() as node, Client(node.endpoint, timeout=30) as kv:
         kv.put("fires.last/report", "2020-01-01T00:00:00Z")
         found = [*times(ROOT, node, count=1), *times(checkout(THIRD), node)]

@@ -76,7 +76,9 @@ def test_examples_of_later_releases_print_their_documented_output(
     assert run(name, kv_node, release) == promised(checkout(release, "examples") / f"examples/{name}.py")
 
 
-def test_released_queue_example_differs_only_by_the_retry_backoff(kv_node: EmbeddedNode) -> None:
+def test_queue_example_of_an_old_release_still_sends_its_items_and_reports_one_failed_attempt(
+    kv_node: EmbeddedNode,
+) -> None:
     assert run("queue", kv_node) == "to ada: sent\nto bob: sent\nto nobody: failed at try 1\n"
 
 

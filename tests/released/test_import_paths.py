@@ -42,7 +42,9 @@ def test_every_module_of_a_recent_release_imports(commit: str) -> None:
 
 @pytest.mark.parametrize("commit", RELEASES)
 @pytest.mark.parametrize("package", [recipes, recipes.sync], ids=["async", "blocking"])
-def test_exported_names_are_the_same_objects_under_their_released_paths(commit: str, package: object) -> None:
+def test_public_names_imported_by_old_release_module_paths_are_the_current_objects(
+    commit: str, package: object
+) -> None:
     tree = ast.parse(modules(commit)[package.__name__].read_text())
     imports = [node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)]
     names = [(node.module, alias.name) for node in imports for alias in node.names if alias.name in package.__all__]
@@ -59,7 +61,7 @@ def test_moved_modules_table_points_to_existing_modules() -> None:
         assert target.endswith(NOT_IMPORTED) or Path(import_module(target).__file__).is_file()
 
 
-def test_released_paths_work_with_every_import_form_in_a_fresh_process() -> None:
+def test_old_module_paths_work_with_every_import_statement_form_in_a_fresh_process() -> None:
     program = """
 import recipes.queue.job
 from recipes.rwlock import *
@@ -91,7 +93,7 @@ def test_pickle_with_an_old_import_path_still_loads() -> None:
     assert pickle.loads(b"crecipes.instance\nStatus\n(Vup\ntR.") is recipes.Status.UP
 
 
-def test_released_logger_names_are_still_used() -> None:
+def test_moved_modules_keep_the_logger_names_of_earlier_releases() -> None:
     changed = []
     for name, path in modules(THIRD).items():
         if name in MOVED and "getLogger(__name__)" in path.read_text():

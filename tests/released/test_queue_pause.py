@@ -32,7 +32,7 @@ asyncio.run(main())
 """
 
 
-def test_queue_pause_warns_about_busy_and_idle_consumers_of_0_4_0() -> None:
+def test_kvctl_queue_pause_warns_that_consumers_of_an_old_release_ignore_the_pause() -> None:
     with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv:
         queue = Queue(kv, "mail")
         queue.put("a")

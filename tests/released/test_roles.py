@@ -18,7 +18,7 @@ from tests.released.checkout import FOURTH, checkout
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
-def test_upgrade_note_narrows_a_config_grant_for_a_prefix(tmp_path: Path) -> None:
+def test_documented_upgrade_commands_make_an_old_overly_wide_config_role_read_only(tmp_path: Path) -> None:
     find, narrow = blocks("upgrade-a-cluster#roles-that-are-too-wide")
     with EmbeddedNode() as node:
 

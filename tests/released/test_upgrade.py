@@ -107,7 +107,7 @@ def put_until_full(kv: Client, prefix: str) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("leader", ["m1", "m3"], ids=["0.4.0 leads", "this release leads"])
-def test_mixed_cluster_with_0_4_0_respects_a_small_disk_and_does_not_diverge(leader: str) -> None:
+def test_mixed_release_cluster_limits_writes_to_its_smallest_disk_and_does_not_diverge(leader: str) -> None:
     cluster = ClusterProcesses(server(FOURTH))
     old, new, small = cluster.members.values()
     new.program = OURS
@@ -140,7 +140,7 @@ def store_hash(member: MemberProcess) -> tuple[str, str]:
     return fields["header"]["revision"], fields["hash"]
 
 
-def test_join_token_cluster_keeps_members_and_writes_in_an_upgrade_from_0_3_0(tmp_path: Path) -> None:
+def test_cluster_formed_with_a_join_token_keeps_members_and_writes_in_a_rolling_upgrade(tmp_path: Path) -> None:
     machines = Machines(tmp_path)
     for machine in machines:
         machine.program = server(THIRD)
@@ -159,7 +159,7 @@ def test_join_token_cluster_keeps_members_and_writes_in_an_upgrade_from_0_3_0(tm
                 assert {int(item.text) for item in kv.range("n/", prefix=True)} >= set(acknowledged)
 
 
-def test_auth_needs_a_fully_upgraded_cluster_and_0_1_0_never_serves_its_data() -> None:
+def test_auth_needs_all_members_upgraded_and_a_downgraded_member_serves_no_protected_data() -> None:
     old = server(FIRST)
     with ClusterProcesses(old) as cluster:
         first, second, third = cluster.members.values()

@@ -102,7 +102,7 @@ def is_served(port: int, context: ssl.SSLContext) -> bool:
 
 
 @pytest.mark.parametrize("program", [OURS, (newest().etcd,)], ids=["ours", "etcd"])
-def test_tls_ports_admit_the_same_certificates_as_the_genuine_server(
+def test_client_and_peer_tls_ports_accept_the_same_certificates_as_etcd(
     program: tuple[str, ...], callers: tuple[TestAuthority, list[str], dict[str, Caller]]
 ) -> None:
     if program != OURS and newest() == OLD:

@@ -35,7 +35,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [f"{record.levelname} {record.getMessage().partition(':')[0]}" for record in records]
 
 
-def test_pem_bundle_expiry_is_the_earliest_one_except_for_a_renewed_ca(tmp_path: Path) -> None:
+def test_pem_bundle_expiry_is_that_of_its_earliest_certificate_ignoring_superseded_cas(tmp_path: Path) -> None:
     pem = b"".join(lasting(tmp_path, *one).cert.read_bytes() for one in (("a", 90), ("a", 5), ("b", 40)))
     pem += b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
     assert (days_of(pem), days_of(pem, is_ca_bundle=True)) == (5, 40)

@@ -58,14 +58,14 @@ class Work:
         return max(map(passes.count, passes))
 
 
-async def test_handshake_throttle_runs_one_long_step_per_pass_started_ones_first() -> None:
+async def test_tls_handshake_throttle_runs_one_slow_step_per_loop_pass_and_favours_started_handshakes() -> None:
     work = Work(2 * TLS_HANDSHAKES_SLICE_SECONDS)
     order = await work.all("abcd")
     assert order.index("a ends") < order.index("c begins")
     assert work.most == 1
 
 
-async def test_handshake_throttle_batches_short_steps_up_to_its_time_slice() -> None:
+async def test_tls_handshake_throttle_runs_several_fast_steps_per_loop_pass_up_to_its_time_budget() -> None:
     work = Work(TLS_HANDSHAKES_SLICE_SECONDS / 10)
     await work.all("abcdefghijklmnopqrstuvwxyz")
     assert 5 <= work.most <= 11

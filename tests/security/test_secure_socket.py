@@ -72,7 +72,7 @@ async def test_secure_socket_dup_keeps_the_connection_after_the_original_closes(
 
 
 @pytest.mark.asyncio
-async def test_finished_secure_socket_rejects_sends_and_discards_input(credentials: Credentials) -> None:
+async def test_tls_socket_after_shutdown_rejects_sends_and_discards_incoming_data(credentials: Credentials) -> None:
     server, client = await connected(credentials)
     server.finish()
     with pytest.raises(BrokenPipeError):

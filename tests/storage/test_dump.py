@@ -19,7 +19,7 @@ def dumped(fs: SimFileSystem, *, records: bool = True) -> tuple[int, str]:
     return dump(fs, "/data", out, records=records), out.getvalue()
 
 
-def test_intact_data_directory_is_dumped_without_changes() -> None:
+def test_dump_of_an_intact_data_directory_reports_no_damage_and_modifies_nothing() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     batches = sample_batches(seed=70, count=30)

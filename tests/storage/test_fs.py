@@ -82,7 +82,9 @@ def test_real_and_simulated_file_systems_behave_alike(place: tuple[FileSystem, s
     fs.lock(f"{root}/lock").release()
 
 
-def test_mkdir_tolerates_concurrent_creation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mkdir_succeeds_when_another_process_creates_the_directory_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     make = os.mkdir
 
     def too_late(path: str, mode: int) -> None:

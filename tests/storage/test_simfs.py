@@ -29,7 +29,7 @@ def test_simfs_keeps_only_synced_data_after_a_total_power_loss() -> None:
         file.pread(1, 0)
 
 
-def test_simfs_sync_covers_only_its_file_and_a_durable_write_only_its_bytes() -> None:
+def test_simulated_fs_persists_only_the_synced_file_and_only_the_bytes_of_a_durable_write() -> None:
     fs = SimFileSystem()
     one, two = fs.open("/data/1", create=True), fs.open("/data/2", create=True)
     fs.fsync_dir("/data")
@@ -83,7 +83,7 @@ def test_simfs_random_power_loss_is_determined_by_its_seed(loss: Loss) -> None:
         assert any(lose(1) != lose(seed) for seed in range(2, 8))
 
 
-def test_simfs_faults_are_one_shot_or_sticky_and_enospc_hits_only_growth() -> None:
+def test_simulated_fs_injects_one_shot_or_persistent_faults_and_enospc_spares_reads() -> None:
     fs = SimFileSystem(Image({"/data/f": b"abc"}, ("/data",)))
     file = fs.open("/data/f", write=True)
     once = fs.inject(Fault(nth=2))
@@ -104,7 +104,7 @@ def test_simfs_faults_are_one_shot_or_sticky_and_enospc_hits_only_growth() -> No
     assert file.pwritev((b"1234",), 0) == 2
 
 
-def test_simfs_crash_at_the_sync_of_a_durable_write_may_keep_or_lose_its_data() -> None:
+def test_simulated_fs_power_loss_before_a_write_is_synced_may_keep_or_lose_its_data() -> None:
     fs = SimFileSystem(Image({"/data/f": b""}, ("/data",)))
     file = fs.open("/data/f", write=True)
     fs.crash_at(2)
@@ -113,7 +113,7 @@ def test_simfs_crash_at_the_sync_of_a_durable_write_may_keep_or_lose_its_data() 
     assert {image.files["/data/f"] for image in fs.disk.power_losses()} == {b"", b"x"}
 
 
-def test_simfs_crash_points_carry_the_marks_recorded_before_them() -> None:
+def test_simulated_fs_crash_states_list_only_the_labels_recorded_before_the_crash() -> None:
     fs = SimFileSystem(record=True)
     fs.open("/data/f", create=True)
     fs.fsync_dir("/data")

@@ -192,7 +192,7 @@ def test_damaged_snapshot_is_renamed_to_broken_and_the_older_one_is_used(caplog:
     assert load(fs, old) == CHUNKS
 
 
-def test_missing_snapshot_and_unknown_format_version_are_reported() -> None:
+def test_loading_a_missing_snapshot_or_one_of_an_unknown_format_version_raises_snapshot_error() -> None:
     from kvserver.storage.snapshot import _CRC, _HEADER, MAGIC
     from kvserver.storage.wal_format import crc32c_extend
 

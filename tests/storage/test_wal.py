@@ -91,7 +91,7 @@ def survivors(fs: SimFileSystem) -> list[Item]:
     return read(SimFileSystem(fs.disk.after(())))
 
 
-def test_begun_wal_batch_is_durable_once_finished_or_followed_by_another() -> None:
+def test_unsynced_wal_batch_becomes_durable_when_it_is_finished_or_the_next_batch_starts() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     write(wal, (1, b"zeroes the file ahead"))
@@ -162,7 +162,7 @@ def test_wal_stores_a_compressible_record_compressed() -> None:
     assert wal.position.offset - position.offset < 200
 
 
-def test_wal_release_removes_only_whole_segments_before_the_position() -> None:
+def test_wal_prefix_truncation_deletes_only_whole_segments_before_the_given_position() -> None:
     fs = SimFileSystem()
     wal = create(fs)
     batches = sample_batches(seed=5, count=60)

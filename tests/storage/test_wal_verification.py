@@ -259,7 +259,7 @@ def test_foreign_files_in_the_wal_dir_are_not_reported_as_corruption() -> None:
     assert recover(image.with_file(f"{DIRECTORY}/notes.txt", b"ignored")) == recover(image)
 
 
-def test_unknown_wal_format_version_is_reported() -> None:
+def test_wal_recovery_rejects_an_unknown_format_version_and_names_it() -> None:
     from kvserver.storage.wal_format import CRCS, HEAD, crc32c_extend
 
     header, chain = encode_segment_header(1, 0, METADATA)

@@ -44,7 +44,7 @@ def test_crashed_server_fails_the_pytest_run_although_its_test_passes(pytester: 
     result.stdout.fnmatch_lines(["*died, which fails the run*", "*test_does_not_notice*", "*Segmentation fault"])
 
 
-def test_error_gets_a_note_with_the_dead_servers_exit_code_and_log() -> None:
+def test_exception_in_a_test_is_annotated_with_the_crashed_servers_exit_code_and_log() -> None:
     with pytest.raises(TimeoutError) as raised, NodeProcess() as node:
         code, log = node.kill(), node.log_tail()
         raise TimeoutError

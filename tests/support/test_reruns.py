@@ -128,7 +128,9 @@ def test_leaks():
     assert run(pytester, tests).parseoutcomes() == {"failed": 2, "rerun": 1}
 
 
-def test_rerun_policy_excuses_a_lost_connection_but_no_assertion_on_etcd_panic(pytester: pytest.Pytester) -> None:
+def test_flaky_test_policy_reruns_a_lost_connection_to_a_crashed_etcd_but_no_failed_assertion(
+    pytester: pytest.Pytester,
+) -> None:
     tests = """
 @pytest.fixture(scope="module")
 def etcd():
@@ -167,12 +169,16 @@ def test_asserts(etcd):
         (KeyError("bug"), False),
     ],
 )
-def test_rerun_policy_excuses_only_unreachable_errors_after_a_server_panic(error: Exception, allowed: bool) -> None:
+def test_flaky_test_policy_allows_a_rerun_for_connection_errors_only_after_an_etcd_panic(
+    error: Exception, allowed: bool
+) -> None:
     assert is_infrastructure(error, etcd_panicked=True) == allowed
     assert not is_infrastructure(error, etcd_panicked=False)
 
 
-def test_hanging_server_restart_is_not_a_rerunnable_start_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_hanging_on_restart_is_a_real_test_failure_not_a_retryable_start_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with NodeProcess() as node:
         node.kill()
         monkeypatch.setattr(node, "_healthy", lambda: False)

@@ -13,7 +13,7 @@ pytest_plugins = ["pytester"]
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_slow_list_names_existing_tests() -> None:
+def test_every_entry_in_the_list_of_slow_tests_names_an_existing_test() -> None:
     stale = []
     for prefix in SLOW_PREFIXES:
         path, _, name = prefix.partition("::")
@@ -28,7 +28,7 @@ def passed(pytester: pytest.Pytester, *options: str) -> set[str]:
     return {report.nodeid.partition("::")[2] for report in recorder.listoutcomes()[0]}
 
 
-def test_main_and_slow_suites_partition_the_tests(pytester: pytest.Pytester) -> None:
+def test_each_test_runs_in_exactly_one_of_the_main_and_slow_suites(pytester: pytest.Pytester) -> None:
     pytester.makeini("[pytest]\nmarkers = slow")
     pytester.mkdir("tests")
     pytester.makepyfile(
@@ -51,7 +51,7 @@ def test_main_and_slow_suites_partition_the_tests(pytester: pytest.Pytester) -> 
     assert passed(pytester, "--suite=slow") == {"test_listed", "test_marked", "test_both[etcd]"}
 
 
-def test_main_suite_fails_a_test_that_starts_go(pytester: pytest.Pytester) -> None:
+def test_main_test_suite_fails_any_test_that_runs_the_go_toolchain(pytester: pytest.Pytester) -> None:
     pytester.makepyfile("import subprocess\ndef test_build(): subprocess.run(['go', 'version'])")
     result = pytester.runpytest_subprocess("-ptests.support.suites", "--suite=main")
     result.assert_outcomes(failed=1)

@@ -57,7 +57,7 @@ def endpoint() -> Iterator[str]:
         yield node.endpoint
 
 
-def test_bounded_read_accepts_input_of_exactly_the_limit(tmp_path: Path) -> None:
+def test_size_limited_file_read_accepts_exactly_the_limit_and_rejects_one_byte_more(tmp_path: Path) -> None:
     path = tmp_path / "five"
     path.write_bytes(b"1234\n")
     assert read_file(path, 5) == read_stream(io.BytesIO(b"1234\n"), 5) == read_line(io.BytesIO(b"1234\n5"), 5)
@@ -104,7 +104,9 @@ def test_kvctl_rejects_endless_standard_input(command: str, pattern: bytes, limi
         (f"template --once {ZERO}:FOLDER/out", INPUT_FILE_BYTES_MAX),
     ],
 )
-def test_kvctl_rejects_endless_files(command: str, limit: int, endpoint: str, tmp_path: Path) -> None:
+def test_kvctl_rejects_an_infinite_input_file_with_a_size_limit_error(
+    command: str, limit: int, endpoint: str, tmp_path: Path
+) -> None:
     words = [word.replace("FOLDER", str(tmp_path)) for word in command.split()]
     code, text = kvctl("--endpoints", endpoint, *words)
     assert code != 0
@@ -112,7 +114,7 @@ def test_kvctl_rejects_endless_files(command: str, limit: int, endpoint: str, tm
 
 
 @has_devices
-def test_bounded_path_reads_certificates_from_pipes(tmp_path: Path) -> None:
+def test_size_limited_file_reader_reads_a_certificate_and_key_from_pipes(tmp_path: Path) -> None:
     authority = TestAuthority(tmp_path)
     pair = authority.client()
     pipes = [os.pipe() for _ in range(2)]
@@ -132,7 +134,7 @@ def test_bounded_path_reads_certificates_from_pipes(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "flag", ["config-file", "token-file", "cert-file", "key-file", "trusted-ca-file", "client-crl-file", "auth-token"]
 )
-def test_kvserver_rejects_endless_files(flag: str, tmp_path: Path) -> None:
+def test_kvserver_exits_with_a_size_limit_error_when_a_flag_names_an_infinite_file(flag: str, tmp_path: Path) -> None:
     pair = TestAuthority(tmp_path).server()
     url = f"https://127.0.0.1:{free_port()}"
     flags = {"listen-client-urls": url, "advertise-client-urls": url, "cert-file": pair.cert, "key-file": pair.key}

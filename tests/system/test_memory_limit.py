@@ -71,7 +71,7 @@ def test_memory_budget_below_the_interpreters_footprint_is_rejected() -> None:
         (["--space-policy=etcd"], {}, False),
     ],
 )
-def test_pressure_compaction_is_off_only_with_retention_0_or_the_etcd_policy(
+def test_compaction_near_the_quota_is_disabled_only_by_zero_retention_or_the_etcd_space_policy(
     argv: list[str], environment: dict[str, str], compacts: bool
 ) -> None:
     assert Config.load(argv, environment).compacts_under_pressure == compacts

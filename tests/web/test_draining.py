@@ -57,7 +57,7 @@ async def test_draining_serves_an_in_flight_request_with_connection_close(sent: 
         await client.close()
 
 
-async def test_draining_serves_a_connection_still_in_the_accept_backlog() -> None:
+async def test_graceful_shutdown_serves_a_connection_still_in_the_accept_backlog() -> None:
     async with serving() as served:
         sock = socket.create_connection(("127.0.0.1", served.port))
         sock.sendall(PUT.replace(b"put", b"range"))
@@ -68,7 +68,7 @@ async def test_draining_serves_a_connection_still_in_the_accept_backlog() -> Non
         await client.close()
 
 
-async def test_lock_call_completes_during_draining(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pending_http_lock_request_completes_during_graceful_shutdown(monkeypatch: pytest.MonkeyPatch) -> None:
     waits = asyncio.Event()
     monkeypatch.setattr(EchoStream, "on_half_close", lambda self: waits.set())
     async with serving() as served:
@@ -82,7 +82,7 @@ async def test_lock_call_completes_during_draining(monkeypatch: pytest.MonkeyPat
         await client.close()
 
 
-async def test_call_that_outlasts_the_shutdown_grace_period_fails_as_stopped() -> None:
+async def test_http_request_that_outlasts_the_shutdown_grace_period_gets_a_server_stopped_error() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(PUT.replace(b"put", b"compaction"))
@@ -116,7 +116,9 @@ async def test_http2_draining_serves_requests_that_race_goaway_and_ends_streams(
         await drained
 
 
-async def test_lock_waiter_keeps_its_key_across_a_shutdown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_server_shutdown_fails_a_waiting_lock_request_but_does_not_delete_its_key(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The client asks again elsewhere with the same key: a member that stops must not delete it behind its back."""
     monkeypatch.setattr(limits, "SHUTDOWN_GRACE_SECONDS", 0.05)
     anywhere = ("http://127.0.0.1:0",)

@@ -40,7 +40,7 @@ async def test_gateway_serves_every_api_prefix(prefix: str) -> None:
 
 
 @pytest.mark.asyncio
-async def test_pipelined_requests_get_responses_in_order() -> None:
+async def test_pipelined_http_requests_get_responses_in_order() -> None:
     async with serving() as served:
         client = await served.connect()
         bodies = [b'{"key":"%b"}' % key for key in (b"AAAA", b"BBBB", b"CCCC")]
@@ -71,7 +71,7 @@ async def test_half_closed_http_client_gets_its_response() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("pause", [False, True])
-async def test_many_pipelined_requests_get_responses_in_order(pause: bool) -> None:
+async def test_hundreds_of_pipelined_http_puts_get_responses_in_order(pause: bool) -> None:
     async with serving() as served:
         client = await served.connect()
         requests = []
@@ -245,7 +245,7 @@ async def test_gateway_call_past_its_deadline_gets_a_single_504_response() -> No
 
 
 @pytest.mark.asyncio
-async def test_response_to_a_disconnected_client_is_dropped() -> None:
+async def test_http_server_keeps_serving_after_a_handler_responds_to_a_disconnected_client() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(b"POST /v3/kv/compaction HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}")
@@ -261,7 +261,7 @@ async def test_response_to_a_disconnected_client_is_dropped() -> None:
 
 
 @pytest.mark.asyncio
-async def test_handler_exception_is_logged_and_returns_500(caplog: pytest.LogCaptureFixture) -> None:
+async def test_exception_in_an_http_gateway_handler_is_logged_and_returns_500(caplog: pytest.LogCaptureFixture) -> None:
     async with serving() as served:
         client = await served.connect()
         answer = await client.request("POST", "/v3/kv/txn", b"{}")
@@ -329,7 +329,7 @@ async def test_gateway_stream_notifies_its_handler_when_the_client_disconnects()
 
 
 @pytest.mark.asyncio
-async def test_unread_gateway_stream_buffers_and_notifies_its_handler_when_drained() -> None:
+async def test_http_stream_buffers_for_a_slow_reader_and_notifies_its_handler_once_drained() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(STREAM_HEAD + b"8\r\n" + b'{"ID":5}' + b"\r\n")
@@ -349,7 +349,7 @@ async def test_unread_gateway_stream_buffers_and_notifies_its_handler_when_drain
 
 
 @pytest.mark.asyncio
-async def test_gateway_returns_plain_json_for_a_unary_rpc_with_a_stream_handler() -> None:
+async def test_http_gateway_answers_a_lock_request_with_a_plain_json_response() -> None:
     async with serving() as served:
         client = await served.connect()
         answer = await client.request("POST", "/v3/lock/lock", b"{}")
@@ -358,7 +358,7 @@ async def test_gateway_returns_plain_json_for_a_unary_rpc_with_a_stream_handler(
 
 
 @pytest.mark.asyncio
-async def test_large_response_is_written_in_slices_while_others_are_served() -> None:
+async def test_http_server_serves_other_clients_while_it_writes_a_large_response() -> None:
     kvs = [KeyValue(key=b"key%06d" % number, value=b"v" * 64) for number in range(20_000)]
     async with serving() as served:
         served.rpcs.range_answer = RangeResponse(

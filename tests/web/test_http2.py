@@ -132,7 +132,7 @@ async def test_one_http2_connection_carries_grpc_and_json_with_separate_counters
         assert (await client.request("POST", "/etcdserverpb.KV/Put", bytes(5))).status == 415
 
 
-async def test_tls_prefers_http2_and_its_gateway_ignores_certificate_identities(tmp_path: Path) -> None:
+async def test_http2_gateway_over_tls_never_authenticates_a_user_by_client_certificate(tmp_path: Path) -> None:
     authority = TestAuthority(tmp_path)
     context = authority.context(authority.client("deploy"), protocols=("http/1.1", "h2"))
     flags = {"trusted_ca_file": str(authority.file), "client_cert_auth": True, "host_whitelist": ("other",)}
@@ -143,12 +143,12 @@ async def test_tls_prefers_http2_and_its_gateway_ignores_certificate_identities(
         assert served.rpcs.callers == [""]
 
 
-async def test_client_urls_serve_no_json_when_separate_http_urls_are_set() -> None:
+async def test_grpc_port_rejects_json_requests_with_415_when_a_separate_http_port_is_configured() -> None:
     async with serving(listen_client_http_urls=("http://127.0.0.1:0",)) as served, connected(served) as client:
         assert (await client.request("POST", "/v3/kv/put", b"{}")).status == 415
 
 
-async def test_http2_stream_is_full_duplex_and_notices_backpressure_and_reset() -> None:
+async def test_http2_json_stream_is_full_duplex_and_tells_its_handler_of_buffer_drain_and_reset() -> None:
     async with serving() as served, connected(served) as client:
         stream = client.begin("POST", "/v3/lease/keepalive", {"expect": "100-continue"})
         await client.until(lambda: client.answers[stream].status == 100)
@@ -244,7 +244,7 @@ async def test_http2_resets_only_unary_requests_whose_body_stalls() -> None:
         assert client.answers[slow].status == 200
 
 
-async def test_http_client_may_ping_an_idle_connection() -> None:
+async def test_http2_server_answers_repeated_pings_on_an_idle_connection_and_keeps_it_open() -> None:
     async with serving() as served, connected(served) as client:
         await client.request("GET", "/health")
         for _ in range(10):

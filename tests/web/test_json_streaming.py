@@ -62,7 +62,9 @@ def test_json_slices_stay_bounded_for_every_message_shape(message: Message) -> N
 
 
 @pytest.mark.parametrize(("count", "size", "is_few"), [(1, 20_000, True), (2000, 10, False), (1, 200_000, False)])
-def test_has_few_values_is_true_only_for_few_values_of_moderate_size(count: int, size: int, is_few: bool) -> None:
+def test_json_encoder_treats_a_response_as_small_only_with_few_values_of_moderate_size(
+    count: int, size: int, is_few: bool
+) -> None:
     kvs = [{"key": b"k", "value": bytes(size)}] * count
     for message in (
         RangeResponse(header={"revision": 1}, kvs=kvs, count=count),
@@ -87,7 +89,7 @@ async def test_json_response_spanning_many_writes_arrives_whole(headers: dict[st
 
 
 @pytest.mark.asyncio
-async def test_json_stream_keeps_messages_and_its_end_in_order_after_a_large_one() -> None:
+async def test_json_watch_stream_keeps_later_messages_and_the_final_error_behind_a_large_message() -> None:
     async with serving() as served:
         client = await served.connect()
         await client.send(b"POST /v3/watch HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n")

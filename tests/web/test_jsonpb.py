@@ -66,7 +66,7 @@ def by_protobuf(message: Message) -> object:
 
 @settings(max_examples=150, deadline=None)
 @given(RESPONSES)
-def test_responses_match_protobufs_json_encoding(message: Message) -> None:
+def test_json_codec_encodes_responses_as_the_protobuf_library_does(message: Message) -> None:
     codec = codec_of(message.DESCRIPTOR)
     data = message.SerializeToString()
     written = codec.to_json(data)
@@ -206,7 +206,7 @@ def test_json_splitter_accepts_the_same_input_as_pythons_json(text: str) -> None
                 position = decoder.raw_decode(text, position)[1]
 
 
-def test_json_first_value_ignores_trailing_data() -> None:
+def test_json_parser_returns_the_first_value_and_ignores_trailing_data() -> None:
     assert first_value(b'{"a":1} trailing', 100) == {"a": 1}
     assert first_value(b"  ", 100) is None
     with pytest.raises(JsonError, match="unexpected EOF"):

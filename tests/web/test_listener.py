@@ -133,7 +133,7 @@ async def test_listener_detects_http_when_the_request_is_split_at_any_byte() -> 
         (b"HELLO\r\n", "speaks neither gRPC"),
     ],
 )
-async def test_unknown_protocol_is_logged_and_closes_only_its_connection(
+async def test_listener_logs_an_unknown_protocol_and_closes_only_that_connection(
     data: bytes, reason: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with serving() as served:

@@ -52,7 +52,7 @@ def test_metrics_render_numbers_labels_and_histograms_as_prometheus_text() -> No
     assert any(line.startswith("os_fd_used ") for line in lines)
 
 
-def test_metric_sources_are_read_at_each_scrape_and_the_last_one_wins() -> None:
+def test_metric_callbacks_run_at_each_scrape_and_the_last_registered_one_wins() -> None:
     metrics = Metrics()
     number = iter(range(10))
     metrics.add_source(lambda: {"etcd_mvcc_put_total": 100})
@@ -133,7 +133,7 @@ async def test_metrics_count_client_port_traffic() -> None:
         await connection.close()
 
 
-def test_histogram_take_equals_repeated_observe() -> None:
+def test_histogram_records_a_batch_of_values_the_same_as_observing_each_one() -> None:
     values = [8.0, 0.5, 0.0, 2.0, 0.75, 0.5]
     together, singly = Histogram((0.5, 2.0, 4.0)), Histogram((0.5, 2.0, 4.0))
     for value in values:

@@ -37,7 +37,7 @@ def answers(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, object]]
 RECORDED_ANSWERS: list[dict[str, object] | None] = json.loads(RECORDED.read_text())
 
 
-def test_gateway_recording_has_a_response_for_every_step() -> None:
+def test_recorded_etcd_gateway_fixture_has_one_response_per_scripted_request() -> None:
     assert len(RECORDED_ANSWERS) == len(STEPS)
 
 

@@ -101,7 +101,7 @@ async def test_client_urls_with_port_0_each_get_their_own_port(authority: TestAu
 
 
 @pytest.mark.asyncio
-async def test_protocol_is_detected_from_the_first_bytes_without_alpn(authority: TestAuthority) -> None:
+async def test_tls_listener_without_alpn_detects_http2_from_the_first_bytes(authority: TestAuthority) -> None:
     async with secure(authority) as served:
         client = await served.connect(authority.context())
         for byte in b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00":
@@ -180,7 +180,7 @@ async def test_untrusted_and_expired_client_certificates_get_a_tls_alert(
 
 
 @pytest.mark.asyncio
-async def test_grpc_caller_is_the_certificate_user_with_client_cert_auth(
+async def test_client_cert_auth_takes_the_user_from_the_certificate_for_grpc_but_not_for_http(
     authority: TestAuthority,
 ) -> None:
     deploy = authority.client("deploy")
@@ -194,7 +194,7 @@ async def test_grpc_caller_is_the_certificate_user_with_client_cert_auth(
 
 
 @pytest.mark.asyncio
-async def test_the_gateway_refuses_certificates_of_users_while_authentication_is_enabled(
+async def test_http_gateway_rejects_client_certificates_that_name_a_user_while_auth_is_enabled(
     authority: TestAuthority,
 ) -> None:
     async with secure(authority, trusted_ca_file=str(authority.file), client_cert_auth=True) as served:
@@ -460,7 +460,7 @@ async def test_tls_flags_restrict_versions_and_cipher_suites(authority: TestAuth
 
 
 @pytest.mark.asyncio
-async def test_separate_http_urls_leave_the_tls_client_urls_to_grpc(
+async def test_tls_client_port_serves_only_grpc_when_separate_http_ports_are_configured(
     authority: TestAuthority, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with secure(authority, listen_client_http_urls=(HTTPS, "http://127.0.0.1:0")) as served:
@@ -488,7 +488,9 @@ async def test_unixs_url_serves_tls_on_a_unix_socket(authority: TestAuthority, t
 
 
 @pytest.mark.asyncio
-async def test_silent_port_probe_logs_no_warning(authority: TestAuthority, caplog: pytest.LogCaptureFixture) -> None:
+async def test_tls_listener_logs_no_warning_for_a_connection_that_closes_without_sending_data(
+    authority: TestAuthority, caplog: pytest.LogCaptureFixture
+) -> None:
     async with secure(authority) as served:
         for _ in range(5):
             with socket.create_connection(("127.0.0.1", served.port)):

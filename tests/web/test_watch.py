@@ -30,7 +30,9 @@ async def results(client: Raw, count: int) -> list[dict[str, object]]:
 @pytest.mark.asyncio
 @pytest.mark.parametrize("watches", [1, 2])
 @pytest.mark.parametrize("value_bytes", [5, COPIED_BYTES_MAX + 1])
-async def test_each_watch_on_a_json_stream_gets_the_event(tmp_path: Path, watches: int, value_bytes: int) -> None:
+async def test_put_event_reaches_every_watch_multiplexed_on_one_http_json_stream(
+    tmp_path: Path, watches: int, value_bytes: int
+) -> None:
     config = Config(
         data_dir=str(tmp_path / "data"),
         listen_client_urls=("http://127.0.0.1:0",),

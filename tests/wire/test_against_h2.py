@@ -148,7 +148,7 @@ def test_response_sent_in_parts_reaches_an_h2_client_as_one_message(sizes: tuple
     assert client.trailers[stream_id]["grpc-status"] == "0"
 
 
-def test_zero_flow_control_window_blocks_the_response() -> None:
+def test_grpc_server_holds_a_response_until_the_client_opens_its_zero_flow_control_window() -> None:
     client = H2Client(window=0)
     stream_id = client.call("/test.Echo/Echo", bytes(100))
     assert client.data == {}

@@ -113,7 +113,7 @@ async def _echo_many(client: GrpcConnection, count: int) -> int:
 
 
 @both_loops
-async def test_grpc_client_writes_a_burst_of_calls_before_the_loop_iteration_ends() -> None:
+async def test_grpc_client_flushes_each_full_batch_of_calls_without_waiting_for_the_event_loop() -> None:
     async with serving() as service, connected(service) as client:
         await _echo_many(client, 1)
         assert await _echo_many(client, CALLS_PER_WRITE_MAX - 1) == CALLS_PER_WRITE_MAX - 1
@@ -144,7 +144,7 @@ async def test_grpc_server_counts_bytes_streams_and_connections_under_concurrent
 
 
 @both_loops
-async def test_deferred_responses_are_sent_in_one_write_per_connection() -> None:
+async def test_grpc_server_coalesces_many_delayed_responses_into_one_socket_write() -> None:
     async with serving() as service, connected(service) as client:
         futures = [client.unary(b"/test.Echo/Hold", b"") for _ in range(500)]
         await eventually(lambda: len(service.held) == 500)
@@ -218,7 +218,7 @@ async def test_cancelling_a_client_stream_closes_it_on_the_server() -> None:
 
 
 @both_loops
-async def test_deadlines_expire_unary_and_streaming_calls() -> None:
+async def test_unary_and_streaming_grpc_calls_fail_with_deadline_exceeded_at_their_timeout() -> None:
     async with serving() as service, connected(service) as client:
         slow = client.unary(b"/test.Echo/Hold", b"", timeout_seconds=600)
         stream = client.stream(b"/test.Echo/Chat", timeout_seconds=0.03)
@@ -235,7 +235,7 @@ async def test_deadlines_expire_unary_and_streaming_calls() -> None:
 
 
 @both_loops
-async def test_backpressure_reaches_the_producer_and_lifts_when_reading_resumes() -> None:
+async def test_grpc_server_stream_buffers_until_the_client_reads_and_then_notifies_its_handler() -> None:
     """Both a full stream window and, with many streams, a full socket."""
     async with serving() as service, connected(service) as client:
         streams: list[ClientStream] = [client.stream(b"/test.Echo/Chat") for _ in range(3)]
@@ -253,7 +253,7 @@ async def test_backpressure_reaches_the_producer_and_lifts_when_reading_resumes(
 
 
 @both_loops
-async def test_client_that_never_reads_is_bounded_and_does_not_block_others() -> None:
+async def test_grpc_server_bounds_its_buffer_for_a_client_that_never_reads_and_serves_others() -> None:
     limits = WireLimits(queued_bytes_max=1 << 20, message_bytes_max=1 << 22)
     async with serving(limits) as service, connected(service) as other:
         sock = socket.create_connection(("127.0.0.1", service.port))

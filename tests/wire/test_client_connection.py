@@ -155,7 +155,7 @@ def test_repeated_request_headers_are_hpack_indexed() -> None:
     assert sizes[-1] < 12 < sizes[0]
 
 
-def test_client_matches_responses_to_calls_in_any_order() -> None:
+def test_grpc_client_matches_out_of_order_responses_to_their_calls() -> None:
     client = Client()
     calls = [client.unary() for _ in range(3)]
     client.out()
@@ -167,7 +167,7 @@ def test_client_matches_responses_to_calls_in_any_order() -> None:
         client.out()
 
 
-def test_client_parses_responses_split_at_any_byte() -> None:
+def test_grpc_client_parses_responses_split_at_any_byte() -> None:
     def scripted(client: Client) -> tuple[bytes, list[Outcome]]:
         calls = [client.unary() for _ in range(5)]
         client.out()
@@ -286,7 +286,7 @@ def test_client_reports_a_server_cancel_at_the_deadline_as_deadline_exceeded(pas
     assert outcome.error.code == status
 
 
-def test_deadline_message_without_its_code_maps_to_deadline_exceeded() -> None:
+def test_grpc_client_maps_an_unknown_status_with_a_deadline_message_to_deadline_exceeded() -> None:
     """As etcd 3.5 does for Lock and Campaign."""
     client = Client()
     outcome, other = client.unary(timeout=1.0), client.unary(timeout=1.0)
@@ -295,7 +295,7 @@ def test_deadline_message_without_its_code_maps_to_deadline_exceeded() -> None:
     assert [call.error and call.error.code for call in (outcome, other)] == [Code.DEADLINE_EXCEEDED, Code.UNKNOWN]
 
 
-def test_oversized_response_headers_fail_only_their_call() -> None:
+def test_grpc_client_fails_only_the_call_whose_response_headers_are_oversized() -> None:
     client = Client(WireLimits(header_list_bytes_max=1000))
     first, second = client.unary(), client.unary()
     out = client.feed(client.headers(1, (":status", "200"), ("content-type", "application/grpc"), ("x", "v" * 1000)))
@@ -322,7 +322,7 @@ def test_cancelling_a_client_call_sends_rst_stream_and_ignores_a_late_response()
 
 
 @pytest.mark.parametrize("arrived", [0, 1, 2, 3])
-def test_call_handed_over_to_another_waiter_completes_without_a_stream_reset(arrived: int) -> None:
+def test_in_flight_grpc_call_transferred_to_another_future_completes_without_a_stream_reset(arrived: int) -> None:
     client = Client()
     call, heir, body = client.unary(), Outcome(), b"answer"
     client.out()
@@ -335,7 +335,7 @@ def test_call_handed_over_to_another_waiter_completes_without_a_stream_reset(arr
     assert not client.machine.hand_over(heir, Outcome())
 
 
-def test_deadlines_expire_sent_and_queued_calls() -> None:
+def test_grpc_client_fails_both_sent_and_queued_calls_at_their_deadlines() -> None:
     client = Client(greeting=settings((3, 1)))
     first = client.unary(timeout=5)
     waiting = client.unary(timeout=3)
@@ -369,7 +369,7 @@ def test_client_sends_a_large_request_only_as_flow_control_windows_allow() -> No
     assert call.result == b"ok"
 
 
-def test_client_stops_sending_a_request_after_an_early_response() -> None:
+def test_grpc_client_stops_sending_a_request_body_when_the_server_responds_early() -> None:
     client = Client(greeting=settings((4, 100)))
     call = client.unary(bytes(1000))
     client.out()
@@ -397,7 +397,7 @@ def test_client_withholds_a_streams_window_update_until_its_messages_are_read() 
     assert stream.ends[0] is not None
 
 
-def test_client_receives_a_message_larger_than_its_stream_window() -> None:
+def test_grpc_client_receives_a_message_larger_than_its_flow_control_window() -> None:
     client = Client(WireLimits(stream_window_bytes=1000))
     stream = Recorder(client.machine)
     client.machine.start_stream(stream, b"/a.B/S")
@@ -413,7 +413,7 @@ def test_client_receives_a_message_larger_than_its_stream_window() -> None:
     assert stream.messages == [bytes(5000)]
 
 
-def test_bidirectional_stream_sends_receives_and_half_closes() -> None:
+def test_grpc_client_stream_still_receives_after_half_close_but_rejects_sends() -> None:
     client = Client()
     stream = Recorder(client.machine)
     client.machine.start_stream(stream, b"/a.B/S", None, ((b"x-bin", b"\1\2"), (b"token", b"t")))
@@ -467,7 +467,7 @@ def test_client_rejects_uppercase_and_reserved_metadata_names() -> None:
         (settings() * 101, ErrorCode.ENHANCE_YOUR_CALM),
     ],
 )
-def test_server_protocol_violation_closes_the_connection(data: bytes, code: ErrorCode) -> None:
+def test_grpc_client_closes_the_connection_when_the_server_violates_http2(data: bytes, code: ErrorCode) -> None:
     client = Client()
     call = client.unary()
     client.out()
@@ -493,7 +493,7 @@ def test_server_protocol_violation_closes_the_connection(data: bytes, code: Erro
         lambda client: client.headers(1, (":status", "200"), ("content-type", "application/grpc"), end=True),
     ],
 )
-def test_malformed_response_fails_only_its_call(extra: object) -> None:
+def test_grpc_client_fails_only_the_call_whose_response_is_malformed(extra: object) -> None:
     client = Client()
     call, other = client.unary(), client.unary()
     client.out()
@@ -548,7 +548,7 @@ def test_client_pings_stay_within_the_servers_rate_limit(is_open: bool) -> None:
     assert pings >= (9 if is_open else 2)
 
 
-def test_client_tolerates_one_ping_per_call_but_closes_on_a_ping_flood() -> None:
+def test_grpc_client_tolerates_one_server_ping_per_call_but_disconnects_on_a_ping_flood() -> None:
     client = Client(WireLimits(idle_frames_base=5, idle_frames_per_work=1))
     for number in range(50):  # grpc-go measures the link so
         outcome = client.unary()

@@ -28,7 +28,7 @@ def _split(walked: tuple[tuple[tuple[bytes, bytes], ...], bytes | None, bool]) -
 
 @settings(max_examples=300)
 @given(st.lists(st.tuples(st.lists(field, min_size=1, max_size=8), st.booleans()), max_size=20), st.data())
-def test_hpack_walk_matches_a_full_decode_across_header_blocks(
+def test_hpack_fast_path_decodes_a_sequence_of_header_blocks_like_the_full_decoder(
     blocks: list[tuple[list[tuple[bytes, bytes, bool]], bool]], data: st.DataObject
 ) -> None:
     encoder = Encoder()
@@ -54,7 +54,7 @@ def test_hpack_walk_matches_a_full_decode_across_header_blocks(
         assert list(walker._entries) == list(decoder._entries)
 
 
-def test_hpack_walk_returns_the_same_fields_when_only_grpc_timeout_changes() -> None:
+def test_hpack_fast_path_yields_one_cache_key_for_headers_that_differ_only_in_grpc_timeout() -> None:
     """What grpc-go and node send: the timeout is indexed each time and shifts all other indices."""
     encoder = Encoder()
     decoder: HeaderDecoder[object] = HeaderDecoder(65536, {})
@@ -134,7 +134,7 @@ def test_most_header_blocks_with_a_changing_timeout_hit_the_hpack_cache() -> Non
     assert recalled > 700
 
 
-def test_hpack_shape_cache_stays_bounded_while_the_dynamic_table_never_changes() -> None:
+def test_hpack_decoder_cache_stays_bounded_under_many_distinct_header_blocks() -> None:
     reader = HeadReader(Routes({}), WireLimits())
     for static_fields in product(range(0x8F, 0x99), repeat=3):
         block = b"\x83\x86\x84" + bytes(static_fields) + b"\x00\x0cgrpc-timeout\x025u"
@@ -142,7 +142,7 @@ def test_hpack_shape_cache_stays_bounded_while_the_dynamic_table_never_changes()
     assert 0 < len(reader._decoder._shapes) < 500
 
 
-def test_head_reader_caches_a_header_block_only_if_its_timeout_is_round() -> None:
+def test_grpc_request_headers_are_cached_only_if_their_timeout_is_a_round_number() -> None:
     reader, encoder = HeadReader(Routes({}), WireLimits()), Encoder()
     fields = [*_common, (b":path", b"/a.B/C")]
     reader.read(bytes(encoder.encode(fields)))
@@ -152,7 +152,7 @@ def test_head_reader_caches_a_header_block_only_if_its_timeout_is_round() -> Non
     assert [block in reader.blocks for block in blocks] == [True, True, False]
 
 
-def test_huffman_table_state_alone_determines_whether_a_string_is_complete() -> None:
+def test_hpack_huffman_decoder_state_alone_determines_whether_a_string_is_complete() -> None:
     ends: dict[int, set[bool]] = {}
     for state, flags, _ in HUFFMAN_TABLE:
         if not flags & HUFFMAN_FAIL:
@@ -174,7 +174,7 @@ def test_huffman_decoding_matches_the_reference_decoder(data: bytes) -> None:
 
 
 @given(st.binary(min_size=1, max_size=60))
-def test_hpack_walk_and_decode_give_the_same_result_for_random_bytes(block: bytes) -> None:
+def test_hpack_fast_path_and_full_decoder_give_the_same_result_for_random_bytes(block: bytes) -> None:
     outcomes: list[object] = []
     for way in ("walk", "decode"):
         decoder: HeaderDecoder[object] = HeaderDecoder(65536, {})

@@ -34,7 +34,7 @@ def _goaway(out: list[Frame]) -> tuple[int, bytes]:
     return item.code, item.payload[8:]
 
 
-def test_token_buckets_refill_with_time() -> None:
+def test_token_bucket_rate_limiter_refills_over_time_up_to_its_capacity() -> None:
     bucket = TokenBucket(2, 1.0)
     assert [bucket.take(0), bucket.take(0), bucket.take(0)] == [True, True, False]
     assert [bucket.take(1.5), bucket.take(1.5)] == [True, False]
@@ -85,7 +85,9 @@ def test_token_buckets_refill_with_time() -> None:
         (frame(HEADERS, 4, 1, bytes(20000)), ErrorCode.FRAME_SIZE_ERROR),
     ],
 )
-def test_protocol_violation_closes_the_connection_with_its_error_code(data: bytes, code: ErrorCode) -> None:
+def test_grpc_server_answers_an_http2_violation_with_goaway_and_the_matching_error_code(
+    data: bytes, code: ErrorCode
+) -> None:
     server = Server()
     assert _goaway(server.feed(data))[0] == code
     assert server.machine.closing
@@ -101,7 +103,7 @@ def test_protocol_violation_closes_the_connection_with_its_error_code(data: byte
         (frame(DATA, 0, 1, b"x"), ErrorCode.STREAM_CLOSED),
     ],
 )
-def test_stream_error_resets_only_the_stream(data: bytes, code: ErrorCode) -> None:
+def test_grpc_server_resets_only_the_affected_stream_on_an_http2_stream_error(data: bytes, code: ErrorCode) -> None:
     server = Server()
     server.feed(server.request(1, "/test.Echo/Hold"))
     out = server.feed(data)
@@ -152,7 +154,7 @@ def test_oversized_request_header_list_resets_only_its_stream(flags: int) -> Non
 
 
 @pytest.mark.parametrize("references", [300, 16_000])
-def test_an_hpack_bomb_is_refused(references: int) -> None:
+def test_grpc_server_sends_goaway_on_an_hpack_decompression_bomb(references: int) -> None:
     """One large indexed field, then references to it: few bytes, a huge list."""
     server = Server()
     literal = b"\x40\x01x\x7f" + bytes((0x80 | (3000 - 127) & 0x7F, (3000 - 127) >> 7)) + b"v" * 3000
@@ -167,20 +169,20 @@ def test_hpack_bomb_using_a_table_entry_of_an_earlier_request_is_refused() -> No
     assert _goaway(server.feed(frame(HEADERS, 5, 3, b"\xbe" * 100)))[0] == ErrorCode.ENHANCE_YOUR_CALM
 
 
-def test_continuation_floods_end_the_connection() -> None:
+def test_grpc_server_sends_goaway_on_a_flood_of_continuation_frames() -> None:
     server = Server()
     data = frame(HEADERS, 0, 1, b"\x83") + b"".join(frame(CONTINUATION, 0, 1) for _ in range(64))
     assert server.feed(data) == []
     assert _goaway(server.feed(frame(CONTINUATION, 0, 1)))[0] == ErrorCode.ENHANCE_YOUR_CALM
 
 
-def test_oversized_continuation_frames_end_the_connection() -> None:
+def test_grpc_server_sends_goaway_when_continuation_frames_exceed_the_header_size_limit() -> None:
     server = Server()
     data = frame(HEADERS, 0, 1, bytes(16384)) + b"".join(frame(CONTINUATION, 0, 1, bytes(16384)) for _ in range(16))
     assert _goaway(server.feed(data))[0] == ErrorCode.ENHANCE_YOUR_CALM
 
 
-def test_rapid_resets_end_the_connection() -> None:
+def test_grpc_server_sends_goaway_when_stream_resets_exceed_the_rate_limit() -> None:
     server = Server(WireLimits(reset_burst=50, resets_per_second=10))
     stream_id = 1
     for _ in range(50):
@@ -206,7 +208,7 @@ def test_server_resets_provoked_by_the_client_count_towards_the_reset_limit() ->
     assert _goaway(out)[0] == ErrorCode.ENHANCE_YOUR_CALM
 
 
-def test_settings_floods_end_the_connection() -> None:
+def test_grpc_server_sends_goaway_on_a_flood_of_settings_frames() -> None:
     server = Server(WireLimits(settings_burst=20))
     assert _goaway(server.feed(settings() * 20))[0] == ErrorCode.ENHANCE_YOUR_CALM
 
@@ -223,7 +225,7 @@ def test_settings_floods_end_the_connection() -> None:
         frame(WINDOW, 0, 1, pack(">I", 1)),
     ],
 )
-def test_flood_of_frames_that_carry_no_request_ends_the_connection(flood: bytes) -> None:
+def test_grpc_server_sends_goaway_on_a_flood_of_frames_that_carry_no_request(flood: bytes) -> None:
     server = Server(WireLimits(idle_frames_base=100, idle_frames_per_work=10))
     server.feed(frame(SETTINGS, 1, 0) + frame(HEADERS, 4, 1, server.block("/test.Echo/Chat")))
     server.feed(flood * 100)
@@ -231,7 +233,7 @@ def test_flood_of_frames_that_carry_no_request_ends_the_connection(flood: bytes)
     assert _goaway(server.feed(flood))[0] == ErrorCode.ENHANCE_YOUR_CALM
 
 
-def test_window_updates_between_requests_do_not_count_as_a_flood() -> None:
+def test_grpc_server_does_not_treat_window_updates_between_requests_as_a_flood() -> None:
     server = Server(WireLimits(idle_frames_base=10, idle_frames_per_work=10))
     for number in range(200):
         stream_id = 2 * number + 1
@@ -239,7 +241,7 @@ def test_window_updates_between_requests_do_not_count_as_a_flood() -> None:
     assert not server.machine.closing
 
 
-def test_one_byte_window_updates_keep_queued_bytes_bounded() -> None:
+def test_grpc_server_send_queue_stays_bounded_under_one_byte_window_updates() -> None:
     server = Server(WireLimits(idle_frames_base=10, idle_frames_per_work=2))
     server.feed(settings((4, 0)))
     server.feed(server.request(1, body=bytes(10000)))
@@ -282,7 +284,7 @@ def test_server_allows_a_ping_every_five_seconds_while_a_stream_is_open() -> Non
     assert _goaway(_ping(server))[1] == b"too_many_pings"
 
 
-def test_sending_a_response_resets_the_clients_ping_strikes() -> None:
+def test_grpc_server_resets_its_count_of_excess_client_pings_whenever_it_sends_a_response() -> None:
     server = Server()
     for number in range(20):
         for _ in range(2):
@@ -294,7 +296,7 @@ def test_sending_a_response_resets_the_clients_ping_strikes() -> None:
 # -- memory ----------------------------------------------------------------------------------------------------------
 
 
-def test_exceeding_a_window_is_a_flow_control_error() -> None:
+def test_grpc_server_reports_a_flow_control_error_when_a_client_exceeds_its_window() -> None:
     server = Server(WireLimits(stream_window_bytes=20_000, message_bytes_max=1 << 20))
     server.feed(frame(HEADERS, 4, 1, server.block()))
     server.feed(frame(DATA, 0, 1, message(bytes(1 << 20))[:9_000]))
@@ -338,7 +340,7 @@ def test_server_fails_calls_once_unread_responses_exceed_the_queue_limit() -> No
     assert server.machine._queued_bytes == 4 * 30_005
 
 
-def test_stream_that_ignores_backpressure_is_reset() -> None:
+def test_grpc_server_resets_a_stream_whose_handler_keeps_sending_past_the_buffer_limit() -> None:
     server = Server(WireLimits(queued_bytes_max=100_000))
     server.feed(settings((4, 0)))
     server.feed(frame(HEADERS, 4, 1, server.block("/test.Echo/Chat")))
@@ -349,7 +351,7 @@ def test_stream_that_ignores_backpressure_is_reset() -> None:
     assert server.chats[0].events == ["closed"]
 
 
-def test_header_cache_and_closed_stream_list_are_bounded() -> None:
+def test_grpc_server_header_cache_and_closed_stream_list_stay_bounded_over_many_requests() -> None:
     server = Server()
     for number in range(3000):
         server.feed(server.request(2 * number + 1, "/test.Echo/Nope", token=f"{number}"))
@@ -360,7 +362,7 @@ def test_header_cache_and_closed_stream_list_are_bounded() -> None:
     assert len(machine._closed_locally) <= 2000
 
 
-def test_stalled_client_is_dropped_but_a_slow_one_is_not() -> None:
+def test_grpc_server_drops_a_client_that_stops_reading_but_keeps_one_that_reads_slowly() -> None:
     server = Server(WireLimits(high_water_bytes=1000, stall_seconds=60))
     server.feed(settings((4, 0)))
     server.feed(server.request(1, "/test.Echo/Hold"))

@@ -164,7 +164,7 @@ def _plain_block(path: str) -> bytes:
 
 @settings(max_examples=200, deadline=None)
 @given(st.lists(_valid_step, max_size=12), st.data())
-def test_server_output_is_independent_of_how_its_input_is_split(
+def test_grpc_server_output_for_random_frames_is_independent_of_how_its_input_is_split(
     steps: list[tuple[object, ...]], data: st.DataObject
 ) -> None:
     script = _script(steps)

@@ -69,7 +69,7 @@ class _Transport(asyncio.Transport):
         self._events.append(f"no {self._name}")
 
 
-async def test_batched_requests_are_all_handled_before_any_response_is_written() -> None:
+async def test_grpc_server_handles_simultaneous_requests_of_all_clients_before_writing_any_response() -> None:
     clients = Clients(3)
     await clients.greeted()
     for number, connection in enumerate(clients.connections):
@@ -79,7 +79,7 @@ async def test_batched_requests_are_all_handled_before_any_response_is_written()
     assert clients.events == [f"{what} {number}" for what in ("request", "answer") for number in range(3)]
 
 
-async def test_single_busy_client_is_served_without_batching() -> None:
+async def test_grpc_server_answers_its_only_active_client_immediately_without_batching() -> None:
     clients = Clients(2)
     await clients.greeted()
     clients.connections[0].data_received(request(1, b"request 0"))
@@ -89,7 +89,7 @@ async def test_single_busy_client_is_served_without_batching() -> None:
     assert clients.events == ["request 0", "answer 0"]
 
 
-async def test_large_request_does_not_overtake_a_batched_request_of_the_same_client() -> None:
+async def test_grpc_server_keeps_a_clients_request_order_when_a_large_one_follows_a_batched_one() -> None:
     clients = Clients(2)
     await clients.greeted()
     large = bytes(WIRE_GATHERED_BYTES_MAX)
@@ -100,7 +100,7 @@ async def test_large_request_does_not_overtake_a_batched_request_of_the_same_cli
     assert clients.events == ["request 5", "answer 1", "request 1", "request 3", "answer 0"]
 
 
-async def test_batched_request_is_handled_when_its_connection_reaches_eof() -> None:
+async def test_grpc_server_answers_a_request_queued_for_batching_as_soon_as_the_client_sends_eof() -> None:
     clients = Clients(2)
     await clients.greeted()
     clients.connections[0].data_received(request(1, b"request 0"))
@@ -109,7 +109,7 @@ async def test_batched_request_is_handled_when_its_connection_reaches_eof() -> N
     assert clients.events == ["request 0", "answer 0"]
 
 
-async def test_failure_in_one_connection_does_not_block_other_batched_requests() -> None:
+async def test_exception_in_one_grpc_connection_does_not_block_batched_requests_of_the_others() -> None:
     clients = Clients(3)
     await clients.greeted()
 

@@ -74,7 +74,7 @@ def test_server_sends_a_unary_response_as_headers_data_and_trailers() -> None:
     assert server.machine.stream_count == 0
 
 
-def test_responses_of_any_length_arrive_whole() -> None:
+def test_grpc_server_sends_complete_responses_for_sizes_around_frame_boundaries() -> None:
     server = Server()
     server.feed(frame(WINDOW, 0, 0, pack(">I", 1 << 20)))
     for number, size in enumerate((0, 1, 1023, 1024, 1025, 16379, 16380, 40000, 0, 1024)):
@@ -91,7 +91,7 @@ def _large(server: Server, stream_id: int, size: int) -> tuple[bytes, dict[str, 
     return answer(server.feed(data), stream_id)
 
 
-def test_identical_header_blocks_share_one_request_head() -> None:
+def test_grpc_server_reuses_the_parsed_headers_for_identical_header_blocks() -> None:
     server = Server()
     for stream_id in (1, 3, 5):
         server.feed(server.request(stream_id, "/test.Echo/Hold", x_meta="1"))
@@ -101,7 +101,7 @@ def test_identical_header_blocks_share_one_request_head() -> None:
     assert dict(heads[0].metadata) == {b"x-meta": b"1"}
 
 
-def test_calls_complete_when_all_headers_precede_all_data_frames() -> None:
+def test_grpc_server_answers_interleaved_calls_whose_headers_all_arrive_before_their_data() -> None:
     server = Server()
     blocks = [frame(HEADERS, 4, stream_id, server.block()) for stream_id in (7, 9, 11)]
     data = [frame(DATA, 1, stream_id, message(b"%d" % stream_id)) for stream_id in (7, 9, 11)]
@@ -109,7 +109,7 @@ def test_calls_complete_when_all_headers_precede_all_data_frames() -> None:
     assert [item.payload[5:] for item in of(out, DATA)] == [b"7", b"9", b"11"]
 
 
-def test_server_output_is_the_same_for_input_split_at_any_byte() -> None:
+def test_grpc_server_output_is_the_same_for_input_split_at_any_byte() -> None:
     def stream(server: Server) -> bytes:
         return b"".join(
             (
@@ -147,7 +147,7 @@ def _fed(server: Server, pieces: list[bytes]) -> bytes:
     return out
 
 
-def test_padding_priority_and_unknown_frames_are_accepted() -> None:
+def test_grpc_server_accepts_http2_padding_priority_and_unknown_frames() -> None:
     server = Server()
     block = server.block()
     out = server.feed(
@@ -167,7 +167,7 @@ def test_server_assembles_a_request_from_many_data_frames_and_an_empty_last_one(
     assert answer(server.feed(data), 1)[0] == body
 
 
-def test_client_trailers_end_the_request() -> None:
+def test_grpc_server_treats_client_trailers_as_the_end_of_the_request() -> None:
     server = Server()
     data = frame(HEADERS, 4, 1, server.block()) + frame(DATA, 0, 1, message(b"x"))
     out = server.feed(data + frame(HEADERS, 5, 1, bytes(server.encoder.encode([("x-trailer", "1")]))))
@@ -185,7 +185,7 @@ def test_server_handlers_may_respond_later_and_out_of_order() -> None:
     assert answer(out, 1)[1]["grpc-status"] == "9"
 
 
-def test_responses_to_closed_streams_are_ignored() -> None:
+def test_grpc_server_discards_a_handlers_response_to_a_closed_stream() -> None:
     server = Server()
     server.feed(server.request(1, "/test.Echo/Hold"))
     server.feed(frame(RST, 0, 1, pack(">I", 8)))
@@ -196,7 +196,7 @@ def test_responses_to_closed_streams_are_ignored() -> None:
     assert server.out() == []
 
 
-def test_only_the_first_response_to_a_call_is_sent() -> None:
+def test_grpc_server_sends_only_the_first_response_when_a_handler_responds_twice() -> None:
     server = Server()
     server.feed(settings((4, 3)) + server.request(1, "/test.Echo/Hold"))
     conn, stream_id, _, _ = server.calls[0]
@@ -264,7 +264,7 @@ def test_unknown_method_path_gets_unimplemented_with_the_grpc_go_message(path: s
     assert headers["grpc-message"] == text
 
 
-def test_early_response_resets_with_no_error_and_ignores_the_remaining_request() -> None:
+def test_grpc_server_that_responds_early_resets_the_stream_with_no_error_and_ignores_the_body() -> None:
     server = Server()
     out = server.feed(frame(HEADERS, 4, 1, server.block("/test.Echo/Nope")))
     assert out[-1].kind == RST
@@ -310,7 +310,7 @@ def test_gzip_requests_are_decompressed_and_may_mix_with_plain_ones() -> None:
         (b"plain", "13", "grpc: failed to decompress the received message: "),
     ],
 )
-def test_invalid_gzip_request_fails(body: bytes, status: str, text: str) -> None:
+def test_grpc_server_fails_a_call_whose_gzip_body_is_invalid(body: bytes, status: str, text: str) -> None:
     server = Server(WireLimits(message_bytes_max=1000))
     begin = frame(HEADERS, 4, 1, server.block(grpc_encoding="gzip"))
     headers = answer(server.feed(begin + frame(DATA, 1, 1, _packed(body))), 1)[1]
@@ -329,7 +329,7 @@ def test_server_acknowledges_a_smaller_hpack_table_in_its_next_header_block(path
     assert answer(server.feed(server.request(3)), 3)[1]["grpc-status"] == "0"
 
 
-def test_compressed_flag_without_encoding_is_refused() -> None:
+def test_grpc_server_fails_a_compressed_message_that_has_no_encoding_header() -> None:
     server = Server()
     out = server.feed(frame(HEADERS, 4, 1, server.block()) + frame(DATA, 1, 1, b"\x01\0\0\0\x01x"))
     assert answer(out, 1)[1]["grpc-status"] == "13"
@@ -351,7 +351,7 @@ def test_requests_that_are_not_grpc_get_an_http_error_status(changes: dict[str, 
 
 
 @pytest.mark.parametrize("extra", [{":path": ""}, {":unknown": "x"}, {"connection": "close"}, {"Upper": "x"}])
-def test_malformed_headers_reset_the_stream(extra: dict[str, str]) -> None:
+def test_grpc_server_resets_a_stream_with_malformed_headers_as_a_protocol_error(extra: dict[str, str]) -> None:
     server = Server()
     out = server.feed(frame(HEADERS, 5, 1, server.block(extra=extra)))
     assert of(out, RST)[0].code == ErrorCode.PROTOCOL_ERROR
@@ -373,7 +373,7 @@ def test_unary_call_without_exactly_one_request_message_fails(data: list[bytes],
     assert server.machine._partial_bytes == 0
 
 
-def test_oversized_message_gets_the_grpc_go_error_before_it_fully_arrives() -> None:
+def test_grpc_server_rejects_an_oversized_message_before_it_fully_arrives() -> None:
     server = Server(WireLimits(message_bytes_max=1000))
     out = server.feed(frame(HEADERS, 4, 1, server.block()) + frame(DATA, 0, 1, message(bytes(2000))[:50]))
     headers = answer(out, 1)[1]
@@ -386,7 +386,7 @@ def test_oversized_message_gets_the_grpc_go_error_before_it_fully_arrives() -> N
 # -- heads -------------------------------------------------------------------------------------------------------------
 
 
-def test_request_head_has_the_timeout_and_metadata() -> None:
+def test_grpc_handler_receives_the_requests_parsed_timeout_and_metadata() -> None:
     server = Server()
     server.feed(server.request(1, "/test.Echo/Hold", grpc_timeout="250m", token="t", x_raw_bin="AQI"))
     head = server.calls[0][2]
@@ -398,7 +398,7 @@ def test_request_head_has_the_timeout_and_metadata() -> None:
     assert head.metadata.get(b"none") is None
 
 
-def test_each_request_head_has_its_own_grpc_timeout() -> None:
+def test_grpc_server_parses_each_requests_own_timeout_when_the_other_headers_are_identical() -> None:
     server = Server()
     for number in range(200):
         server.feed(server.request(2 * number + 1, "/test.Echo/Hold", grpc_timeout=f"{4_999_000 + number}u"))
@@ -407,7 +407,7 @@ def test_each_request_head_has_its_own_grpc_timeout() -> None:
     )
 
 
-def test_first_value_of_repeated_metadata_is_used() -> None:
+def test_grpc_server_uses_the_first_value_of_a_repeated_metadata_key() -> None:
     server = Server()
     fields = [(":method", "POST"), (":scheme", "http"), (":path", "/test.Echo/Hold"), (":authority", "x")]
     fields += [("content-type", "application/grpc"), ("a", "1"), ("a", "2")]
@@ -505,7 +505,7 @@ def test_stream_handler_gets_no_more_messages_after_it_finishes_the_stream() -> 
     assert chat.events == [b"first"]
 
 
-def test_large_messages_of_a_stream_arrive_whole_and_in_order() -> None:
+def test_grpc_server_stream_sends_large_messages_whole_and_in_order() -> None:
     server = Server()
     server.feed(settings((4, 1 << 20)) + frame(WINDOW, 0, 0, pack(">I", 1 << 20)))
     _open_chat(server)
@@ -518,7 +518,7 @@ def test_large_messages_of_a_stream_arrive_whole_and_in_order() -> None:
 
 @pytest.mark.parametrize("end", [b"", b"short", bytes(300), bytes(20_000)])
 @pytest.mark.parametrize("opened", [False, True])
-def test_send_alike_delivers_the_same_messages_as_sending_them_one_by_one(end: bytes, opened: bool) -> None:
+def test_bulk_send_on_a_grpc_stream_delivers_the_same_messages_as_individual_sends(end: bytes, opened: bool) -> None:
     server = Server()
     _open_chat(server)
     stream = server.chats[0].stream
@@ -554,7 +554,7 @@ def test_stream_handler_is_closed_on_rst_stream_or_a_lost_connection() -> None:
     assert server.out() == []
 
 
-def test_a_stream_handler_that_raises_ends_its_stream_only() -> None:
+def test_exception_in_a_grpc_stream_handler_fails_only_its_own_stream() -> None:
     server = Server()
     _open_chat(server)
     out = server.feed(frame(DATA, 0, 1, message(b"raise") + message(b"echo")))
@@ -563,14 +563,14 @@ def test_a_stream_handler_that_raises_ends_its_stream_only() -> None:
     assert answer(server.feed(server.request(3)), 3)[1]["grpc-status"] == "0"
 
 
-def test_respond_on_a_streaming_call_raises_usage_error() -> None:
+def test_sending_a_unary_response_on_a_streaming_grpc_call_raises_usage_error() -> None:
     server = Server()
     _open_chat(server)
     with pytest.raises(UsageError):
         server.machine.respond(1, b"x")
 
 
-def test_bad_message_ends_the_stream_and_notifies_the_handler() -> None:
+def test_grpc_server_fails_a_stream_on_an_undecodable_message_and_closes_its_handler() -> None:
     server = Server()
     _open_chat(server)
     out = server.feed(frame(DATA, 0, 1, message(b"fine") + b"\x01\0\0\0\0"))
@@ -594,7 +594,7 @@ def test_response_data_waits_for_the_stream_flow_control_window() -> None:
     assert out[-1].headers == {"grpc-status": "0"}
 
 
-def test_responses_wait_for_and_share_the_connection_window() -> None:
+def test_concurrent_grpc_responses_share_the_connection_flow_control_window_and_wait_for_it() -> None:
     server = Server()
     server.feed(settings((4, 1 << 20)))
     bodies = {stream_id: bytes([stream_id]) * 60000 for stream_id in (1, 3)}
@@ -611,14 +611,14 @@ def test_responses_wait_for_and_share_the_connection_window() -> None:
     assert max(len(item.payload) for item in of(out, DATA)) == 16384
 
 
-def test_small_responses_overtake_streams_blocked_by_their_own_window() -> None:
+def test_small_grpc_response_is_sent_while_another_stream_is_blocked_by_flow_control() -> None:
     server = Server()
     server.feed(settings((4, 100)))
     server.feed(server.request(1, body=bytes(1000)))
     assert answer(server.feed(server.request(3, body=b"quick")), 3)[1]["grpc-status"] == "0"
 
 
-def test_initial_window_changes_apply_to_open_streams_and_may_go_below_zero() -> None:
+def test_http2_initial_window_change_applies_to_open_streams_even_if_it_makes_them_negative() -> None:
     server = Server()
     server.feed(settings((4, 100)))
     out = server.feed(server.request(1, body=bytes(395)))
@@ -631,7 +631,7 @@ def test_initial_window_changes_apply_to_open_streams_and_may_go_below_zero() ->
     assert out[-2].kind == HEADERS or out[-1].kind == HEADERS
 
 
-def test_window_update_before_the_response_is_applied() -> None:
+def test_grpc_server_honours_a_window_update_received_before_it_starts_the_response() -> None:
     server = Server()
     server.feed(settings((4, 10)) + server.request(1, "/test.Echo/Hold"))
     server.feed(frame(WINDOW, 0, 1, pack(">I", 90)))
@@ -639,7 +639,7 @@ def test_window_update_before_the_response_is_applied() -> None:
     assert answer(server.out(), 1)[1]["grpc-status"] == "0"
 
 
-def test_window_update_before_the_request_ends_is_applied() -> None:
+def test_grpc_server_honours_a_window_update_received_before_the_request_ends() -> None:
     server = Server()
     server.feed(settings((4, 10)) + frame(HEADERS, 4, 1, server.block()))
     server.feed(frame(WINDOW, 0, 1, pack(">I", 90)))
@@ -756,7 +756,7 @@ def test_server_sends_trailers_only_after_the_streams_queued_data() -> None:
     assert out[1].headers["grpc-status"] == "3"
 
 
-def test_rst_stream_drops_the_queued_response_data() -> None:
+def test_grpc_server_discards_queued_response_data_when_the_client_resets_the_stream() -> None:
     server = Server()
     server.feed(settings((4, 0)))
     _open_chat(server)
@@ -777,7 +777,7 @@ def test_server_acknowledges_a_ping_with_the_same_payload() -> None:
     assert [(item.kind, item.flags, item.payload) for item in out] == [(PING, 1, b"12345678")]
 
 
-def test_drain_sends_goaway_twice_and_completes_in_flight_calls() -> None:
+def test_graceful_grpc_shutdown_sends_goaway_twice_and_completes_in_flight_calls() -> None:
     server = Server()
     server.feed(server.request(1, "/test.Echo/Hold"))
     server.machine.drain()
@@ -797,7 +797,7 @@ def test_drain_sends_goaway_twice_and_completes_in_flight_calls() -> None:
     assert server.machine.drained
 
 
-def test_drain_ends_endless_calls_immediately_and_lets_others_finish() -> None:
+def test_graceful_grpc_shutdown_ends_watch_streams_immediately_and_lets_other_calls_finish() -> None:
     server = Server()
     for stream_id, path in ((1, "/test.Echo/Watch"), (3, "/test.Echo/Chat")):
         server.feed(frame(HEADERS, 4, stream_id, server.block(path)))
@@ -815,7 +815,7 @@ def test_drain_ends_endless_calls_immediately_and_lets_others_finish() -> None:
     assert server.machine.drained
 
 
-def test_stop_calls_fails_open_calls_as_unavailable() -> None:
+def test_forced_grpc_server_stop_fails_all_open_calls_as_unavailable() -> None:
     server = Server()
     server.feed(server.request(1, "/test.Echo/Hold") + frame(HEADERS, 4, 3, server.block("/test.Echo/Chat")))
     server.feed(frame(HEADERS, 4, 5, server.block("/test.Echo/Hold")))
@@ -826,7 +826,7 @@ def test_stop_calls_fails_open_calls_as_unavailable() -> None:
     assert server.machine.stream_count == 0
 
 
-def test_draining_does_not_wait_for_a_peer_that_ignores_pings() -> None:
+def test_graceful_grpc_shutdown_finishes_although_the_client_ignores_pings() -> None:
     server = Server()
     server.machine.drain()
     server.out()
@@ -843,7 +843,7 @@ def test_server_drops_a_silent_connection_after_the_handshake_deadline() -> None
     assert server.machine.on_tick(server.clock.now + 11) is not None
 
 
-def test_keepalive_pings_an_idle_client_and_drops_a_dead_one() -> None:
+def test_grpc_server_pings_an_idle_client_and_drops_it_if_it_does_not_answer() -> None:
     server = Server()
     tick = server.machine.on_tick
     assert tick(server.clock.now) is None
@@ -857,7 +857,7 @@ def test_keepalive_pings_an_idle_client_and_drops_a_dead_one() -> None:
     assert tick(server.clock.now + 7230 + 7201 + 21) == "keep-alive ping not answered"
 
 
-def test_route_counters_count_successful_and_failed_calls_by_status() -> None:
+def test_grpc_server_counts_successful_and_failed_calls_per_method_and_status() -> None:
     server = Server()
     server.feed(server.request(1) + server.request(3, "/test.Echo/Fail") + server.request(5, "/test.Echo/Nope"))
     server.feed(server.request(7, "/test.Echo/Hold") + frame(RST, 0, 7, pack(">I", 8)))
@@ -871,7 +871,7 @@ def test_route_counters_count_successful_and_failed_calls_by_status() -> None:
     assert counts[b"unknown/unknown"] == (0, {12: 1})
 
 
-def test_many_responses_schedule_only_one_socket_flush() -> None:
+def test_grpc_server_schedules_only_one_socket_flush_for_many_responses() -> None:
     server = Server()
     wakes: list[int] = []
     server.machine._schedule = lambda: wakes.append(1)  # type: ignore[method-assign]
