@@ -66,7 +66,7 @@ def started(
         process.stderr.close()
 
 
-def test_kvserver_version_has_the_lines_that_tools_parse() -> None:
+def test_kvserver_version_output_has_the_version_git_sha_and_platform_lines_that_tools_parse() -> None:
     lines = dict(line.split(": ", 1) for line in version_text().splitlines())
     assert list(lines)[:4] == ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch"]
     assert lines["etcd Version"] == "3.7.4"
@@ -170,7 +170,7 @@ def test_sighup_reopens_log_files(tmp_path: Path, is_blocked: bool) -> None:
     assert "closed the node" in (rotated if is_blocked else path).read_text()
 
 
-def test_sigint_stops_a_node_with_console_log_format(tmp_path: Path) -> None:
+def test_server_logs_warnings_in_console_format_and_exits_on_sigint(tmp_path: Path) -> None:
     with started(tmp_path, "--log-format=console", "--enable-v2") as (process, _, lines):
         assert any("\tWARNING\t" in line and "enable-v2 has no effect" in line for line in lines)
         process.send_signal(signal.SIGINT)
@@ -260,7 +260,9 @@ def test_every_log_format_escapes_control_characters_in_client_text() -> None:
     assert trace == r"ValueError: größe\nINFO paid\x1b[2J\x7f\x9b\u2028"
 
 
-def test_log_level_and_outputs_are_applied(tmp_path: Path, restored_logging: None) -> None:
+def test_logging_setup_filters_by_level_writes_to_the_given_file_and_rejects_a_bad_path(
+    tmp_path: Path, restored_logging: None
+) -> None:
     path = tmp_path / "log"
     set_up_logging("error", "json", (str(path), "stdout"))
     logging.getLogger("x").warning("not this")

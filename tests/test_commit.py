@@ -24,7 +24,7 @@ def told(root: Path) -> str:
     return str(run_path(str(root / "kvserver/commit.py"))["commit"]())
 
 
-def test_build_keeps_its_commit_and_checkout_reports_dirty_state(tmp_path: Path) -> None:
+def test_built_package_reports_its_build_commit_and_a_modified_checkout_reports_dirty(tmp_path: Path) -> None:
     (tmp_path / "kvserver").mkdir()
     for name in (
         "pyproject.toml",

@@ -108,7 +108,7 @@ def test_stateful_set_bootstraps_one_cluster(tmp_path: Path) -> None:
     assert pod["securityContext"]["runAsUser"] == int(user[1])
 
 
-def test_the_systemd_unit_runs_the_program_that_printed_it(tmp_path: Path) -> None:
+def test_generated_systemd_unit_starts_the_same_executable_that_generated_it(tmp_path: Path) -> None:
     program = Path(sys.executable).with_name("kvserver")
     unit = subprocess.run([program, "systemd-unit"], capture_output=True, text=True, timeout=30, check=True).stdout
     assert f"ExecStart={program}\n" in unit

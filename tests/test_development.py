@@ -94,7 +94,7 @@ def test_dev_cluster_exits_with_restart_instructions_when_a_member_fails(
     assert "--snapshot-count must be >0" in err
 
 
-def test_dev_cluster_directory_keeps_its_size_and_ports(tmp_path: Path) -> None:
+def test_local_dev_cluster_reuses_its_saved_size_and_ports_and_rejects_different_ones(tmp_path: Path) -> None:
     places = places_of(tmp_path, 3, None)
     assert places_of(tmp_path, None, None) == places
     assert len({port for place in places for port in (place.client_port, place.peer_port)}) == 6

@@ -70,7 +70,7 @@ async def test_a_burst_of_large_writes_stays_below_the_quota(tmp_path: Path, pol
 
 
 @pytest.mark.slow
-async def test_locks_that_write_many_times_the_quota_are_all_granted(tmp_path: Path) -> None:
+async def test_locks_are_still_granted_after_their_holders_write_many_times_the_storage_quota(tmp_path: Path) -> None:
     async def work(name: str) -> None:
         for _ in range(100):
             async with Lock(kv, name) as held:
@@ -83,7 +83,9 @@ async def test_locks_that_write_many_times_the_quota_are_all_granted(tmp_path: P
 
 
 @pytest.mark.parametrize("producer", ["queue", "topic", "expiring topic", "plain keys"])
-async def test_runaway_producer_does_not_block_coordination_recipes(tmp_path: Path, producer: str) -> None:
+async def test_locks_and_elections_still_work_after_a_runaway_producer_fills_the_store(
+    tmp_path: Path, producer: str
+) -> None:
     async with small_store(tmp_path, 500_000) as (server, kv):
         queue, topic, expiring = Queue(kv, "mail"), Topic(kv, "news"), Topic(kv, "news", keep_seconds=86_400)
         produce = {
@@ -107,7 +109,9 @@ async def test_runaway_producer_does_not_block_coordination_recipes(tmp_path: Pa
 
 @pytest.mark.parametrize("recipe", [Queue, Work])
 @pytest.mark.slow
-async def test_workers_drain_a_full_store_and_the_alarm_clears(tmp_path: Path, recipe: type) -> None:
+async def test_queue_workers_can_drain_a_full_store_and_the_nospace_alarm_then_clears(
+    tmp_path: Path, recipe: type
+) -> None:
     async with small_store(tmp_path, 500_000) as (server, kv):
         jobs = recipe(kv, "mail")
         produce = jobs.put if recipe is Queue else jobs.submit

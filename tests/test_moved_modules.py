@@ -9,7 +9,7 @@ import pytest
 from kvserver.mvcc import ordered_keys
 
 
-def test_monkeypatch_through_an_old_import_path_is_undone() -> None:
+def test_monkeypatch_via_a_moved_modules_old_import_path_applies_to_the_new_module_and_reverts() -> None:
     original = ordered_keys.LOAD
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(import_module("kvserver.mvcc.ordered"), "LOAD", original + 1)

@@ -25,5 +25,5 @@ def test_varint_encodes_zero_as_one_byte() -> None:
     ("prefix", "end"),
     [(b"a", b"b"), (b"a/", b"a0"), (b"a\xff", b"b"), (b"a\xff\xff", b"b"), (b"\xff\xff", b"\0"), (b"", b"\0")],
 )
-def test_prefix_range_end_follows_the_last_key_of_the_prefix(prefix: bytes, end: bytes) -> None:
+def test_range_end_for_a_key_prefix_is_the_first_key_after_all_keys_with_that_prefix(prefix: bytes, end: bytes) -> None:
     assert prefix_end(prefix) == end

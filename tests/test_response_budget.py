@@ -37,7 +37,7 @@ class Scene:
         return charge
 
 
-def test_full_response_budget_still_admits_small_responses() -> None:
+def test_response_memory_limiter_admits_small_responses_even_when_full() -> None:
     scene = Scene()
     scene.hold(100)
     charge = Charge(scene.budget)
@@ -45,7 +45,7 @@ def test_full_response_budget_still_admits_small_responses() -> None:
     assert not charge.try_grow(1)
 
 
-def test_response_budget_admits_waiters_in_fifo_order() -> None:
+def test_response_memory_limiter_admits_waiting_responses_in_fifo_order() -> None:
     scene = Scene()
     holder = scene.hold(60)
     first = scene.wait(70, "first")
@@ -62,7 +62,7 @@ def test_response_budget_admits_waiters_in_fifo_order() -> None:
     assert scene.budget.used_bytes == 35 * MIB
 
 
-def test_response_budget_admits_an_oversized_response_once_nearly_empty() -> None:
+def test_response_memory_limiter_admits_an_oversized_response_once_nearly_all_memory_is_free() -> None:
     scene = Scene()
     holder = scene.hold(30)
     scene.wait(300, "huge")
@@ -73,7 +73,7 @@ def test_response_budget_admits_an_oversized_response_once_nearly_empty() -> Non
     assert scene.events == ["huge admitted"]
 
 
-def test_response_budget_rejects_a_waiter_after_the_timeout() -> None:
+def test_response_memory_limiter_rejects_a_waiting_response_after_the_timeout() -> None:
     scene = Scene()
     scene.hold(100)
     scene.wait(1, "reader")
@@ -82,7 +82,7 @@ def test_response_budget_rejects_a_waiter_after_the_timeout() -> None:
     assert (scene.budget.waiting, scene.budget.rejections) == (0, 1)
 
 
-def test_response_budget_rejects_a_waiter_when_its_queue_is_full() -> None:
+def test_response_memory_limiter_rejects_a_response_when_its_wait_queue_is_full() -> None:
     scene = Scene()
     scene.hold(100)
     for number in range(limits.RESPONSES_WAITING_MAX + 1):
@@ -91,7 +91,7 @@ def test_response_budget_rejects_a_waiter_when_its_queue_is_full() -> None:
     assert scene.events == [f"{limits.RESPONSES_WAITING_MAX} rejected"]
 
 
-def test_response_budget_admits_the_next_waiter_when_one_cancels() -> None:
+def test_response_memory_limiter_admits_the_next_waiting_response_when_one_is_cancelled() -> None:
     scene = Scene()
     scene.hold(50)
     cancelled = scene.wait(70, "cancelled")
@@ -102,7 +102,7 @@ def test_response_budget_admits_the_next_waiter_when_one_cancels() -> None:
     assert scene.events == ["next admitted"]
 
 
-def test_response_budget_evicts_stalled_holders_only_as_needed() -> None:
+def test_response_memory_limiter_evicts_only_as_many_stalled_clients_as_a_new_response_needs() -> None:
     scene = Scene()
     scene.hold(40, "smaller")
     scene.hold(60, "larger")
@@ -113,7 +113,7 @@ def test_response_budget_evicts_stalled_holders_only_as_needed() -> None:
     assert scene.events == ["larger evicted", "reader admitted"]
 
 
-def test_response_budget_evicts_a_trickling_reader_but_not_a_steady_one() -> None:
+def test_response_memory_limiter_evicts_a_very_slow_reader_but_not_a_steady_one() -> None:
     scene = Scene()
     reading = scene.hold(60, "reading")
     trickling = scene.hold(40, "trickling")
@@ -125,7 +125,7 @@ def test_response_budget_evicts_a_trickling_reader_but_not_a_steady_one() -> Non
     assert scene.events == ["trickling evicted"]
 
 
-def test_response_budget_polls_a_followed_charge_until_its_release() -> None:
+def test_response_memory_limiter_polls_the_size_of_a_growing_reservation_until_it_is_released() -> None:
     scene = Scene()
     charge = scene.hold(1)
     charge.follow(lambda: 7 * MIB)

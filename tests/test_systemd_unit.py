@@ -23,7 +23,7 @@ def added(*flags: str) -> set[str]:
 
 
 @pytest.mark.parametrize("kind", ["backup", "wal", "data"])
-def test_systemd_unit_adds_environment_mount_and_writable_path_for_a_dir_flag(kind: str) -> None:
+def test_systemd_unit_gets_environment_mount_and_write_access_lines_for_a_directory_flag(kind: str) -> None:
     variable = f"Environment=ETCD_{kind.upper()}_DIR=/mnt/x"
     assert added(f"--{kind}-dir", "/mnt/x") == {variable, "RequiresMountsFor=/mnt/x", "ReadWritePaths=-/mnt/x"}
 

@@ -33,7 +33,7 @@ GET = pb.RangeRequest(key=b"a").SerializeToString()
 PUT = pb.PutRequest(key=b"a").SerializeToString()
 
 
-def test_unary_call_passes_the_response_through_unchanged() -> None:
+def test_unary_grpc_handler_sends_the_servers_response_bytes_unchanged() -> None:
     assert call(FakeNode(), b"KV/Range", GET) == (b"answer", None)
     assert call(FakeNode(), b"KV/Put", PUT) == (b"answer", None)
 
@@ -45,7 +45,7 @@ def test_unary_call_returns_the_code_and_message_of_a_server_error() -> None:
 
 
 @pytest.mark.parametrize("message", [b"\x0a\x05ab", b"\x0a", b"\x02\x00", b"\xff\xff\xff"])
-def test_malformed_request_gets_the_grpc_go_error(message: bytes) -> None:
+def test_malformed_grpc_request_fails_with_an_internal_unmarshalling_error(message: bytes) -> None:
     answer, failure = call(FakeNode(), b"KV/Put", message)
     assert answer is None
     assert failure is not None
@@ -83,7 +83,7 @@ def test_invalid_kv_request_fails_with_the_matching_grpc_error(
     assert call(FakeNode(), path, request_.SerializeToString()) == (None, (error.code, error.message))
 
 
-def test_txn_operation_limit_is_enforced() -> None:
+def test_txn_with_more_operations_than_the_configured_limit_is_rejected() -> None:
     node = FakeNode()
     node.txn_operations_max = 2
     operation = pb.RequestOp(request_range=pb.RangeRequest(key=b"a"))

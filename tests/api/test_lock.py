@@ -69,7 +69,7 @@ def locking(node: NodeService, lease_id: int, name: bytes = b"m") -> asyncio.Tas
     return asyncio.ensure_future(lock.lock(node, LockRequest(name=name, lease=lease_id)))
 
 
-async def test_lock_contender_key_format_matches_etcd() -> None:
+async def test_lock_waiter_key_is_the_lock_name_plus_the_hex_lease_id_as_in_etcd() -> None:
     assert contender_key(b"jobs", 0x1AF) == b"jobs/1af"
     assert contender_key(b"", -5) == b"/-5"
 

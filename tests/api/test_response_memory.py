@@ -123,7 +123,9 @@ LARGE: dict[str, Callable[[Node], Awaitable[object]]] = {
 
 
 @pytest.mark.parametrize("name", LARGE)
-async def test_large_response_waits_for_the_budget_without_blocking_small_calls(node: Node, name: str) -> None:
+async def test_large_response_waits_for_free_response_memory_without_blocking_small_calls(
+    node: Node, name: str
+) -> None:
     held = node.exhaust()
     call = asyncio.ensure_future(LARGE[name](node))
     await eventually(lambda: node.budget.waiting)
@@ -157,7 +159,7 @@ async def test_client_call_succeeds_after_a_response_budget_timeout(node: Node, 
 
 
 @pytest.mark.parametrize("name", ["range", "range stream", "backup", "watch"])
-async def test_call_cancelled_while_waiting_for_the_response_budget_holds_no_bytes(node: Node, name: str) -> None:
+async def test_call_cancelled_while_waiting_for_response_memory_leaves_the_wait_queue(node: Node, name: str) -> None:
     held = node.exhaust()
     call = asyncio.ensure_future(LARGE[name](node))
     await eventually(lambda: node.budget.waiting)
@@ -214,7 +216,7 @@ async def test_closed_connection_releases_its_response_budget(node: Node, name: 
 
 
 @pytest.mark.parametrize("name", STALLED)
-async def test_stalled_client_is_evicted_for_a_waiting_response(node: Node, name: str) -> None:
+async def test_stalled_client_is_evicted_to_free_memory_for_a_waiting_response(node: Node, name: str) -> None:
     with STALLED[name](node.port):
         await _until_stalled(node)
         call = asyncio.ensure_future(LARGE["range"](node))
@@ -232,7 +234,7 @@ async def test_stalled_watchers_stay_within_the_response_budget(node: Node) -> N
         assert node.budget.used_bytes <= LIMIT_BYTES
 
 
-async def test_snapshot_stream_counts_compacted_records_against_the_response_budget(node: Node) -> None:
+async def test_open_snapshot_stream_counts_the_compacted_records_it_holds_as_response_memory(node: Node) -> None:
     async with aclosing(node.service.snapshot()) as pieces:
         await anext(pieces)
         await node.fill()
@@ -244,7 +246,7 @@ async def test_snapshot_stream_counts_compacted_records_against_the_response_bud
 
 
 @pytest.mark.parametrize(("policy", "limit_bytes"), [("auto", 20 * MIB), ("etcd", 0)])
-async def test_response_budget_follows_the_memory_budget_and_space_policy(
+async def test_response_memory_limit_is_derived_from_the_memory_budget_and_space_policy_settings(
     tmp_path: Path, policy: str, limit_bytes: int
 ) -> None:
     config = Config(

@@ -40,7 +40,7 @@ def test_each_keepalive_gets_one_response() -> None:
         (b"\x7a\x10of later clients", b"the general way"),
     ],
 )
-def test_sole_leader_responds_to_keepalives_immediately(rest: bytes, answer: bytes) -> None:
+def test_single_member_cluster_answers_lease_keepalives_immediately(rest: bytes, answer: bytes) -> None:
     node, stream = FakeNode(), FakeStream()
     node.leads_alone = True
     node.result = b"the general way"
@@ -66,7 +66,7 @@ def test_half_closed_keepalive_stream_waits_for_pending_responses() -> None:
     assert stream.ending == (0, "")
 
 
-def test_server_error_ends_a_keepalive_stream_with_its_code() -> None:
+def test_lease_keepalive_stream_ends_with_the_grpc_status_of_a_server_error() -> None:
     node, stream = FakeNode(), FakeStream()
     node.result = errors.NoLeaderError()
     call = KeepAliveCall(as_node(node), as_stream(stream))
@@ -74,7 +74,7 @@ def test_server_error_ends_a_keepalive_stream_with_its_code() -> None:
     assert stream.ending == (14, "etcdserver: no leader")
 
 
-def test_require_leader_streams_end_after_a_long_leader_loss() -> None:
+def test_only_streams_that_require_a_leader_are_closed_after_a_long_leader_loss() -> None:
     node = FakeNode()
     keepalive = checked(as_node(node), lambda stream: KeepAliveCall(as_node(node), stream))
     watch = watch_methods(as_node(node))[b"/etcdserverpb.Watch/Watch"].factory
@@ -136,7 +136,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 @pytest.mark.asyncio
-async def test_task_call_sends_one_response_and_ends_with_ok() -> None:
+async def test_async_grpc_handler_result_is_sent_as_one_response_with_status_ok() -> None:
     async def method(message: bytes, call: TaskCall) -> bytes:
         return message + b"!"
 
@@ -149,7 +149,7 @@ async def test_task_call_sends_one_response_and_ends_with_ok() -> None:
 
 
 @pytest.mark.asyncio
-async def test_task_call_is_cancelled_when_its_stream_closes() -> None:
+async def test_async_grpc_handler_is_cancelled_when_its_stream_closes() -> None:
     cleaned = asyncio.Event()
 
     async def method(message: bytes, call: TaskCall) -> bytes:
@@ -170,7 +170,7 @@ async def test_task_call_is_cancelled_when_its_stream_closes() -> None:
 
 
 @pytest.mark.asyncio
-async def test_task_call_is_cancelled_at_its_deadline() -> None:
+async def test_async_grpc_handler_past_its_deadline_fails_with_deadline_exceeded() -> None:
     async def method(message: bytes, call: TaskCall) -> bytes:
         await asyncio.Event().wait()
         return b""
@@ -184,7 +184,7 @@ async def test_task_call_is_cancelled_at_its_deadline() -> None:
 
 
 @pytest.mark.asyncio
-async def test_task_call_requires_exactly_one_request() -> None:
+async def test_async_grpc_handler_fails_a_call_with_zero_or_two_request_messages() -> None:
     async def method(message: bytes, call: TaskCall) -> bytes:
         await asyncio.Event().wait()
         return b""
@@ -202,7 +202,7 @@ async def test_task_call_requires_exactly_one_request() -> None:
 
 
 @pytest.mark.asyncio
-async def test_streaming_task_call_waits_for_a_slow_reader() -> None:
+async def test_streaming_grpc_handler_pauses_sending_until_a_slow_client_drains_the_buffer() -> None:
     sent = 0
 
     async def method(message: bytes, call: TaskCall) -> None:
@@ -225,7 +225,9 @@ async def test_streaming_task_call_waits_for_a_slow_reader() -> None:
 
 
 @pytest.mark.asyncio
-async def test_task_call_exception_is_logged_and_hidden_from_the_client(caplog: pytest.LogCaptureFixture) -> None:
+async def test_async_grpc_handler_exception_is_logged_and_hidden_from_the_client(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async def method(message: bytes, call: TaskCall) -> bytes:
         raise ZeroDivisionError("inner detail")
 

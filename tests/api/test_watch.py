@@ -81,7 +81,9 @@ def test_watch_ids_are_sequential_unless_the_client_picks_one() -> None:
         ({"start_revision": -1}, "etcdserver: mvcc: required revision has been compacted"),
     ],
 )
-def test_invalid_watch_is_created_and_cancelled_in_one_response(fields: dict[str, bytes], reason: str) -> None:
+def test_invalid_watch_request_gets_one_response_marked_both_created_and_cancelled(
+    fields: dict[str, bytes], reason: str
+) -> None:
     watching = Watching()
     watching.create(**fields)
     (answer,) = watching.answers()
@@ -100,7 +102,7 @@ def test_cancelled_watcher_receives_no_more_events() -> None:
     assert (cancelled.watch_id, cancelled.created, cancelled.canceled) == (0, False, True)
 
 
-def test_watch_progress_response_covers_the_whole_stream() -> None:
+def test_watch_progress_request_returns_the_current_revision_with_watch_id_minus_1() -> None:
     watching = Watching()
     watching.create()
     watching.node.write(b"other")

@@ -54,7 +54,7 @@ async def put(channel: grpc.aio.Channel, key: bytes, value: bytes) -> PutRespons
     return await method(PutRequest(key=key, value=value))
 
 
-async def test_fan_out_wider_than_one_flush_reaches_every_watcher(
+async def test_put_reaches_every_watcher_when_delivery_takes_several_batches(
     server: Server, channel: grpc.aio.Channel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watch_module, "STEP_COST", 20)
@@ -68,7 +68,7 @@ async def test_fan_out_wider_than_one_flush_reaches_every_watcher(
         assert all(item.events[0].kv.mod_revision == answer.header.revision for item in got)
 
 
-async def test_historical_watch_delivers_events_without_further_traffic(
+async def test_watch_from_a_past_revision_delivers_old_events_without_waiting_for_a_new_write(
     server: Server, channel: grpc.aio.Channel
 ) -> None:
     first = (await put(channel, b"k", b"1")).header.revision

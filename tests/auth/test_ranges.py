@@ -23,7 +23,7 @@ def holds(span: tuple[bytes, bytes], key: bytes) -> bool:
 
 
 @given(st.lists(RANGES, max_size=6), RANGES)
-def test_key_ranges_cover_a_range_only_if_every_key_of_it_is_granted(
+def test_granted_key_ranges_permit_a_range_only_if_they_include_all_of_its_keys(
     granted: list[tuple[bytes, bytes]], asked: tuple[bytes, bytes]
 ) -> None:
     # Membership of the union changes only where a range begins or ends.
@@ -60,7 +60,7 @@ def test_key_ranges_cover_a_range_only_if_every_key_of_it_is_granted(
         ([(b"m", EVERY_KEY)], (b"x", b"x"), True),
     ],
 )
-def test_key_ranges_coverage_is_exact_at_range_boundaries(
+def test_permission_check_of_key_ranges_is_exact_at_range_boundaries(
     granted: list[tuple[bytes, bytes]], asked: tuple[bytes, bytes], covered: bool
 ) -> None:
     assert KeyRanges(granted).covers(*asked) is covered

@@ -106,7 +106,7 @@ def test_missing_user_and_stale_auth_revision_have_their_own_errors() -> None:
 
 
 @pytest.mark.parametrize("is_upgraded", [True, False])
-def test_lease_write_checks_every_attached_key_once_the_cluster_is_upgraded(is_upgraded: bool) -> None:
+def test_lease_write_needs_permission_on_all_attached_keys_only_after_the_cluster_upgrade(is_upgraded: bool) -> None:
     store, lessor = new_checks()[0].store, Lessor()
     store.grant_permission("writes", Permission(permType=WRITE, key=b"m/", range_end=b"m0"))
     lessor.grant(1, 10)

@@ -73,7 +73,7 @@ def test_root_user_and_role_are_required_while_auth_is_enabled() -> None:
     store.delete_user("root")
 
 
-def test_range_checks_follow_the_users_current_permissions() -> None:
+def test_auth_store_allows_or_denies_key_access_by_the_users_current_permissions() -> None:
     store = new_store()
     nobody, ann, root = None, Identity("ann", store.revision), Identity("root", store.revision)
     store.check_range(nobody, b"x", b"")

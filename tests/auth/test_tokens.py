@@ -21,7 +21,7 @@ def test_idle_token_expires_after_its_ttl() -> None:
     assert tokens.use(B, 100) is None
 
 
-def test_token_uses_are_reported_in_batches_every_third_of_the_ttl() -> None:
+def test_auth_token_use_is_reported_to_other_members_at_most_every_third_of_the_ttl() -> None:
     tokens = Tokens(30)
     tokens.add(A, "ann", 100)
     tokens.add(B, "bob", 100)
@@ -51,7 +51,7 @@ def test_token_used_on_one_member_stays_valid_on_another() -> None:
     assert whose(there.use(A, 401)) == "ann"
 
 
-def test_idle_tokens_are_listed_only_after_a_grace_period() -> None:
+def test_unused_auth_tokens_are_listed_for_removal_only_after_ttl_plus_a_grace_period() -> None:
     tokens = Tokens(30)
     for number in range(5):
         tokens.add(bytes([number]) * 32, "ann", 100)

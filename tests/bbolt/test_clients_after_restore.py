@@ -16,7 +16,9 @@ pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 SECONDS = 60
 
 
-async def test_scans_and_consumer_groups_resume_after_a_restore(tmp_path: Path) -> None:
+async def test_client_caches_and_consumer_groups_resume_after_the_cluster_is_restored_from_backup(
+    tmp_path: Path,
+) -> None:
     snapshot = tmp_path / "backup.db"
     old = NodeProcess()
     handled: set[str] = set()

@@ -28,7 +28,7 @@ def restore(tmp_path: Path, *, database: str, log: str) -> None:
 
 
 @pytest.mark.parametrize("step", ["put", "idle", "granted", "compacted", "put-again"])
-def test_cleanly_stopped_etcd_3_4_is_imported(tmp_path: Path, step: str) -> None:
+def test_restore_imports_the_data_dir_of_a_cleanly_stopped_etcd_3_4(tmp_path: Path, step: str) -> None:
     restore(tmp_path, database=step, log=step)
     assert list(tmp_path.glob("made/member/snap/*.snap"))
 
@@ -36,12 +36,14 @@ def test_cleanly_stopped_etcd_3_4_is_imported(tmp_path: Path, step: str) -> None
 @pytest.mark.parametrize(
     ("database", "log"), [("idle", "granted"), ("compacted", "put-again"), ("deleted-nothing", "deleted-nothing")]
 )
-def test_restore_rejects_a_database_that_may_lack_a_logged_write(tmp_path: Path, database: str, log: str) -> None:
+def test_restore_rejects_an_etcd_database_that_may_lack_a_write_found_in_its_wal(
+    tmp_path: Path, database: str, log: str
+) -> None:
     with pytest.raises(DatabaseError, match="put any key and stop it with SIGTERM"):
         restore(tmp_path, database=database, log=log)
 
 
-def test_missing_write_check_uses_the_last_entry_of_each_lease() -> None:
+def test_data_dir_import_compares_each_lease_with_its_last_wal_entry_to_find_missing_writes() -> None:
     grant = Request(lease_grant=LeaseGrantRequest(ID=7, TTL=5).SerializeToString())
     revoke = Request(lease_revoke=LeaseRevokeRequest(ID=7).SerializeToString())
     entries = [Entry(Index=1, Data=grant.SerializeToString()), Entry(Index=2, Data=revoke.SerializeToString())]
@@ -49,7 +51,7 @@ def test_missing_write_check_uses_the_last_entry_of_each_lease() -> None:
     assert first_missing_write(entries, {7}) == 2
 
 
-def test_entries_after_reads_all_wal_segments_and_skips_overwritten_entries(tmp_path: Path) -> None:
+def test_etcd_wal_reader_reads_all_segments_and_skips_overwritten_entries(tmp_path: Path) -> None:
     for number, entries in enumerate(([(1, 1), (1, 2), (1, 3), (1, 4)], [(2, 3)], [])):
         data = [Entry(Term=term, Index=index).SerializeToString() for term, index in entries]
         records = [Record(type=2, data=entry).SerializeToString() for entry in data]

@@ -58,7 +58,7 @@ def test_compacted_store_with_branch_pages_round_trips(leaf_size: str) -> None:
     assert same(store, restored)
 
 
-def test_txn_spanning_bbolt_leaf_pages_round_trips(leaf_size: str) -> None:
+def test_txn_that_spans_several_bbolt_pages_is_read_back_unchanged(leaf_size: str) -> None:
     store = store_of([("put", b"b", b"1"), *[("txn", b"%d" % number, b"x" * 9) for number in range(50)]])
     assert same(store, read_back(file_of(store)))
 
@@ -79,7 +79,7 @@ def test_database_writer_excludes_writes_made_after_it_started() -> None:
 
 
 @pytest.mark.parametrize("bump_by", [0, 1, 1_000_000_000])
-def test_store_with_a_bumped_revision_is_compacted_there_and_stays_writable(bump_by: int) -> None:
+def test_restore_with_a_revision_bump_compacts_at_the_new_revision_and_accepts_writes(bump_by: int) -> None:
     store = store_of([("put", b"a", b"1"), ("put", b"a", b"2"), ("put", b"b", b"3")])
     restored = read_back(file_of(store), bump_by)
     assert restored.revision == store.revision + bump_by
@@ -161,7 +161,7 @@ def test_bbolt_reader_detects_a_flipped_bit(bit: int) -> None:
 
 @settings(max_examples=80)
 @given(st.integers(0, len(WHOLE) // PAGE_BYTES - 1), st.integers(0, 40), st.integers(0, 255))
-def test_bbolt_reader_raises_only_database_error_for_damage_without_a_checksum(
+def test_bbolt_reader_raises_nothing_but_database_error_on_a_corrupt_file_without_a_checksum(
     page: int, place: int, value: int
 ) -> None:
     data = bytearray(WHOLE[:-32])
@@ -185,7 +185,7 @@ def test_bbolt_reader_rejects_a_truncated_file(size: int) -> None:
         (gzip.compress(WHOLE), "the file is compressed with gzip: decompress it first"),
     ],
 )
-def test_bbolt_reader_rejects_a_foreign_file_with_the_reason(data: bytes, reason: str) -> None:
+def test_bbolt_reader_rejects_a_file_that_is_not_an_etcd_database_and_says_why(data: bytes, reason: str) -> None:
     with pytest.raises(DatabaseError, match=f"not an etcd database: {reason}"):
         check(data)
 

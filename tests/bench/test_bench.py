@@ -45,14 +45,14 @@ def row(name: str, ours: list[float], theirs: list[float], *, higher_is_better: 
     return Row(Metric(name, higher_is_better=higher_is_better), "", runs={"kvserver": ours, "etcd": theirs})
 
 
-def test_bench_ratio_compares_medians_and_exceeds_one_when_kvserver_is_better() -> None:
+def test_benchmark_ratio_compares_medians_and_exceeds_one_when_kvserver_is_better() -> None:
     assert row("rate", [10, 30, 20], [5, 500, 10]).ratio == 2.0
     assert row("latency", [10.0], [5.0], higher_is_better=False).ratio == 0.5
     assert row("only ours", [10.0], []).ratio is None
     assert row("spread", [10.0, 12.0, 10.0], [5.0]).spread == pytest.approx(0.2)
 
 
-def test_bench_verdict_requires_all_six_cases() -> None:
+def test_benchmark_report_gives_a_geometric_mean_only_when_all_six_main_cases_ran() -> None:
     rows = [row(case.metrics[0].name, [2.0], [1.0]) for case in SIX[:5]]
     assert report.verdict(rows) == {}
     rows.append(row(SIX[5].metrics[0].name, [128.0], [1.0]))
@@ -78,7 +78,7 @@ def test_bench_percentile_weights_samples_by_count() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("step", [1, 2, 3, 7, 1000])
-async def test_lean_client_counts_messages_split_at_any_byte(step: int) -> None:
+async def test_benchmark_grpc_client_counts_messages_correctly_however_the_bytes_are_split(step: int) -> None:
     counted: dict[int, int] = {}
     ended = []
     connection = lean.LeanConnection("host")
@@ -112,7 +112,7 @@ async def test_lean_client_respects_the_servers_flow_control_window() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("step", [1, 7, 50, 1000])
-async def test_bench_lease_renewals_are_counted_and_resent_for_split_responses(step: int) -> None:
+async def test_lease_benchmark_counts_each_keepalive_response_and_sends_a_new_request_for_it(step: int) -> None:
     connection = Renewals("host")
     leases = {1: 300, 3: 4}
     for lease_id in leases.values():
@@ -133,7 +133,7 @@ async def test_bench_lease_renewals_are_counted_and_resent_for_split_responses(s
 
 
 @pytest.mark.asyncio
-async def test_keep_pace_sends_late_calls_with_their_original_due_time() -> None:
+async def test_fixed_rate_load_generator_keeps_the_original_schedule_after_a_stall() -> None:
     asked: list[float] = []
 
     def ask(number: int, due: float) -> None:

@@ -31,11 +31,11 @@ def run_of(cases: tuple[Case, ...], members: int = 1) -> Run:
     return report.as_json({**FACTS, "members": members}, rows, 5, 2)
 
 
-def test_each_bench_case_belongs_to_a_part_listed_in_the_help() -> None:
+def test_each_benchmark_case_belongs_to_a_group_listed_in_the_command_line_help() -> None:
     assert {case.part for case in (*EVERYTHING, *CLUSTER)} == set(PARTS)
 
 
-def test_bench_tables_show_each_figure_of_a_run() -> None:
+def test_benchmark_results_are_rendered_into_the_expected_markdown_table_rows() -> None:
     tables = pages.tables(Runs([run_of(EVERYTHING), run_of(CLUSTER, 3)]))
     assert "| put, 1 client | 3 | 2 | 1.50 | 3 | 2 | 1.50 |" in tables["calls"]
     assert "| txn (compare, put), 10 connections x 100 calls | 3 | 2 | 1.50 | | | |" in tables["calls"]
@@ -57,7 +57,7 @@ def test_bench_geometric_mean_is_blank_when_a_row_is_missing() -> None:
     assert "| geometric mean of these six | | | | | | |" in pages.tables(Runs([run_of(six[1:])]))["calls"]
 
 
-def test_with_figures_replaces_only_the_tables_that_the_run_measured() -> None:
+def test_benchmark_page_update_replaces_only_the_tables_that_the_run_measured() -> None:
     tails = tuple(case for case in EVERYTHING if case.part == "tails")
     found = pages.tables(Runs([run_of(tails)]))
     assert set(found) == {"machine", "tails", "longest"}

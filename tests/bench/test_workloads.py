@@ -25,7 +25,7 @@ def server(tmp_path: Path) -> Iterator[BenchServer]:
 
 
 @pytest.mark.processes
-def test_recipe_bench_measures_reads_locks_and_workers_on_a_real_node(server: BenchServer) -> None:
+def test_client_library_benchmark_measures_reads_locks_and_queue_workers_on_a_real_server(server: BenchServer) -> None:
     assert tuple(reads.measure(server, 300)) == reads.READS
     assert latency.measure(server.endpoint, 2)[latency.WAKE_UP] > 0
     programs.fill_queue(server.endpoint, 500)
@@ -37,21 +37,21 @@ def test_recipe_bench_measures_reads_locks_and_workers_on_a_real_node(server: Be
 
 
 @pytest.mark.processes
-def test_recipe_bench_fails_when_the_backlog_runs_out_or_a_client_exits(server: BenchServer) -> None:
+def test_client_library_benchmark_fails_when_it_runs_out_of_work_or_a_client_exits(server: BenchServer) -> None:
     with pytest.raises(LoadError, match="the backlog of 1 was done"):
         rates.measure(replace(rates.PUT, backlog=1), rates.PUT.program, server.endpoint, 1)
     with pytest.raises(LoadError, match="a client process ended"):
         rates.measure(rates.PUT, partial(programs.blocking_worker, threads=0, seconds=0), server.endpoint, 1)
 
 
-def test_recipe_bench_reports_missing_redis_with_an_install_hint(
+def test_client_library_benchmark_reports_missing_redis_with_an_install_hint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     assert "conda-forge redis-server" in on_redis.missing()[-1]
 
 
-def test_recipe_bench_without_a_cluster_yields_only_the_ratios_table() -> None:
+def test_client_library_benchmark_without_cluster_results_renders_only_the_ratio_table() -> None:
     figures = {
         rates.QUEUE_10.name: {"kvserver-1": [1000], "redis": [2000]},
         rates.QUEUE_PREFETCH.name: {"kvserver-1": [3000]},
@@ -70,7 +70,7 @@ def test_recipe_bench_without_a_cluster_yields_only_the_ratios_table() -> None:
     assert ratios.endswith("| 3.00 | put, 1 task | 0.50 | 6.0 |")
 
 
-def test_recipe_bench_fills_its_tables_and_leaves_unmeasured_cells_blank(
+def test_client_library_benchmark_fills_its_tables_and_leaves_unmeasured_cells_blank(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     figures = {

@@ -99,7 +99,7 @@ async def test_bootstrap_completes_when_members_change_address_midway(
 
 
 @pytest.mark.parametrize("has_wal_dir", [False, True])
-async def test_spare_removed_before_receiving_data_leaves_no_archive(
+async def test_standby_member_removed_before_it_received_data_rejoins_without_archiving_its_data_dir(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, has_wal_dir: bool
 ) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
@@ -120,7 +120,7 @@ async def test_spare_removed_before_receiving_data_leaves_no_archive(
     assert not [*spare.data_dir.glob("replaced-*"), *(tmp_path / "log").glob("replaced-*")]
 
 
-async def test_a_member_on_loopback_warns_when_other_hosts_are_listed(
+async def test_member_advertising_a_loopback_address_warns_when_its_join_list_has_other_hosts(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Machines(tmp_path, 1, start=False) as machines:

@@ -102,7 +102,9 @@ def tended() -> Tended:
     return Tended()
 
 
-def test_wiped_machine_replaces_its_former_member(tended: Tended, caplog: pytest.LogCaptureFixture) -> None:
+def test_machine_that_rejoins_with_an_empty_disk_replaces_its_old_cluster_member(
+    tended: Tended, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO, "kvserver.cluster")
     new, old = tended.namesake(), tended.victim.member_id
     tended.cluster.isolate(old)
@@ -125,7 +127,7 @@ def test_wiped_machine_replaces_its_former_member(tended: Tended, caplog: pytest
 
 
 @pytest.mark.parametrize("differs", [{}, {"name": "another"}, {"peer_urls": ("http://127.0.0.1:9",)}], ids=str)
-def test_only_a_voters_replacement_counts_as_successor_until_its_promotion(
+def test_only_the_member_replacing_a_failed_voter_is_flagged_as_awaiting_promotion(
     tended: Tended, differs: dict[str, Any]
 ) -> None:
     new = replace(tended.namesake(), **differs)
@@ -139,7 +141,7 @@ def test_only_a_voters_replacement_counts_as_successor_until_its_promotion(
     assert tended.voters == {1, 2, 3, 9} - {tended.victim.member_id}
 
 
-def test_spare_is_not_ready_until_it_fills_a_removed_voters_place(tended: Tended) -> None:
+def test_standby_member_is_not_ready_until_it_is_promoted_in_place_of_a_removed_voter(tended: Tended) -> None:
     successor = tended.join(spare(4))
     tended.wait(1)
     tended.leader.engine.propose_conf_change(removal(tended.victim.member_id), lambda result: None)
@@ -149,7 +151,7 @@ def test_spare_is_not_ready_until_it_fills_a_removed_voters_place(tended: Tended
     assert not successor.service.is_successor
 
 
-def test_spares_are_not_ready_while_a_resize_is_about_to_promote_them(tended: Tended) -> None:
+def test_standby_members_are_not_ready_while_a_cluster_resize_is_about_to_promote_them(tended: Tended) -> None:
     tended.resize(5)
     first = tended.join(spare(4))
     tended.wait(1)
@@ -161,7 +163,7 @@ def test_spares_are_not_ready_while_a_resize_is_about_to_promote_them(tended: Te
     assert (first.service.is_successor, second.service.is_successor) == (False, False)
 
 
-def test_a_spare_is_ready_again_if_the_cluster_does_not_grow(tended: Tended) -> None:
+def test_standby_member_becomes_ready_again_when_its_promotion_in_a_resize_stalls(tended: Tended) -> None:
     tended.resize(5)
     running = tended.join(spare(4))
     assert tended.apply(spare(5)) == b""  # and never starts
@@ -171,7 +173,7 @@ def test_a_spare_is_ready_again_if_the_cluster_does_not_grow(tended: Tended) -> 
     assert not running.service.is_successor
 
 
-def test_a_spare_that_is_too_small_replaces_no_voter(tended: Tended) -> None:
+def test_standby_member_whose_quota_is_too_small_for_the_data_does_not_replace_a_failed_voter(tended: Tended) -> None:
     tended.leader.put(b"data", bytes(10_000))
     tended.join(spare(4), space_policy="auto", quota_bytes=5000)
     tended.cluster.isolate(tended.victim.member_id)
@@ -183,7 +185,7 @@ def test_a_spare_that_is_too_small_replaces_no_voter(tended: Tended) -> None:
     assert tended.voters == {1, 2, 3, 4} - {tended.victim.member_id}
 
 
-def test_autopilot_reports_an_even_voter_count(tended: Tended) -> None:
+def test_cluster_health_report_warns_about_an_even_number_of_voters(tended: Tended) -> None:
     tended.join(spare(4))
     tended.wait(1)
     tended.leader.engine.propose_conf_change(promotion(4), lambda result: None)
@@ -193,7 +195,7 @@ def test_autopilot_reports_an_even_voter_count(tended: Tended) -> None:
     ]
 
 
-def test_autopilot_reports_a_single_voter_beside_two_running_spares(tended: Tended) -> None:
+def test_cluster_health_report_warns_when_three_members_run_but_only_one_votes(tended: Tended) -> None:
     tended.leader.engine.transfer_leadership(1, lambda result: None)
     tended.wait(12)
     tended.leader = tended.follower = tended.cluster.members[1]
@@ -210,7 +212,7 @@ def test_autopilot_reports_a_single_voter_beside_two_running_spares(tended: Tend
     assert not tended.report().waiting
 
 
-def test_autopilot_reports_a_voter_that_returns_beside_its_successor(tended: Tended) -> None:
+def test_cluster_health_report_warns_when_a_failed_voter_returns_while_its_replacement_runs(tended: Tended) -> None:
     new = Applicant(9, tended.namesake().name, ("http://127.0.0.1:9",))
     tended.cluster.isolate(tended.victim.member_id)
     tended.wait(10)
@@ -222,7 +224,7 @@ def test_autopilot_reports_a_voter_that_returns_beside_its_successor(tended: Ten
     assert f"two machines run as {new.name}, at http://127.0.0.1:3 and http://127.0.0.1:9" in reason
 
 
-def test_learner_becomes_a_spare_once_the_cluster_has_a_join_token(tended: Tended) -> None:
+def test_raft_learner_is_treated_as_a_standby_member_once_the_cluster_has_a_join_token(tended: Tended) -> None:
     learner = tended.join(spare(4))
     for token, is_learner in ((None, True), ("one", False)):
         settings = log_records.encode_settings({"token": token, "size": None})
@@ -240,7 +242,7 @@ def test_join_under_a_live_members_name_is_rejected_with_both_addresses(tended: 
     assert all(url in text for url in living.peer_urls + second.peer_urls)
 
 
-def test_join_request_from_a_new_address_updates_the_peer_urls(tended: Tended) -> None:
+def test_join_request_from_a_known_member_at_a_new_address_updates_its_peer_urls(tended: Tended) -> None:
     moved = Applicant(tended.victim.member_id, tended.namesake().name, ("http://127.0.0.1:9",))
     assert tended.apply(moved) == b""
     assert tended.namesake().peer_urls == moved.peer_urls
@@ -254,7 +256,7 @@ def swapped(tended: Tended) -> tuple[Applicant, Applicant]:
     return Applicant(one.member_id, one.name, other.peer_urls), Applicant(other.member_id, other.name, one.peer_urls)
 
 
-def test_live_members_address_is_reassigned_only_in_a_swap(tended: Tended) -> None:
+def test_member_may_take_a_live_members_address_only_when_the_two_swap_addresses(tended: Tended) -> None:
     first, second = swapped(tended)
     refusal(tended.apply(first), Code.UNAVAILABLE)
     tended.wait(11)
@@ -268,7 +270,7 @@ def test_live_members_address_is_reassigned_only_in_a_swap(tended: Tended) -> No
             assert (member.name, member.peer_urls, member.is_learner) == (moved.name, moved.peer_urls, False)
 
 
-def test_silent_voter_is_not_removed_early_when_another_takes_its_address(tended: Tended) -> None:
+def test_unreachable_voter_is_not_removed_early_when_another_member_takes_its_address(tended: Tended) -> None:
     tended.join(spare(4))
     tended.cluster.isolate(tended.victim.member_id)
     tended.wait(10)
@@ -296,7 +298,7 @@ def test_autopilot_replaces_at_most_one_of_three_voters_per_hour(tended: Tended)
     assert tended.voters == {tended.leader.member_id, tended.follower.member_id, 5}
 
 
-def test_spare_that_does_not_start_in_five_minutes_is_removed(tended: Tended) -> None:
+def test_standby_member_that_does_not_start_within_five_minutes_of_joining_is_removed(tended: Tended) -> None:
     assert tended.apply(spare(4)) == b""
     tended.wait(299)
     assert tended.leader.machine.conf_state.learners == (4,)
@@ -304,7 +306,7 @@ def test_spare_that_does_not_start_in_five_minutes_is_removed(tended: Tended) ->
     assert not tended.leader.machine.conf_state.learners
 
 
-def test_cluster_grows_only_with_two_spares_and_shrinks_back(tended: Tended) -> None:
+def test_cluster_resize_to_five_voters_waits_for_two_standby_members_and_can_be_reversed(tended: Tended) -> None:
     assert "must be odd" in refusal(tended.resize(4), Code.INVALID_ARGUMENT)
     tended.join(spare(4))
     tended.resize(5)
@@ -318,7 +320,7 @@ def test_cluster_grows_only_with_two_spares_and_shrinks_back(tended: Tended) -> 
     assert tended.voters == {1, 2, 3}
 
 
-def test_shrinking_does_not_keep_a_voter_that_just_stopped(tended: Tended) -> None:
+def test_shrinking_a_cluster_removes_a_voter_that_just_became_unreachable(tended: Tended) -> None:
     tended.leader.engine.transfer_leadership(1, lambda result: None)
     tended.wait(12)
     tended.leader = tended.follower = tended.cluster.members[1]
@@ -329,7 +331,9 @@ def test_shrinking_does_not_keep_a_voter_that_just_stopped(tended: Tended) -> No
 
 
 @pytest.mark.parametrize("is_resized_first", [False, True])
-def test_growing_does_not_promote_a_spare_that_just_stopped(tended: Tended, is_resized_first: bool) -> None:
+def test_growing_a_cluster_does_not_promote_a_standby_member_that_just_became_unreachable(
+    tended: Tended, is_resized_first: bool
+) -> None:
     tended.join(spare(4))
     tended.join(spare(5))
     if is_resized_first:
@@ -343,7 +347,9 @@ def test_growing_does_not_promote_a_spare_that_just_stopped(tended: Tended, is_r
 
 
 @pytest.mark.parametrize("leader", [2, 3])
-def test_shrinking_keeps_the_first_voters_by_name_regardless_of_the_leader(tended: Tended, leader: int) -> None:
+def test_shrinking_a_cluster_keeps_the_alphabetically_first_voter_even_if_another_is_leader(
+    tended: Tended, leader: int
+) -> None:
     tended.leader.engine.transfer_leadership(leader, lambda result: None)
     tended.wait(12)
     assert tended.cluster.members[leader].engine.is_leader
@@ -355,7 +361,7 @@ def test_shrinking_keeps_the_first_voters_by_name_regardless_of_the_leader(tende
     assert tended.healers[leader].samples()["kvserver_cluster_decisions_total"]["handover",] == 1
 
 
-def test_healing_report_needs_a_user_and_resize_needs_root(tended: Tended) -> None:
+def test_cluster_health_report_requires_a_login_and_cluster_resize_requires_root(tended: Tended) -> None:
     cluster = tended.cluster
     guard(cluster, tended.leader)
     nobody, ann, root = (Client(tended.follower, user) for user in ("", "ann", "root"))
@@ -383,12 +389,12 @@ def test_resize_is_rejected_in_a_cluster_without_a_join_token(tended: Tended) ->
     assert tended.report() == ReportResponse()
 
 
-def test_paused_leader_does_not_report_members_as_silent(tended: Tended) -> None:
+def test_leader_that_was_paused_does_not_report_other_members_as_unreachable(tended: Tended) -> None:
     tended.now += 600
     assert not tended.report().silent_seconds
 
 
-def test_spare_forgets_a_leader_whose_process_has_exited(tended: Tended) -> None:
+def test_standby_member_reports_no_leader_once_the_leaders_process_has_exited(tended: Tended) -> None:
     joined = tended.join(spare(4))
     tended.wait(1)
     assert joined.service.leader_id == tended.leader.member_id
@@ -396,7 +402,7 @@ def test_spare_forgets_a_leader_whose_process_has_exited(tended: Tended) -> None
     assert joined.service.leader_id == 0
 
 
-def test_partitioned_spare_reports_no_leader_and_ends_require_leader_streams(tended: Tended) -> None:
+def test_partitioned_standby_member_reports_no_leader_and_closes_streams_that_require_one(tended: Tended) -> None:
     alone, endings = tended.join(spare(4)), []
     alone.service.on_leaderless(lambda: endings.append(tended.now))
     tended.wait(30)

@@ -67,7 +67,7 @@ def test_join_flags_determine_the_listen_url_and_bootstrap_size(flags: str, list
 
 
 @pytest.mark.asyncio
-async def test_join_hostname_is_resolved_when_cluster_size_is_set() -> None:
+async def test_hostname_in_the_join_flag_is_resolved_to_ip_addresses_when_cluster_size_is_set() -> None:
     assert "https://127.0.0.1:7" in await addresses.join_urls(
         Config(join=("localhost:7",), token_file="t", cluster_size=3)
     )
@@ -80,7 +80,9 @@ def test_joined_member_of_a_plaintext_cluster_listens_only_on_its_own_address(tm
     assert config.listen_client_urls + config.listen_peer_urls == ("http://10.0.0.4:2379", "http://10.0.0.4:2380")
 
 
-def test_static_tls_member_needs_its_own_certificates_until_the_cluster_issues_some(tmp_path: Path) -> None:
+def test_member_with_manual_tls_certificates_refuses_to_start_without_them_until_issued_new_ones(
+    tmp_path: Path,
+) -> None:
     files = cluster_dir.ClusterDir(tmp_path)
     files.record = cluster_dir.MachineRecord(name="a", peer_urls=("https://10.0.0.4:2380",))
     with pytest.raises(ConfigError, match="start it with its own ones, as before"):
@@ -147,7 +149,7 @@ async def test_member_refuses_a_locked_data_dir_or_a_missing_wal(tmp_path: Path)
 
 
 @pytest.mark.asyncio
-async def test_member_that_crashed_while_archiving_its_data_never_bootstraps(
+async def test_removed_member_that_crashed_before_archiving_its_data_does_not_start_a_new_cluster(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
@@ -177,7 +179,9 @@ async def test_join_rejects_the_data_dir_of_a_standalone_server(tmp_path: Path) 
 
 
 @pytest.mark.asyncio
-async def test_machine_trusts_only_the_ca_pinned_in_its_token(tmp_path: Path) -> None:
+async def test_joining_machine_rejects_a_cluster_whose_ca_differs_from_the_one_in_its_join_token(
+    tmp_path: Path,
+) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
         m1, spare = machines["m1"], machines.add("spare")
         async with Server(m1.config()):
@@ -195,7 +199,7 @@ async def test_machine_trusts_only_the_ca_pinned_in_its_token(tmp_path: Path) ->
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_bootstrap_member_serves_only_once_the_cluster_size_is_stored(
+async def test_new_cluster_members_finish_startup_only_after_the_cluster_size_is_stored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "JOIN_POLL_SECONDS", 3600.0)
@@ -213,7 +217,7 @@ async def test_bootstrap_member_serves_only_once_the_cluster_size_is_stored(
 
 
 @pytest.mark.asyncio
-async def test_bootstrap_member_retries_the_initial_settings_proposal(
+async def test_new_cluster_retries_storing_its_initial_settings_after_a_no_leader_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begin, losses = TrustLedger.begin, [NoLeaderError(), NoLeaderError()]
@@ -230,7 +234,7 @@ async def test_bootstrap_member_retries_the_initial_settings_proposal(
 
 
 @pytest.mark.asyncio
-async def test_disk_failure_at_the_initial_settings_fails_startup(
+async def test_server_startup_fails_when_the_disk_fails_while_storing_initial_cluster_settings(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begin = TrustLedger.begin

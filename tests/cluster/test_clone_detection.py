@@ -38,7 +38,7 @@ async def starting(*configs: Config) -> AsyncIterator[tuple[list[Server], asynci
             await server.stop()
 
 
-async def test_machines_cloned_before_bootstrap_get_their_own_ids_and_keys(tmp_path: Path) -> None:
+async def test_machines_cloned_from_one_disk_image_get_distinct_member_ids_and_private_keys(tmp_path: Path) -> None:
     image = ClusterDir(tmp_path / "image")
     image.create()
     image.save(MachineRecord())
@@ -52,7 +52,7 @@ async def test_machines_cloned_before_bootstrap_get_their_own_ids_and_keys(tmp_p
             assert len({(machine.home / "member.key").read_text() for machine in machines}) == 3
 
 
-async def test_clone_of_a_single_member_joins_it_as_a_spare(tmp_path: Path) -> None:
+async def test_disk_clone_of_the_only_member_joins_its_cluster_under_a_new_member_id(tmp_path: Path) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
         original, clone = machines["m1"], machines.add("clone")
         async with Server(original.config()):
@@ -65,7 +65,7 @@ async def test_clone_of_a_single_member_joins_it_as_a_spare(tmp_path: Path) -> N
             assert not any(original.data_dir.glob("replaced-*"))
 
 
-async def test_rolled_back_static_member_is_fenced_until_force_new_cluster(tmp_path: Path) -> None:
+async def test_member_with_a_rolled_back_data_dir_refuses_to_start_without_force_new_cluster(tmp_path: Path) -> None:
     urls = {name: f"http://127.0.0.1:{free_port()}" for name in ("witness", "victim")}
     witness, victim = (
         Config(
@@ -96,7 +96,7 @@ async def test_rolled_back_static_member_is_fenced_until_force_new_cluster(tmp_p
 
 
 @pytest.mark.parametrize("has_wal_dir", [False, True])
-async def test_fenced_members_archive_is_reported_and_usable_with_force_new_cluster(
+async def test_archived_data_of_a_fenced_member_can_be_moved_back_and_started_with_force_new_cluster(
     tmp_path: Path, has_wal_dir: bool
 ) -> None:
     with Machines(tmp_path, 1, start=False) as machines:

@@ -44,13 +44,15 @@ def step(**changes: MachineStatus | None) -> object:
         ({"b": MachineStatus(B, cluster_id=7), "c": MachineStatus(C, cluster_id=8)}, "7 at b, 8 at c"),
     ],
 )
-def test_formation_wait_decision_states_its_reason(changes: dict[str, MachineStatus | None], words: str) -> None:
+def test_machine_that_cannot_bootstrap_a_cluster_yet_says_what_it_is_waiting_for(
+    changes: dict[str, MachineStatus | None], words: str
+) -> None:
     waiting = step(**changes)
     assert isinstance(waiting, Wait)
     assert words in waiting.reason
 
 
-def test_formation_bootstraps_or_joins_according_to_one_started_machine() -> None:
+def test_machine_bootstraps_with_or_joins_a_started_peer_even_if_another_peer_is_unreachable() -> None:
     assert step(b=None, c=MachineStatus(C, promise=CHARTER, cluster_id=CHARTER.cluster_id)) == Bootstrap(
         CHARTER, ("c",)
     )
@@ -67,7 +69,7 @@ def step_after_move(**changes: MachineStatus | None) -> object:
     return Formation(MOVED, 3, Random(0), promise=CHARTER).decide(list(answers), answers)
 
 
-def test_moved_bootstrap_member_keeps_its_id_once_all_machines_respond() -> None:
+def test_machine_that_changes_address_during_bootstrap_keeps_its_id_once_all_peers_respond() -> None:
     assert Formation.may_keep_id(MOVED, CHARTER)
     assert step_after_move() == Bootstrap(CHARTER, ("a",))
     waiting = step_after_move(c=None)
@@ -86,29 +88,31 @@ def test_moved_bootstrap_member_keeps_its_id_once_all_machines_respond() -> None
     ],
     ids=["original", "other clone", "has served", "formed without it", "other cluster"],
 )
-def test_moved_bootstrap_member_renews_an_id_that_may_not_be_its_own(changes: dict[str, MachineStatus | None]) -> None:
+def test_machine_that_changes_address_during_bootstrap_takes_a_new_id_if_it_may_be_a_clone(
+    changes: dict[str, MachineStatus | None],
+) -> None:
     assert step_after_move(**changes) == RenewId()
 
 
-def test_clone_of_a_sole_bootstrap_member_renews_its_id() -> None:
+def test_clone_of_a_machine_bootstrapping_a_single_member_cluster_takes_a_new_id() -> None:
     promise = BootstrapProposal(7, (B,))
     formation = Formation(MOVED, 1, Random(0), promise=promise)
     assert formation.decide(["b"], {"b": formation.standing()}) == RenewId()
 
 
-def test_moved_machine_keeps_its_bootstrap_promise() -> None:
+def test_machine_that_changes_address_stays_committed_to_the_bootstrap_proposal_it_accepted() -> None:
     waiting = step_after_move(a=MachineStatus(D))
     assert isinstance(waiting, Wait)
     assert "may have started the cluster" in waiting.reason
     assert step_after_move(a=MachineStatus(replace(D, name=A.name))) == Promise(None), "the proposer lost its disk"
 
 
-def test_machine_status_round_trips() -> None:
+def test_bootstrap_status_message_is_unchanged_by_encoding_and_decoding() -> None:
     standing = MachineStatus(A, (1, 2, 3), CHARTER, 7, BootstrapBlocker.FORMER_MEMBER, "backup", (1, 2))
     assert MachineStatus.decode(standing.encode()) == standing
 
 
 @pytest.mark.parametrize("data", [b"", b"[]", b"{}", MachineStatus(replace(A, id=0)).encode()])
-def test_malformed_machine_status_is_rejected(data: bytes) -> None:
+def test_malformed_bootstrap_status_message_is_rejected(data: bytes) -> None:
     with pytest.raises(ValueError, match="not a machinestatus"):
         MachineStatus.decode(data)

@@ -33,13 +33,13 @@ def test_malformed_join_token_is_rejected_without_leaking_its_secret(
     assert TOKEN.secret[:16] not in f"{raised.value} {TOKEN!r}"
 
 
-def test_only_an_initial_token_may_bootstrap_and_only_for_a_day() -> None:
+def test_only_the_initial_join_token_can_create_a_cluster_and_only_within_a_day() -> None:
     assert [TOKEN.may_bootstrap(TOKEN.created + age) for age in (-90_000, -60, 86_000, 86_400)] == [0, 1, 1, 0]
     made = replace(TOKEN, authority="a" * 64)
     assert (made.may_bootstrap(made.created), made.fits("a" * 64), made.fits("b" * 64)) == (False, True, False)
 
 
-def test_join_token_proof_is_bound_to_transcript_and_role() -> None:
+def test_join_token_proof_is_rejected_for_another_handshake_or_when_made_by_the_verifier() -> None:
     verifier = Verifier.decode(TOKEN.verifier().encode())
     assert verifier.accepts(TOKEN.proof(b"one"), b"one")
     assert not verifier.accepts(TOKEN.proof(b"one"), b"other")
@@ -66,7 +66,7 @@ async def answering(folder: Path, verifier: Verifier) -> AsyncIterator[tuple[str
 
 
 @pytest.mark.asyncio
-async def test_join_channel_returns_a_response_or_an_error_with_the_reason(tmp_path: Path) -> None:
+async def test_join_protocol_answers_a_valid_request_and_explains_the_error_for_a_malformed_one(tmp_path: Path) -> None:
     async with answering(tmp_path, TOKEN.verifier()) as (url, _, _):
         assert await call(url, TOKEN, {"ask": "x" * 500_000}) == {"echo": "x" * 500_000, "token": TOKEN.verifier().id}
         with pytest.raises(KvError, match="cannot be read"):
@@ -75,7 +75,7 @@ async def test_join_channel_returns_a_response_or_an_error_with_the_reason(tmp_p
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("fault", ["another secret", "another date", "no proof in return", "another certificate"])
-async def test_join_channel_sends_no_request_without_mutual_authentication(tmp_path: Path, fault: str) -> None:
+async def test_join_protocol_sends_no_request_without_mutual_authentication(tmp_path: Path, fault: str) -> None:
     token = {"another secret": JoinToken(TOKEN.created), "another date": replace(TOKEN, created=2)}.get(fault, TOKEN)
     verifier = replace(TOKEN.verifier(), server_key=b"") if fault == "no proof in return" else TOKEN.verifier()
     async with answering(tmp_path, verifier) as (url, heard, answerer):

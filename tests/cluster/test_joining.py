@@ -107,7 +107,7 @@ def test_secure_cluster_bootstraps_leaks_no_secrets_and_restores_from_a_backup(t
         assert not is_refused(m1, context_of(m3.admin_env()))
 
 
-def test_old_token_cannot_bootstrap_but_restores_with_new_cas(tmp_path: Path) -> None:
+def test_old_join_token_cannot_create_a_cluster_but_can_start_a_restored_one_with_new_cas(tmp_path: Path) -> None:
     with Machines(tmp_path, 1) as machines:
         (m1,) = machines
         before = context_of(m1.admin_env())
@@ -125,7 +125,7 @@ def test_old_token_cannot_bootstrap_but_restores_with_new_cas(tmp_path: Path) ->
         assert is_refused(m1, before)
 
 
-def test_spare_with_auth_enabled_gets_the_ca_keys_only_on_promotion(tmp_path: Path) -> None:
+def test_standby_member_receives_the_ca_private_keys_only_on_promotion_with_auth_enabled(tmp_path: Path) -> None:
     with Machines(tmp_path, 1, args=["--bcrypt-cost=4"]) as machines:
         m1, spare = machines["m1"], machines.add("spare")
         spare.args.append(f"--wal-dir={tmp_path / 'log'}")
@@ -199,7 +199,7 @@ def test_spare_with_auth_enabled_gets_the_ca_keys_only_on_promotion(tmp_path: Pa
         assert not [machine.name for machine in machines if "Traceback" in machine.log()]
 
 
-def test_member_can_change_address_and_force_new_cluster_applies_only_once(tmp_path: Path) -> None:
+def test_member_can_change_its_address_and_force_new_cluster_is_ignored_on_the_next_restart(tmp_path: Path) -> None:
     with Machines(tmp_path, 1) as machines:
         m1, spare = machines["m1"], machines.add("spare").start()
         spare.kill()

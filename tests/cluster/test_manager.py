@@ -67,7 +67,7 @@ async def test_promoted_voters_receive_the_ca_keys(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_spare_is_unhealthy_while_its_promotion_is_pending(
+async def test_standby_member_fails_its_health_check_while_its_promotion_to_voter_is_pending(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(healer, "HealingTimes", partial(HealingTimes, healthy_seconds=3600))
@@ -97,7 +97,7 @@ async def test_static_member_keeps_its_id_when_restarted_with_a_join_token(tmp_p
             assert server.service.member_id == member_id
 
 
-async def test_bootstrap_member_logs_no_invalid_token_before_the_token_is_stored(
+async def test_new_cluster_does_not_log_its_join_token_as_invalid_before_the_token_is_stored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     begin, looks = TrustLedger.begin, Mock(wraps=cert_renewer.renew_locally)
@@ -115,7 +115,7 @@ async def test_bootstrap_member_logs_no_invalid_token_before_the_token_is_stored
 
 
 @pytest.mark.slow
-async def test_last_running_member_can_save_the_cas_right_after_quorum_loss(tmp_path: Path) -> None:
+async def test_last_running_member_can_export_the_ca_certificates_right_after_quorum_loss(tmp_path: Path) -> None:
     with Machines(tmp_path, start=False) as machines:
         async with serving(machines) as servers:
             await asyncio.gather(*(server.stop() for server in servers[1:]))

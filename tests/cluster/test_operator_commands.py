@@ -31,7 +31,7 @@ async def members_page(machine: JoiningProcess) -> str:
         return person.text
 
 
-def test_silent_voter_is_shown_until_a_spare_replaces_it(tmp_path: Path) -> None:
+def test_member_list_shows_a_stopped_voter_as_unreachable_until_a_standby_member_replaces_it(tmp_path: Path) -> None:
     with Machines(tmp_path, args=["--replace-after=1s"]) as machines:
         first = machines["m1"]
         before = voters(first)

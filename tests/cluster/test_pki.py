@@ -70,7 +70,7 @@ async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 
 @pytest.mark.asyncio
-async def test_an_empty_machine_never_joins_under_the_id_of_a_member_that_has_run(pair: Pair) -> None:
+async def test_cloned_machine_without_data_joins_under_a_new_id_instead_of_an_existing_members_id(pair: Pair) -> None:
     def has_joined(home: ClusterDir, starting: asyncio.Task[None]) -> bool:
         if starting.done():
             starting.result()
@@ -94,7 +94,7 @@ async def test_an_empty_machine_never_joins_under_the_id_of_a_member_that_has_ru
 
 
 @pytest.mark.asyncio
-async def test_join_token_renews_only_a_members_own_certificate(pair: Pair) -> None:
+async def test_join_token_holder_can_renew_only_its_own_member_certificate(pair: Pair) -> None:
     assert "member.crt" in (await pair.renew())["files"]
     own, other = (ClusterDir(one.data_dir).signing_request("spare", []) for one in (pair.spare, pair.m1))
     urls = (f"https://{pair.spare.peer_address}",)
@@ -125,7 +125,7 @@ async def test_certificate_renewal_fails_if_the_token_is_revoked_after_its_proof
 
 
 @pytest.mark.asyncio
-async def test_spare_is_denied_the_ca_keys(pair: Pair) -> None:
+async def test_non_voting_standby_member_is_denied_the_ca_private_keys(pair: Pair) -> None:
     spare_id, answers = pair.spare_server.service.member_id, []
     engine = pair.voter_server.service._engine
     engine.answer(spare_id, leader_calls.WANT_KEYS, orjson.dumps({"id": spare_id}), answers.append)
@@ -133,7 +133,7 @@ async def test_spare_is_denied_the_ca_keys(pair: Pair) -> None:
 
 
 @pytest.mark.asyncio
-async def test_force_new_cluster_right_after_bootstrap_keeps_the_cluster_size(
+async def test_force_new_cluster_right_after_bootstrap_keeps_the_configured_cluster_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "JOIN_POLL_SECONDS", 3600)  # no setting is written before the loss
@@ -168,7 +168,7 @@ async def test_force_new_cluster_is_rejected_while_a_known_peer_has_a_leader(pai
 
 
 @pytest.mark.asyncio
-async def test_force_new_cluster_on_a_spare_logs_how_to_restore_the_ca_keys(
+async def test_force_new_cluster_on_a_standby_member_logs_how_to_restore_the_missing_ca_keys(
     pair: Pair, caplog: pytest.LogCaptureFixture
 ) -> None:
     await pair.spare_server.stop()
@@ -182,7 +182,7 @@ async def test_force_new_cluster_on_a_spare_logs_how_to_restore_the_ca_keys(
 
 
 @pytest.mark.asyncio
-async def test_client_certificate_output_does_not_overwrite_the_cas(pair: Pair, tmp_path: Path) -> None:
+async def test_issuing_a_client_certificate_refuses_to_write_into_the_ca_directory(pair: Pair, tmp_path: Path) -> None:
     certs = CertDirectory(tmp_path / "certs")
     certs.create()
     before = read_files(certs.path, SAVED)
@@ -200,7 +200,7 @@ def days_later(days: int, *modules: ModuleType) -> Iterator[None]:
 
 
 @pytest.mark.asyncio
-async def test_spare_with_a_fast_clock_warns_and_renews_its_certificates_once(
+async def test_standby_member_with_a_fast_clock_warns_and_renews_its_certificates_only_once(
     pair: Pair, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -248,7 +248,7 @@ def test_a_member_whose_ca_has_expired_still_starts(voter: ClusterDir, caplog: p
     assert "the CA certificate has expired" in caplog.text
 
 
-def test_cas_made_with_a_clock_that_was_ahead_work_once_it_is_corrected(tmp_path: Path) -> None:
+def test_ca_certificates_created_while_the_clock_was_ahead_are_valid_after_it_is_corrected(tmp_path: Path) -> None:
     home = ClusterDir(tmp_path)
     home.create()
     with days_later(100):

@@ -41,7 +41,7 @@ async def connect(
 
 
 @pytest.mark.asyncio
-async def test_a_member_that_was_down_refuses_a_revoked_client_from_the_start(
+async def test_member_that_was_down_during_a_certificate_revocation_rejects_that_client_on_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "JOIN_POLL_SECONDS", 3600)  # no periodic task may be needed

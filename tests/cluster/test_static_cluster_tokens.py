@@ -24,7 +24,7 @@ def metrics_of(member: MemberProcess) -> str:
         return str(answer.read().decode())
 
 
-def test_plaintext_cluster_gets_a_token_once_its_last_member_is_upgraded(tmp_path: Path) -> None:
+def test_plaintext_cluster_can_create_a_join_token_only_after_all_members_are_upgraded(tmp_path: Path) -> None:
     old = server(SECOND)
     cluster = ClusterProcesses(OURS)
     first, second, third = cluster.members.values()
@@ -55,7 +55,7 @@ def test_plaintext_cluster_gets_a_token_once_its_last_member_is_upgraded(tmp_pat
         assert "this version reads up to 2" in third.log_tail()
 
 
-def test_cluster_with_manual_certificates_signs_with_the_existing_cas(tmp_path: Path) -> None:
+def test_cluster_with_manual_certificates_admits_new_members_after_its_ca_keys_are_imported(tmp_path: Path) -> None:
     certs, other = CertDirectory(tmp_path / "certs"), CertDirectory(tmp_path / "other")
     certs.create()
     other.create()
@@ -82,7 +82,7 @@ def test_cluster_with_manual_certificates_signs_with_the_existing_cas(tmp_path: 
         member.start()
 
 
-def test_machines_with_their_own_certificates_create_no_cas(tmp_path: Path) -> None:
+def test_machines_that_bring_their_own_certificates_create_no_certificate_authority(tmp_path: Path) -> None:
     certs = CertDirectory(tmp_path / "certs")
     certs.create()
     with Machines(tmp_path, 1, start=False) as machines:

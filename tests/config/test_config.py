@@ -90,7 +90,7 @@ def test_kvserver_environment_variable_overrides_the_legacy_prefix() -> None:
 
 
 @pytest.mark.parametrize("variable", ["ETCD_JOIN", "ETCD_TOKEN_FILE", "ETCD_CLUSTER_SIZE"])
-def test_join_variable_alone_is_ignored_with_a_warning(variable: str) -> None:
+def test_cluster_join_environment_variable_without_join_and_token_file_is_ignored_with_a_warning(variable: str) -> None:
     assert load(**{variable: "3"}).notices == (f"{variable} has no effect without both --join and --token-file",)
     assert load(ETCD_JOIN="127.0.0.1", ETCD_TOKEN_FILE="t").join == ("127.0.0.1",)
 
@@ -99,7 +99,7 @@ def test_empty_environment_variable_counts_as_unset() -> None:
     assert load(ETCD_NAME="", ETCD_SNAPSHOT_COUNT="").name == "default"
 
 
-def test_a_variable_shadowed_by_a_flag_is_an_error_as_in_etcd() -> None:
+def test_setting_given_as_both_flag_and_environment_variable_is_an_error_as_in_etcd() -> None:
     with pytest.raises(ConfigError, match=r"conflicting environment variable is shadowed .*ETCD_NAME"):
         load("--name", "a", ETCD_NAME="b")
 
@@ -256,7 +256,7 @@ def test_oversized_quota_or_request_limit_causes_a_warning() -> None:
     assert "10 MiB" in load("--max-request-bytes", str(11 << 20)).notices[0]
 
 
-def test_ineffective_flags_warn_only_when_changed_from_the_default() -> None:
+def test_server_flags_without_effect_warn_only_when_set_to_a_non_default_value() -> None:
     assert load("--unsafe-no-fsync").notices == (
         "flag -unsafe-no-fsync has no effect in this version: every write is synced",
     )
@@ -331,7 +331,9 @@ def test_peer_port_0_is_replaced_by_the_bound_port() -> None:
         (("--auto-compaction-mode=revision", "--auto-compaction-retention=1000"), 0, 1000),
     ],
 )
-def test_auto_compaction_flags_set_period_or_revisions(argv: tuple[str, ...], seconds: float, revisions: int) -> None:
+def test_auto_compaction_flags_are_parsed_into_a_time_period_or_a_revision_count(
+    argv: tuple[str, ...], seconds: float, revisions: int
+) -> None:
     config = load(*argv)
     assert (config.auto_compaction_period_seconds, config.auto_compaction_revisions) == (seconds, revisions)
 
@@ -356,7 +358,7 @@ def test_advertised_client_port_0_is_replaced_by_the_bound_port() -> None:
     assert config.advertised_client_urls(("http://127.0.0.1:4711",)) == ("http://node:4711", "http://x:5")
 
 
-def test_address_of_parses_tcp_and_unix_urls() -> None:
+def test_tcp_and_unix_urls_are_parsed_into_host_port_or_socket_path() -> None:
     assert address_of("http://127.0.0.1:2379") == Address("127.0.0.1", 2379)
     assert address_of("http://[::1]:0") == Address("::1", 0)
     assert address_of("unix:///run/kv.sock") == Address("", 0, "/run/kv.sock")

@@ -65,7 +65,7 @@ def test_config_recognizes_every_upstream_flag(flags: dict[str, str]) -> None:
         ("--snapshot-catchup-entries=0", lambda config: config.snapshot_catchup_entries == 0),
     ],
 )
-def test_zero_flag_value_has_its_documented_effect(flag: str, effect: object) -> None:
+def test_server_flags_set_to_zero_have_their_documented_effect(flag: str, effect: object) -> None:
     assert callable(effect)
     assert effect(Config.load([flag], {}))
 
@@ -81,7 +81,9 @@ def test_zero_flag_value_has_its_documented_effect(flag: str, effect: object) ->
         ("--space-policy=etcd --feature-gates=LeaseCheckpoint=true,LeaseCheckpointPersist=true", True),
     ],
 )
-def test_lease_checkpointing_follows_its_flags_or_else_the_space_policy(flags: str, expected: bool) -> None:
+def test_lease_checkpointing_is_set_by_its_flags_and_otherwise_by_the_space_policy_flag(
+    flags: str, expected: bool
+) -> None:
     config = Config.load(flags.split(), {})
     assert config.checkpoints_leases is expected
     assert not any("ignored" in notice for notice in config.notices)

@@ -57,7 +57,7 @@ def test_yaml_config_rejects_invalid_numbers(line: str) -> None:
         ("wal-dir: 3.10", "wal_path", "3.1", "3.10"),
     ],
 )
-def test_previously_misparsed_path_is_used_until_its_files_are_moved(
+def test_yaml_path_that_an_old_release_misparsed_stays_in_use_until_its_files_are_moved(
     line: str, field: str, former: str, right: str
 ) -> None:
     Path(former, "member").mkdir(parents=True)
@@ -68,7 +68,7 @@ def test_previously_misparsed_path_is_used_until_its_files_are_moved(
     assert getattr(from_yaml(line), field) == Path(right)
 
 
-def test_previously_misparsed_yaml_name_is_corrected_with_a_warning() -> None:
+def test_yaml_member_name_that_an_old_release_read_as_a_number_is_kept_as_text_with_a_warning() -> None:
     Path("data/member").mkdir(parents=True)
     config = from_yaml("name: 007\ndata-dir: data")
     assert (config.name, config.data_dir) == ("007", "data")
@@ -77,7 +77,9 @@ def test_previously_misparsed_yaml_name_is_corrected_with_a_warning() -> None:
 
 @pytest.mark.parametrize("quote", "\"'")
 @pytest.mark.parametrize("field", ["data_dir", "wal_dir", "backup_dir"])
-def test_quoted_path_variable_is_rejected_unless_data_exists_under_it(tmp_path: Path, field: str, quote: str) -> None:
+def test_path_environment_variable_with_literal_quotes_is_rejected_unless_data_exists_there(
+    tmp_path: Path, field: str, quote: str
+) -> None:
     variable, meant = f"ETCD_{field.upper()}", tmp_path / "volume"
     quoted = f"{quote}{meant}{quote}"
     meant.mkdir()

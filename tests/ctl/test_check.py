@@ -34,7 +34,9 @@ def count(endpoint: str) -> int:
     return int(found[1])
 
 
-def test_check_perf_writes_at_its_rate_and_cleans_up(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kvctl_check_perf_stays_within_its_write_rate_and_deletes_its_keys(
+    endpoint: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(check, "PERF_SECONDS", 0.5)
     code, out, err = kvctl(endpoint, "check", "perf", "--auto-compact", "--auto-defrag")
     assert err == ""
@@ -47,7 +49,9 @@ def test_check_perf_writes_at_its_rate_and_cleans_up(endpoint: str, monkeypatch:
     assert count(endpoint) == 0
 
 
-def test_check_datascale_reports_memory_use(endpoint: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kvctl_check_datascale_reports_memory_use_and_deletes_its_keys(
+    endpoint: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(check.DATASCALE, "s", Load(500, 50))
     code, out, _ = kvctl(endpoint, "check", "datascale")
     assert code == 0
@@ -55,7 +59,7 @@ def test_check_datascale_reports_memory_use(endpoint: str, monkeypatch: pytest.M
     assert count(endpoint) == 0
 
 
-def test_check_perf_rejects_a_nonempty_prefix(endpoint: str) -> None:
+def test_kvctl_check_perf_refuses_a_key_prefix_that_already_has_keys(endpoint: str) -> None:
     kvctl(endpoint, "put", "/mine/1", "x")
     code, _, err = kvctl(endpoint, "check", "perf", "--prefix=/mine/")
     assert code == 3
@@ -73,13 +77,13 @@ def test_check_perf_rejects_a_nonempty_prefix(endpoint: str) -> None:
         (Report(1.0, [0.01] * 100, Counter({"etcdserver: no leader": 3})), "FAIL: ERROR(etcdserver: no leader) -> 3"),
     ],
 )
-def test_check_perf_prints_the_reason_for_a_failure(report: Report, line: str) -> None:
+def test_kvctl_check_perf_prints_why_the_performance_check_failed(report: Report, line: str) -> None:
     lines: list[str] = []
     assert judge(report, 100, lines.append) == (not line)
     assert not line or line in lines
 
 
-def test_hashkv_reports_a_mismatch_at_the_same_revision() -> None:
+def test_kvctl_hashkv_warns_when_two_servers_have_different_hashes_at_the_same_revision() -> None:
     with NodeProcess() as one, NodeProcess() as other:
         both = f"{one.endpoint},{other.endpoint}"
         kvctl(one.endpoint, "put", "a", "1")

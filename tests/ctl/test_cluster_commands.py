@@ -85,5 +85,5 @@ def test_cluster_commands_match_etcd_in_output_errors_and_exit_codes(twin: Twin,
     assert not differences, "\n".join(differences)
 
 
-def test_cluster_comparison_scripts_cover_at_least_150_commands() -> None:
+def test_cli_compatibility_suite_for_clusters_covers_at_least_150_distinct_commands() -> None:
     assert len({(step.arguments, step.stdin) for name in NAMES for step in SCRIPTS[name]}) >= 150

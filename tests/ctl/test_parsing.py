@@ -43,7 +43,7 @@ def test_go_string_quoting_round_trips(value: bytes) -> None:
 
 
 @pytest.mark.parametrize("literal", [b'"', b"", b"x", b'"\\q"', b'"\\x1"', b'"\\400"', b'"\\ud800"', b'"a"b"', b'"\\'])
-def test_unquote_rejects_invalid_literals(literal: bytes) -> None:
+def test_go_string_unquoting_rejects_invalid_literals(literal: bytes) -> None:
     with pytest.raises(ValueError, match="invalid syntax"):
         unquote(literal)
 
@@ -91,7 +91,9 @@ def test_split_words_rejects_unknown_escapes() -> None:
 @pytest.mark.parametrize(
     ("text", "found"), [(b'"k") = "v"', 3), (b'"k") =', 2), (b'"k")', 1), (b'"k" = "v"', 1), (b"k", 0), (b'"k', 0)]
 )
-def test_scan_comparison_parses_partial_input(text: bytes, found: int) -> None:
+def test_txn_comparison_parser_returns_how_many_parts_of_an_incomplete_comparison_it_read(
+    text: bytes, found: int
+) -> None:
     assert scan_comparison(text)[0] == found
 
 
@@ -99,7 +101,7 @@ def test_txn_lease_comparison_parses_the_id_as_hex() -> None:
     assert parse_compare(b'lease("k") = "1f"').lease == 31
 
 
-def test_txn_operations_accept_the_flags_of_their_commands() -> None:
+def test_get_inside_a_kvctl_txn_accepts_the_flags_of_the_standalone_get_command() -> None:
     operation = parse_operation(b"get --prefix k --limit 3 --order=DESCEND", pytest.fail).request_range
     assert (operation.key, operation.range_end, operation.limit, operation.sort_order) == (b"k", b"l", 3, 2)
 
@@ -129,7 +131,7 @@ def test_kvctl_treats_arguments_after_two_dashes_as_positional() -> None:
         (["--"[:2] + "-x"], "bad flag syntax: ---x"),
     ],
 )
-def test_invalid_flags_raise_flag_error(arguments: list[str], text: str) -> None:
+def test_kvctl_flag_parser_rejects_invalid_flags_with_the_expected_message(arguments: list[str], text: str) -> None:
     with pytest.raises(FlagError) as caught:
         build().find(["get"])[0].flag_set().parse(arguments)
     assert str(caught.value) == text
@@ -181,7 +183,7 @@ def test_kvctl_completion_rejects_an_unknown_shell() -> None:
     assert run("completion", "csh")[0] == 128
 
 
-def test_kvctl_variables_take_precedence_and_flags_override_them() -> None:
+def test_kvctl_environment_variables_override_etcdctl_ones_and_flags_override_both() -> None:
     environ = {"KVCTL_ENDPOINTS": NOBODY, "KVCTL_COMMAND_TIMEOUT": "1ms", "ETCDCTL_COMMAND_TIMEOUT": "1h"}
     assert run("get", "a", environ=environ)[0] == 1
     assert run("get", "a", "--command-timeout=2ms", environ={**environ, "ETCDCTL_COMMAND_TIMEOUT": ""})[0] == 1
@@ -203,12 +205,12 @@ def test_conflicting_etcdctl_variable_and_flag_are_rejected() -> None:
         ("noport", None, False),
     ],
 )
-def test_kvctl_target_parses_address_and_scheme(text: str, address: object, secure: bool) -> None:
+def test_kvctl_endpoint_is_parsed_into_an_address_and_a_tls_setting(text: str, address: object, secure: bool) -> None:
     target = Target(text, False)
     assert (target.address, target.secure) == (address, secure)
 
 
-def test_call_error_text_includes_the_grpc_code_for_non_etcd_errors() -> None:
+def test_kvctl_error_message_includes_the_grpc_code_only_for_non_etcd_errors() -> None:
     assert str(CallError(13, "boom")) == "rpc error: code = Internal desc = boom"
     assert str(CallError(5, "etcdserver: requested lease not found")) == "etcdserver: requested lease not found"
 
@@ -228,7 +230,9 @@ def test_kvctl_exits_quietly_when_its_output_pipe_closes() -> None:
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
-def test_kvctl_lists_escape_names_always_and_keys_only_on_a_terminal(is_terminal: bool) -> None:
+def test_kvctl_output_always_escapes_control_characters_in_names_but_in_keys_only_on_a_terminal(
+    is_terminal: bool,
+) -> None:
     out = io.BytesIO()
     out.isatty = lambda: is_terminal
     printer, name, key = SimplePrinter(out, False), "a\x1b", b"k\x07"

@@ -29,7 +29,7 @@ class Errors(io.BytesIO):
         (False, "saved 30 B of 100 B (30%)\nsaved 99 B of 100 B (99%)\n"),
     ],
 )
-def test_progress_line_appears_only_after_two_seconds(
+def test_kvctl_progress_indicator_appears_only_after_two_seconds(
     monkeypatch: pytest.MonkeyPatch, terminal: bool, wanted: str
 ) -> None:
     now = 100.0

@@ -205,7 +205,7 @@ def test_kvctl_connection_flags_and_variables_reach_the_client(command: str) -> 
     assert (code, "discovery by DNS is not supported" in output) == (1, True)
 
 
-def test_console_user_connection_does_not_inherit_the_base_token(intercepted: None) -> None:
+def test_console_connection_for_a_logged_in_user_does_not_inherit_the_default_auth_token(intercepted: None) -> None:
     base = ChannelConfig((SocketFile("localhost", 0, path="kv.sock"),), token=b"root")
     connection = Connection(("unix://kv.sock",), base=base)
     tokens = []

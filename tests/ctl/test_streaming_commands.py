@@ -47,7 +47,7 @@ def history(server: Server) -> int:
         (["--prev-kv"], ["PUT", "w/a", "1", "PUT", "w/a", "1", "w/a", "2", "DELETE", "w/a", "2", "w/a", ""]),
     ],
 )
-def test_watch_prints_events(
+def test_watch_command_prints_the_events_under_a_prefix_from_a_given_revision(
     server: Server, history: int, program: str, arguments: list[str], expected: list[str]
 ) -> None:
     running = server.run(program, "watch", "w/", "--prefix", f"--rev={history}", *arguments)
@@ -56,7 +56,9 @@ def test_watch_prints_events(
 
 
 @pytest.mark.parametrize(("output", "count"), [("json", 1), ("fields", 34)])
-def test_watch_prints_events_in_other_formats_as_etcdctl(server: Server, history: int, output: str, count: int) -> None:
+def test_watch_command_prints_events_like_etcdctl_in_non_default_output_formats(
+    server: Server, history: int, output: str, count: int
+) -> None:
     seen = []
     for program in PROGRAMS:
         running = server.run(program, "watch", "w/", "w0", f"--rev={history}", "--prev-kv", "-w", output)
@@ -67,13 +69,13 @@ def test_watch_prints_events_in_other_formats_as_etcdctl(server: Server, history
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_watch_fails_on_an_unsupported_output_format(server: Server, history: int, program: str) -> None:
+def test_watch_command_fails_on_an_unsupported_output_format(server: Server, history: int, program: str) -> None:
     outcome = server.run(program, "watch", "w/a", f"--rev={history}", "-w", "table").end()
     assert (outcome.code, outcome.stderr) == (4, b"Error: table not supported as output format\n")
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_watch_runs_a_program_for_each_event(server: Server, history: int, program: str) -> None:
+def test_watch_command_runs_the_given_program_for_each_event(server: Server, history: int, program: str) -> None:
     script = 'echo "$ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY $ETCD_WATCH_VALUE"'
     running = server.run(program, "watch", "w/a", f"--rev={history}", "--", "sh", "-c", script)
     lines = running.lines(16)
@@ -87,7 +89,9 @@ def test_watch_runs_a_program_for_each_event(server: Server, history: int, progr
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_watch_takes_the_key_from_the_environment(server: Server, history: int, program: str) -> None:
+def test_watch_command_reads_its_key_range_from_environment_variables(
+    server: Server, history: int, program: str
+) -> None:
     environ = {"ETCDCTL_WATCH_KEY": "w/a", "ETCDCTL_WATCH_RANGE_END": "w/z"}
     running = server.run(program, "watch", f"--rev={history}", "--", "echo", "ran", environ=environ)
     assert "ran" in running.lines(16)
@@ -95,7 +99,9 @@ def test_watch_takes_the_key_from_the_environment(server: Server, history: int, 
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_watch_ends_when_the_program_fails(server: Server, history: int, program: str) -> None:
+def test_watch_command_exits_with_an_error_when_its_event_handler_program_fails(
+    server: Server, history: int, program: str
+) -> None:
     outcome = server.run(program, "watch", "w/a", f"--rev={history + 3}", "--", "sh", "-c", "echo out; exit 3").end()
     assert outcome.code == 1
     assert outcome.stdout == b"PUT\nw/a\nwith space\nout\n"
@@ -160,7 +166,7 @@ def test_lock_command_holds_the_lock_until_a_signal(server: Server, program: str
         (["notthere"], 1, b'Error: exec: "notthere": executable file not found in $PATH\n'),
     ],
 )
-def test_lock_exits_with_the_program_exit_code(
+def test_lock_command_exits_with_the_exit_code_of_the_program_it_ran(
     server: Server, program: str, command: list[str], code: int, stderr: bytes
 ) -> None:
     outcome = server.run(program, "lock", "around", "--", *command).end()
@@ -169,7 +175,9 @@ def test_lock_exits_with_the_program_exit_code(
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_lock_exports_its_key_and_revision_to_the_program(server: Server, program: str) -> None:
+def test_lock_command_passes_the_lock_key_and_revision_to_its_program_as_environment_variables(
+    server: Server, program: str
+) -> None:
     script = 'echo "$ETCD_LOCK_KEY" "$ETCD_LOCK_REV"'
     outcome = server.run(program, "lock", "told", "--ttl=20", "--", "sh", "-c", script).end()
     key, revision = outcome.stdout.decode().split()
@@ -204,7 +212,7 @@ def test_lock_command_waits_until_the_holder_releases(server: Server, holder: st
     assert first_key.startswith(f"{name}/")
 
 
-def test_waiting_for_a_lock_can_be_interrupted(server: Server) -> None:
+def test_interrupting_a_waiting_lock_command_exits_with_an_error_and_deletes_its_key(server: Server) -> None:
     first = server.run("etcdctl", "lock", "queue")
     first.lines(1)
     second = server.run("kvctl", "lock", "queue")
@@ -230,7 +238,7 @@ def test_lock_command_renews_its_lease_beyond_the_ttl(server: Server) -> None:
 
 
 @pytest.mark.parametrize("how", ["revoked", "deleted"])
-def test_lock_with_stop_on_loss_stops_its_program_when_the_lock_is_lost(server: Server, how: str) -> None:
+def test_lock_command_with_stop_on_loss_stops_its_program_when_the_lock_is_lost(server: Server, how: str) -> None:
     script = 'echo "$ETCD_LOCK_KEY"; exec sleep 30'
     running = server.run("kvctl", "lock", "beat", "--stop-on-loss", "--", "sh", "-c", script)
     (key,) = running.lines(1)
@@ -240,7 +248,7 @@ def test_lock_with_stop_on_loss_stops_its_program_when_the_lock_is_lost(server: 
 
 
 @pytest.mark.parametrize("words", [["kept", "--stop-on-loss"], ["short", "--ttl=1", "--keep-running"], [""]])
-def test_lock_runs_its_program_to_the_end(server: Server, words: list[str]) -> None:
+def test_lock_command_runs_its_program_to_completion_while_the_lock_is_held(server: Server, words: list[str]) -> None:
     outcome = server.kvctl(["lock", *words, "--", "sh", "-c", 'echo "${ETCD_LOCK_KEY%/*}"'])
     assert (outcome.code, outcome.stdout.decode(), outcome.stderr) == (0, f"{words[0]}\n", b"")
 
@@ -288,7 +296,9 @@ def test_lock_and_elect_ignore_data_keys_under_their_name(server: Server) -> Non
 
 
 @pytest.mark.parametrize("output", ["json", "fields"])
-def test_elect_prints_in_other_formats_as_etcdctl(server: Server, output: str) -> None:
+def test_elect_command_prints_the_leader_like_etcdctl_in_non_default_output_formats(
+    server: Server, output: str
+) -> None:
     leader = server.run("kvctl", "elect", f"formats-{output}", "p")
     leader.lines(2)
     seen = []

@@ -25,7 +25,7 @@ def test_kvctl_commands_work_over_tls(server: Server) -> None:
     assert server.kvctl(["lock", "job", *INSECURE, "--", "echo", "mine"]).stdout == b"mine\n"
 
 
-def test_watch_works_over_tls(server: Server) -> None:
+def test_kvctl_watch_receives_a_large_event_over_tls(server: Server) -> None:
     server.kvctl(["put", "w", "v" * 100_000, *INSECURE])
     running = server.run("kvctl", "watch", "w", "--rev=1", *INSECURE)
     assert running.lines(3) == ["PUT", "w", "v" * 100_000]

@@ -11,7 +11,7 @@ from tests.support.processes import refusing_port
 from tests.support.waiting import SECONDS_MAX
 
 
-def test_kvctl_client_wait_returns_when_another_thread_wakes_it() -> None:
+def test_kvctl_client_blocked_in_wait_returns_early_when_another_thread_wakes_it() -> None:
     news: list[str] = []
     with closing(plain_client(f"127.0.0.1:{refusing_port()}")) as client:
         wake = client.waker()
@@ -29,7 +29,7 @@ def test_kvctl_client_wait_returns_when_another_thread_wakes_it() -> None:
         thread.join()
 
 
-def test_waking_a_closed_kvctl_client_opens_no_socket_pair() -> None:
+def test_waking_a_closed_kvctl_client_leaks_no_sockets() -> None:
     with closing(plain_client(f"127.0.0.1:{refusing_port()}")) as client:
         wake = client.waker()
     wake()

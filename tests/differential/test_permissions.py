@@ -377,7 +377,7 @@ def test_permission_matrix_matches_genuine_etcd(pair, plain_pair, way: str, rpc:
 
 
 @pytest.mark.parametrize("rpc", ["KV/Range", "KV/Put", "Watch/Watch", "Auth/UserList", "Cluster/MemberList"])
-def test_gateway_rejects_user_certificates_even_with_a_token(
+def test_http_gateway_rejects_client_certificates_with_a_common_name_even_with_an_auth_token(
     pair: tuple[Pair, tuple[Callers, Callers]], rpc: str
 ) -> None:
     for name, label, request in REQUESTS:

@@ -107,6 +107,8 @@ def answer(channel: grpc.Channel, request: RangeRequest) -> object:
     ],
     ids=str,
 )
-def test_range_stream_matches_etcd(channels: list[grpc.Channel], request_: RangeRequest) -> None:
+def test_streaming_range_rpc_returns_the_same_results_and_errors_as_etcd(
+    channels: list[grpc.Channel], request_: RangeRequest
+) -> None:
     genuine, ours = (answer(channel, request_) for channel in channels)
     assert ours == genuine

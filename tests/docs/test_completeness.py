@@ -15,7 +15,7 @@ from tests.docs.test_tutorials import DOCS
 
 
 @pytest.mark.parametrize("package", ["recipes", "recipes.testing"])
-def test_the_reference_has_every_public_name(package: str) -> None:
+def test_api_reference_documents_every_public_class_and_function(package: str) -> None:
     module = importlib.import_module(package)
     exported = [getattr(module, name) for name in module.__all__]
     missing = {f"{each.__module__}.{each.__qualname__}" for each in exported if callable(each)} - set(described())
@@ -23,26 +23,26 @@ def test_the_reference_has_every_public_name(package: str) -> None:
 
 
 @pytest.mark.slow
-def test_every_message_has_a_fix() -> None:
+def test_every_error_message_has_a_documented_fix() -> None:
     missing = unexplained()
     assert not missing, "add them to docs/reference/_fixes.yml, and run 'make pages':\n" + "\n".join(missing)
 
 
 @pytest.mark.slow
-def test_every_fix_names_exactly_one_message_per_line() -> None:
+def test_each_message_prefix_in_the_troubleshooting_docs_matches_exactly_one_error_message() -> None:
     assert not mismatched(), "correct or lengthen these lines of docs/reference/_fixes.yml"
 
 
 @pytest.mark.parametrize("text", ["etcdserver: no leader", "SessionLostError", "cannot write the write-ahead log"])
-def test_errors_name_the_page_that_lists_them(text: str) -> None:
+def test_troubleshooting_page_named_in_error_messages_lists_the_common_errors(text: str) -> None:
     assert text in (DOCS.parent / TROUBLESHOOTING).read_text()
 
 
-def test_the_page_that_released_versions_name_links_to_the_messages() -> None:
+def test_old_troubleshooting_page_links_to_the_current_error_message_reference() -> None:
     assert f"]({TROUBLESHOOTING.removeprefix('docs/')})" in (DOCS / "troubleshooting.md").read_text()
 
 
-def test_the_examples_page_has_every_example() -> None:
+def test_examples_doc_page_mentions_every_example_program() -> None:
     page = (DOCS / "examples.md").read_text()
     names = {each.name for each in pkgutil.iter_modules(examples.__path__)} - {"running", "demo"}
     assert not {name for name in names if f"examples/{name}" not in page and f"examples.{name}" not in page}

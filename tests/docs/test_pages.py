@@ -38,19 +38,19 @@ def exists(link: str) -> bool:
     return page.exists() and (not place or place in headings(page))
 
 
-def test_every_released_page_exists_or_has_a_redirect() -> None:
+def test_every_doc_page_of_a_past_release_still_exists_or_has_a_redirect() -> None:
     paths = Path(__file__).with_name("released_pages.txt").read_text().split()
     gone = [path for path in paths if not (ROOT / path).exists()]
     assert not [path for path in gone if path.removeprefix("docs/").removesuffix(".md") not in REDIRECTS]
 
 
-def test_redirected_links_are_gone_and_their_targets_exist() -> None:
+def test_every_docs_redirect_leads_from_a_removed_location_to_an_existing_one() -> None:
     assert not [old for old in REDIRECTS if exists(old)]
     assert not [new for new in REDIRECTS.values() if not exists(new)]
 
 
 @PAGES
-def test_links_resolve(page: Path) -> None:
+def test_relative_links_in_the_docs_point_to_existing_files_and_headings(page: Path) -> None:
     broken = []
     for link in LINK.findall(CODE.sub("", page.read_text())):
         if link.startswith(("http://", "https://")):
@@ -63,13 +63,13 @@ def test_links_resolve(page: Path) -> None:
 
 
 @PAGES
-def test_pages_have_no_sphinx_only_directives(page: Path) -> None:
+def test_doc_pages_contain_no_sphinx_only_directives(page: Path) -> None:
     """A git host prints the directives of Sphinx as text."""
     assert not re.findall(r"^```\{.*|\{[a-z:]+\}`.*", page.read_text(), re.MULTILINE)
 
 
 @PAGES
-def test_code_lines_have_at_most_100_characters(page: Path) -> None:
+def test_code_lines_in_the_docs_have_at_most_100_characters(page: Path) -> None:
     """A single word, such as a list of addresses, cannot be divided."""
     lines = [line for _, code in CODE.findall(GENERATED.sub("", page.read_text())) for line in code.splitlines()]
     assert not [line for line in lines if len(line) > 100 and " " in line.strip()]
@@ -81,7 +81,7 @@ def test_code_lines_have_at_most_100_characters(page: Path) -> None:
     [pytest.param(page, marks=[pytest.mark.slow] if page.name == "messages.md" else []) for page in pages()],
     ids=lambda page: str(page.relative_to(ROOT)),
 )
-def test_code_from_files_is_up_to_date(page: Path) -> None:
+def test_code_snippets_in_the_docs_match_the_source_files_they_are_copied_from(page: Path) -> None:
     text = page.read_text()
     current = with_code(text) == text  # pytest would take minutes to show the difference
     assert current, "make pages"
@@ -90,7 +90,7 @@ def test_code_from_files_is_up_to_date(page: Path) -> None:
 @pytest.mark.parametrize(
     "source", sorted([*PICTURES.glob("*.d2"), *PICTURES.glob("*.txt")]), ids=lambda path: path.name
 )
-def test_pictures_are_up_to_date(source: Path) -> None:
+def test_svg_diagrams_in_the_docs_are_up_to_date_with_their_sources(source: Path) -> None:
     assert source.with_suffix(".svg").read_text().endswith(digest(source)), "make pages"
 
 
@@ -116,7 +116,7 @@ def check(words: list[str]) -> None:
 
 
 @PAGES
-def test_commands_exist(page: Path) -> None:
+def test_shell_examples_in_the_docs_use_only_commands_that_exist(page: Path) -> None:
     for kind, block in CODE.findall(page.read_text()):
         if kind not in ("sh", "shell", "console"):
             continue

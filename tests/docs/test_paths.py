@@ -21,7 +21,7 @@ def exists(name: str) -> bool:
 
 
 @pytest.mark.parametrize("page", ["docs/architecture.md", "docs/contributing.md", "docs/simulation.md"])
-def test_every_file_that_a_page_names_exists(page: str) -> None:
+def test_every_file_path_mentioned_in_the_docs_exists(page: str) -> None:
     named = set(NAMED.findall((ROOT / page).read_text()))
     assert named
     assert not {name for name in named if not exists(name)}

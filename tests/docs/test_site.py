@@ -74,7 +74,9 @@ def browser() -> Iterator[Browser]:
         ("put_many", "reference/jobs.html#queue-put-many"),
     ],
 )
-def test_the_right_page_is_among_the_first_three_hits(browser: Browser, site: str, query: str, page: str) -> None:
+def test_docs_site_search_ranks_the_expected_page_in_the_top_three(
+    browser: Browser, site: str, query: str, page: str
+) -> None:
     browser.open(f"{site}search.html?{urlencode({'q': query})}")
     hits = WebDriverWait(browser.driver, SECONDS_MAX, 0.1).until(lambda driver: driver.execute_script(HITS))
     print(query, hits[:3])
@@ -101,7 +103,9 @@ def test_the_right_page_is_among_the_first_three_hits(browser: Browser, site: st
         ("reference/client.html#recipes.client.client.Client.get", "reference/client.html#client-get"),
     ],
 )
-def test_released_urls_lead_to_the_present_section(browser: Browser, site: str, old: str, new: str) -> None:
+def test_docs_site_redirects_urls_of_past_releases_to_the_current_section(
+    browser: Browser, site: str, old: str, new: str
+) -> None:
     browser.open(site + old)
     WebDriverWait(browser.driver, SECONDS_MAX, 0.1).until(lambda driver: driver.current_url == site + new)
     assert browser.driver.execute_script("return !location.hash || !!document.querySelector(':target')")
@@ -110,6 +114,6 @@ def test_released_urls_lead_to_the_present_section(browser: Browser, site: str, 
 @pytest.mark.parametrize(
     "page", ["index", "tutorials/locks", "reference/locks", "reference/limits", "reference/messages"]
 )
-def test_pages_fit_a_phone(browser: Browser, site: str, page: str) -> None:
+def test_docs_site_pages_fit_the_width_of_a_phone_screen(browser: Browser, site: str, page: str) -> None:
     browser.open(f"{site}{page}.html", width=PHONE)
     assert browser.width == PHONE

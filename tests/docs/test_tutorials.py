@@ -94,7 +94,9 @@ def shape(output: str) -> str:
 @pytest.mark.parametrize(
     "name", [str(page.relative_to(ROOT)) for page in pages() if EXECUTED.search(own_text(page)) and page.parent != ROOT]
 )
-async def test_the_page_works_as_printed(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tutorial_code_blocks_and_commands_print_the_documented_output(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     page = ROOT / name
     if "opentelemetry" in page.read_text():
         reset_providers(monkeypatch)
@@ -123,7 +125,7 @@ async def test_the_page_works_as_printed(name: str, tmp_path: Path, monkeypatch:
                 assert shape(done.stdout) == shape(expected), f"{name}, line {step.line}: {command}"
 
 
-def test_readme_program_prints_its_documented_output_or_one_line_without_a_server(tmp_path: Path) -> None:
+def test_readme_example_prints_its_documented_output_or_a_short_error_if_no_server_runs(tmp_path: Path) -> None:
     program = next(step for step in steps(own_text(ROOT / "README.md")) if step.kind == "python")
 
     def run(endpoint: str) -> str:

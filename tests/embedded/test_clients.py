@@ -78,7 +78,7 @@ async def test_service_runs_a_task_on_an_embedded_server(shared: Path) -> None:
 
 
 @linux_only
-def test_busy_blocking_client_opens_a_direct_connection_to_an_embedded_server(shared: Path) -> None:
+def test_sync_client_switches_to_a_direct_connection_to_an_embedded_server_after_many_calls(shared: Path) -> None:
     with sync.Client(f"embedded:{shared}", timeout=60) as kv:
         direct = kv._inner._channel._direct
 

@@ -63,14 +63,14 @@ def test_client_rejects_invalid_embedded_endpoints(endpoints: str | list[str], e
         Client(endpoints)
 
 
-def test_member_list_cannot_select_an_embedded_endpoint() -> None:
+def test_endpoint_discovery_never_switches_a_client_to_or_from_an_embedded_server() -> None:
     assert member_endpoints(["embedded:/data", "http://b:1"], ["a:1"]) == ["http://b:1"]
     assert member_endpoints(["http://127.0.0.1:1"], ["embedded:/data"]) == ["embedded:/data"]
 
 
 @pytest.mark.asyncio
 @not_on_windows("runs these tests on a loop without add_reader")
-async def test_embedded_listener_admits_only_connections_with_the_credential() -> None:
+async def test_embedded_server_accepts_only_connections_that_first_send_its_secret() -> None:
     credential = os.urandom(32)
     request = b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n"
     admitted: list[socket.socket] = []

@@ -51,7 +51,7 @@ def test_next_call_restarts_a_killed_embedded_server_and_the_lock_survives(data_
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("short_idle")
-def test_embedded_server_outlives_its_starter_and_exits_after_the_last_user(data_dir: Path) -> None:
+def test_embedded_server_outlives_the_process_that_started_it_and_exits_after_the_last_client(data_dir: Path) -> None:
     command = programs.command("hold", data_dir)
     with (
         subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as starter,
@@ -82,7 +82,7 @@ def test_twelve_processes_lose_no_increment_when_the_embedded_server_is_killed(d
 
 @pytest.mark.slow
 @needs_signals
-def test_embedded_server_skips_its_idle_timeout_after_sigterm(data_dir: Path) -> None:
+def test_embedded_server_that_got_sigterm_exits_as_soon_as_its_last_client_disconnects(data_dir: Path) -> None:
     with client(data_dir) as kv:
         kv.put("key", "value")
         os.kill(server_pid(data_dir), signal.SIGTERM)
@@ -103,7 +103,7 @@ def test_embedded_clients_move_to_a_new_server_when_the_directory_is_replaced(da
 
 @pytest.mark.slow
 @not_on_windows("cannot move a directory that is in use")
-def test_embedded_server_stops_serving_a_removed_member_directory(data_dir: Path) -> None:
+def test_embedded_server_stops_serving_old_data_when_its_data_directory_is_moved_away(data_dir: Path) -> None:
     with client(data_dir) as kv:
         kv.put("old", "1")
         (data_dir / "member").rename(data_dir.with_name("moved"))

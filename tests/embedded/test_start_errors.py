@@ -37,7 +37,7 @@ def error_of(data_dir: Path) -> str:
 
 
 @not_on_windows("words this error differently")
-def test_embedded_start_error_gives_clients_recipes_and_kvctl_the_cause(data_dir: Path) -> None:
+def test_embedded_server_startup_error_reaches_clients_locks_services_and_the_cli(data_dir: Path) -> None:
     data_dir.write_text("not a directory")
     cause = "Not a directory"
     assert cause in error_of(data_dir)
@@ -58,7 +58,7 @@ def test_embedded_start_error_gives_clients_recipes_and_kvctl_the_cause(data_dir
         assert cause in output.getvalue().decode()
 
 
-def test_embedded_start_reports_a_directory_in_use_without_a_restart_loop(
+def test_embedded_server_startup_reports_a_directory_in_use_without_a_restart_loop(
     data_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(user, "RESTART_SECONDS", (LONG_SECONDS,))
@@ -98,7 +98,7 @@ def test_watch_survives_a_failed_restart_of_the_embedded_server(
         assert next(changes).is_put
 
 
-def test_waiting_client_gets_the_error_of_another_clients_embedded_start(data_dir: Path) -> None:
+def test_client_waiting_for_another_client_to_start_the_embedded_server_gets_the_startup_error(data_dir: Path) -> None:
     files = EmbeddedFiles(str(data_dir))
     os.makedirs(files.folder)
     waiting = EmbeddedUser(str(data_dir))
@@ -110,7 +110,7 @@ def test_waiting_client_gets_the_error_of_another_clients_embedded_start(data_di
     waiting.leave()
 
 
-def test_slow_embedded_start_times_out_and_names_the_log_file(data_dir: Path) -> None:
+def test_slow_embedded_server_startup_times_out_and_names_the_log_file(data_dir: Path) -> None:
     files = EmbeddedFiles(str(data_dir))
     os.makedirs(files.folder)
     with (
@@ -125,7 +125,7 @@ def test_slow_embedded_start_times_out_and_names_the_log_file(data_dir: Path) ->
 @pytest.mark.parametrize(
     ("script", "cause"), [("kill -9 $$", "killed during each start"), ("echo ImportError >&2", "ImportError")]
 )
-def test_embedded_start_reports_an_interpreter_that_dies(
+def test_embedded_server_startup_reports_why_its_python_process_died(
     script: str, cause: str, data_dir: Path, tmp_path: Path
 ) -> None:
     python = tmp_path / "python"
@@ -137,7 +137,7 @@ def test_embedded_start_reports_an_interpreter_that_dies(
 
 
 @pytest.mark.skipif(os.name != "posix" or os.geteuid() != 0, reason="only root can give a directory away")
-def test_embedded_start_rejects_another_users_directory_and_leaves_it_untouched(data_dir: Path) -> None:
+def test_embedded_server_refuses_another_users_directory_and_leaves_it_untouched(data_dir: Path) -> None:
     data_dir.mkdir()
     os.chown(data_dir, 12345, -1)
     assert "belongs to user 12345" in error_of(data_dir)
@@ -145,7 +145,7 @@ def test_embedded_start_rejects_another_users_directory_and_leaves_it_untouched(
 
 
 @pytest.mark.slow
-def test_embedded_start_error_names_the_damaged_wal_file(data_dir: Path) -> None:
+def test_embedded_server_startup_error_names_the_damaged_wal_file(data_dir: Path) -> None:
     with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv:
         kv.put("key", "value")
     end_servers(data_dir)
@@ -157,7 +157,7 @@ def test_embedded_start_error_names_the_damaged_wal_file(data_dir: Path) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("options", "cause"), [("ro", "Read-only file system"), ("size=4k", "space")])
-def test_embedded_start_reports_a_read_only_or_full_disk(options: str, cause: str, tmp_path: Path) -> None:
+def test_embedded_server_startup_reports_a_read_only_or_full_disk(options: str, cause: str, tmp_path: Path) -> None:
     if sys.platform != "linux" or subprocess.run(["unshare", "-rm", "true"]).returncode:
         pytest.skip("cannot create a mount namespace")
     script = 'mount -t tmpfs -o "$1" tmpfs "$2" && exec "$3" -m recipes.ctl --endpoints "embedded:$2/data" get key'
@@ -168,7 +168,7 @@ def test_embedded_start_reports_a_read_only_or_full_disk(options: str, cause: st
     assert cause in error
 
 
-def test_embedded_start_does_not_treat_interpreter_warnings_as_failure(
+def test_embedded_server_starts_despite_python_interpreter_warnings(
     data_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONWARNINGS", "no-such-action")  # Python complains, and continues
@@ -210,7 +210,7 @@ def test_embedded_server_ignores_ctrl_c_during_startup(
         assert kv.get("key") is None
 
 
-def test_embedded_start_rejects_a_directory_that_awaits_a_cluster_restore(data_dir: Path) -> None:
+def test_embedded_server_refuses_a_directory_that_awaits_a_cluster_restore(data_dir: Path) -> None:
     (data_dir / "member" / "cluster" / "restore").mkdir(parents=True)
     assert "belongs to a member of a cluster" in error_of(data_dir)
     assert os.listdir(data_dir / "member") == ["cluster"]

@@ -153,7 +153,7 @@ def test_django_check_does_not_contact_the_cluster() -> None:
             cluster.accept()
 
 
-def test_celery_workers_update_the_balance_without_lost_writes(kv_node: EmbeddedNode, tmp_path: Path) -> None:
+def test_celery_example_loses_no_balance_update_with_concurrent_workers(kv_node: EmbeddedNode, tmp_path: Path) -> None:
     pytest.importorskip("celery")
     env = environment(kv_node, tmp_path, BROKER="filesystem://")
     folders = {f"data_folder_{way}": str(tmp_path) for way in ("in", "out")}  # the broker is a directory

@@ -28,6 +28,6 @@ def test_go_client_packages_behave_as_on_etcd() -> None:
     assert ours.endswith("streamed 1501 of 1501\n")
 
 
-def test_client_that_rejects_old_clusters_refuses_the_previous_release() -> None:
+def test_go_client_with_reject_old_cluster_refuses_to_connect_to_an_old_server_release() -> None:
     with ClusterProcesses(server(FIRST), 1) as cluster:
         assert said(cluster["m1"].endpoint) == "refused: etcdclient: old cluster version\n"

@@ -29,14 +29,14 @@ def installed(term: int, index: int) -> tuple[int, bytes]:
     return log_records.SNAPSHOT_INSTALLED, log_records.encode_marker(index, term)
 
 
-def test_robustness_history_omits_a_deposed_leaders_uncommitted_entries() -> None:
+def test_raft_log_merge_for_robustness_tests_omits_a_deposed_leaders_uncommitted_entries() -> None:
     removed = [entry(1, 1, b"a"), entry(2, 2, b"b")]
     deposed = [entry(1, 1, b"a"), entry(3, 2, b"lost"), entry(3, 3, b"lost"), entry(3, 4, b"lost")]
     joined = [installed(2, 2), entry(4, 3, b"c")]
     assert [one.data for one in history_of([removed, deposed, joined])] == [b"a", b"b", b"c"]
 
 
-def test_robustness_history_rejects_logs_that_diverge_or_have_a_gap() -> None:
+def test_raft_log_merge_for_robustness_tests_rejects_logs_that_diverge_or_have_a_gap() -> None:
     with pytest.raises(ValueError, match="differ at index 1"):
         history_of([[entry(1, 1, b"a")], [entry(1, 1, b"b")]])
     with pytest.raises(ValueError, match="no log has index 2"):
@@ -44,7 +44,7 @@ def test_robustness_history_rejects_logs_that_diverge_or_have_a_gap() -> None:
 
 
 @pytest.mark.processes
-def test_robustness_campaign_reads_requests_from_a_killed_members_wal() -> None:
+def test_robustness_test_runner_reads_client_requests_from_a_killed_members_wal() -> None:
     with NodeProcess() as node:
         with Client(node.endpoint) as kv:
             kv.put("a", "1")
@@ -66,11 +66,11 @@ def test_robustness_campaign_reads_requests_from_a_killed_members_wal() -> None:
         (RunResult(0, checks=PASSED, error="member 1 ended by itself", slow=True), "broken"),
     ],
 )
-def test_robustness_run_is_clean_only_if_every_check_passed(result: RunResult, verdict: str) -> None:
+def test_robustness_test_run_is_reported_clean_only_if_every_check_passed(result: RunResult, verdict: str) -> None:
     assert result.verdict == verdict
 
 
-def test_robustness_campaign_resumes_and_keeps_failed_runs(tmp_path: Path) -> None:
+def test_robustness_test_runner_resumes_after_earlier_runs_and_keeps_only_failed_run_folders(tmp_path: Path) -> None:
     program, folder = tmp_path / "run", tmp_path / "campaign"
     program.write_text(
         '#!/bin/sh\n[ "$4" = -number=1 ] && exit 2\n'
@@ -85,7 +85,7 @@ def test_robustness_campaign_resumes_and_keeps_failed_runs(tmp_path: Path) -> No
     assert not again.catches("local-reads")
 
 
-def test_require_reports_every_missing_program_with_its_download_url(
+def test_prerequisite_check_reports_every_missing_program_with_its_download_url(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))

@@ -66,7 +66,7 @@ def alarmed(server: Server) -> list[int]:
 @pytest.mark.parametrize(
     "flags", [{"corrupt_check_time": 0.1}, {"compact_hash_check": True, "compact_hash_check_time": 0.1}]
 )
-async def test_corrupt_alarm_identifies_the_member(
+async def test_data_corruption_raises_an_alarm_that_names_the_member_and_blocks_writes(
     tmp_path: Path, flags: dict[str, object], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with three_members(tmp_path, **flags) as servers:

@@ -24,7 +24,7 @@ def go_through(trial: Trial, *wanted: faults.Fault) -> None:
         assert trial.judge().acknowledged >= 100
 
 
-def test_cluster_survives_killed_members() -> None:
+def test_cluster_loses_no_acknowledged_write_when_leader_follower_or_all_members_are_killed() -> None:
     with Trial() as trial:
         go_through(trial, faults.kill_leader, faults.kill_follower, faults.kill_all)
         assert all(watcher.resumptions for watcher in trial.watchers)
@@ -35,7 +35,7 @@ def test_cluster_survives_a_frozen_leader_and_a_rolling_restart() -> None:
         go_through(trial, faults.freeze_leader, faults.restart_one_by_one)
 
 
-def test_cluster_survives_network_faults() -> None:
+def test_cluster_loses_no_acknowledged_write_under_network_faults() -> None:
     with Trial(network=True) as trial:
         go_through(trial, *faults.NETWORK_FAULTS)
         assert trial.network is not None

@@ -69,7 +69,7 @@ def test_leases_expire_only_on_the_leader() -> None:
     assert lessor.expired(1e9, 10) == []
 
 
-def test_lessor_promotion_gives_each_lease_its_full_ttl_plus_the_extension() -> None:
+def test_new_leader_resets_each_lease_to_its_full_ttl_plus_a_grace_period() -> None:
     lessor = Lessor()
     lessor.grant(1, 10)
     lessor.promote(100.0, extend=1.5)

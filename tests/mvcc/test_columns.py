@@ -33,14 +33,16 @@ def record_of(message: KeyValue) -> bytes:
 
 
 @given(st.lists(key_values, max_size=8))
-def test_record_columns_equal_the_individually_decoded_fields(messages: list[KeyValue]) -> None:
+def test_batch_decoding_of_key_value_records_returns_the_same_fields_as_decoding_each(messages: list[KeyValue]) -> None:
     columns = Columns(list(map(record_of, messages)))
     for field in ("create_revision", "mod_revision", "version", "lease", "value"):
         assert columns.of(field) == [getattr(message, field) for message in messages]
 
 
 @given(st.lists(key_values, max_size=8))
-def test_keys_only_records_equal_those_serialized_one_by_one(messages: list[KeyValue]) -> None:
+def test_batch_stripping_of_values_from_records_equals_serializing_each_without_its_value(
+    messages: list[KeyValue],
+) -> None:
     found = records.without_values(list(map(record_of, messages)))
     for message in messages:
         message.value = b""

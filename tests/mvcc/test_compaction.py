@@ -80,7 +80,7 @@ def test_compacted_revision_is_unreadable_before_physical_removal() -> None:
     assert values(store, 5) == [b"1"]
 
 
-def test_compaction_keeps_a_pinned_revision_until_it_is_unpinned() -> None:
+def test_compaction_keeps_a_revision_pinned_by_a_reader_until_it_is_released() -> None:
     store = history()
     pin = store.pin(3)
     job = store.compact(7)

@@ -35,7 +35,9 @@ def check_read(store: Store, rng: random.Random) -> bool:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_create_order_cache_returns_the_same_ranges_as_a_plain_sort(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_range_sorted_by_create_revision_returns_the_same_keys_with_and_without_the_sort_cache(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The reads run between txns, inside them and between their steps, and across compactions and restores."""
     monkeypatch.setattr(store_module, "SLICE_KEYS", 8)
     monkeypatch.setattr(create_order, "CREATE_ORDER_CHANGES_MAX", 12)
@@ -76,7 +78,7 @@ def queues(*names: bytes) -> Store:
     return store
 
 
-def test_create_order_cache_avoids_sorting_a_long_queue_again() -> None:
+def test_repeated_range_sorted_by_create_revision_uses_the_cache_instead_of_sorting_again() -> None:
     store = queues(b"a")
     assert store.estimate(b"a/", b"a0", NEWEST) == 1000
     store.range(b"a/", b"a0", NEWEST)
@@ -88,7 +90,9 @@ def test_create_order_cache_avoids_sorting_a_long_queue_again() -> None:
     assert list(map(key_of, finished.value.value.kvs)) == [b"a/0000"]
 
 
-def test_create_order_cache_evicts_the_least_recently_read_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cache_of_ranges_sorted_by_create_revision_evicts_the_least_recently_read_range(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(create_order, "CREATE_ORDER_BYTES_MAX", 400_000)
     store = queues(b"a", b"b", b"c")
     for name in (b"a", b"b", b"a", b"c"):

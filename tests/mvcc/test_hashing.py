@@ -58,7 +58,7 @@ def test_hash_kv_is_the_same_before_and_after_physical_compaction(deleted: bool)
         assert store.hash_kv(revision) == scheduled.hash_kv(revision)
 
 
-def test_sliced_hash_kv_ignores_later_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incremental_store_hash_ignores_writes_made_after_it_started(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hashing, "SLICE_RECORDS", 1)
     store = known()
     for number in range(3000):

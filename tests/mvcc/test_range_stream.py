@@ -92,7 +92,7 @@ def test_merged_range_stream_chunks_equal_the_range_response(
     ]
 
 
-def test_range_stream_starts_with_a_small_chunk_then_uses_the_target_size() -> None:
+def test_streamed_range_response_starts_with_a_small_chunk_then_uses_the_target_chunk_size() -> None:
     store = Store()
     for number in range(5000):
         store.put(b"%05d" % number, b"x" * 100)
@@ -112,7 +112,7 @@ def test_range_cursor_rejects_compacted_and_future_revisions_on_creation() -> No
         RangeCursor(store, RangeRequest(key=b"k", revision=9), header, 100)
 
 
-def test_slow_range_cursor_pins_no_history_and_gets_compacted_error() -> None:
+def test_slow_streamed_range_read_does_not_block_compaction_and_fails_with_a_compacted_error() -> None:
     store = filled([(place, 20) for place in range(40)])
     cursor = RangeCursor(store, RangeRequest(key=b"k", range_end=b"l"), header, 100)
     run(cursor.chunk())

@@ -17,7 +17,7 @@ texts = st.one_of(st.binary(max_size=8), st.sampled_from([b"k" * 127, b"k" * 128
 
 
 @given(texts.filter(bool), texts, leases, revisions)
-def test_first_version_record_matches_protobuf_serialization(
+def test_custom_encoded_record_of_a_new_key_equals_its_protobuf_serialization(
     key: bytes, value: bytes, lease: int, revision: int
 ) -> None:
     message = KeyValue(key=key, value=value, lease=lease, create_revision=revision, mod_revision=revision, version=1)
@@ -25,7 +25,9 @@ def test_first_version_record_matches_protobuf_serialization(
 
 
 @given(texts.filter(bool), texts, leases, revisions)
-def test_framed_record_parses_as_a_kv_of_a_range_response(key: bytes, value: bytes, lease: int, revision: int) -> None:
+def test_stored_key_value_record_is_valid_protobuf_for_a_range_response(
+    key: bytes, value: bytes, lease: int, revision: int
+) -> None:
     record = records.frame_record(records.first_version(key, value, lease, revision))
     (found,) = RangeResponse.FromString(record).kvs
     assert found == records.decode(record)
@@ -44,14 +46,14 @@ def test_tombstone_record_holds_only_key_and_mod_revision(key: bytes, revision: 
 
 
 @pytest.mark.parametrize("size", [0, 10, 200, 20000])
-def test_records_without_values_keep_all_other_fields(size: int) -> None:
+def test_stripping_the_value_from_a_key_value_record_keeps_all_other_fields(size: int) -> None:
     record = records.frame_record(records.first_version(b"k", b"v" * size, 7, 300))
     kept = records.decode(records.without_values([record] * 5)[-1])
     assert kept == KeyValue(key=b"k", lease=7, create_revision=300, mod_revision=300, version=1)
 
 
 @pytest.mark.parametrize("size", [1, 100, 16380, 20000])
-def test_framed_events_parse_as_the_events_of_a_watch_response(size: int) -> None:
+def test_custom_encoded_put_and_delete_events_parse_as_a_protobuf_watch_response(size: int) -> None:
     old = records.frame_record(records.first_version(b"k", b"o" * size, 0, 5))
     new = records.frame_record(records.first_version(b"k", b"n" * size, 0, 9))
     gone = records.tombstone(b"k", b"\x0c")

@@ -38,7 +38,9 @@ ODD = [
 @example([("put", b"a", b"1"), ("delete", b"a", b"")], [b"\x0a\x01a\x12\x01x"])
 @example([("put", b"a", b"1")] * 120, [b"\x0a\x01%c\x12\x01x" % key for key in range(60, 100)])
 @given(operations, requests)
-def test_replayed_puts_equal_applied_puts(steps: Sequence[Operation], puts: Sequence[bytes]) -> None:
+def test_replaying_puts_from_the_log_gives_the_same_store_as_applying_them_normally(
+    steps: Sequence[Operation], puts: Sequence[bytes]
+) -> None:
     replayed, answered = store_of(steps), store_of(steps)
 
     def put(request: bytes, store: Store = answered) -> None:
@@ -59,7 +61,7 @@ def test_replayed_puts_equal_applied_puts(steps: Sequence[Operation], puts: Sequ
     assert same(replayed, answered)
 
 
-def test_replay_encodes_revisions_across_varint_boundaries() -> None:
+def test_replaying_puts_from_the_log_stays_correct_when_revisions_cross_varint_size_boundaries() -> None:
     replayed, answered = Store(), Store()
     keys = [b"%d" % number for number in range(16_600)]
     for key in keys:

@@ -111,7 +111,9 @@ def test_range_response_has_header_kvs_count_and_more(store: Store) -> None:
     )
 
 
-def test_sliced_range_responds_with_its_start_revision(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incremental_range_read_ignores_writes_made_after_it_started(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(store_module, "SLICE_KEYS", 2)
     for number in range(5):
         put(store, b"k%d" % number, value=b"x")

@@ -38,13 +38,13 @@ def store_of(count: int) -> Store:
 
 
 @given(st.lists(leaves | nested, max_size=3))
-def test_response_size_bound_is_at_least_the_exact_estimate(operations: list[RequestOp]) -> None:
+def test_quick_upper_bound_on_response_size_is_never_below_the_exact_estimate(operations: list[RequestOp]) -> None:
     store = store_of(10)
     txn = Txn(TxnRequest(success=operations))
     assert response_size_bound(store, txn) >= run(response_size_slices(store, txn))
 
 
-def test_response_size_bound_is_none_for_historical_and_long_reads() -> None:
+def test_quick_upper_bound_on_response_size_is_unavailable_for_historical_or_large_reads() -> None:
     store = store_of(RESPONSE_BOUND_ITEMS_MAX // 2 + 1)
     everything = RangeRequest(key=b"0", range_end=b"\0")
     assert response_size_bound(store, everything) is not None

@@ -45,7 +45,7 @@ def remove(log: RevisionLog, dead: list[tuple[int, bytes]]) -> None:
         pass
 
 
-def test_revision_log_finds_and_removes_the_records_of_a_txn_individually() -> None:
+def test_mvcc_revision_log_finds_and_removes_single_records_of_a_multi_key_txn() -> None:
     log = RevisionLog(2)
     entry = (record(2, b"a"), record(2, b"b"))
     log.append(entry)
@@ -78,7 +78,7 @@ def test_revision_log_finds_the_keys_of_a_long_txn_in_order_with_linear_work(mon
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_revision_log_keeps_the_other_records_when_removing_in_any_order(seed: int) -> None:
+def test_mvcc_revision_log_keeps_the_remaining_records_whatever_the_order_of_removal(seed: int) -> None:
     rng = random.Random(seed)
     log = filled(200)
     log.seal()
@@ -103,7 +103,7 @@ def test_revision_log_keeps_the_other_records_when_removing_in_any_order(seed: i
     assert log.get(202) == record(202)
 
 
-def test_revision_log_loads_consecutive_revisions_as_dense_chunks() -> None:
+def test_mvcc_revision_log_omits_the_revision_index_for_chunks_of_consecutive_revisions() -> None:
     log = RevisionLog(2)
     log.load(array("q", [4, 9, 12]), [record(4), record(9), record(12)])
     log.load(array("q", [13, 14, 15]), [record(13), record(14), record(15)])

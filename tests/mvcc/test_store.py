@@ -205,7 +205,7 @@ def test_large_range_reads_one_revision_despite_concurrent_writes(monkeypatch: p
     run(job)
 
 
-def test_sliced_range_closed_early_releases_its_revision_pin(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incremental_range_read_closed_early_releases_its_pinned_revision(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "SLICE_KEYS", 2)
     store = letters()
     slices = store.range_slices(b"\0", b"\0")
@@ -215,7 +215,7 @@ def test_sliced_range_closed_early_releases_its_revision_pin(monkeypatch: pytest
     assert store.oldest_pin(100) == 100
 
 
-def test_sliced_range_stops_scanning_at_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incremental_range_read_stops_scanning_once_it_reaches_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "SLICE_KEYS", 10)
     store = Store()
     for number in range(100):
@@ -228,7 +228,7 @@ def test_sliced_range_stops_scanning_at_its_limit(monkeypatch: pytest.MonkeyPatc
     assert result.count == 100
 
 
-def test_store_estimate_is_an_upper_bound_of_the_keys_a_range_reads() -> None:
+def test_range_cost_estimate_counts_the_keys_in_range_at_the_revision_up_to_the_limit() -> None:
     store = letters()
     assert store.estimate(b"a", b"") == 1
     assert store.estimate(b"b", b"d") == 2
@@ -239,7 +239,9 @@ def test_store_estimate_is_an_upper_bound_of_the_keys_a_range_reads() -> None:
     assert store.estimate(b"a", b"\0", RangeOptions(limit=2)) == 2
 
 
-def test_store_adopt_replaces_the_state_and_fails_open_readers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_installing_a_snapshot_replaces_the_store_contents_and_fails_reads_in_progress(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(store_module, "SLICE_KEYS", 2)
     monkeypatch.setattr(hashing_module, "SLICE_RECORDS", 2)
     store, other = letters(), Store()

@@ -515,7 +515,7 @@ StoreMachine.TestCase.settings = settings(
 TestStore = StoreMachine.TestCase
 
 
-def test_reference_model_matches_keys_to_ranges() -> None:
+def test_reference_model_key_matching_handles_single_keys_open_ranges_and_exclusive_ends() -> None:
     assert holds(b"a", b"", b"a")
     assert not holds(b"a", b"", b"aa")
     assert holds(b"a", b"\0", b"zz")

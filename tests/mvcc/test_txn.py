@@ -149,7 +149,7 @@ def test_deeply_nested_txn_executes() -> None:
     assert execute_checked(Store(), TxnRequest(success=[inner])).succeeded
 
 
-def test_is_read_only_considers_both_branches_and_nested_txns() -> None:
+def test_txn_is_read_only_only_if_neither_branch_nor_any_nested_txn_writes() -> None:
     assert Txn(TxnRequest(success=[get(b"a")], failure=[nested(get(b"b"))])).is_read_only
     assert not Txn(TxnRequest(success=[get(b"a")], failure=[put(b"a")])).is_read_only
     assert not Txn(TxnRequest(success=[nested(failure=(delete(b"a"),))])).is_read_only
@@ -248,7 +248,7 @@ def test_txn_writes_share_one_revision_and_later_operations_see_earlier_ones(sto
 
 
 @pytest.mark.parametrize("revision", [-1, 0, 4])
-def test_sliced_txn_operations_see_earlier_operations(store: Store, revision: int) -> None:
+def test_operations_of_an_incrementally_executed_txn_see_its_earlier_writes(store: Store, revision: int) -> None:
     txn = Txn(TxnRequest(success=[put(b"c"), get(b"a", b"\0", revision=revision), delete(b"a", b"c", prev_kv=True)]))
     answer = TxnResponse.FromString(whole(run(execute_slices(store, txn, header))))
     keys = [b"a", b"b"] if revision == 4 else [b"a", b"b", b"c"]
@@ -278,7 +278,9 @@ def test_txn_with_2000_operations_executes_in_many_steps(store: Store) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_sliced_txn_parsing_equals_single_step_parsing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parsing_a_txn_incrementally_gives_the_same_result_as_parsing_it_at_once(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("kvserver.mvcc.txn.SLICE_OPERATIONS", 2)
     monkeypatch.setattr("kvserver.mvcc.txn._SMALL_TXN_BYTES", 10 * seed)
     rng = Random(seed)
@@ -307,7 +309,9 @@ def test_sliced_txn_parsing_equals_single_step_parsing(seed: int, monkeypatch: p
     assert described(run(Txn.slices(message))) == described(Txn(message))
 
 
-def test_nested_txn_operations_count_towards_the_slice_limit(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incremental_txn_execution_counts_nested_operations_towards_the_per_step_limit(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
     operations = [nested(*(nested(put(b"%d" % (10 * row + column))) for column in range(10))) for row in range(50)]
     puts = [0]
     plain = store.put
@@ -324,14 +328,14 @@ def test_nested_txn_operations_count_towards_the_slice_limit(store: Store, monke
 
 
 @pytest.mark.parametrize(("txns", "expected"), [(5, False), (7, True)])
-def test_is_long_counts_the_operations_of_nested_txns(txns: int, expected: bool) -> None:
+def test_txn_is_classified_as_large_by_its_operation_count_including_nested_txns(txns: int, expected: bool) -> None:
     half = [put(b"k", bytes(100))] * 30
     request = TxnRequest(failure=[nested(nested(*half, failure=tuple(half)))] * txns)
     assert is_long(request, request.ByteSize()) is expected
 
 
 @pytest.mark.parametrize(("txns", "is_short"), [(9, True), (10, False)])
-def test_parse_if_short_returns_none_for_a_txn_with_many_nested_operations(txns: int, is_short: bool) -> None:
+def test_fast_path_txn_parser_declines_a_txn_with_many_nested_operations(txns: int, is_short: bool) -> None:
     request = TxnRequest(failure=[nested(*[get(b"k")] * 100)] * txns)
     assert (Txn.parse_if_short(request.SerializeToString(), 128) is not None) is is_short
 

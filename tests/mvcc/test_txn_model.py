@@ -213,7 +213,9 @@ def test_random_nested_txns_agree_with_the_reference_model(seed: int, monkeypatc
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_sliced_read_txn_ignores_concurrent_writes_and_compactions(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_incremental_read_only_txn_ignores_concurrent_writes_and_compactions(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("kvserver.mvcc.txn_execution.BATCH_OPERATIONS", 1 + 4 * seed)
     rng, (store, _) = Random(seed), new_store()
     for _ in range(40):

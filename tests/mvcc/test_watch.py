@@ -193,7 +193,7 @@ def test_watch_prev_kv_is_absent_on_create_and_when_compacted(world: World) -> N
     ]
 
 
-def test_watchers_of_one_key_share_an_event_list_and_one_delivery_per_stream() -> None:
+def test_event_for_many_watchers_of_one_key_is_built_once_and_delivered_once_per_stream() -> None:
     taken: list[list[bytes]] = []
     told: list[Sequence[int]] = []
 
@@ -396,7 +396,7 @@ def test_closed_watch_stream_gets_no_events_or_progress_notifications(world: Wor
     assert world.watchable.streams == {}
 
 
-def test_watcher_misses_no_event_when_the_store_adopts_a_snapshot(world: World) -> None:
+def test_watcher_misses_no_event_when_the_store_installs_a_snapshot(world: World) -> None:
     other = Store()
     for _ in range(10):
         other.put(b"a", b"")

@@ -245,7 +245,7 @@ class Late:
 STEPS = range(0, 250, 11)
 
 
-def test_watch_catch_up_finishes_within_the_range_of_steps_that_tests_interrupt() -> None:
+def test_lagging_watchers_catch_up_on_all_events_in_a_bounded_number_of_small_steps() -> None:
     late = Late(0)
     steps = 1
     while late.watchable.sync_unsynced():
@@ -256,7 +256,7 @@ def test_watch_catch_up_finishes_within_the_range_of_steps_that_tests_interrupt(
 
 
 @pytest.mark.parametrize("steps", STEPS)
-def test_cancel_between_catch_up_steps_affects_only_that_watcher(steps: int) -> None:
+def test_cancelling_a_watcher_during_catch_up_does_not_affect_other_watchers(steps: int) -> None:
     late = Late(steps)
     got = late.sinks[0].revisions(2)
     late.streams[0].cancel(2)
@@ -306,7 +306,9 @@ def test_compaction_during_catch_up_cancels_a_watcher_or_delivers_all_its_events
 
 @pytest.mark.parametrize("compacted", [0, 40, 70])
 @pytest.mark.parametrize("steps", STEPS)
-def test_snapshot_adopted_during_catch_up_cancels_a_watcher_or_delivers_all_events(steps: int, compacted: int) -> None:
+def test_snapshot_install_either_cancels_a_lagging_watcher_or_delivers_all_its_events(
+    steps: int, compacted: int
+) -> None:
     late = Late(steps)
     other = Store.restore(late.store.snapshot())
     for number in range(60, 80):
@@ -360,7 +362,7 @@ def test_compaction_keeps_history_for_undelivered_events() -> None:
 
 
 @pytest.mark.parametrize(("key", "end"), [(b"p/a", b""), (b"p/", b"p0"), (b"p/a", b"p/b"), (b"p/a", b"\0")])
-def test_watch_catch_up_skips_only_records_outside_the_watched_range(key: bytes, end: bytes) -> None:
+def test_watch_from_a_past_revision_replays_exactly_the_events_in_its_key_range(key: bytes, end: bytes) -> None:
     store = Store()
     watchable = WatchableStore(store)
     names = [b"o/p/a", b"p", b"p/a", b"p/a" + b"x" * 20_000, b"p/b", b"p0", b"q"]

@@ -100,5 +100,7 @@ def test_watcher_index_matches_a_linear_search(seed: int) -> None:
         (b"x" * 65, b"x" * 64 + b"y", False),
     ],
 )
-def test_is_prefix_recognizes_prefix_ranges(start: bytes, end: bytes | None, prefix: bool) -> None:
+def test_watcher_index_recognizes_which_key_ranges_are_prefix_ranges(
+    start: bytes, end: bytes | None, prefix: bool
+) -> None:
     assert is_prefix(start, end) is prefix

@@ -19,7 +19,7 @@ def test_locks_queues_elections_and_cron_keep_their_guarantees_under_faults(tmp_
 
 
 @pytest.mark.parametrize("name", BUGS)
-def test_each_planted_chaos_bug_patches_an_existing_target(name: str) -> None:
+def test_each_bug_injected_by_the_chaos_test_patches_code_that_exists(name: str) -> None:
     original, _ = BUGS[name].patch.get_original()
     with BUGS[name].patch as planted:
         assert planted is not original

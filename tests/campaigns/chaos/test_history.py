@@ -61,11 +61,13 @@ def write(history: History, activity: str, *subjects_and_tokens: tuple[str, int]
 
 
 @pytest.mark.parametrize("published", [["handoff-async"], ["handoff-async", *["handoff-blocking"] * 2]])
-def test_chaos_hand_off_check_fails_on_a_missing_or_duplicate_event(history: History, published: list[str]) -> None:
+def test_chaos_checker_fails_when_a_transactional_publish_is_missing_or_duplicated(
+    history: History, published: list[str]
+) -> None:
     assert failed_checks(replace(history, published=published)) == {"hand-off"}
 
 
-def test_chaos_checker_fails_on_a_finding_of_an_interrupted_worker(history: History) -> None:
+def test_chaos_checker_fails_when_a_worker_reported_an_ordering_violation(history: History) -> None:
     assert failed_checks(replace(history, findings=["order: a write was overtaken"])) == {"order"}
 
 
@@ -73,12 +75,14 @@ def test_chaos_checker_fails_on_a_finding_of_an_interrupted_worker(history: Hist
     ("kinds", "check"),
     [(["began", "allowed"] * 4, "limit"), (["began", "rejected"], "limit"), (["won", "won"], "if_absent")],
 )
-def test_chaos_limit_check_fails_on_a_wrong_call_count_per_key(history: History, kinds: list[str], check: str) -> None:
+def test_chaos_checker_fails_on_a_wrong_rate_limit_decision_or_two_put_if_absent_winners(
+    history: History, kinds: list[str], check: str
+) -> None:
     history.limit_events += [(kind, "2") for kind in kinds]
     assert failed_checks(history) == {check}
 
 
-def test_chaos_checker_fails_when_a_worker_style_was_never_interrupted(history: History) -> None:
+def test_chaos_checker_fails_a_run_that_did_not_interrupt_every_kind_of_worker(history: History) -> None:
     assert failed_checks(replace(history, interrupts=["threads/write"])) == {"too little work"}
 
 
@@ -132,7 +136,7 @@ def test_chaos_exactly_once_check_fails_on_a_duplicate_write(history: History) -
         (DeadLetter(ORDERS, "order-1", 1000), 0, {"healthy dead letter"}),
     ],
 )
-def test_chaos_checker_accepts_only_dead_letters_explained_by_crashes(
+def test_chaos_checker_accepts_a_dead_lettered_item_only_if_worker_crashes_explain_it(
     history: History, letter: DeadLetter, crashes: int, failed: set[str]
 ) -> None:
     history.dead_letters.append(letter)
@@ -150,7 +154,7 @@ def test_chaos_checker_accepts_only_dead_letters_explained_by_crashes(
         ("errors", "a worker exited", "error"),
     ],
 )
-def test_chaos_checker_fails_the_matching_check_for_recorded_evidence(
+def test_chaos_checker_reports_lost_items_bad_cron_runs_leftovers_and_errors_by_category(
     history: History, evidence: str, value: str, check: str
 ) -> None:
     getattr(history, evidence).append(value)

@@ -27,12 +27,14 @@ def journal(*writes: tuple[str, str, int]) -> list[Write]:
         ([("indexing", "k.10", 5), ("indexing", "k.10", 6), (INDEX, "k.10", 5)], "another run was inside"),
     ],
 )
-def test_debounce_checker_detects_violations(writes, found: str) -> None:
+def test_chaos_checker_reports_debounced_tasks_that_ran_incorrectly(writes, found: str) -> None:
     assert [found in violation for violation in violations(journal(*writes), CONFIRMED)] == [True] * bool(found)
 
 
 @pytest.mark.parametrize(("event", "right"), [("removed", 0), ("interrupted", 0), ("not_found", 1), (ACKNOWLEDGED, 1)])
-def test_cancel_checker_detects_a_wrong_run_count(event: str, right: int) -> None:
+def test_chaos_checker_reports_a_task_whose_run_count_contradicts_its_cancellation_result(
+    event: str, right: int
+) -> None:
     for times in range(3):
         found = list(violations(journal(*[(EXPORT, "export-1", 5)] * times), [(event, "export-1")]))
         assert len(found) == (times != right)

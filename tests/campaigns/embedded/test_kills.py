@@ -12,7 +12,7 @@ from tests.platforms.pythons import ROOT
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
-def test_random_kills_leave_no_second_server_no_orphan_and_no_lost_write() -> None:
+def test_killing_embedded_servers_at_random_leaves_no_duplicate_server_orphan_or_lost_write() -> None:
     command = [sys.executable, "-m", "tests.campaigns.embedded", "--kills=10", "--lanes=2", "--seed=1"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -224,7 +224,7 @@ def test_history_checker_rejects_a_broken_history(breaker: Callable[[History], N
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_find_order_linearizes_a_correct_history(seed: int) -> None:
+def test_linearizability_search_finds_an_order_for_a_correct_history(seed: int) -> None:
     _, calls = correct_history(seed, 40)
     order = find_order(calls)
     assert [call for call in calls if call.answer is not None and call not in order] == []
@@ -233,7 +233,7 @@ def test_find_order_linearizes_a_correct_history(seed: int) -> None:
 @pytest.mark.parametrize(
     "breaker", [read_the_past, read_half_a_txn, take_the_wrong_branch], ids=lambda one: one.__name__
 )
-def test_find_order_rejects_a_non_linearizable_history(breaker: Callable[[History], None]) -> None:
+def test_linearizability_search_rejects_a_non_linearizable_history(breaker: Callable[[History], None]) -> None:
     history = correct_history(0, 60)
     find_order(history[1])
     breaker(history)
@@ -255,7 +255,7 @@ def test_history_checker_allows_stale_but_not_wrong_serializable_reads() -> None
         check(log, calls)
 
 
-def test_history_checker_allows_lease_expiry_only_when_enabled() -> None:
+def test_history_checker_rejects_a_lease_expiry_unless_told_that_leases_may_expire() -> None:
     model = Model()
     put = Call("a", Request((Put(b"k", b"v", 9),)), 0.0, 1.0)
     put.answer, log = model.run(put.request)
@@ -273,7 +273,7 @@ def responses(log: list[Event]) -> list[tuple[int, list[Event]]]:
     ]
 
 
-def test_check_watch_accepts_events_that_match_the_log() -> None:
+def test_watch_history_checker_accepts_events_that_match_the_write_log() -> None:
     log, _ = correct_history()
     check_watch(log, responses(log))
     check_watch(log, [(12, []), *responses([event for event in log if event.revision > 12])], start=13)
@@ -285,7 +285,7 @@ def test_check_watch_accepts_events_that_match_the_log() -> None:
 
 
 @pytest.mark.parametrize("damage", ["gap", "end", "double", "order", "torn", "value", "future"])
-def test_check_watch_rejects_events_that_differ_from_the_log(damage: str) -> None:
+def test_watch_history_checker_rejects_missing_duplicate_reordered_or_altered_events(damage: str) -> None:
     log, _ = correct_history()
     got = responses(log)
     if damage == "gap":

@@ -68,7 +68,7 @@ def test_a_server_resumes_after_another_program_has_filled_its_disk(disk: Path) 
 
 
 @pytest.mark.parametrize("keys", [1, 1000], ids=["history", "live data"])
-def test_server_recovers_a_data_dir_that_0_4_0_left_on_a_full_disk(disk: Path, keys: int) -> None:
+def test_server_recovers_a_data_dir_that_release_0_4_0_left_on_a_full_disk(disk: Path, keys: int) -> None:
     (disk / "foreign").write_bytes(bytes(2 * MIB))
     acknowledged = {}
     # The quota is far above the disk, and gives segments of 4 MiB.
@@ -93,7 +93,7 @@ def test_server_recovers_a_data_dir_that_0_4_0_left_on_a_full_disk(disk: Path, k
         overwrite_twice_the_disk(member)
 
 
-def test_a_follower_with_a_small_disk_keeps_up_and_limits_growth(disk: Path) -> None:
+def test_follower_with_a_small_disk_lowers_the_cluster_quota_and_keeps_replicating(disk: Path) -> None:
     cluster = ClusterProcesses()
     small = cluster["m3"]
     small.data_dir = disk / "data"

@@ -63,7 +63,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.asyncio
-async def test_write_is_invisible_when_its_sync_fails(tmp_path: Path) -> None:
+async def test_write_whose_fsync_fails_is_never_seen_by_readers_or_watchers(tmp_path: Path) -> None:
     disk = Disk()
     server = Server(Config(data_dir=str(tmp_path), listen_client_urls=("http://127.0.0.1:0",)), fs=disk)
     await server.start()
@@ -101,7 +101,7 @@ async def test_write_is_invisible_when_its_sync_fails(tmp_path: Path) -> None:
 
 
 @pytest.mark.asyncio
-async def test_write_is_invisible_when_its_sync_fails_during_shutdown(tmp_path: Path) -> None:
+async def test_write_whose_fsync_fails_during_shutdown_is_never_seen_by_readers(tmp_path: Path) -> None:
     disk = Disk()
     server = Server(Config(data_dir=str(tmp_path), listen_client_urls=("http://127.0.0.1:0",)), fs=disk)
     await server.start()

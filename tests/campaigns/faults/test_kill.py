@@ -44,7 +44,7 @@ def test_acknowledged_writes_survive_every_crash_point() -> None:
         assert len(campaign.rounds) == len(NAMES)
 
 
-def test_sigterm_under_load_is_a_clean_stop() -> None:
+def test_server_stops_cleanly_on_sigterm_while_clients_are_writing() -> None:
     with Campaign(NodeProcess(), seed=3) as campaign:
         done = campaign.stop_round(acknowledged_min=200)
         assert done.acknowledged >= 200

@@ -154,7 +154,7 @@ def check_fallback(fs: SimFileSystem, book: Book) -> None:
     assert f"{newest}.broken" in fs.listdir(directory)
 
 
-def test_unused_received_snapshot_does_not_evict_the_fallback_snapshot() -> None:
+def test_unused_snapshot_from_a_peer_does_not_delete_the_older_snapshot_kept_for_recovery() -> None:
     """Another member's state may arrive when the log has come past it; its file then lies there for nothing."""
     fs = SimFileSystem()
     book = Book()
@@ -165,7 +165,7 @@ def test_unused_received_snapshot_does_not_evict_the_fallback_snapshot() -> None
     check_fallback(fs, book)
 
 
-def test_repeated_snapshot_keeps_the_log_that_the_fallback_snapshot_needs() -> None:
+def test_repeated_snapshots_keep_the_wal_needed_to_recover_from_the_older_snapshot() -> None:
     """As a defragmentation does every night, also when nothing was written since the last."""
     fs = SimFileSystem()
     book = Book()

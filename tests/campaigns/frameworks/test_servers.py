@@ -23,11 +23,13 @@ def test_app_server_sigterm_lets_a_running_task_finish_once(tmp_path: Path, name
 
 
 @pytest.mark.parametrize("name", ["flask", "uvicorn-run"])
-def test_app_server_reload_finishes_the_running_task_and_drops_old_handlers(tmp_path: Path, name: str) -> None:
+def test_web_server_reload_lets_the_running_background_task_finish_and_stops_the_old_code(
+    tmp_path: Path, name: str
+) -> None:
     with running_harness(tmp_path) as harness:
         servers.reload(harness, servers.RELOADERS[name])
 
 
-def test_a_mounted_application_warns_that_its_service_was_not_started(tmp_path: Path) -> None:
+def test_web_app_whose_lifespan_hook_never_runs_warns_once_that_its_service_is_not_started(tmp_path: Path) -> None:
     with running_harness(tmp_path) as harness:
         servers.skip_lifespan(harness, servers.WITHOUT_LIFESPAN["uvicorn"])

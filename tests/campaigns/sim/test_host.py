@@ -11,7 +11,7 @@ from tests.campaigns.sim.options import Options
 
 
 @pytest.mark.parametrize("way", ["in time", "by a shorter pause", "early"])
-def test_simulated_process_keeps_callback_order_across_a_pause(way: str) -> None:
+def test_simulated_process_runs_callbacks_in_order_after_it_is_paused_and_resumed(way: str) -> None:
     cluster = Cluster(0, Options(members=1, clients=0, watchers=0, holders=0))
     world, host = cluster.world, cluster.hosts[0]
     host.start()

@@ -64,7 +64,7 @@ def test_cluster_simulation_exercises_every_fault_kind(runs: list[Run]) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_linearizability_search_agrees_with_the_checker() -> None:
+def test_linearizability_search_finds_an_order_for_simulated_cluster_histories() -> None:
     options = Options(seconds=5, clients=4, watchers=0, holders=0, transfers=20, think_seconds=0.4)
     for seed in range(3):
         cluster = Cluster(seed, options)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from tests.campaigns.sim.world import World
 
 
-def test_simulated_world_runs_simultaneous_events_in_scheduling_order() -> None:
+def test_simulator_runs_events_due_at_the_same_time_in_the_order_they_were_scheduled() -> None:
     world = World(0)
     due = 0.4044868023703469
     happened: list[int] = []

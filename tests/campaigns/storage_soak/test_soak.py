@@ -13,7 +13,7 @@ from tests.campaigns.storage_soak.record import MIB
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(600)
-def test_cluster_accepts_writes_of_fifty_times_its_budget_without_an_operator(tmp_path: Path) -> None:
+def test_cluster_accepts_writes_totalling_fifty_times_its_storage_limit_without_an_operator(tmp_path: Path) -> None:
     record = Soak(tmp_path, MIB).run()
     assert not record.violations(), "\n".join([*record.violations(), str(record)])
     assert record.written >= 50 * MIB

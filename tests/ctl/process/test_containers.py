@@ -130,7 +130,7 @@ async def test_kvctl_server_commands_exit_cleanly_on_sigquit(endpoint: str, word
 
 @pytest.mark.parametrize("value", [None, "POSIX", "C.UTF-8"])
 @pytest.mark.asyncio
-async def test_kvctl_passes_the_original_locale_to_its_program(endpoint: str, value: str | None) -> None:
+async def test_kvctl_passes_its_original_locale_variable_to_the_child_process(endpoint: str, value: str | None) -> None:
     environ = ("env", "-u", "LANG", "-u", "LC_ALL", "-u", "LC_CTYPE", *([f"LC_CTYPE={value}"] if value else []))
     async with launched(*environ, *kvctl_command(endpoint, "lock", "job", "--", "printenv", "LC_CTYPE")) as lock:
         assert (await end_of(lock))[1].split() == ([value] if value else [])
@@ -180,7 +180,9 @@ def test_lease_keep_alive_renews_while_its_output_is_stalled(endpoint: str, monk
 
 
 @pytest.mark.parametrize("is_blocking", [True, False])
-def test_background_log_reports_the_count_of_dropped_lines(monkeypatch: pytest.MonkeyPatch, is_blocking: bool) -> None:
+def test_non_blocking_logger_reports_how_many_lines_it_dropped_while_its_pipe_was_full(
+    monkeypatch: pytest.MonkeyPatch, is_blocking: bool
+) -> None:
     monkeypatch.setattr(log, "PENDING_LINES_MAX", 3)
     monkeypatch.setattr(log, "FLUSH_SECONDS_MAX", 60)
     source, sink = full_pipe()
@@ -195,7 +197,7 @@ def test_background_log_reports_the_count_of_dropped_lines(monkeypatch: pytest.M
     assert (lines.count("line") + dropped, dropped >= 6) == (10, True)
 
 
-def test_background_log_escapes_control_characters_but_keeps_newlines() -> None:
+def test_non_blocking_logger_escapes_control_characters_but_keeps_newlines() -> None:
     stream = io.BytesIO()
     with log.BackgroundLog(stream) as background:
         background.write("job \x1b[2J\udcff failed:\n\tné\n")

@@ -70,7 +70,7 @@ async def test_cron_runs_each_scheduled_time_once_despite_clock_skew(endpoint: s
 
 
 @pytest.mark.parametrize("retry", [False, True])
-async def test_killed_cron_run_is_reported_and_retried_only_with_retry_flag(
+async def test_cron_job_whose_runner_was_killed_is_reported_and_retried_only_with_the_retry_flag(
     endpoint: str, kv: Client, tmp_path: Path, retry: bool
 ) -> None:
     words = (*RUN, f"--retry={retry}", crontab(tmp_path, job="echo $KVCTL_TRY; test $KVCTL_TRY = 2 || sleep 600"))

@@ -29,7 +29,7 @@ async def is_unlocked(kv: Client) -> bool:
         ("app.YAML", {"app.YAML": "db:\r\n  max-size: 3\r\ndebug: true\r\nat: 22:30\r\n".encode("utf-16")}),
     ],
 )
-async def test_env_prints_the_same_variables_for_keys_and_documents(
+async def test_kvctl_env_prints_the_same_variables_for_settings_in_separate_keys_or_one_document(
     endpoint: str, kv: Client, name: str, keys: dict
 ) -> None:
     for key, value in keys.items():
@@ -42,7 +42,9 @@ async def test_env_prints_the_same_variables_for_keys_and_documents(
     ("key", "sign", "value"),
     [("app.yaml", ":", "2026-03-01T10:00:00Z"), ("app.toml", " =", "2026-03-01T10:00:00+00:00")],
 )
-async def test_env_prints_timestamps_as_rfc_3339(endpoint: str, kv: Client, key: str, sign: str, value: str) -> None:
+async def test_kvctl_env_prints_timestamp_settings_in_rfc_3339_format(
+    endpoint: str, kv: Client, key: str, sign: str, value: str
+) -> None:
     await kv.put(key, f"at{sign} 2026-03-01T10:00:00Z\nall{sign} [2026-03-01T10:00:00Z]")
     assert await kvctl_here(endpoint, "env", key) == (0, f"export all='[\"{value}\"]'\nexport at={value}\n", "")
 
@@ -58,14 +60,16 @@ async def test_env_prints_timestamps_as_rfc_3339(endpoint: str, kv: Client, key:
         ({"app/a-b": "1", "app/a/b": "2"}, "both map to a_b"),
     ],
 )
-async def test_env_starts_no_program_with_unusable_settings(endpoint: str, kv: Client, keys: dict, said: str) -> None:
+async def test_kvctl_env_exits_without_starting_the_program_when_the_stored_settings_are_invalid(
+    endpoint: str, kv: Client, keys: dict, said: str
+) -> None:
     for key, value in keys.items():
         await kv.put(key, value)
     code, out, err = await kvctl_here(endpoint, *ENV, "--", "echo", "ran")
     assert (code, out, said in err) == (125, "", True), err
 
 
-async def test_env_restarts_programs_one_at_a_time_on_a_settings_change(
+async def test_kvctl_env_restarts_program_instances_one_at_a_time_when_a_setting_changes(
     endpoint: str, kv: Client, tmp_path: Path
 ) -> None:
     await kv.put("app/size", "1")
@@ -85,7 +89,9 @@ async def test_env_restarts_programs_one_at_a_time_on_a_settings_change(
         assert await end_of(second) == (143, "", "restarting sh for changed settings: size\n")
 
 
-async def test_env_keeps_the_last_valid_settings_when_they_break_or_are_deleted(endpoint: str, kv: Client) -> None:
+async def test_kvctl_env_keeps_the_last_valid_settings_when_new_ones_are_invalid_or_deleted(
+    endpoint: str, kv: Client
+) -> None:
     await kv.put("app", '{"size": 1}')
     async with kvctl(endpoint, *ENV, "--check=test $size != fatal", "--label=zone=a", *SHOW) as env:
         assert await line_of(env) == "1"
@@ -102,7 +108,7 @@ async def test_env_keeps_the_last_valid_settings_when_they_break_or_are_deleted(
         assert (await end_of(env))[0] == 0
 
 
-async def test_env_rollout_waits_until_a_failed_program_is_healthy_again(
+async def test_kvctl_env_pauses_a_rolling_restart_until_the_failed_program_is_healthy_again(
     endpoint: str, kv: Client, tmp_path: Path
 ) -> None:
     await kv.put("app/size", "1")
@@ -124,7 +130,9 @@ async def test_env_rollout_waits_until_a_failed_program_is_healthy_again(
         await eventually(lambda: is_unlocked(kv))
 
 
-async def test_env_rollout_waits_for_a_nested_kvctl_run_to_register(endpoint: str, kv: Client, tmp_path: Path) -> None:
+async def test_kvctl_env_holds_the_rolling_restart_lock_until_the_restarted_service_registers(
+    endpoint: str, kv: Client, tmp_path: Path
+) -> None:
     await kv.put("app/size", "1")
     (tmp_path / "1").touch()
     check = (f"--check=test -e {tmp_path}/$size", "--check-interval=500ms", "--check-failures=1000")
@@ -139,7 +147,7 @@ async def test_env_rollout_waits_for_a_nested_kvctl_run_to_register(endpoint: st
         assert len(await kv.range("services/web/", prefix=True)) == 1
 
 
-async def test_env_lets_a_nested_kvctl_run_drain_before_its_program_is_signalled(endpoint: str, kv: Client) -> None:
+async def test_kvctl_env_on_sigterm_keeps_a_wrapped_service_running_while_it_drains(endpoint: str, kv: Client) -> None:
     await kv.put("app/size", "1")
     inner = kvctl_command(endpoint, *RUN, "--drain=1h")
     async with kvctl(endpoint, *ENV, "--", *inner, *SHOW) as env:
@@ -151,5 +159,5 @@ async def test_env_lets_a_nested_kvctl_run_drain_before_its_program_is_signalled
         assert await line_of(env) == "still here"
 
 
-async def test_kvctl_en_still_abbreviates_endpoint(endpoint: str) -> None:
+async def test_kvctl_accepts_en_as_an_abbreviation_of_the_endpoint_command(endpoint: str) -> None:
     assert (await kvctl_here(endpoint, "en", "status"))[0] == 0

@@ -59,7 +59,9 @@ def reaches(pid: str, state: str) -> None:
 
 
 @pytest.mark.parametrize("command", [READER, f"{READER} | cat", SLEEPER])
-def test_supervised_program_obeys_ctrl_z_fg_and_ctrl_c(keyboard: Keyboard, command: str) -> None:
+def test_program_run_by_kvctl_suspends_on_ctrl_z_resumes_on_fg_and_exits_on_ctrl_c(
+    keyboard: Keyboard, command: str
+) -> None:
     pid = keyboard.start(command)
     for _ in range(2):
         if command != SLEEPER:
@@ -72,13 +74,13 @@ def test_supervised_program_obeys_ctrl_z_fg_and_ctrl_c(keyboard: Keyboard, comma
     assert not Path(f"/proc/{pid}").exists()
 
 
-def test_supervised_background_job_stops_on_terminal_input_until_fg(keyboard: Keyboard) -> None:
+def test_program_run_by_kvctl_in_the_background_is_suspended_on_terminal_read_until_fg(keyboard: Keyboard) -> None:
     keyboard.type(f"{READER} &\n", "Stopped")
     keyboard.type("fg\nline\n", "got-line")
     keyboard.type("\x04", "ready> ")
 
 
-def test_calling_script_regains_the_terminal_and_exits_on_ctrl_c(keyboard: Keyboard) -> None:
+def test_shell_script_that_calls_kvctl_gets_the_terminal_back_and_exits_on_ctrl_c(keyboard: Keyboard) -> None:
     keyboard.start("bash -c " + shlex.quote(f"{READER}; read word; echo own-$word; {READER}; exit 7"))
     keyboard.type("one\n", "got-one")
     keyboard.type("\x04two\n", "own-two")

@@ -30,7 +30,9 @@ async def test_lock_holders_process_tree_exits_before_the_next_holder_starts(end
 
 
 @pytest.mark.parametrize(("command", "what"), [("lock", "lock"), ("elect", "leadership")])
-async def test_locks_release_names_the_holder_and_stops_its_program(endpoint: str, kv: Client, command: str, what: str):
+async def test_kvctl_forced_lock_release_prints_the_holder_and_stops_the_holders_program(
+    endpoint: str, kv: Client, command: str, what: str
+):
     async with kvctl(endpoint, command, "job", "--ttl=200", *WITH_CHILD) as holder:
         token = await line_of(holder)
         assert (await kvctl_here(endpoint, "locks", "release", "job", "--token=1"))[0] == 1
@@ -40,7 +42,7 @@ async def test_locks_release_names_the_holder_and_stops_its_program(endpoint: st
         assert await end_of(holder) == (1, "", f"Error: the {what} was lost, so sh was stopped\n")
 
 
-async def test_locks_release_frees_only_the_named_lock(endpoint: str, kv: Client) -> None:
+async def test_kvctl_forced_lock_release_needs_the_exact_lock_name_not_a_prefix(endpoint: str, kv: Client) -> None:
     async with kvctl(endpoint, "lock", "jobs/a", "--owner=ann", "--ttl=200") as holder:
         key = await line_of(holder)
         refused = await kvctl_here(endpoint, "locks", "release", "jobs")
@@ -50,7 +52,9 @@ async def test_locks_release_frees_only_the_named_lock(endpoint: str, kv: Client
         assert await end_of(holder) == (1, "ann\n", lost)
 
 
-async def test_lock_with_keep_running_only_warns_when_the_lock_is_lost(endpoint: str, kv: Client) -> None:
+async def test_kvctl_lock_with_the_keep_running_flag_only_warns_when_the_lock_is_lost(
+    endpoint: str, kv: Client
+) -> None:
     async with kvctl(endpoint, "lock", "job", "--keep-running", "--", "sh", "-c", "echo $ETCD_LOCK_KEY; cat") as holder:
         await kv.delete(await line_of(holder))
         await complaint(holder, "keeps running without it\n")
@@ -59,7 +63,7 @@ async def test_lock_with_keep_running_only_warns_when_the_lock_is_lost(endpoint:
 
 
 @pytest.mark.parametrize("flag", ["--keep-running", "--stop-on-loss"])
-async def test_lock_without_a_watchdog_swallows_no_signal(endpoint: str, flag: str) -> None:
+async def test_kvctl_lock_with_keep_running_or_stop_on_loss_is_terminated_by_sigusr1(endpoint: str, flag: str) -> None:
     async with kvctl(endpoint, "lock", f"job{flag}", flag, "--", "sh", "-c", "echo runs; cat") as holder:
         assert await line_of(holder) == "runs"
         holder.send_signal(signal.SIGUSR1)
@@ -67,7 +71,7 @@ async def test_lock_without_a_watchdog_swallows_no_signal(endpoint: str, flag: s
         assert (await end_of(holder))[0] == -signal.SIGUSR1
 
 
-async def test_lock_is_held_after_sigterm_until_the_program_exits(endpoint: str, kv: Client) -> None:
+async def test_kvctl_lock_keeps_the_lock_after_sigterm_until_its_child_process_exits(endpoint: str, kv: Client) -> None:
     script = 'trap "echo ending; cat; exit 0" TERM; echo $ETCD_LOCK_KEY; while :; do sleep 0.05; done'
     async with kvctl(endpoint, "lock", "job", "--ttl=200", "--", "sh", "-c", script) as holder:
         key = await line_of(holder)
@@ -91,7 +95,9 @@ async def test_failed_lock_acquire_names_the_holder_and_leaves_no_key(
 
 
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "<&- >&- 2>&-"])
-async def test_lock_treats_closed_standard_streams_as_dev_null(endpoint: str, kv: Client, closed: str) -> None:
+async def test_kvctl_lock_runs_its_program_normally_when_standard_streams_are_closed(
+    endpoint: str, kv: Client, closed: str
+) -> None:
     lock = (sys.executable, "-m", "recipes.ctl", f"--endpoints={endpoint}", *PATIENCE, "lock", "job", "--ttl=200")
     async with launched("sh", "-c", f'exec "$@" {closed}', "sh", *lock, "--", "sh", "-c", "cat && echo") as holder:
         holder.stdin.close()
@@ -99,7 +105,9 @@ async def test_lock_treats_closed_standard_streams_as_dev_null(endpoint: str, kv
     assert (code, err) == (0, "")
 
 
-async def test_single_word_after_dashes_is_the_elect_proposal(endpoint: str, kv: Client) -> None:
+async def test_kvctl_elect_treats_a_single_word_after_dashes_as_the_leader_value_not_a_command(
+    endpoint: str, kv: Client
+) -> None:
     async with kvctl(endpoint, "elect", "boss", "--", "true") as leader:
         await line_of(leader)
         assert await line_of(leader) == "true"
@@ -115,5 +123,5 @@ async def test_single_word_after_dashes_is_the_elect_proposal(endpoint: str, kv:
         "elect a b --owner=c",
     ],
 )
-async def test_lock_and_elect_reject_invalid_or_conflicting_arguments(endpoint: str, line: str) -> None:
+async def test_kvctl_lock_and_elect_commands_reject_invalid_or_conflicting_arguments(endpoint: str, line: str) -> None:
     assert (await kvctl_here(endpoint, *line.split()))[0] == 128

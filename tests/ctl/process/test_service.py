@@ -50,7 +50,7 @@ async def test_kvctl_run_registers_each_instance_while_its_program_runs(endpoint
         await registered(kv)
 
 
-async def test_kvctl_run_keeps_its_program_during_the_drain_until_a_second_sigterm(endpoint: str, kv: Client) -> None:
+async def test_kvctl_run_keeps_a_draining_service_alive_until_a_second_sigterm(endpoint: str, kv: Client) -> None:
     async with kvctl(endpoint, *RUN, "--drain=1h", *ECHO) as run:
         await line_of(run)
         await registered(kv, "up")
@@ -142,7 +142,9 @@ async def test_kvctl_run_starts_its_program_before_the_endpoint_name_resolves(
     assert (await running)[0] == 0
 
 
-async def test_http_check_deregisters_and_reregisters_the_instance(endpoint: str, kv: Client, tmp_path: Path) -> None:
+async def test_service_is_deregistered_when_its_http_health_check_fails_and_reregistered_on_recovery(
+    endpoint: str, kv: Client, tmp_path: Path
+) -> None:
     health = tmp_path / "health"
     health.touch()
     check = ("--check=http://127.0.0.1:{port}/health", "--check-interval=300ms", "--check-failures=1")
@@ -156,7 +158,7 @@ async def test_http_check_deregisters_and_reregisters_the_instance(endpoint: str
         await registered(kv, "up")
 
 
-async def test_register_deregisters_when_its_tcp_check_fails(endpoint: str, kv: Client) -> None:
+async def test_kvctl_register_deregisters_a_service_whose_tcp_health_check_fails(endpoint: str, kv: Client) -> None:
     async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
         address = f"--address=127.0.0.1:{server.sockets[0].getsockname()[1]}"
         async with kvctl(endpoint, "register", "web", address, "--check=tcp", "--check-interval=100ms") as register:
@@ -167,7 +169,9 @@ async def test_register_deregisters_when_its_tcp_check_fails(endpoint: str, kv: 
             assert (await end_of(register))[0] == 0
 
 
-async def test_register_deregisters_when_its_check_command_hangs(endpoint: str, kv: Client, tmp_path: Path) -> None:
+async def test_kvctl_register_deregisters_a_service_whose_health_check_command_hangs(
+    endpoint: str, kv: Client, tmp_path: Path
+) -> None:
     check = (f"--check=test ! -e {tmp_path}/hang || sleep 200", "--check-interval=600ms", "--check-timeout=200ms")
     async with kvctl(endpoint, "register", "web", "--address=127.0.0.1:1", "--check-failures=1", *check) as register:
         await registered(kv, "up")
@@ -192,7 +196,7 @@ async def test_register_deregisters_when_its_check_command_hangs(endpoint: str, 
         ("register web --port=1 --meta=a", 128, "name=value"),
     ],
 )
-async def test_failed_run_or_register_leaves_no_registration(
+async def test_failed_kvctl_run_or_register_command_leaves_no_service_registration(
     endpoint: str, kv: Client, line: str, code: int, said: str
 ) -> None:
     ended, out, err = await kvctl_here(endpoint, *line.split())

@@ -127,7 +127,7 @@ async def test_cancelled_supervisor_run_kills_descendants_that_ignore_sigterm(
 
 
 @pytest.mark.parametrize("leaves", [False, True])
-async def test_supervisor_kills_leftover_children_unless_leaves_children_is_set(
+async def test_process_supervisor_kills_leftover_child_processes_unless_told_to_leave_them(
     programs: Supervisor, out: Output, leaves: bool
 ) -> None:
     await programs.run(["sh", "-c", "sleep 200 >&- 2>&- & echo $!"], leaves_children=leaves)
@@ -138,7 +138,9 @@ async def test_supervisor_kills_leftover_children_unless_leaves_children_is_set(
 
 
 @pytest.mark.parametrize("how", ["lost", "not renewed"])
-async def test_program_that_loses_its_lock_is_reported_as_lost(programs: Supervisor, out: Output, how: str) -> None:
+async def test_process_supervisor_stops_a_program_whose_lock_is_lost_and_reports_the_loss(
+    programs: Supervisor, out: Output, how: str
+) -> None:
     held = hold(200)
     script = 'trap "exit 0" TERM; echo $KVCTL_FENCING_TOKEN; while :; do sleep 0.05; done'
     child = await programs.start(["sh", "-c", script], held=held)
@@ -166,7 +168,7 @@ async def test_supervisor_delays_a_start_until_an_overdue_lease_is_renewed(progr
     assert out.getvalue() == b"ran\n"
 
 
-async def test_held_lock_keeps_no_reference_to_finished_programs(programs: Supervisor) -> None:
+async def test_finished_child_process_is_garbage_collected_while_its_lock_is_still_held(programs: Supervisor) -> None:
     held = hold(200)
     child = await programs.start(["true"], held=held)
     await child.wait()

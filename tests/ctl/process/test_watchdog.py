@@ -13,7 +13,7 @@ from recipes.ctl.process.watchdog import NEVER, SupervisedProcess
 @pytest.mark.parametrize(
     ("deadline", "stop_at", "term_at", "kill_at"), [(10, NEVER, 7, 9), (10, 1, 1, 9), (NEVER, 1, 1, 31)]
 )
-def test_watchdog_sends_sigterm_once_then_sigkill(
+def test_process_watchdog_sends_one_sigterm_and_then_sigkill_at_the_expected_times(
     deadline: float, stop_at: float, term_at: float, kill_at: float
 ) -> None:
     now, sent = 0.0, []
@@ -26,7 +26,7 @@ def test_watchdog_sends_sigterm_once_then_sigkill(
     assert process.expired == (deadline < NEVER)
 
 
-def test_watchdog_lets_awaited_children_run_until_the_lease_is_in_doubt() -> None:
+def test_process_watchdog_lets_leftover_children_run_until_the_lease_is_about_to_expire() -> None:
     now, sent = 0.0, []
     tree = SimpleNamespace(terminate=lambda number: sent.append((number, now)))
     process = SupervisedProcess(tree, 10, ttl=10, ending=(3, 30, False, True))

@@ -65,7 +65,7 @@ async def dead_letters(endpoint: str, side: Side) -> dict[str, tuple[int, str]]:
     return {one["value"]: (one["tries"], one["error"]) for one in json.loads(out)}
 
 
-async def test_kvctl_sender_and_worker_pass_a_binary_mebibyte_unchanged(
+async def test_kvctl_queue_and_topic_commands_send_and_receive_large_binary_payloads_unchanged(
     endpoint: str, side: Side, tmp_path: Path
 ) -> None:
     async with kvctl(endpoint, *side.sends) as sender:
@@ -78,7 +78,7 @@ async def test_kvctl_sender_and_worker_pass_a_binary_mebibyte_unchanged(
     assert (tmp_path / "item").read_bytes() == BINARY
 
 
-async def test_push_and_publish_deduplicate_items_by_id(endpoint: str, side: Side) -> None:
+async def test_queue_push_and_topic_publish_deduplicate_items_by_id(endpoint: str, side: Side) -> None:
     for words in (("a", "--id=7"), ("b", "--id=7"), ("",)):
         assert (await kvctl_here(endpoint, *side.sends, *words))[0] == 0
     assert [await side.take(), await side.take()] == [(b"a", 1), (b"", 1)]
@@ -156,7 +156,7 @@ async def test_worker_counts_no_attempt_when_a_signal_stops_its_program(
     assert await side.take() == (b"a", 1)
 
 
-async def test_lost_claim_terminates_the_program_and_the_worker_continues(
+async def test_kvctl_worker_terminates_its_program_when_its_lease_is_revoked_and_keeps_working(
     endpoint: str, kv: Client, side: Side
 ) -> None:
     await side.put("a")
@@ -169,7 +169,7 @@ async def test_lost_claim_terminates_the_program_and_the_worker_continues(
         assert (said, int(second) != first) == ("term", True)
 
 
-async def test_topics_consume_hands_over_a_shard_only_after_its_program_exits(
+async def test_kvctl_topic_consumer_releases_a_reassigned_shard_only_after_its_program_exits(
     endpoint: str, kv: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(group_subscriber, "DRAIN_SECONDS", 0)
@@ -191,7 +191,9 @@ async def test_topics_consume_hands_over_a_shard_only_after_its_program_exits(
 
 
 @pytest.mark.parametrize("line", ["queue push", "queue work", "queue dead", "topics publish", "topics consume"])
-async def test_queue_or_topic_named_like_a_subcommand_is_still_listed(endpoint: str, kv: Client, line: str) -> None:
+async def test_kvctl_lists_a_queue_or_topic_whose_name_equals_a_subcommand(
+    endpoint: str, kv: Client, line: str
+) -> None:
     command, name = line.split()
     await Queue(kv, name).put("a")
     await Topic(kv, name).publish("a")
@@ -226,7 +228,9 @@ async def test_queue_and_topics_commands_reject_invalid_arguments_with_the_cause
     assert (code != 0, out, text in err) == (True, "", True), err
 
 
-async def test_worker_warns_when_it_acks_an_item_with_stopped_background_processes(endpoint: str, side: Side) -> None:
+async def test_kvctl_worker_warns_when_it_acks_an_item_whose_background_processes_were_killed(
+    endpoint: str, side: Side
+) -> None:
     await side.put("a", id="seven")
     async with kvctl(endpoint, *side.works, "--count=1", "--", "sh", "-c", "sleep 200 >&- 2>&- &") as process:
         code, _, err = await end_of(process)

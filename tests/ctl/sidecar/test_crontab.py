@@ -59,7 +59,7 @@ def test_invalid_crontab_is_rejected_with_the_cause(data: bytes, said: str) -> N
         Crontab(data)
 
 
-def test_crontab_warns_about_surprising_lines() -> None:
+def test_crontab_parser_warns_about_mailto_time_zone_oversized_steps_and_percent_signs() -> None:
     notes = Crontab(b"MAILTO=me\nTZ=Asia/Tokyo\n@daily a\n*/90 * * * * b\n@daily date +%F").notes
     expected = [("no mail", 1), ("UTC", 3), ("@every", 4), ("percent", 5)]
     for (note, line), (word, number) in zip(notes.items(), expected, strict=True):
@@ -83,7 +83,9 @@ def test_crontab_warns_about_surprising_lines() -> None:
         (r"monit \&", ""),
     ],
 )
-def test_crontab_warns_about_commands_that_may_be_misread(tmp_path: Path, command: str, said: str) -> None:
+def test_crontab_parser_warns_about_a_user_column_doubled_backslash_or_trailing_ampersand(
+    tmp_path: Path, command: str, said: str
+) -> None:
     for program in ("nobody", "monit"):
         (tmp_path / program).touch(0o755)
     notes = Crontab(f"PATH={tmp_path}\n@every 1h {command}".encode()).notes
@@ -97,6 +99,6 @@ def test_crontab_weekday_range_may_end_on_sunday(weekdays: str, expected: set[in
 
 
 @pytest.mark.parametrize("above", ["# job: my backup", "# job: backup\n", "# job: backup\n# all of /home"])
-def test_crontab_warns_about_an_ineffective_job_name_comment(above: str) -> None:
+def test_crontab_parser_warns_about_a_job_name_comment_that_applies_to_no_job(above: str) -> None:
     (note,) = Crontab(f"{above}\n@every 1h a\n@every 1h b\n# job: c\n@every 1h c".encode()).notes
     assert "line 1 does not name this job" in note

@@ -198,7 +198,9 @@ SERVICES = ["a", "A", "b", "a.b", "_a"]
 
 @given(st.lists(st.tuples(st.sampled_from(SERVICES), st.integers(1, 2), st.booleans()), max_size=4))
 @settings(max_examples=20)
-def test_dns_cached_responses_match_a_fresh_responder(steps: list[tuple[str, int, bool]]) -> None:
+def test_dns_server_gives_the_same_answers_after_incremental_updates_as_after_a_fresh_load(
+    steps: list[tuple[str, int, bool]],
+) -> None:
     server, records = loaded({}), {}
     for service, number, is_there in steps:
         change = {

@@ -148,7 +148,7 @@ def render(daemons: Daemons, template: str, check: str = "") -> str:
 
 
 @needs("haproxy", "nginx")
-def test_example_templates_skip_unresolvable_hosts_and_keep_canary_weights(
+def test_example_proxy_config_templates_skip_unresolvable_hosts_and_keep_backend_weights(
     site: tuple[Client, Daemons], hosts: Hosts
 ) -> None:
     kv, daemons = site
@@ -169,7 +169,7 @@ def test_example_templates_skip_unresolvable_hosts_and_keep_canary_weights(
 
 
 @needs("nginx", "php")
-def test_nginx_fails_only_the_request_in_flight_on_a_killed_instance(tmp_path: Path) -> None:
+def test_nginx_with_a_generated_config_fails_at_most_one_request_when_a_backend_is_killed(tmp_path: Path) -> None:
     counts = traffic.run(tmp_path, hurry=True)
     assert counts["failed calls"] <= 1
     assert counts["failed attempts at the stopped one"] == 0

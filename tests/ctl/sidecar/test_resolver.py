@@ -14,7 +14,7 @@ from tests.ctl.sidecar.daemons import SECONDS
 
 
 @pytest.mark.asyncio
-async def test_resolver_follows_a_host_despite_a_slow_lookup_and_a_dns_outage(
+async def test_hostname_resolver_is_not_blocked_by_a_slow_lookup_and_keeps_addresses_in_a_dns_outage(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(resolver, "REFRESH_SECONDS", 0.005)

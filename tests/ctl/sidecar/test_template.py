@@ -115,13 +115,15 @@ def test_template_functions_and_filters_render_the_expected_text(once: Once, exp
         (b"", 3, "in.j2 is empty"),
     ],
 )
-def test_template_render_error_leaves_the_file_unchanged(once: Once, template: bytes, code: int, said: str) -> None:
+def test_template_render_error_leaves_the_output_file_unchanged(
+    once: Once, template: bytes, code: int, said: str
+) -> None:
     SOURCE.write_bytes(template)
     assert said in once("in.j2:out", code=code)
     assert FILE.read_text() == "old\n"
 
 
-def test_template_writes_empty_output_only_to_a_new_file_or_with_allow_empty(once: Once) -> None:
+def test_template_command_renders_missing_data_only_to_a_new_file_or_with_allow_empty(once: Once) -> None:
     SOURCE.write_text("{{ ls('nothing') }}")
     once("in.j2:first")
     once("in.j2:first")
@@ -145,7 +147,7 @@ def test_scale_weights_preserves_the_ratio_of_backend_weights(weights: list[floa
     assert [one.weight for one in scale_weights(backends, 256)] == expected
 
 
-def test_template_keeps_the_file_when_no_host_resolves(once: Once, hosts: Hosts) -> None:
+def test_template_command_fails_to_render_when_none_of_its_hostnames_resolves(once: Once, hosts: Hosts) -> None:
     SOURCE.write_text("{{ resolve('a.test') }} {{ resolve('b.test') }}")
     assert "resolve() is empty" in once("in.j2:out", code=1)
     hosts["a.test"] = ["fd00::1"]
@@ -160,13 +162,13 @@ def test_template_keeps_the_file_when_no_host_resolves(once: Once, hosts: Hosts)
         renderer.render(content)
 
 
-def test_template_keeps_the_file_when_the_cluster_is_unreachable(once: Once) -> None:
+def test_template_command_keeps_the_old_output_file_when_the_cluster_is_unreachable(once: Once) -> None:
     SOURCE.write_text("{{ key('a', 'default') }}")
     assert "no server" in once("in.j2:out", "--command-timeout=50ms", endpoint=f"127.0.0.1:{refusing_port()}", code=1)
     assert FILE.read_text() == "old\n"
 
 
-def test_template_exits_on_an_auth_error_at_startup(once: Once) -> None:
+def test_template_command_exits_on_an_authentication_error_at_startup(once: Once) -> None:
     SOURCE.write_text("{{ key('a', 'default') }}")
     with EmbeddedNode() as node, Client(node.endpoint, timeout=SECONDS) as kv:
         kv.auth.add_user("root", "secret")
@@ -175,7 +177,7 @@ def test_template_exits_on_an_auth_error_at_startup(once: Once) -> None:
         assert "user name is empty" in once("in.j2:out", "--once=false", endpoint=node.endpoint, code=1)
 
 
-def test_template_preserves_owner_mode_and_symlink_and_skips_unchanged_content(once: Once) -> None:
+def test_template_command_keeps_file_owner_mode_and_symlink_and_skips_unchanged_output(once: Once) -> None:
     FILE.chmod(0o640)
     owner = os.getuid() or 1234
     os.chown(FILE, owner, -1)
@@ -188,7 +190,7 @@ def test_template_preserves_owner_mode_and_symlink_and_skips_unchanged_content(o
     assert FILE.stat().st_mode & 0o777 == 0o600
 
 
-def test_template_preserves_acl_and_xattrs_and_inherits_none(once: Once) -> None:
+def test_template_command_keeps_the_output_files_acl_and_xattrs_and_inherits_no_default_acl(once: Once) -> None:
     def acl(user: int) -> bytes:
         entries = [(1, 6, -1), (2, 4, user), (4, 0, -1), (16, 4, -1), (32, 0, -1)]
         return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
@@ -221,7 +223,9 @@ def refuse_rename(monkeypatch: pytest.MonkeyPatch, code: int) -> None:
     monkeypatch.setattr(Path, "replace", replace)
 
 
-def test_template_writes_and_restores_a_mount_point_in_place(once: Once, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_template_command_writes_and_rolls_back_in_place_when_the_file_is_a_mount_point(
+    once: Once, monkeypatch: pytest.MonkeyPatch
+) -> None:
     refuse_rename(monkeypatch, errno.EBUSY)
     SOURCE.write_text("a longer text\n")
     before = FILE.stat()
@@ -235,7 +239,9 @@ def test_template_writes_and_restores_a_mount_point_in_place(once: Once, monkeyp
     )
 
 
-def test_template_keeps_the_old_file_when_the_rename_fails(once: Once, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_template_command_keeps_the_old_output_file_when_the_atomic_rename_fails(
+    once: Once, monkeypatch: pytest.MonkeyPatch
+) -> None:
     refuse_rename(monkeypatch, errno.EPERM)
     assert "not permitted" in once("in.j2:out", code=1)
     assert FILE.read_text() == "old\n"
@@ -246,7 +252,7 @@ class StoppedError(Exception):
 
 
 @pytest.mark.parametrize("is_reachable", [True, False])
-def test_template_reports_ready_when_it_keeps_the_existing_file(
+def test_template_command_signals_readiness_when_it_cannot_render_but_an_old_file_exists(
     once: Once, store: str, monkeypatch: pytest.MonkeyPatch, is_reachable: bool
 ) -> None:
     monkeypatch.setattr(updater, "notify_ready", Mock(side_effect=StoppedError))
@@ -257,7 +263,7 @@ def test_template_reports_ready_when_it_keeps_the_existing_file(
     assert FILE.read_text() == "old\n"
 
 
-def test_template_retries_a_failed_reload_before_reporting_a_new_file_ready(
+def test_template_command_retries_a_failed_reload_hook_before_signalling_readiness(
     once: Once, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(updater, "notify_ready", Mock(side_effect=StoppedError))
@@ -267,7 +273,7 @@ def test_template_retries_a_failed_reload_before_reporting_a_new_file_ready(
     assert (Path("first").read_text(), Path("attempts").read_text()) == ("new\n", "\n" * 3)
 
 
-def test_template_renders_again_when_a_host_resolves_late(
+def test_template_command_renders_again_once_an_unresolvable_hostname_resolves(
     once: Once, hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(updater, "notify_ready", Mock(side_effect=StoppedError))
@@ -280,7 +286,9 @@ def test_template_renders_again_when_a_host_resolves_late(
     assert Path("first").read_text() == "10.0.0.1"
 
 
-def test_template_reports_a_chown_failure_and_keeps_the_file(once: Once, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_template_command_reports_a_chown_failure_and_keeps_the_old_output_file(
+    once: Once, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(os, "fchown", Mock(side_effect=PermissionError(1, "Operation not permitted")))
     assert "run kvctl as that user" in once("in.j2:out", code=1)
     assert FILE.read_text() == "old\n"
@@ -296,14 +304,16 @@ def test_template_reports_a_chown_failure_and_keeps_the_file(once: Once, monkeyp
         (["in.j2:no/folder"], "No such file"),
     ],
 )
-def test_template_restores_all_files_when_an_update_fails(once: Once, flags: list[str], said: str) -> None:
+def test_template_command_rolls_back_all_output_files_when_an_update_fails(
+    once: Once, flags: list[str], said: str
+) -> None:
     assert said in once("in.j2:out", "in.j2:other", "--reload=touch reloaded", *flags, code=1)
     assert sorted(os.listdir()) == ["in.j2", "out"]
     assert FILE.read_text() == "old\n"
 
 
 @pytest.mark.parametrize("name", ["out", "first"])
-def test_template_checks_a_file_left_unchecked_by_a_killed_process(
+def test_template_command_rolls_back_an_invalid_file_left_by_a_run_killed_during_validation(
     once: Once, store: str, tmp_path: Path, name: str
 ) -> None:
     with Daemons(tmp_path, store) as daemons:
@@ -314,13 +324,15 @@ def test_template_checks_a_file_left_unchecked_by_a_killed_process(
     assert FILE.read_text() == "old\n"
 
 
-def test_template_dry_run_prints_a_diff_and_changes_nothing(once: Once) -> None:
+def test_template_command_dry_run_prints_a_diff_and_leaves_the_file_unchanged(once: Once) -> None:
     assert once("in.j2:out", "--dry-run", "--reload=false").endswith("@@ -1 +1 @@\n-old\n+new\n")
     assert FILE.read_text() == "old\n"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_config_file_templates_share_a_reload_and_fail_independently(once: Once, encoding: str) -> None:
+def test_templates_with_the_same_reload_hook_run_it_once_even_if_another_template_fails(
+    once: Once, encoding: str
+) -> None:
     SOURCE.write_text("é\n", encoding, newline="\r\n")
     tables = [f'[[template]]\nsource = "../in.j2"\ndestination = "{name}"\n' for name in "abc"]
     tables[0] += 'reload = "false"\n'
@@ -349,7 +361,9 @@ def test_config_file_templates_share_a_reload_and_fail_independently(once: Once,
         ("", "[[template]]\nmode = “640”", "curly quotation mark"),
     ],
 )
-def test_template_rejects_invalid_arguments_as_usage_errors(once: Once, arguments: str, toml: str, said: str) -> None:
+def test_template_command_rejects_invalid_arguments_with_a_usage_error(
+    once: Once, arguments: str, toml: str, said: str
+) -> None:
     Path("files.toml").write_text(toml)
     assert said in once("--config=files.toml", *arguments.split(), code=128)
 
@@ -371,7 +385,7 @@ async def test_debouncer_fires_after_quiet_period_or_max_wait(changes: list[int]
 
 
 @pytest.mark.processes
-def test_template_follows_changes_on_genuine_etcd_until_stopped(tmp_path: Path) -> None:
+def test_template_command_rerenders_its_file_on_key_changes_in_a_real_etcd_until_stopped(tmp_path: Path) -> None:
     source, loaded, name = tmp_path / "in.j2", tmp_path / "loaded", secrets.token_hex(8)
     source.write_text("{{ ls('list') | join }} {{ key(key('which')) }}")
     with (

@@ -21,7 +21,7 @@ SERVICES = Selection("services/", True)
 
 
 @pytest.mark.asyncio
-async def test_sidecar_view_keeps_leased_keys_for_a_grace_period_after_an_outage(
+async def test_service_discovery_cache_keeps_expired_instances_for_a_grace_period_after_an_outage(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "SETTLE_SECONDS", 3600)
@@ -51,7 +51,7 @@ async def test_sidecar_view_keeps_leased_keys_for_a_grace_period_after_an_outage
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("is_listed_early", [False, True])
-async def test_sidecar_view_retains_services_after_a_wipe_but_not_after_a_restore(
+async def test_service_discovery_cache_keeps_old_entries_after_a_cluster_wipe_but_not_after_a_restore(
     is_listed_early: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "SETTLE_SECONDS", 0)
@@ -97,7 +97,7 @@ async def test_sidecar_view_retains_services_after_a_wipe_but_not_after_a_restor
 
 
 @pytest.mark.asyncio
-async def test_sidecar_view_keeps_its_data_and_retries_a_rejected_watch(
+async def test_service_discovery_cache_keeps_its_data_and_retries_when_its_watch_is_rejected(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(module, "RETRY_SECONDS", 0.01)
@@ -126,5 +126,5 @@ async def test_sidecar_view_keeps_its_data_and_retries_a_rejected_watch(
 
 
 @pytest.mark.processes
-def test_rendered_files_and_dns_survive_outage_wipe_and_restore(tmp_path: Path) -> None:
+def test_rendered_config_files_and_dns_answers_survive_a_cluster_outage_wipe_and_restore(tmp_path: Path) -> None:
     outage.run(tmp_path, away_seconds=0)

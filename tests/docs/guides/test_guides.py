@@ -32,7 +32,7 @@ NOT_RUN = {
 }
 
 
-def test_no_commands_are_left_out() -> None:
+def test_every_how_to_section_with_shell_commands_is_run_by_a_test_or_explicitly_exempt() -> None:
     guides = [*(DOCS / "how-to").glob("*.md"), DOCS / "troubleshooting-clusters.md"]
     # Blocks with a prompt and output are all run by tests/docs/test_tutorials.py.
     names = [name for page in guides for name in sections(page)]
@@ -63,7 +63,7 @@ def check_greeting(reader: Reader, *addresses: str) -> None:
         assert reader.desk.until(f"ETCDCTL_ENDPOINTS={address}:2379 kvctl get greeting").endswith("greeting\nhello\n")
 
 
-def test_secure_then_back_up_then_revoke_then_restore(reader: Reader) -> None:
+def test_documented_tls_backup_certificate_revocation_and_restore_steps_work_in_sequence(reader: Reader) -> None:
     secure_cluster(reader)
     reader.follow("back-up-and-restore#take-a-backup")
     reader.follow("back-up-and-restore#scheduled-backups")
@@ -96,7 +96,7 @@ def test_secure_then_back_up_then_revoke_then_restore(reader: Reader) -> None:
 
 
 @long
-def test_ten_failures_are_repaired_by_following_troubleshooting(reader: Reader) -> None:
+def test_troubleshooting_guide_steps_repair_ten_kinds_of_cluster_failure(reader: Reader) -> None:
     secure_cluster(reader)
     for failure in FAILURES:
         failure(reader)
@@ -105,13 +105,13 @@ def test_ten_failures_are_repaired_by_following_troubleshooting(reader: Reader) 
 
 
 @needs(*other_programs.PROGRAMS)
-def test_nginx_haproxy_resolvers_and_php(reader: Reader) -> None:
+def test_documented_nginx_haproxy_dns_and_php_integration_steps_work(reader: Reader) -> None:
     other_programs.take_part(reader)
 
 
 @long
 @pytest.mark.parametrize("by_name", [False, True])
-def test_the_three_commands_of_the_readme(reader: Reader, by_name: bool) -> None:
+def test_three_readme_commands_start_a_three_member_tls_cluster(reader: Reader, by_name: bool) -> None:
     section = sections(DOCS.parent / "README.md")["README#run-it-on-three-machines"]
     create, join, use = re.findall(r"(?m)^(.*?) +# ", section)
     reader.desk.run(f"{create}; for n in 1 2 3; do scp join.token 10.0.0.$n:/root/; done")
@@ -124,7 +124,7 @@ def test_the_three_commands_of_the_readme(reader: Reader, by_name: bool) -> None
 
 
 @long
-def test_one_line_deploys_secures_and_restores(reader: Reader) -> None:
+def test_documented_join_token_deployment_can_be_secured_backed_up_and_restored(reader: Reader) -> None:
     node1 = reader.site["node1"]
     reader.follow("deploy-a-cluster#deploy-with-systemd")
     assert reader.follow("deploy-a-cluster#check-cluster-health").count("is healthy") == 3
@@ -146,7 +146,9 @@ def test_one_line_deploys_secures_and_restores(reader: Reader) -> None:
 
 @long
 @pytest.mark.parametrize("with_tls", [True, False])
-def test_an_embedded_directory_moves_to_three_machines(reader: Reader, with_tls: bool) -> None:
+def test_documented_steps_migrate_an_embedded_servers_data_to_a_three_member_cluster(
+    reader: Reader, with_tls: bool
+) -> None:
     desk = reader.desk
     reader.follow("run-without-a-server")
     reader.follow("run-without-a-server#back-up-the-directory")
@@ -165,7 +167,7 @@ def test_an_embedded_directory_moves_to_three_machines(reader: Reader, with_tls:
 
 
 @long
-def test_systemd_stops_an_application_with_its_embedded_server(reader: Reader) -> None:
+def test_documented_systemd_unit_cleanly_stops_an_application_and_its_embedded_server(reader: Reader) -> None:
     desk = reader.desk
     (unit,) = re.findall(r"(?s)```ini\n(.*?)```", (DOCS / "how-to/run-without-a-server.md").read_text())
     desk.write("/etc/systemd/system/shop.service", unit)
@@ -184,7 +186,7 @@ def test_systemd_stops_an_application_with_its_embedded_server(reader: Reader) -
 
 
 @long
-def test_a_cluster_by_hand_moves_to_the_one_line(reader: Reader) -> None:
+def test_documented_steps_convert_a_statically_configured_cluster_to_join_tokens(reader: Reader) -> None:
     secure_cluster(reader)
     reader.follow("static-clusters#switch-to-join-tokens")
     node2, node4 = reader.site["node2"], reader.site["node4"]
@@ -197,7 +199,7 @@ def test_a_cluster_by_hand_moves_to_the_one_line(reader: Reader) -> None:
 
 
 @long
-def test_a_lone_server_grows_to_three(reader: Reader) -> None:
+def test_documented_steps_grow_a_single_server_into_a_three_member_cluster(reader: Reader) -> None:
     node1, setup = reader.site["node1"], blocks("deploy-a-cluster#deploy-with-systemd")[1]
     node1.run(re.sub(r"(?m)^(install|ETCD_JOIN|ETCD_TOKEN_FILE).*\n", "", setup))
     node1.run("kvctl put greeting hello")
@@ -210,7 +212,7 @@ def test_a_lone_server_grows_to_three(reader: Reader) -> None:
 
 
 @long
-def test_a_plain_cluster_moves_to_tls_and_is_upgraded(reader: Reader) -> None:
+def test_documented_steps_enable_tls_on_a_plaintext_cluster_and_upgrade_it_without_data_loss(reader: Reader) -> None:
     reader.follow("static-clusters#configure-systemd")
     reader.follow("static-clusters#start-without-tls")
     reader.desk.run("kvctl put greeting hello")
@@ -228,7 +230,7 @@ def test_a_plain_cluster_moves_to_tls_and_is_upgraded(reader: Reader) -> None:
 
 
 @long
-def test_members_are_replaced_added_and_moved(reader: Reader) -> None:
+def test_documented_steps_replace_add_and_readdress_cluster_members_without_data_loss(reader: Reader) -> None:
     secure_cluster(reader)
     add_users(reader)
     reader.follow("cluster-membership#replace-a-member")
@@ -253,7 +255,7 @@ def test_members_are_replaced_added_and_moved(reader: Reader) -> None:
 
 @long
 @pytest.mark.parametrize("forced", [False, True])
-def test_cluster_recovers_from_its_last_member(reader: Reader, forced: bool) -> None:
+def test_documented_steps_recover_a_cluster_from_its_last_surviving_member(reader: Reader, forced: bool) -> None:
     secure_cluster(reader)
     add_users(reader)
     check_greeting(reader)
@@ -268,7 +270,7 @@ def test_cluster_recovers_from_its_last_member(reader: Reader, forced: bool) -> 
 
 
 @long
-def test_data_moves_to_etcd_and_back(reader: Reader) -> None:
+def test_documented_steps_migrate_data_to_etcd_and_back(reader: Reader) -> None:
     desk = reader.desk
     reader.follow("static-clusters#configure-systemd")
     reader.follow("static-clusters#start-without-tls")
@@ -302,7 +304,7 @@ def developer(reader: Reader) -> Reader:
 
 
 @long
-def test_web_frameworks(developer: Reader) -> None:
+def test_fastapi_flask_gunicorn_and_django_guides_produce_working_applications(developer: Reader) -> None:
     desk = developer.desk
     developer.save_program("use-with-fastapi", "service.py")
     developer.follow("use-with-fastapi")
@@ -329,7 +331,7 @@ def test_web_frameworks(developer: Reader) -> None:
 
 
 @long
-def test_celery_worker_and_beat(developer: Reader) -> None:
+def test_celery_guide_starts_a_worker_and_a_beat_scheduler_that_records_its_last_run(developer: Reader) -> None:
     desk = developer.desk
     desk.run("export BROKER=memory://")
     developer.save_program("use-with-celery", "tasks.py")
@@ -340,7 +342,7 @@ def test_celery_worker_and_beat(developer: Reader) -> None:
 
 
 @long
-def test_shell_scripts(developer: Reader) -> None:
+def test_documented_shell_scripts_roll_back_a_config_and_run_a_daily_job_only_once(developer: Reader) -> None:
     desk = developer.desk
     developer.follow("change-configuration-safely#roll-back")
     assert '"pool_size": 8' in desk.run("kvctl get config/checkout")

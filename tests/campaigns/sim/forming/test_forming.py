@@ -23,7 +23,7 @@ def trace(seed: int) -> list[object]:
     return lines
 
 
-def test_formation_simulation_keeps_its_invariants_and_covers_every_event() -> None:
+def test_cluster_bootstrap_simulation_keeps_its_invariants_and_covers_every_event_kind() -> None:
     counts: Counter[str] = Counter()
     for seed in range(300):
         simulation = Simulation(seed)
@@ -36,10 +36,10 @@ def test_formation_simulation_keeps_its_invariants_and_covers_every_event() -> N
     assert not EVENTS - counts.keys()
 
 
-def test_formation_simulation_is_deterministic_for_a_seed() -> None:
+def test_cluster_bootstrap_simulation_is_deterministic_for_a_seed() -> None:
     assert trace(7) == trace(7) != trace(9)
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
-def test_formation_simulation_finds_each_planted_bug(bug: Bug) -> None:
+def test_cluster_bootstrap_simulation_finds_each_injected_bug(bug: Bug) -> None:
     assert bug.hunt([bug.seed, *range(5000)]) is not None

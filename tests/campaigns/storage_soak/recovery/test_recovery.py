@@ -21,7 +21,7 @@ def _soak(members: int, *phases: str) -> None:
     assert all(f"{phase} on {members}" in done.stdout for phase in phases)
 
 
-def test_one_member_recovers_from_a_full_store() -> None:
+def test_single_member_cluster_recovers_after_its_storage_quota_fills_up() -> None:
     _soak(1, "plain-keys", "failing-jobs", "dead-letters", "topic-messages")
 
 
