@@ -371,5 +371,15 @@ class Campaign:
         revision = await self._revision()
         self._fleet[name].send(signal.SIGUSR1)
         child = f"child-of-{name}"
-        await self._traffic.until(lambda: self._traffic.latest[child, "tick"] > revision, f"the work of a {child}")
+        latest = self._traffic.latest
+        await self._traffic.until(lambda: latest[child, "number"] > revision, f"the number of a {child}")
+        # Cron is not fair: on a busy machine one process can win every run, so the child gets one without competition.
+        with self._outage():
+            for program in self._fleet.values():
+                program.send(signal.SIGSTOP)
+            try:
+                await self._traffic.until(lambda: latest[child, "tick"] > revision, f"the cron run of a {child}")
+            finally:
+                for program in self._fleet.values():
+                    program.send(signal.SIGCONT)
         return f"a {child} worked"

@@ -51,7 +51,7 @@ class Record:
         given: Tasks that were given, each with whether that is certain. One whose giver got no answer may be done.
         runs: How often each task was done, by the unique names of the runs.
         broken: Promises that a process itself saw broken.
-        outages: From when to when the servers were away or recovering, in seconds since the epoch.
+        outages: When the servers were down or recovering, or the whole fleet was paused, in Unix seconds.
         memory_mib: The memory of each process over time.
         exits: How each process ended that was told to: its exit code.
         faults: What was done to the processes, for the report.

@@ -17,4 +17,4 @@ SECONDS = 40.0
 def test_service_survives_faults_without_loss_or_duplicates() -> None:
     with Campaign(seed=1) as campaign:
         asyncio.run(campaign.run(SECONDS))
-    assert len(campaign.record.outages) >= 3, "a leader was killed, and the cluster restarted twice"
+    assert len(campaign.record.outages) >= 4, "a killed leader, a paused fleet, and two restarts of the cluster"
