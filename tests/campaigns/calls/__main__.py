@@ -17,6 +17,7 @@ from contextlib import closing
 from pathlib import Path
 
 from recipes import sync
+from recipes.integrations.aiohttp import BODY_WAIT_SECONDS
 from recipes.testing import EmbeddedNode
 from tests.campaigns.calls.callers import ASYNC, BLOCKING, Callers
 from tests.support.processes import free_port
@@ -24,8 +25,11 @@ from tests.support.waiting import until
 
 INSTANCES = 3
 CALLS_PER_STEP = 300
-FROZEN_SECONDS = 1.0
-"""Calls pile up on the instance before it is killed, so that the kill hits most callers."""
+FROZEN_SECONDS = BODY_WAIT_SECONDS / 2
+"""Calls pile up on the instance before it is killed, so that the kill hits most callers.
+
+After a longer freeze, aiohttp's caller would already have the response, whose truncated body is then not retried.
+"""
 
 
 class Instances:
