@@ -259,7 +259,7 @@ def long_read(*keys: bytes) -> pb.TxnRequest:
     return pb.TxnRequest(success=reads)
 
 
-def test_long_read_txn_needs_permission_for_every_key() -> None:
+def test_read_txn_with_many_keys_needs_permission_for_every_key() -> None:
     cluster, leader = guarded()
     assert isinstance(do(cluster, Client(leader, "ann"), "KV/Put", put(b"a/200")), bytes)
     for shell in cluster.members.values():

@@ -250,7 +250,7 @@ def test_damaged_header_of_the_last_wal_segment_raises_corruption_error() -> Non
         assert caught.value.path == path
 
 
-def test_foreign_files_in_the_wal_dir_are_not_reported_as_corruption() -> None:
+def test_foreign_dot_wal_file_raises_wal_error_and_other_files_are_ignored() -> None:
     image, _, _ = segments_log()
     with pytest.raises(WalError, match="not a WAL segment: expected magic 4b56574c at byte 0"):
         recover(image.with_file(FIRST, b"SQLite format 3\0" * 100))

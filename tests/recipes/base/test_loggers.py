@@ -65,7 +65,7 @@ def test_log_record_that_needs_no_escaping_is_unchanged():
     assert (record.args, record.exc_text) == ((error,), None)
 
 
-def test_unprintable_log_argument_does_not_raise_in_the_caller():
+def test_unprintable_log_argument_raises_only_when_the_record_is_formatted():
     class Broken:
         def __str__(self):
             raise RuntimeError("broken")

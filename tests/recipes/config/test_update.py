@@ -139,7 +139,7 @@ async def test_config_update_also_changes_the_canary_which_can_still_be_promoted
 
 
 @pytest.mark.asyncio
-async def test_canary_config_rollout_lists_only_the_instances_whose_labels_match_as_reached(
+async def test_canary_config_rollout_is_confirmed_only_by_instances_with_matching_labels(
     kv: Client, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.config.hot_config.REACH_SECONDS", 0)

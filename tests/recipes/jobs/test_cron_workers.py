@@ -189,7 +189,7 @@ async def test_cron_worker_takes_over_from_hung_workers_and_evicts_them(
     assert own in await fleet.keys()
 
 
-async def test_evicted_cron_worker_rejoins_the_worker_list(kv: Client, fleet: Fleet) -> None:
+async def test_cron_worker_registers_again_after_its_key_is_deleted(kv: Client, fleet: Fleet) -> None:
     await fleet.add()
     await kv.delete(WORKERS, prefix=True)
     await fleet.has_workers(1)
