@@ -47,7 +47,7 @@ def rolled_back(is_leader: bool, machines: Machines) -> str:
         kv.put("acknowledged", "yes")
         kv.get("acknowledged")  # its heartbeats tell the follower what the leader has made durable
     victim.wipe()
-    witness.wait_logged("no quorum was active" if witness is leader else "takes its leader")
+    witness.wait_logged("no quorum was active" if witness is leader else "forgets its leader")
     image.rename(victim.data_dir)
     victim.start(wait=False)
     victim.wait_logged("was rolled back")
