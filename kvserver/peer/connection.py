@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 
 from kvserver import limits
 from kvserver.peer.codec import FrameReader, PeerProtocolError
+from kvserver.system.tcp import configure_tcp
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +62,7 @@ class Connection:
         self.bytes_sent = 0
         self.bytes_received = 0
         self.is_open = True
+        configure_tcp(sock)  # again: Tornado turns Nagle's algorithm back on when the HTTP request ends
         self._loop.add_reader(sock.fileno(), self._readable)
 
     @property

@@ -14,6 +14,7 @@ from kvserver import limits
 from kvserver.errors import KvError, LeaseNotFoundError, TimeoutConnectionLostError
 from kvserver.node.core.transport import NotSentError
 from kvserver.peer import network
+from kvserver.peer.connection import Connection
 from kvserver.peer.dial import http_get, take_socket, upgrade
 from kvserver.peer.identity import MESSAGES_PATH, Identity, RefusedError
 from kvserver.raft import Message, MessageType
@@ -34,6 +35,20 @@ async def test_peer_messages_arrive_in_order_and_intact() -> None:
         assert two.messages == [sent[0], sent[2], append(one, two, 5, b"c")]
         assert three.messages == [sent[1]]
         assert not one.lost
+
+
+async def test_both_ends_of_peer_connections_have_tcp_nodelay(monkeypatch: pytest.MonkeyPatch) -> None:
+    has_nodelay = []
+    initialize = Connection.__init__
+
+    def record(self, sock, *callbacks) -> None:
+        initialize(self, sock, *callbacks)
+        has_nodelay.append(bool(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)))
+
+    monkeypatch.setattr(Connection, "__init__", record)
+    async with cluster():
+        await eventually(lambda: len(has_nodelay) >= 4)
+    assert all(has_nodelay)
 
 
 async def test_unreachable_member_is_reported_and_reconnected() -> None:
