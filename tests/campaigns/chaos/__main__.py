@@ -18,7 +18,7 @@ from itertools import groupby, islice
 from pathlib import Path
 
 from tests.campaigns.chaos.campaign import Campaign
-from tests.campaigns.chaos.history import OVERFILLED
+from tests.campaigns.chaos.names import OVERFILLED
 from tests.campaigns.chaos.planted import BUGS
 from tests.released.checkout import FOURTH, checkout
 from tests.support.clusters import OURS

@@ -22,7 +22,8 @@ from random import Random
 
 from recipes import Client, CompactedError, Get, LeaseNotFoundError, OutcomeUnknownError, Queue
 from tests.campaigns.chaos import limits, schedules, service_keys, task_calls
-from tests.campaigns.chaos.history import (
+from tests.campaigns.chaos.history import SERVICE_FAULTS, WORK, DeadLetter, History, Write
+from tests.campaigns.chaos.names import (
     EVENTS,
     FILES,
     HANDOFF,
@@ -33,13 +34,8 @@ from tests.campaigns.chaos.history import (
     ORDERS,
     POISON,
     SERVICE,
-    SERVICE_FAULTS,
     SHIP,
     STYLES,
-    WORK,
-    DeadLetter,
-    History,
-    Write,
 )
 from tests.campaigns.chaos.proxy import DROPPED, LATE, Fault, Proxy
 from tests.campaigns.chaos.worker import CRASH_EXIT_CODE, PAYLOAD, TTL, item_of, queue_of

@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any
 
 from recipes import CompactedError, Put, sync
-from tests.campaigns.chaos.history import GEVENT, INTERRUPTED, OVERFILLED
+from tests.campaigns.chaos.names import GEVENT, INTERRUPTED, OVERFILLED
 from tests.campaigns.chaos.proxy import SLOW, SLOW_SECONDS
 from tests.campaigns.chaos.time_limits import Alarm, AsyncException, GeventTimeout, Interrupt, TimeLimit
 from tests.campaigns.chaos.worker import ACQUIRE_SECONDS, TTL, Worker

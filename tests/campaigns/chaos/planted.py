@@ -16,7 +16,6 @@ from recipes.jobs.queue.store import Tries
 from recipes.service.calls.status import StoredJob
 
 _decode = Tries.decode
-_removal = StoredJob.removal
 
 
 class PlantedBug(NamedTuple):
@@ -29,6 +28,10 @@ class PlantedBug(NamedTuple):
 
 def _handler_as_caller() -> object:
     return owner.stand_ins.get(threading.current_thread()) or owner.current_caller()
+
+
+async def _remove_all_but_the_claim(job: StoredJob, *_: object) -> bool:
+    return bool(await job.store.client.txn(when=job.unchanged(), then=job.removal()[:2]))
 
 
 BUGS = {
@@ -54,9 +57,9 @@ BUGS = {
     "debounced-jobs-unordered": PlantedBug(
         mock.patch("recipes.service.task.take_turn", mock.AsyncMock(return_value=True)), "debounce", in_service=True
     ),
-    # Cancelling a running job leaves its claim, so that it can still be acknowledged.
+    # Cancelling a running job leaves its claim and does not notify its worker, which then acknowledges it.
     "cancel-leaves-claim": PlantedBug(
-        mock.patch.object(StoredJob, "removal", lambda job: _removal(job)[:2]), "cancel", in_service=True
+        mock.patch("recipes.service.calls.cancel._remove", _remove_all_but_the_claim), "cancel", in_service=True
     ),
     # A cron run leaves its claim to the end of the lease, which a service keeps.
     "claim-left-on-lease": PlantedBug(

@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 from recipes import Client, Get
 from recipes.pubsub.topic import SHARDS
-from tests.campaigns.chaos.history import NEWS, NOTIFY, SERVICE, SHIP
+from tests.campaigns.chaos.names import NEWS, NOTIFY, SERVICE, SHIP
 
 RECORDS = f"services.processes/{SERVICE}/"
 _GROUP = f"partitions/{NEWS}@{SERVICE}/"

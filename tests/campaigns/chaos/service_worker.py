@@ -28,7 +28,7 @@ from typing import Any
 import recipes
 from recipes import sync
 from tests.campaigns.chaos import limits, schedules
-from tests.campaigns.chaos.history import ASYNC, MAX_TRIES, NEWS, NOTIFY, SERVICE, SERVICE_CRON, SERVICE_LEADER, SHIP
+from tests.campaigns.chaos.names import ASYNC, MAX_TRIES, NEWS, NOTIFY, SERVICE, SERVICE_CRON, SERVICE_LEADER, SHIP
 from tests.campaigns.chaos.task_calls import TaskCalls
 from tests.campaigns.chaos.worker import HOLD_SECONDS, PAYLOAD, TTL, Worker, prepare_process
 from tests.campaigns.soak import stacks

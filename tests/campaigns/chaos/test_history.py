@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from tests.campaigns.chaos.history import (
+from tests.campaigns.chaos.history import FAULTS, DeadLetter, History, Write
+from tests.campaigns.chaos.names import (
     EXCLUSIVE,
-    FAULTS,
     FILES,
     HANDOFF,
     ORDERS,
@@ -18,9 +18,6 @@ from tests.campaigns.chaos.history import (
     SERVICE_LEADER,
     SHIP,
     STYLES,
-    DeadLetter,
-    History,
-    Write,
 )
 from tests.campaigns.chaos.task_calls import EXPORT, INDEX
 

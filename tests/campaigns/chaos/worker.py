@@ -38,7 +38,7 @@ from recipes.errors import (
     SessionLostError,
     UnavailableError,
 )
-from tests.campaigns.chaos.history import (
+from tests.campaigns.chaos.names import (
     ASYNC,
     EVENTS,
     FILES,
