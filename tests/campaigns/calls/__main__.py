@@ -25,11 +25,11 @@ from tests.support.waiting import until
 
 INSTANCES = 3
 CALLS_PER_STEP = 300
-FROZEN_SECONDS = BODY_WAIT_SECONDS / 2
-"""Calls pile up on the instance before it is killed, so that the kill hits most callers.
+FROZEN_SECONDS = 1.0
+"""Calls pile up on the instance before it is killed, so that the kill hits most callers."""
 
-After a longer freeze, aiohttp's caller would already have the response, whose truncated body is then not retried.
-"""
+AIOHTTP_FROZEN_SECONDS = BODY_WAIT_SECONDS / 2
+"""After a longer freeze, the caller would already have the response, whose truncated body is then not retried."""
 
 
 class Instances:
@@ -78,7 +78,7 @@ def run(library: str, endpoint: str, instances: Instances, concurrency: int) -> 
             in_restart = list(callers.failed)
             victim = instances.ports[0]
             instances.processes[victim].send_signal(signal.SIGSTOP)
-            time.sleep(FROZEN_SECONDS)
+            time.sleep(AIOHTTP_FROZEN_SECONDS if library == "aiohttp" else FROZEN_SECONDS)
             instances.processes[victim].kill()
             until(lambda: not instances.is_listed(victim), "the killed instance stayed listed")
             make_calls()
