@@ -539,6 +539,7 @@
         `--max-tries` is exhausted.
     - messages:
         - "… raised CancelledError: something it awaited was cancelled"
+        - "the handler raised CancelledError: its task was cancelled by the application"
         - "… raised …: to stop the worker"
       fix: |
         A cancellation or `sys.exit()` inside a handler counts as a failed attempt.

@@ -37,6 +37,9 @@ ABANDONED = "the handler was abandoned"
 DRAINED = "the drain period has ended"
 """Cancellation message: wait for a handler that runs on a thread, and use its outcome."""
 
+LOST = "what the task held was lost"
+"""Cancellation message: the lock, claim or session of a ``with`` body was lost."""
+
 called_by: ContextVar[object | None] = ContextVar("recipes_called_by", default=None)
 """The object that called the running user function. If the function closes that object, the object must not wait for
 the function. Handler threads inherit the value.
@@ -159,6 +162,23 @@ async def perform(function: Callable[..., object], *args: object) -> object:
         raise RuntimeError(f"{_name(function)} raised CancelledError: something it awaited was cancelled") from error
 
 
+async def perform_in_task(function: Callable[..., object], *args: object) -> object:
+    """Like :func:`perform`, in a new task. So the function cannot cancel the caller, or change its context."""
+    task = asyncio.create_task(perform(function, *args), name="recipes-handler")
+    try:
+        return await task
+    except asyncio.CancelledError as error:
+        caller = asyncio.current_task()
+        if caller is None or caller.cancelling():
+            raise
+        raise self_cancellation_error() from error
+
+
+def self_cancellation_error() -> RuntimeError:
+    """Return the failure of a function whose task was cancelled by the application, not by its recipe."""
+    return RuntimeError("the handler raised CancelledError: its task was cancelled by the application")
+
+
 def perform_blocking(function: Callable[..., T], *args: object) -> T:
     """Call a function on a thread with no event loop and return its result; run a coroutine to completion."""
     result = _call(function, args)
@@ -211,7 +231,9 @@ class Handler(Generic[T]):
                 where = await self._abandon(task)
         if not finished:
             raise TimeoutError(f"the handler timed out after {seconds:g} s") from where
-        await perform(task.result)
+        if task.cancelled():
+            raise self_cancellation_error()
+        task.result()
 
     async def _abandon(self, task: asyncio.Task[None]) -> BaseException | None:
         """Cancel an attempt and return its exception, whose traceback shows where it hung."""

@@ -17,7 +17,7 @@ from datetime import timedelta
 from typing import Any, Protocol, TypeVar
 
 from recipes._base.arguments import duration, whole_number
-from recipes._base.callables import DRAINED
+from recipes._base.callables import DRAINED, LOST, self_cancellation_error
 from recipes._base.loggers import get_logger
 from recipes._core.telemetry import Attempt
 from recipes.errors import SessionLostError
@@ -98,6 +98,7 @@ async def handle(
     whole_number("concurrency", concurrency)
     drain = duration("drain", drain, zero=True)
     running: dict[asyncio.Task[None], J] = {}
+    is_stopping = cancellation_check()
     try:
         async for job in jobs:
             if (alone := isolation(job)) and running:
@@ -106,7 +107,7 @@ async def handle(
                 except asyncio.CancelledError:
                     async with job:  # requeues the job
                         raise
-            task = asyncio.create_task(handle_one(job, handler), name="recipes-job")
+            task = asyncio.create_task(handle_one(job, handler, is_stopping), name="recipes-job")
             running[task] = job
             task.add_done_callback(running.pop)
             if alone:
@@ -117,8 +118,12 @@ async def handle(
         await drain_jobs(running, drain)
 
 
-async def handle_one(job: J, handler: Callable[[J], Awaitable[None]]) -> None:
-    """Run a handler inside its job's context, and log any failure while the attempt's span is still current."""
+async def handle_one(job: J, handler: Callable[[J], Awaitable[None]], is_stopping: Callable[[], bool]) -> None:
+    """Run a handler inside its job's context, and log any failure while the attempt's span is still current.
+
+    A cancelled job is released without using an attempt. So if the application cancels the job's task while the loop
+    is not stopping, that counts as a failure: the job would otherwise be repeated forever.
+    """
     name = ""
     attempt = job._attempt
     with attempt.begin():
@@ -129,6 +134,12 @@ async def handle_one(job: J, handler: Callable[[J], Awaitable[None]]) -> None:
                 except Exception:
                     name = repr(job)  # afterwards it is no longer held
                     raise
+                except asyncio.CancelledError as error:
+                    if DRAINED in error.args or LOST in error.args or is_stopping():
+                        raise
+                    name = repr(job)
+                    _forget_cancellation()
+                    raise self_cancellation_error() from error
         except SessionLostError as error:
             attempt.failed(error)
             logger.warning("%s", error, extra=attempt.fields)
@@ -136,6 +147,21 @@ async def handle_one(job: J, handler: Callable[[J], Awaitable[None]]) -> None:
             attempt.failed(error)
             fields = attempt.fields
             logger.exception("%s failed on attempt %d", name or repr(job), fields["attempt"], extra=fields)
+
+
+def cancellation_check() -> Callable[[], bool]:
+    """Return a function that tells whether the calling task has been cancelled since this call."""
+    task = asyncio.current_task()
+    assert task is not None, "a coroutine runs in a task"
+    before = task.cancelling()
+    return lambda: task.cancelling() > before
+
+
+def _forget_cancellation() -> None:
+    task = asyncio.current_task()
+    assert task is not None, "a coroutine runs in a task"
+    while task.cancelling():
+        task.uncancel()
 
 
 async def drain_jobs(running: Mapping[asyncio.Task[None], Handled], seconds: float) -> None:

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeAlias
 
-from recipes._base.callables import called_by, check_function, perform, run_in_background
+from recipes._base.callables import called_by, check_function, perform_in_task, run_in_background
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.background import call_user_code
@@ -96,7 +96,7 @@ class Callbacks(Generic[Model]):
     @staticmethod
     async def _call(field: str | None, function: Callback, old: Model, new: Model) -> None:
         if change := await call_user_code(_change, field, old, new):  # a field may be a property
-            await perform(function, *change)
+            await perform_in_task(function, *change)
 
 
 def _change(field: str | None, old: object, new: object) -> tuple[object, object] | None:

@@ -17,7 +17,7 @@ from typing import Unpack
 
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import check_client
-from recipes._base.callables import Handler
+from recipes._base.callables import Handler, self_cancellation_error
 from recipes._base.lifecycle import Condition, undone_by
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import Storable, to_value
@@ -321,6 +321,8 @@ async def _serve_term(handler: Handler[Leadership], leadership: Leadership) -> B
     work = asyncio.ensure_future(handler(leadership))
     try:
         await asyncio.wait({work})
+        if work.cancelled():
+            return self_cancellation_error()
         if (failure := work.exception()) is not None:
             return failure
         return await asyncio.Future[BaseException]()

@@ -12,10 +12,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import TypeVar
 
 from recipes._base.arguments import plain_name
-from recipes._base.callables import ABANDONED, UNWIND_SECONDS, Handler, perform
+from recipes._base.callables import ABANDONED, UNWIND_SECONDS, Handler, perform_in_task
 from recipes._base.lifecycle import first_of, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.telemetry import Attempt
@@ -26,8 +25,6 @@ from recipes.pubsub.subscriber import Message, Resync, Subscriber
 from recipes.service.health import FailingLoops
 
 logger = get_logger(__name__)
-
-T = TypeVar("T")
 
 START_SECONDS = 2.0
 """How long a start waits for the subscriptions. One that begins later reports a gap."""
@@ -127,7 +124,7 @@ class Broadcast:
         fields = {"topic": message.topic, "group": "", "message_id": message.id, "attempt": 1}
         with (attempt := Attempt(fields, message)).begin():
             try:
-                await perform(_call_in_own_task, self._handle, message)
+                await perform_in_task(self._handle, message)
             except Exception as error:
                 attempt.failed(error)
                 logger.exception("topic %s: a broadcast handler failed on %s", message.topic, message.id, extra=fields)
@@ -142,15 +139,10 @@ class Broadcast:
 
     async def _call_on_gap(self, gap: Resync) -> None:
         try:
-            await perform(_call_in_own_task, self._on_gap, gap)
+            await perform_in_task(self._on_gap, gap)
         except Exception:
             self.failures += 1
             logger.exception("topic %s: on_gap failed", self.keys.name)
-
-
-async def _call_in_own_task(handler: Handler[T], item: T) -> None:
-    """Keep a call from leaving context variables to the next one, and from ending the loop by cancelling its task."""
-    await asyncio.ensure_future(handler(item))
 
 
 class BroadcastLoops:

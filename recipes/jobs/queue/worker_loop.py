@@ -27,7 +27,7 @@ from recipes._base.lifecycle import first_of, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.crash_isolation import POLL_SECONDS, Suspect, is_isolating, worker_loop
 from recipes._core.dispatcher import Lane
-from recipes._core.handler_runner import drain_jobs, handle_one
+from recipes._core.handler_runner import cancellation_check, drain_jobs, handle_one
 from recipes._core.leased_key import WakeSink
 from recipes._core.threads import HandlerStopwatch
 from recipes.client.cancellation import closing, opening
@@ -126,10 +126,8 @@ class WorkerLoop:
         Raises:
             ClientError: a permanent error occurred.
         """
-        task = asyncio.current_task()
-        assert task is not None, "a coroutine runs in a task"
-        cancelling = task.cancelling()
-        self._is_stopping = lambda: self._stopped or task.cancelling() > cancelling
+        is_cancelled = cancellation_check()
+        self._is_stopping = lambda: self._stopped or is_cancelled()
         with worker_loop(self._is_busy):
             try:
                 await opening(self._client, self._shield.run(self._rounds()))
@@ -451,7 +449,7 @@ class WorkerLoop:
             raise
         if claimed.is_suspect:
             logger.info("%r runs alone: the worker of its previous attempt died", job, extra=job._attempt.fields)
-        await handle_one(job, self._perform)
+        await handle_one(job, self._perform, self._is_stopping)
 
     async def _perform(self, job: Job) -> None:
         stopwatch = HandlerStopwatch()

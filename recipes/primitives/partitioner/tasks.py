@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from types import TracebackType
 from typing import Protocol, TypeVar
 
-from recipes._base.callables import perform
+from recipes._base.callables import perform_in_task
 from recipes._base.loggers import get_logger
 from recipes.client.session import LostEvent
 from recipes.errors import SessionLostError
@@ -90,7 +90,7 @@ async def _work_on(partition: P, work: Callable[[P], Awaitable[None]], drain: fl
                     else:
                         partition.revoked.add_callback(revoked)
                     try:
-                        await perform(work, partition)
+                        await perform_in_task(work, partition)
                     finally:
                         ended = True
             except TimeoutError:

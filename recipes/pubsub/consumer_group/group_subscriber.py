@@ -37,7 +37,7 @@ from recipes._core.crash_isolation import POLL_SECONDS, is_isolating, worker_loo
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.dispatcher import Lane
 from recipes._core.first_write import create_key
-from recipes._core.handler_runner import Stoppable, drain_jobs, handle_one
+from recipes._core.handler_runner import Stoppable, cancellation_check, drain_jobs, handle_one
 from recipes._core.host import STANDALONE
 from recipes._core.telemetry import Attempt
 from recipes._core.tracebacks import format_traceback
@@ -468,6 +468,7 @@ class GroupSubscriber(Openable):
     async def _consume(self, work: Callable[[Delivery], Awaitable[None]], lane: Lane, drain: float) -> None:
         """Join the group if necessary, and start a handler for each delivery. In the end, wait for the handlers."""
         running: dict[asyncio.Task[None], Delivery] = {}
+        is_stopping = cancellation_check()
 
         def finished(task: asyncio.Task[None]) -> None:
             running.pop(task)._shard.handlers.discard(task)
@@ -480,7 +481,7 @@ class GroupSubscriber(Openable):
                     self._opened_by_run = True
                     await self._open_when_possible()
             while (delivery := await self._next_with_slot(lane)) is not None:
-                task = asyncio.create_task(handle_one(delivery, work), name="recipes-job")
+                task = asyncio.create_task(handle_one(delivery, work, is_stopping), name="recipes-job")
                 running[task] = delivery
                 delivery._shard.handlers.add(task)
                 task.add_done_callback(finished)
