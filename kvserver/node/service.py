@@ -8,6 +8,7 @@ request as well as the parsed message, because the raw bytes go into the log unc
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from contextvars import copy_context
@@ -415,12 +416,17 @@ class NodeService:
             request.ID = request.ID or self._rng.randrange(1, 1 << 63)
             request.TTL = max(request.TTL, self._lease_ttl_min_seconds)
             raw = request.SerializeToString()
+        size = max(len(raw), limits.QUOTA_LEASE_BYTES)
         if len(raw) > self.request_bytes_max:
             done(errors.RequestTooLargeError())
-            return
-        propose = self._proposer((log_records.LEASE_GRANT,) * len(Tier), raw, request)
-        share = limits.RESERVE_LONG_LEASE_SHARE if request.TTL > limits.RESERVE_LEASE_TTL_SECONDS else None
-        self._admission.submit(Write(len(raw), 1, propose, done, share))
+        elif size <= self._admission.credit_bytes:
+            self._admission.credit_bytes -= size
+            self._propose(log_records.LEASE_GRANT, raw, request, done)
+        else:
+            propose = self._proposer((log_records.LEASE_GRANT,) * len(Tier), raw, request)
+            share = limits.RESERVE_LONG_LEASE_SHARE if request.TTL > limits.RESERVE_LEASE_TTL_SECONDS else None
+            keys = math.ceil(limits.MEMORY_LEASE_BYTES / limits.MEMORY_KEY_BYTES)  # what takes as much memory
+            self._admission.submit(Write(len(raw), keys, propose, done, share))
 
     def lease_revoke(self, raw: bytes, request: LeaseRevokeRequest, done: Done) -> None:
         """Revoke a lease and delete its keys."""

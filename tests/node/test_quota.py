@@ -438,6 +438,23 @@ def test_burst_of_large_txns_stops_short_of_the_quota_so_that_locks_can_still_be
     assert accepts(shell, pb.PutRequest(key=b"lock", lease=1))
 
 
+@pytest.mark.parametrize(
+    ("count", "message"),
+    [
+        (16_000, lambda number: pb.LeaseGrantRequest(ID=number, TTL=86_400)),
+        (4500, lambda number: txn(*(put_op(b"%d.%d" % (number, n), b"") for n in range(8)))),
+    ],
+    ids=["lease grants", "small txns"],
+)
+def test_burst_of_tiny_writes_stops_at_the_memory_budget(count: int, message: Callable[[int], Message]) -> None:
+    shell = member(**SMALL_MEMORY)
+    tickets = [submit(shell, message(number)) for number in range(1, count)]
+    while not all(ticket.done for ticket in tickets):
+        shell.ticks()
+    assert 0.5 < shell.engine.space.usage().live < 1
+    assert accepts(shell, pb.LeaseGrantRequest(ID=1 << 40, TTL=10))
+
+
 def test_write_queue_over_its_memory_limit_rejects_large_puts_but_accepts_a_lease_grant() -> None:
     shell = member(**SMALL_MEMORY)
     tickets = [submit(shell, put(b"k", bytes(500_000))) for _ in range(40)]

@@ -146,7 +146,9 @@ class Engine:
             machine, member_id, settings, self.propose, self._propose_as_leader, self.lease_checkpoints.tick
         )
         self.space = SpaceManager(machine, member_id, settings, self.propose, self._propose_as_leader)
-        self.admission = Admission(self.space, self._in_flight_bytes, settings.request_timeout_ticks)
+        self.admission = Admission(
+            self.space, self._in_flight_bytes, lambda: len(self._proposals), settings.request_timeout_ticks
+        )
         self.member_changes = MemberChanges(
             raft,
             machine,

@@ -62,6 +62,7 @@ class Admission:
     Args:
         manager: measures usage, compacts, and raises the alarm.
         in_flight_bytes: returns the size of the writes that are proposed but not yet applied.
+        in_flight_count: returns the number of this member's proposals that are not yet applied.
         timeout_ticks: how long a write may wait.
 
     Attributes:
@@ -70,15 +71,23 @@ class Admission:
         waiting: the writes waiting for space, in arrival order.
     """
 
-    def __init__(self, manager: SpaceManager, in_flight_bytes: Callable[[], int], timeout_ticks: int) -> None:
+    def __init__(
+        self,
+        manager: SpaceManager,
+        in_flight_bytes: Callable[[], int],
+        in_flight_count: Callable[[], int],
+        timeout_ticks: int,
+    ) -> None:
         self._manager = manager
         self._in_flight_bytes = in_flight_bytes
+        self._in_flight_count = in_flight_count
         self._timeout_ticks = timeout_ticks
         self._ticks = 0
         self._retries: list[Write] = []
         self._waiting_bytes = 0
-        self._in_flight_keys = 0
-        """The keys of this member's in-flight writes. A tiny key uses far more memory than its request size."""
+        self._submitted_writes = 0
+        """The number of in-flight writes that came through :meth:`submit`. The others used credit."""
+        self._submitted_keys = 0
         self.credit_bytes = 0
         self.waiting: deque[Write] = deque()
 
@@ -131,7 +140,7 @@ class Admission:
         manager = self._manager
         in_flight = self._in_flight_bytes() * (_STORED_PER_BYTE if manager.is_auto else 1)
         alone = manager.usage(write.size, write.keys)
-        together = manager.usage(write.size + in_flight, write.keys + self._in_flight_keys)
+        together = manager.usage(write.size + in_flight, write.keys + self._in_flight_keys())
         ceiling = limits.OVERDRAFT_SHARE if manager.has_overdraft else 1.0
         fits = alone.live <= (write.share or ceiling) and manager.fits_log(write.size)
         total_max = min(ceiling, max(1.0, alone.live + limits.OVERDRAFT_HISTORY_SHARE))
@@ -157,6 +166,11 @@ class Admission:
             self._propose(write, Tier.FREE, write.done)
         return True
 
+    def _in_flight_keys(self) -> int:
+        """Return the most keys that this member's in-flight writes create. A tiny key costs far more than its size."""
+        on_credit = max(0, self._in_flight_count() - self._submitted_writes)
+        return self._submitted_keys + on_credit * limits.TXN_OPERATIONS_FEW
+
     def _tier(self, live: float) -> Tier:
         """Return the tier that live data reaches at this fraction of the budget, in a cluster that has a reserve."""
         if live <= self._manager.growth_share:
@@ -167,10 +181,12 @@ class Admission:
 
     def _propose(self, write: Write, tier: Tier, done: Done) -> None:
         def ended(result: Result) -> None:
-            self._in_flight_keys -= write.keys
+            self._submitted_writes -= 1
+            self._submitted_keys -= write.keys
             done(result)
 
-        self._in_flight_keys += write.keys
+        self._submitted_writes += 1
+        self._submitted_keys += write.keys
         write.propose(tier, ended)
 
     def _credit(self, room: float) -> int:
