@@ -40,7 +40,16 @@ def rank(version: str) -> tuple[int, int, int]:
     Raises:
         ValueError: The string is not a version.
     """
-    return *numbers(version), int(version.partition("+")[2] or 0)
+    return *numbers(version), data_format_of(version)
+
+
+def data_format_of(version: str) -> int:
+    """Return the data format that a version names, or 0 if it is from before format 4.
+
+    >>> data_format_of("3.7.0+5"), data_format_of("3.7.0")
+    (5, 0)
+    """
+    return int(version.partition("+")[2] or 0)
 
 
 def for_clients(version: str) -> str:

@@ -81,6 +81,7 @@ def test_user_name_in_a_proposal_round_trips_and_truncation_is_rejected() -> Non
 def test_followers_may_not_forward_internal_or_unknown_log_entry_types_to_the_leader() -> None:
     for kind in (
         log_records.CLUSTER_VERSION,
+        log_records.FORMAT_VERSION,
         log_records.TOKENS_ENDED,
         log_records.FORWARDED,
         log_records.NAMED,

@@ -25,6 +25,7 @@ from kvserver.proto import rpc_pb2 as pb
 from kvserver.proto.auth_pb2 import Permission
 from kvserver.raft import ConfChange, ConfChangeSingle, ConfChangeType, ConfState, Entry, EntryType
 from kvserver.raft.confchange import apply_change
+from kvserver.version import DATA_FORMAT
 from tests.node.shell import CLUSTER, MEMBER, new_machine
 
 KEYS = [b"a", b"b", b"c", b"d", b"e", b"f"]
@@ -214,6 +215,12 @@ def test_unknown_entry_kind_is_reported_with_its_index() -> None:
         DataDirError, match=r"entry 12 is of kind 250, which this version does not support: .* newer version"
     ):
         new_machine().apply(Entry(1, 12, EntryType.NORMAL, b"\xfa..."), None)
+
+
+def test_cluster_version_of_a_later_data_format_stops_the_member() -> None:
+    entry = Entry(1, 12, EntryType.NORMAL, log_records.FORMAT_VERSION + b"3.7.0+%d" % (DATA_FORMAT + 1))
+    with pytest.raises(DataDirError, match=f"data format {DATA_FORMAT + 1}, but this version reads up to"):
+        new_machine().apply(entry, None)
 
 
 def test_conf_change_entry_adds_the_member_to_the_membership(caplog: pytest.LogCaptureFixture) -> None:

@@ -6,10 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from kvserver.version import DATA_FORMAT
 from recipes.sync import Client
 from tests.bbolt.stores import file_of, store_of
 from tests.released.checkout import FIRST, FOURTH, RELEASES, SECOND, THIRD, server
 from tests.support.clusters import OURS, ClusterProcesses
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -41,9 +43,28 @@ def test_member_with_a_wal_dir_keeps_its_data_across_an_upgrade(
                 kv.put(f"n/{number}b", "in the log")
                 expected += ["in a snapshot", "in the log"]
             member.kill()
-        member.program = server(min(releases[-1], THIRD, key=RELEASES.index))  # 0.4.0 has the current format
+        member.program = server(releases[-1])
         assert member.start(wait=False).wait_end() == 1
         assert "this version reads" in member.log_tail()
         member.program = OURS
         with Client(member.start().endpoint, timeout=30) as kv:
             assert [item.text for item in kv.range("n/", prefix=True)] == expected
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_earlier_release_refuses_an_upgraded_log_that_has_no_snapshot_yet(release: str) -> None:
+    with ClusterProcesses(server(release), 1) as cluster:
+        member = cluster["m1"]
+        member.kill()
+        member.program = OURS
+        member.start()
+        until(lambda: f"capabilities for version 3.7.0+{DATA_FORMAT}" in member.log_tail(), member.log_tail)
+        with Client(member.endpoint, timeout=30) as kv:
+            kv.put("after", "the upgrade")
+        member.kill()
+        member.program = server(release)
+        assert member.start(wait=False).wait_end() == 1
+        assert "is of kind 28, which this version does not" in member.log_tail()
+        member.program = OURS
+        with Client(member.start().endpoint, timeout=30) as kv:
+            assert kv.get("after").text == "the upgrade"

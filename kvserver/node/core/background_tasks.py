@@ -16,7 +16,7 @@ from collections.abc import Callable
 from kvserver import errors, limits
 from kvserver.errors import KvError
 from kvserver.node.core import log_records
-from kvserver.node.core.cluster_version import ReleaseOf, can_know_users, knows_users, next_version
+from kvserver.node.core.cluster_version import ReleaseOf, can_know_users, knows_format_5, knows_users, next_version
 from kvserver.node.core.retention_compaction import AutoCompactor
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.state_machine import StateMachine
@@ -134,7 +134,8 @@ class BackgroundTasks:
             self._version_proposed = False
 
         self._version_proposed = True
-        self._propose_as_leader(log_records.CLUSTER_VERSION, version.encode(), version, done)
+        kind = log_records.FORMAT_VERSION if knows_format_5(version) else log_records.CLUSTER_VERSION
+        self._propose_as_leader(kind, version.encode(), version, done)
 
     def publish(self) -> None:
         """Publish this member's name and client URLs, once per process, as soon as it appears in the membership."""

@@ -69,6 +69,7 @@ from kvserver.proto.rpc_pb2 import (
 )
 from kvserver.proto.rpc_pb2 import Member as MemberMessage
 from kvserver.raft import ConfChange, ConfState, Entry
+from kvserver.version import DATA_FORMAT, data_format_of
 
 log = logging.getLogger(__name__)
 
@@ -332,6 +333,7 @@ class StateMachine:
             log_records.ALARM[0]: self._apply_alarm,
             log_records.MEMBER_PUBLISH[0]: self._apply_member_publish,
             log_records.CLUSTER_VERSION[0]: self._apply_cluster_version,
+            log_records.FORMAT_VERSION[0]: self._apply_cluster_version,
             log_records.SETTINGS[0]: self._apply_settings,
             log_records.AUTH_CHANGE[0]: self._apply_auth_change,
             log_records.LOGIN[0]: self._apply_login,
@@ -692,6 +694,12 @@ class StateMachine:
 
     def _apply_cluster_version(self, data: bytes, request: object) -> Result:
         version = data[1:].decode()
+        # Later entries of known kinds may follow that format's rules, and would have a different effect here.
+        if (data_format := data_format_of(version)) > DATA_FORMAT:
+            raise DataDirError(
+                f"the cluster has moved to data format {data_format}, but this version reads up to {DATA_FORMAT}: "
+                "start the newer version, or restore a backup"
+            )
         if is_too_old(version, self.membership.cluster_version):
             return b""  # a leader on the previous release proposes its own version; never downgrade
         self.membership.cluster_version = version
