@@ -269,6 +269,8 @@ class Channel:
             if failed is not None and attempt > 0:
                 delay = backoff_seconds(attempt, self._rng, RETRY_SECONDS_MAX)
                 if now() + delay >= deadline:
+                    if needs_new_token(failed.message, had_token=False):  # renewed since, so not a permanent error
+                        raise DeadlineExceededError(f"not connected in {timeout:g} s: the auth token had expired")
                     raise self._error_of(failed, read_only)
                 await asyncio.sleep(delay)
             attempt += 1

@@ -14,9 +14,12 @@ import pytest_asyncio
 
 from kvserver.proto.rpc_pb2 import WatchCreateRequest
 from recipes import Cache, Client, ClientError, Cron, Job, Lock, Queue, Session
+from recipes.client import channel
+from recipes.client.internals import core_of
 from recipes.client.lease_clock import now
 from recipes.ctl.core import transport
 from recipes.ctl.core.resuming_watches import next_events
+from recipes.errors import DeadlineExceededError
 from tests.support.etcd import OLD, GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
@@ -179,6 +182,20 @@ async def test_cli_lock_and_elect_commands_keep_waiting_across_auth_changes(addr
         await root.delete("app/beat/first")
         await waiter.readuntil(key)
         await listener.readuntil(key)
+
+
+async def test_call_that_renews_its_token_too_close_to_its_deadline_times_out(
+    root: Client, app: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await root.auth.enable()
+    await app.put("k", "v")
+    app_channel = core_of(app).channel
+    app_channel._set_token(b"forgotten.1")  # as after a restore, which also closes the connection
+    await app_channel._connection.close()
+    with monkeypatch.context() as patch, pytest.raises(DeadlineExceededError, match="the auth token had expired"):
+        patch.setattr(channel, "backoff_seconds", lambda *_: SECONDS)
+        await app.get("k")
+    assert (await app.get("k")).text == "v"
 
 
 async def test_watch_renews_a_stale_auth_token_on_an_old_etcd_release(tmp_path: Path) -> None:
