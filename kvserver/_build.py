@@ -22,5 +22,7 @@ class StampedBuild(build_py):
 
 class StampedSources(sdist):
     def make_release_tree(self, base_dir: str, files: list[str]) -> None:
-        super().make_release_tree(base_dir, files)
+        # setuptools adds the top-level test files, which cannot run without the rest of the checkout.
+        sources = [file for file in files if Path(file).parts[0] != "tests"]
+        super().make_release_tree(base_dir, [*sources, "CHANGELOG.md"])
         stamp(base_dir)
