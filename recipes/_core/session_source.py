@@ -171,8 +171,11 @@ class SharedSession(PrivateSession):
         """See :meth:`SessionSource.recover`."""
         if error.code != Code.PERMISSION_DENIED:
             return False
+        if self._check is not None and not self._check.done():
+            await result_of(self._check)  # it may have been answered before the permission was revoked
         await result_of(self._start_check())
-        return now() - self._replaced_at < RECOVERY_SECONDS
+        async with self._opening:  # during a move, the check has tested the new lease
+            return now() - self._replaced_at < RECOVERY_SECONDS
 
     def _lease_changed(self, state: SessionState) -> None:
         if state is SessionState.SUSPENDED:  # an outage, or the renewals are denied

@@ -4,7 +4,9 @@ import asyncio
 
 import pytest
 
-from recipes import Client
+from kvserver.errors import Code
+from recipes import Client, ClientError
+from recipes._core.session_share import SessionShare
 from recipes._core.session_source import SHARES_PER_ROUND_TRIP, SharedSession
 from recipes.testing import FaultProxy
 from tests.support.waiting import eventually
@@ -23,3 +25,26 @@ async def test_shared_session_throttles_new_users_to_a_few_per_server_round_trip
         proxy.restore()
         assert len({share.lease_id for share in await asyncio.gather(*opening)}) == 1
         await shared.close()
+
+
+async def test_denied_request_is_retried_if_it_fails_while_the_shares_move_to_a_new_lease(kv: Client, monkeypatch):
+    denied = ClientError(Code.PERMISSION_DENIED, "etcdserver: permission denied")
+    is_moving, may_move, move_keys = asyncio.Event(), asyncio.Event(), SessionShare.move_keys
+
+    async def move_later(share):
+        is_moving.set()
+        await may_move.wait()
+        await move_keys(share)
+
+    monkeypatch.setattr(SessionShare, "move_keys", move_later)
+    shared = SharedSession(kv, 600)
+    source = shared.share("mail/")
+    await source.live()
+    replacing = asyncio.create_task(shared._replace(shared.current, denied))
+    await is_moving.wait()
+    recovering = asyncio.create_task(source.recover(denied))
+    await eventually(lambda: shared._check is not None and shared._check.done())  # it finds the new lease healthy
+    may_move.set()
+    is_retried, _ = await asyncio.gather(recovering, replacing)
+    await shared.close()
+    assert is_retried
