@@ -275,7 +275,10 @@ class Election:
                 logger.warning("%s; campaigning again", lost)
                 await outages.backoff()
             except ClientError as failure:
-                await outages.after(failure)
+                if await sessions.recover(failure):
+                    await outages.backoff(failure)
+                else:
+                    await outages.after(failure)
             else:
                 await failures.backoff()
 

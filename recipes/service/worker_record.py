@@ -105,7 +105,8 @@ class WorkerRecord:
                 session = await self._sessions.live()
                 await self._write(session)
             except ClientError as error:
-                if error.code == Code.PERMISSION_DENIED:  # roles granted by earlier releases lack these prefixes
+                # Roles granted by earlier releases lack these prefixes.
+                if error.code == Code.PERMISSION_DENIED and not await self._sessions.recover(error):
                     self._warn_denied()
                     return
                 await retry.backoff(error)

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack
 
 import pytest
 import pytest_asyncio
 
-from recipes import Client, Job, Leadership, Lock, Put, Service, SessionLostError, SessionState, sync
+from recipes import Client, Election, Job, Leadership, Lock, Put, Service, SessionLostError, SessionState, sync
+from recipes._core.dispatcher import Dispatcher
+from recipes._core.host import Host
+from recipes._core.session_source import SharedSession
+from recipes.service.worker_record import WorkerRecord
 from recipes.testing import FaultProxy
 from tests.recipes.unreliable import lose_response
 from tests.support.etcd import GenuineEtcd, newest
@@ -278,6 +283,29 @@ async def test_revoking_access_to_one_task_queue_leaves_other_handlers_their_job
         assert "the task 'other' failed" not in caplog.text
         await root.auth.grant_permission("shop", "readwrite", namespace + "queues/denied/", prefix=True)
         await until_claimed_again(root, doomed)
+
+
+@pytest.mark.parametrize("writer", ["worker record", "leader"])
+async def test_write_that_is_denied_for_another_handlers_key_succeeds_on_a_new_lease(
+    guarded: str, root: Client, namespace: str, writer: str
+):
+    await root.auth.grant_permission("shop", "readwrite", namespace + "services.", prefix=True)
+    async with Client(guarded, user="shop", password="shop", namespace=namespace, timeout=SECONDS_MAX) as kv:
+        shared = SharedSession(kv, TTL)
+        await kv.put("queues/denied/claim", "", lease=await shared.live())
+        await root.auth.revoke_permission("shop", namespace + "queues/denied/", prefix=True)
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(shared.close)
+            if writer == "leader":
+                election = Election(kv, "leaders/boss")
+                leading = asyncio.create_task(election._run_on(Host(shared, Dispatcher()), lambda _: None))
+                stack.push_async_callback(asyncio.wait_for, leading, SECONDS_MAX)
+                stack.callback(election.stop)
+            else:
+                record = WorkerRecord(kv, "shop", shared, list)
+                record.start()
+                stack.push_async_callback(record.close)
+            await until_count(root, "leaders/" if writer == "leader" else "services.processes/", 1)
 
 
 async def test_forbidden_task_does_not_invalidate_the_shared_service_lease(
