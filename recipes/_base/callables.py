@@ -19,6 +19,7 @@ from contextvars import ContextVar
 from datetime import timedelta
 from itertools import pairwise
 from typing import Any, Generic, TypeVar, cast, overload
+from weakref import WeakSet
 
 from recipes._base.arguments import check_timeout
 from recipes._base.loggers import get_logger
@@ -37,9 +38,6 @@ ABANDONED = "the handler was abandoned"
 DRAINED = "the drain period has ended"
 """Cancellation message: wait for a handler that runs on a thread, and use its outcome."""
 
-LOST = "what the task held was lost"
-"""Cancellation message: the lock, claim or session of a ``with`` body was lost."""
-
 called_by: ContextVar[object | None] = ContextVar("recipes_called_by", default=None)
 """The object that called the running user function. If the function closes that object, the object must not wait for
 the function. Handler threads inherit the value.
@@ -49,6 +47,8 @@ _YIELDS = "is a generator function, so calling it does not run it: pass a functi
 
 _background_tasks: set[asyncio.Task[Any]] = set()
 """Strong references to background tasks; the event loop keeps only weak ones."""
+
+_cancelled_by_recipe: WeakSet[asyncio.Task[Any]] = WeakSet()
 
 
 def check_function(name: str, function: F) -> F:
@@ -172,6 +172,20 @@ async def perform_in_task(function: Callable[..., object], *args: object) -> obj
         if caller is None or caller.cancelling():
             raise
         raise self_cancellation_error() from error
+
+
+def cancel_handler(task: asyncio.Task[Any], message: str | None = None) -> None:
+    """Cancel a task that runs application code, for a reason that is not that code's failure.
+
+    The message cannot carry this fact: ``gather`` and cleanup code raise other CancelledErrors than the original.
+    """
+    _cancelled_by_recipe.add(task)
+    task.cancel(message)
+
+
+def is_cancelled_by_recipe(task: asyncio.Task[Any]) -> bool:
+    """Return whether :func:`cancel_handler` was called for a task."""
+    return task in _cancelled_by_recipe
 
 
 def self_cancellation_error() -> RuntimeError:

@@ -17,7 +17,7 @@ from datetime import timedelta
 from typing import Any, Protocol, TypeVar
 
 from recipes._base.arguments import duration, whole_number
-from recipes._base.callables import DRAINED, LOST, self_cancellation_error
+from recipes._base.callables import DRAINED, cancel_handler, is_cancelled_by_recipe, self_cancellation_error
 from recipes._base.loggers import get_logger
 from recipes._core.telemetry import Attempt
 from recipes.errors import SessionLostError
@@ -135,10 +135,9 @@ async def handle_one(job: J, handler: Callable[[J], Awaitable[None]], is_stoppin
                     name = repr(job)  # afterwards it is no longer held
                     raise
                 except asyncio.CancelledError as error:
-                    if DRAINED in error.args or LOST in error.args or is_stopping():
+                    if is_stopping() or not _undo_self_cancellation():
                         raise
                     name = repr(job)
-                    _forget_cancellation()
                     raise self_cancellation_error() from error
         except SessionLostError as error:
             attempt.failed(error)
@@ -157,11 +156,15 @@ def cancellation_check() -> Callable[[], bool]:
     return lambda: task.cancelling() > before
 
 
-def _forget_cancellation() -> None:
+def _undo_self_cancellation() -> bool:
+    """Uncancel the calling task and return True, unless a recipe has cancelled it."""
     task = asyncio.current_task()
     assert task is not None, "a coroutine runs in a task"
+    if is_cancelled_by_recipe(task):
+        return False
     while task.cancelling():
         task.uncancel()
+    return True
 
 
 async def drain_jobs(running: Mapping[asyncio.Task[None], Handled], seconds: float) -> None:
@@ -180,6 +183,6 @@ async def drain_jobs(running: Mapping[asyncio.Task[None], Handled], seconds: flo
             logger.warning(
                 "cancelling %r: the drain timeout expired", running[task], extra=running[task]._attempt.fields
             )
-            task.cancel(DRAINED)
+            cancel_handler(task, DRAINED)
         while left := {task for task in late if not task.done()}:
             await asyncio.wait(left)

@@ -71,6 +71,31 @@ async def test_service_task_that_cancels_its_task_is_dead_lettered_with_the_reas
         assert REASON in (await send.status(job_id)).error
 
 
+@pytest.mark.parametrize("cause", ["lost claim", "closed group"])
+async def test_cancellation_by_the_recipe_is_no_failure_even_if_the_handler_replaces_it(kv: Client, cause, caplog):
+    started, ended = asyncio.Queue(), asyncio.Event()
+
+    async def handler(item):
+        started.put_nowait(item)
+        try:
+            await asyncio.Future()
+        except asyncio.CancelledError:
+            ended.set()
+            raise asyncio.CancelledError from None  # as gather(return_exceptions=True) may
+
+    if cause == "lost claim":
+        source = Queue(kv, "mail", max_tries=1)
+        await source.put("a")
+    else:
+        source = Topic(kv, "mail").consume("g", shards=1, max_tries=1)
+        await Topic(kv, "mail").publish("a")
+    async with running(source.run(handler, concurrency=2, drain=0)):
+        item = await asyncio.wait_for(started.get(), SECONDS)
+        await (item.session.close() if cause == "lost claim" else source.close())
+        await asyncio.wait_for(ended.wait(), SECONDS)
+    assert REASON not in caplog.text
+
+
 async def test_cron_run_that_cancels_its_task_is_logged_as_a_failure(kv: Client, caplog):
     async with running(Cron(kv, "report", 1).run(lambda _: cancel_own_task())):
         await eventually(lambda: REASON in caplog.text)

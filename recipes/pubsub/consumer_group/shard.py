@@ -22,7 +22,7 @@ from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass, replace
 
-from recipes._base.callables import DRAINED
+from recipes._base.callables import DRAINED, cancel_handler
 from recipes._base.lifecycle import Condition, start_detached
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import to_value
@@ -281,7 +281,7 @@ class Shard:
                 extra=self.fields,
             )
             for task in self.handlers:
-                task.cancel(DRAINED)
+                cancel_handler(task, DRAINED)
             if self.handlers:
                 await asyncio.wait(self.handlers)
 
