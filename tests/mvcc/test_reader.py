@@ -1,5 +1,6 @@
 """Ranges in the past: exact whatever happens between their steps, at the cost of what is returned and has changed."""
 
+import gc
 import random
 import sys
 
@@ -100,11 +101,13 @@ def test_range_reads_match_a_naive_scan_during_sliced_txns_and_compactions(seed,
 def calls_of(function):
     """Return how many calls and returns it takes, those of C functions too."""
     events = []
+    gc.disable()  # a collection would count the finalizers of other tests' objects
     sys.setprofile(lambda frame, event, argument: events.append(event))
     try:
         function()
     finally:
         sys.setprofile(None)
+        gc.enable()
     return len(events)
 
 
