@@ -24,6 +24,7 @@ from types import TracebackType
 from typing import Self, TypeVar
 
 from recipes._base.arguments import in_seconds
+from recipes.testing.proxy import close_server
 
 T = TypeVar("T")
 
@@ -90,7 +91,7 @@ class Network:
 
     async def _close(self) -> None:
         for server in self._servers:
-            server.close()
+            await close_server(server)
         for listener in self._listeners.values():
             listener.close()
         while tasks := asyncio.all_tasks() - {asyncio.current_task()}:  # handshakes too

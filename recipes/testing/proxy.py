@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import suppress
 from types import TracebackType
 
 CHUNK_BYTES = 65536
@@ -130,11 +131,22 @@ class FaultProxy:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        if self._server is not None:
-            self._server.close()
         self.cut()
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
+        if self._server is not None:
+            await close_server(self._server)
         if tasks:
             await asyncio.wait(tasks)
+
+
+async def close_server(server: asyncio.Server) -> None:
+    """Close a server. Its own ``close()`` leaks a connection that was accepted in the last loop iteration."""
+    with suppress(NotImplementedError):  # Windows' default loop accepts in another way
+        for listener in server.sockets:
+            asyncio.get_running_loop().remove_reader(listener.fileno())
+    try:
+        await asyncio.sleep(0)  # that connection gets its transport
+    finally:
+        server.close()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import socket
+import warnings
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -164,3 +166,19 @@ def test_blocking_fixtures_need_no_asyncio_plugin(pytester: pytest.Pytester, mon
         """
     )
     pytester.runpytest_subprocess(timeout=120).assert_outcomes(passed=2)
+
+
+@pytest.mark.parametrize("iterations", range(5))
+def test_fault_proxy_leaks_no_connection_that_arrives_as_it_closes(iterations: int) -> None:
+    async def connect_and_close(target: str, client: socket.socket) -> None:
+        async with FaultProxy(target) as proxy:
+            client.connect(("127.0.0.1", int(proxy.endpoint.rpartition(":")[2])))
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+
+    with socket.create_server(("127.0.0.1", 0)) as target, socket.socket() as client:
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always", ResourceWarning)
+            asyncio.run(connect_and_close(f"127.0.0.1:{target.getsockname()[1]}", client))
+            gc.collect()
+        assert [str(warning.message) for warning in caught] == []

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Self
 
+from recipes.testing.proxy import close_server
+
 CHUNK_BYTES = 65_536
 DROPPED, LATE = "dropped response", "late request"
 
@@ -61,7 +63,7 @@ class Proxy:
 
     async def __aexit__(self, *_: object) -> None:
         for server in self._servers:
-            server.close()
+            await close_server(server)
         await asyncio.sleep(0)  # a task that has not started would not close its socket
         for task in self._tasks:
             task.cancel()

@@ -9,6 +9,7 @@ from typing import Literal, Self
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.wire.server import GrpcServer, RequestHead, Responder, UnaryMethod
+from recipes.testing.proxy import close_server
 
 Mood = Literal["answer", "no leader", "hang"]
 
@@ -71,5 +72,5 @@ class FakeMember:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         assert self._server is not None
-        self._server.close()
+        await close_server(self._server)
         await self._grpc.shutdown(0)
