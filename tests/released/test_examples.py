@@ -13,7 +13,7 @@ import pytest
 
 from recipes.testing import EmbeddedNode
 from recipes.testing.plugin import kv_node
-from tests.released.checkout import FIRST, ROOT, SECOND, THIRD, checkout
+from tests.released.checkout import FIRST, FOURTH, ROOT, SECOND, THIRD, checkout
 
 __all__ = ["kv_node"]
 
@@ -68,7 +68,11 @@ def test_first_release_examples_print_their_documented_output(name: str, kv_node
 
 @pytest.mark.parametrize(
     ("release", "name"),
-    [(SECOND, "multilock"), (SECOND, "pubsub"), (SECOND, "queue"), (SECOND, "ratelimiter"), (THIRD, "cron")],
+    [
+        *((SECOND, name) for name in ("multilock", "pubsub", "queue", "ratelimiter")),
+        (THIRD, "cron"),
+        *((FOURTH, name) for name in (*PROGRAMS, "queue", "ratelimiter")),
+    ],
 )
 def test_examples_of_later_releases_print_their_documented_output(
     release: str, name: str, kv_node: EmbeddedNode
@@ -84,3 +88,19 @@ def test_queue_example_of_an_old_release_still_sends_its_items_and_reports_one_f
 
 def test_released_worker_pool_example_prints_the_correct_prime_count(kv_node: EmbeddedNode) -> None:
     assert run("worker_pool", kv_node).splitlines()[-1] == "33860 primes below 400000"
+
+
+@pytest.mark.slow
+def test_released_shop_of_five_service_processes_prints_its_documented_output() -> None:
+    examples = checkout(FOURTH, "examples")
+    done = subprocess.run(
+        [sys.executable, "-m", "examples.shop"],
+        cwd=examples,  # its child processes import from there too
+        env={**os.environ, "PYTHONPATH": os.pathsep.join((str(examples), str(ROOT)))},
+        capture_output=True,
+        text=True,
+        timeout=SECONDS,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    assert done.stdout == promised(examples / "examples/shop/__main__.py")
