@@ -71,7 +71,7 @@ def test_first_release_examples_print_their_documented_output(name: str, kv_node
     [
         *((SECOND, name) for name in ("multilock", "pubsub", "queue", "ratelimiter")),
         (THIRD, "cron"),
-        *((FOURTH, name) for name in (*PROGRAMS, "queue", "ratelimiter")),
+        *(pytest.param(FOURTH, name, marks=pytest.mark.slow) for name in (*PROGRAMS, "queue", "ratelimiter")),
     ],
 )
 def test_examples_of_later_releases_print_their_documented_output(
