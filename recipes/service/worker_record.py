@@ -164,7 +164,8 @@ class WorkerRecord:
         if self._client.namespace:
             grant += ["--namespace", to_text(self._client.namespace)]
         logger.warning(
-            "service %s: this process is not listed as a worker, but its handlers run; to list it, restart it after %s",
+            "service %s: this process is not listed as a worker, but its handlers run; "
+            "to list it, run this and restart the process: %s",
             self._service,
             shlex.join(grant),
         )
