@@ -31,6 +31,7 @@
         - DeadlineExceededError
         - context deadline exceeded
         - not connected in … s
+        - "not connected in … s: the auth token had expired"
         - the write was not sent in … s
         - the snapshot stalled for … s
         - no data received for … s
