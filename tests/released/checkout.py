@@ -30,7 +30,10 @@ THIRD = "16f5236"
 FOURTH = "5775b6d"
 """The commit of 0.4.0."""
 
-RELEASES = (FIRST, SECOND, THIRD, FOURTH)
+FIFTH = "45238b2"
+"""The commit of 0.5.0."""
+
+RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH)
 
 
 @cache

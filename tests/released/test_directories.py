@@ -9,17 +9,26 @@ import pytest
 from kvserver.version import DATA_FORMAT
 from recipes.sync import Client
 from tests.bbolt.stores import file_of, store_of
-from tests.released.checkout import FIRST, FOURTH, RELEASES, SECOND, THIRD, server
+from tests.released.checkout import FIFTH, FIRST, FOURTH, RELEASES, SECOND, THIRD, server
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.processes
 
+OLDER_FORMATS = RELEASES[:-1]
+"""The releases that must refuse an upgraded directory: 0.5.0 has the current format."""
+
 
 @pytest.mark.parametrize(
     ("releases", "restored"),
-    [((FIRST,), False), ((SECOND,), True), ((THIRD,), True), ((FOURTH,), True), (RELEASES, False)],
-    ids=["from 0.1.0", "restored by 0.2.0", "restored by 0.3.0", "restored by 0.4.0", "through every release"],
+    [
+        pytest.param((FIRST,), False, id="from 0.1.0"),
+        pytest.param((SECOND,), True, id="restored by 0.2.0"),
+        pytest.param((THIRD,), True, id="restored by 0.3.0"),
+        pytest.param((FOURTH,), True, id="restored by 0.4.0"),
+        pytest.param((FIFTH,), True, id="restored by 0.5.0"),
+        pytest.param(RELEASES, False, id="through every release"),
+    ],
 )
 def test_member_with_a_wal_dir_keeps_its_data_across_an_upgrade(
     tmp_path: Path, releases: tuple[str, ...], restored: bool
@@ -43,7 +52,7 @@ def test_member_with_a_wal_dir_keeps_its_data_across_an_upgrade(
                 kv.put(f"n/{number}b", "in the log")
                 expected += ["in a snapshot", "in the log"]
             member.kill()
-        member.program = server(releases[-1])
+        member.program = server(min(releases[-1], OLDER_FORMATS[-1], key=RELEASES.index))
         assert member.start(wait=False).wait_end() == 1
         assert "this version reads" in member.log_tail()
         member.program = OURS
@@ -51,7 +60,7 @@ def test_member_with_a_wal_dir_keeps_its_data_across_an_upgrade(
             assert [item.text for item in kv.range("n/", prefix=True)] == expected
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", OLDER_FORMATS)
 def test_earlier_release_refuses_an_upgraded_log_that_has_no_snapshot_yet(release: str) -> None:
     with ClusterProcesses(server(release), 1) as cluster:
         member = cluster["m1"]
