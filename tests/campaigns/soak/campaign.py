@@ -182,6 +182,8 @@ class Campaign:
                 await self._end()
             except StoppedError as error:
                 self.record.broken.append(str(error))
+                self.record.end_ticks()
+                self._read_fleet_logs()
                 await self._ask_what_they_wait_for()
             finally:
                 for task in (*background, giving):
@@ -202,7 +204,16 @@ class Campaign:
         await main
 
     async def _settle(self) -> None:
-        await self._traffic.until(lambda: not self.record.missing(), "the last tasks")
+        def is_settled() -> bool:
+            self._read_fleet_logs()
+            return not self.record.missing()
+
+        self.record.end_ticks()
+        await self._traffic.until(is_settled, "the last tasks")
+
+    def _read_fleet_logs(self) -> None:
+        for program in self._fleet.values():
+            self.record.read_log(program.log.read_text(errors="replace"))
 
     async def _end(self) -> None:
         """Stop all programs as a deployment does."""

@@ -7,9 +7,11 @@ runs, and one that was lost has none.
 
 from __future__ import annotations
 
+import re
 import statistics
 from collections import defaultdict
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import NamedTuple
 
 MEMORY_GROWTH_MAX = 1.2
@@ -20,6 +22,14 @@ SAMPLES_MIN = 12
 """Fewer measurements of a process's memory say nothing about its course."""
 
 TICK_SECONDS = 1
+
+MISSED_SHARE_MAX = 0.2
+"""The share of cron times outside outages that may be reported as missed.
+
+Cron catches up only on the latest time, so a disk or a CPU that stalls for longer than a tick causes a miss.
+"""
+
+MISSED_WARNING = re.compile(r"job 'tick' missed its (?:run at|runs from (?P<first>\S+) to) (?P<last>\S+): ")
 
 
 class Task(NamedTuple):
@@ -52,6 +62,8 @@ class Record:
         runs: How often each task was done, by the unique names of the runs.
         broken: Promises that a process itself saw broken.
         outages: When the servers were down or recovering, or the whole fleet was paused, in Unix seconds.
+        ticks: The cron times to check, in Unix seconds. See :meth:`end_ticks`.
+        reported_missed: The cron times that a worker has logged as missed.
         memory_mib: The memory of each process over time.
         exits: How each process ended that was told to: its exit code.
         faults: What was done to the processes, for the report.
@@ -61,13 +73,29 @@ class Record:
     runs: dict[Task, dict[str, Run]] = field(default_factory=lambda: defaultdict(dict))
     broken: list[str] = field(default_factory=list)
     outages: list[tuple[float, float]] = field(default_factory=list)
+    ticks: range = range(0)
+    reported_missed: set[int] = field(default_factory=set)
     memory_mib: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
     exits: dict[str, int] = field(default_factory=dict)
     faults: list[str] = field(default_factory=list)
 
+    def end_ticks(self) -> None:
+        """Check the cron times up to the latest that has run. The shutdown may interrupt later ones."""
+        if ran := [int(task.name) for task in self.runs if task.kind == "tick"]:
+            self.ticks = range(min(ran), max(ran) + 1, TICK_SECONDS)
+
+    def read_log(self, text: str) -> None:
+        """Record the misses that a worker's log reports. The job's history keeps only the last few of an outage."""
+        for warning in MISSED_WARNING.finditer(text):
+            first = datetime.fromisoformat(warning["first"] or warning["last"])
+            last = datetime.fromisoformat(warning["last"])
+            self.reported_missed.update(range(int(first.timestamp()), int(last.timestamp()) + 1, TICK_SECONDS))
+
     def missing(self) -> list[Task]:
-        """Return the tasks that were certainly given, and not done."""
-        return [task for task, certain in self.given.items() if certain and task not in self.runs]
+        """Return the tasks that are not done: those certainly given, and cron times not reported as missed."""
+        expected = [task for task, certain in self.given.items() if certain]
+        expected += [Task("tick", str(due)) for due in self.ticks if due not in self.reported_missed]
+        return [task for task in expected if task not in self.runs]
 
     def check(self) -> list[str]:
         """Return every broken promise as a sentence."""
@@ -108,15 +136,17 @@ class Record:
         return found
 
     def _missed_ticks(self) -> list[str]:
-        """Times of the timetable that nobody took, though the servers were there."""
-        taken = {int(task.name) for task in self.runs if task.kind == "tick"}
-        if not taken:
-            return ["the timetable never began"]
-        return [
-            f"nobody acted on the time {due}"
-            for due in range(min(taken), max(taken), TICK_SECONDS)
-            if due not in taken and not any(began - TICK_SECONDS <= due <= ended for began, ended in self.outages)
-        ]
+        """More cron times missed outside the outages than a busy machine explains."""
+        if not self.ticks:
+            return ["the cron job never ran"]
+        healthy = [due for due in self.ticks if not self._is_in_outage(due)]
+        missed = [due for due in healthy if Task("tick", str(due)) not in self.runs]
+        if len(missed) <= len(healthy) * MISSED_SHARE_MAX:
+            return []
+        return [f"{len(missed)} of {len(healthy)} cron times did not run: {missed}, outside the outages {self.outages}"]
+
+    def _is_in_outage(self, due: int) -> bool:
+        return any(began - TICK_SECONDS <= due <= ended for began, ended in self.outages)
 
     def _grown(self) -> list[str]:
         """Processes whose memory grew from the second quarter of the time to the last."""

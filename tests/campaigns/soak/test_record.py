@@ -22,12 +22,14 @@ def good_soak() -> Record:
             ("tick", str(1000 + number), "1"),
         ):
             task = Task(kind, name)
-            record.given[task] = kind != "order" or number % 5 > 0
+            if kind != "tick":
+                record.given[task] = kind != "order" or number % 5 > 0
             record.runs[task]["first"] = Run("ada", tenure, revision)
     record.runs[Task("message", "c0:3")]["second"] = Run("bob", "8", 90)
     record.given[Task("order", "never seen")] = False
     record.memory_mib = {"ada": [20.0] * 5 + [40.0, 42.0] * 20, "gone": [10.0, 90.0]}
     record.exits = {"ada": 0}
+    record.end_ticks()
     return record
 
 
@@ -48,7 +50,13 @@ def handle_a_message_late(record: Record) -> None:
 
 
 def miss_a_time(record: Record) -> None:
-    del record.runs[Task("tick", "1012")], record.given[Task("tick", "1012")]
+    del record.runs[Task("tick", "1012")]
+
+
+def miss_and_report_ten_times(record: Record) -> None:
+    for due in range(1020, 1030):
+        del record.runs[Task("tick", str(due))]
+    record.read_log("job 'tick' missed its runs from 1970-01-01T00:17:00Z to 1970-01-01T00:17:09Z: no process")
 
 
 def keep_memory(record: Record) -> None:
@@ -74,7 +82,8 @@ def test_soak_checker_accepts_a_clean_record() -> None:
         (repeat_an_order, "order o7 was done 2 times"),
         (repeat_a_message_under_one_right, "message c1:4 was done 2 times"),
         (handle_a_message_late, "message c1:4 was handled at revision 500, after number 19"),
-        (miss_a_time, "nobody acted on the time 1012"),
+        (miss_a_time, "tick 1012 is lost"),
+        (miss_and_report_ten_times, "10 of 40 cron times did not run"),
         (keep_memory, "the memory of ada grew"),
         (end_with_an_error, "ada ended with 1"),
         (see_a_promise_broken, "two owners"),
@@ -87,8 +96,22 @@ def test_soak_checker_detects_each_kind_of_violation(harm: Callable[[Record], No
     assert verdict in found
 
 
-def test_soak_checker_excuses_scheduled_times_missed_during_an_outage() -> None:
+def test_soak_checker_accepts_reported_misses_during_an_outage() -> None:
+    record = good_soak()
+    miss_and_report_ten_times(record)
+    record.outages.append((1020.5, 1029.5))
+    assert record.check() == []
+
+
+def test_soak_checker_rejects_an_unreported_miss_during_an_outage() -> None:
     record = good_soak()
     miss_a_time(record)
     record.outages.append((1011.5, 1013.0))
+    assert record.check() == ["tick 1012 is lost"]
+
+
+def test_soak_checker_accepts_one_reported_miss_outside_an_outage() -> None:
+    record = good_soak()
+    miss_a_time(record)
+    record.read_log("job 'tick' missed its run at 1970-01-01T00:16:52Z: no process")
     assert record.check() == []
