@@ -89,9 +89,11 @@ if TYPE_CHECKING:
     )
     from recipes.jobs.cron.cron import Cron, Fire
     from recipes.jobs.once.once import Once
+    from recipes.jobs.queue.cancel import CancelResult
     from recipes.jobs.queue.consumer import Consumer
     from recipes.jobs.queue.job import Job, QueueItem
     from recipes.jobs.queue.queue import Queue, QueueStats
+    from recipes.jobs.queue.status import JobStatus, TaskStats
     from recipes.jobs.schedules.store import StoredSchedule
     from recipes.jobs.work.work import Progress, Work, Worker, WorkJob, WorkView
     from recipes.locks.acquirable import Acquirable
@@ -117,8 +119,6 @@ if TYPE_CHECKING:
     from recipes.pubsub.subscriber import Message, Resync, Subscriber
     from recipes.pubsub.topic import Topic
     from recipes.service.around_hooks import HandlerCall
-    from recipes.service.calls.cancel import CancelResult
-    from recipes.service.calls.status import JobStatus, TaskStats
     from recipes.service.health import Health
     from recipes.service.service import Service
     from recipes.service.task import Task
@@ -277,7 +277,7 @@ _MODULES = {
     "CacheChange": "recipes.primitives.cache",
     "CacheView": "recipes.primitives.cache",
     "Changes": "recipes.primitives.cache",
-    "CancelResult": "recipes.service.calls.cancel",
+    "CancelResult": "recipes.jobs.queue.cancel",
     "Client": "recipes.client.client",
     "ClientError": "recipes.errors",
     "CompactedError": "recipes.errors",
@@ -321,7 +321,7 @@ _MODULES = {
     "Instance": "recipes._base.instance",
     "InstanceChange": "recipes.discovery.discovery",
     "Job": "recipes.jobs.queue.job",
-    "JobStatus": "recipes.service.calls.status",
+    "JobStatus": "recipes.jobs.queue.status",
     "KeyValue": "recipes.client.types",
     "Leader": "recipes.locks.election",
     "Leadership": "recipes.locks.election",
@@ -385,7 +385,7 @@ _MODULES = {
     "Strategy": "recipes.discovery.load_balancing",
     "Subscriber": "recipes.pubsub.subscriber",
     "Task": "recipes.service.task",
-    "TaskStats": "recipes.service.calls.status",
+    "TaskStats": "recipes.jobs.queue.status",
     "Tls": "recipes.client.tls",
     "Topic": "recipes.pubsub.topic",
     "Transaction": "recipes.primitives.stm",

@@ -13,12 +13,10 @@ from typing import NamedTuple
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue, RangeResult
-from recipes.jobs.queue.internals import store_of
+from recipes.jobs.queue.cancel import CancelResult
 from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, READY, id_in, segment_end
-from recipes.jobs.queue.queue import Queue
+from recipes.jobs.queue.status import JobState, JobStatus, StoredJob, find_job, likely_keys
 from recipes.jobs.queue.store import QueueStore, Tries
-from recipes.service.calls.cancel import CancelResult
-from recipes.service.calls.status import JobState, JobStatus, StoredJob, find_job, likely_keys
 
 STATES: tuple[JobState, ...] = ("running", "queued", "delayed", "dead")
 """In the order in which they are listed."""
@@ -75,7 +73,7 @@ class _Span(NamedTuple):
 
 async def read_job(client: Client, queue: str, job_id: str) -> ListedJob | None:
     """Return a job, or None if it is finished or unknown."""
-    stored = await find_job(store_of(Queue(client, queue)), job_id)
+    stored = await find_job(QueueStore(client, queue), job_id)
     return None if stored is None else ListedJob(stored, stored.status(await stored.store.due_ms(0)))
 
 
@@ -85,7 +83,7 @@ async def read_jobs(client: Client, queue: str, *, state: str = "", after: str =
     Raises:
         ValueError: The state or the cursor is invalid.
     """
-    store = store_of(Queue(client, queue))
+    store = QueueStore(client, queue)
     now_ms = await store.due_ms(0)
     jobs: list[ListedJob] = []
     spans = _remaining_spans(now_ms, state, after)

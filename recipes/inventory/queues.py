@@ -10,8 +10,7 @@ from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.inventory.access import if_permitted
 from recipes.inventory.names import PAGE_KEYS, names_below
-from recipes.inventory.queue_pause import Pause
-from recipes.jobs.queue.internals import stored_item
+from recipes.jobs.queue.dead_letter_hook import dead_item
 from recipes.jobs.queue.keys import (
     CLAIMS,
     COUNTED_SEGMENTS,
@@ -25,6 +24,7 @@ from recipes.jobs.queue.keys import (
     queue_base,
     segment_end,
 )
+from recipes.jobs.queue.pause import Pause
 from recipes.jobs.queue.queue import DEAD_ITEMS_MAX, QueueItem, QueueStats
 from recipes.jobs.queue.store import Tries
 from recipes.jobs.work.keys import POOLS, RESULTS, inboxes_range
@@ -156,6 +156,6 @@ async def dead_letters(client: Client, queue: str, after: str = "") -> tuple[lis
     for place, item in enumerate(page):
         last = item.key.removeprefix(dead)
         tries = Tries.decode(records.range(place).first)
-        letter = stored_item(id_in(last), item.value, int(last.partition("/")[0]), tries)
+        letter = dead_item(item, tries)
         letters.append((letter, tries.dead_at))
     return letters, last if page.more else ""

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 
 from recipes._base.loggers import get_logger
 from recipes.client.lease_clock import now
+from recipes.jobs.queue.due_time import deferral_seconds
 from recipes.jobs.queue.internals import defer_job
 from recipes.jobs.queue.job import Job
 
@@ -20,24 +21,8 @@ logger = get_logger(__name__)
 DEFERRAL_SECONDS = 15 * 60.0
 """How long after its enqueueing a call may wait for a newer worker."""
 
-BACKOFF_SECONDS_MIN = 1.0
-BACKOFF_SECONDS_MAX = 60.0
-
 WARNING_INTERVAL_SECONDS = 60.0
 """A deploy may defer thousands of calls, all for the same reason."""
-
-
-def delay_seconds(age_seconds: float, limit_seconds: float) -> float | None:
-    """Return how long to defer a call of this age, or None if it has waited long enough.
-
-    The age is negative if the producer's clock is ahead. The same limit applies, or the wait would have no bound.
-
-    >>> [delay_seconds(age, 900) for age in (0, 10, 600, 900, -5, -3600)]
-    [1.0, 5.0, 60.0, None, 2.5, None]
-    """
-    if abs(age_seconds) >= limit_seconds:
-        return None
-    return min(max(abs(age_seconds) / 2, BACKOFF_SECONDS_MIN), BACKOFF_SECONDS_MAX)
 
 
 class Deferral:
@@ -56,7 +41,7 @@ class Deferral:
         delay = None
         if job.enqueued_at is not None:  # Task.enqueue always records the time
             age = datetime.now(UTC) - job.enqueued_at
-            delay = delay_seconds(age.total_seconds(), self.limit_seconds)
+            delay = deferral_seconds(age.total_seconds(), self.limit_seconds)
         if delay is None:
             await job.reject(error)
             return

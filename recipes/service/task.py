@@ -19,15 +19,16 @@ from typing import (
 
 from recipes._base.callables import mark_coroutine_function
 from recipes._core.handoff import Handoff
+from recipes.jobs.queue.cancel import CancelResult, cancel_job
+from recipes.jobs.queue.debounce import check_debounce_key, is_debounced, put_debounced, take_turn
+from recipes.jobs.queue.due_time import check_due_time, seconds_until_due
 from recipes.jobs.queue.internals import set_retry_filter, store_of
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.queue import Queue
+from recipes.jobs.queue.retry_filter import RetryFilter
+from recipes.jobs.queue.status import JobStatus, TaskStats, read_stats, read_status
+from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.schedules.store import ScheduleStore
-from recipes.service.calls.cancel import CancelResult, cancel_job
-from recipes.service.calls.debounce import check_debounce_key, is_debounced, put_debounced, take_turn
-from recipes.service.calls.due_time import check_due_time, seconds_until_due
-from recipes.service.calls.retry_filter import RetryFilter
-from recipes.service.calls.status import JobStatus, TaskStats, read_stats, read_status
 from recipes.service.deferral import Deferral
 from recipes.service.handler_signature import Fenced, HandlerSignature, InvalidPayloadError, Invoke
 from recipes.service.task_arguments import SignatureMismatchError, TaskArguments
@@ -90,17 +91,20 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         item = self._arguments.encode(args, kwargs)
         return self._submit(partial(self._put, item))
 
+    def _store(self) -> QueueStore:
+        return store_of(self._queue())
+
     async def _put(self, item: bytes) -> str:
         queue = self._queue()
         options = await self._put_options(queue)
         if "debounce" in options:
-            return await put_debounced(queue, options.pop("debounce"), item, **options)
+            return await put_debounced(store_of(queue), options.pop("debounce"), item, **options)
         return await queue.put(item, **options)
 
     async def _put_options(self, queue: Queue) -> dict[str, Any]:
         options = dict(self._options)
         if "at" in options:
-            options["delay"] = await seconds_until_due(queue, options.pop("at"))
+            options["delay"] = await seconds_until_due(store_of(queue), options.pop("at"))
         return options
 
     @overload
@@ -172,7 +176,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
 
         Await it in an async service. It reads a few keys, however long the queue is.
         """
-        return self._submit(lambda: read_status(self._queue(), job_id))
+        return self._submit(lambda: read_status(self._store(), job_id))
 
     @overload
     def stats(self: Task[P, F, str]) -> TaskStats: ...
@@ -185,7 +189,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
 
         Await it in an async service. It is one request, in which the server counts the calls.
         """
-        return self._submit(lambda: read_stats(self._queue()))
+        return self._submit(lambda: read_stats(self._store()))
 
     @overload
     def cancel(self: Task[P, F, str], job_id: str) -> CancelResult: ...
@@ -203,11 +207,11 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         Raises:
             OutcomeUnknownError: The call may have been cancelled. It is safe to cancel it again.
         """
-        return self._submit(lambda: cancel_job(self._queue(), job_id))
+        return self._submit(lambda: cancel_job(self._store(), job_id))
 
     async def _handle(self, job: Job) -> None:
         """Run one job. Invalid arguments use no retries, since a retry on this worker cannot succeed."""
-        if is_debounced(job.id) and not await take_turn(self._queue(), job):
+        if is_debounced(job.id) and not await take_turn(self._store(), job):
             return
         set_retry_filter(job, self._retry_filter)
         try:

@@ -20,10 +20,11 @@ from recipes._base.lifecycle import first_of
 from recipes.client.settings import ChannelConfig
 from recipes.client.txn import Delete, ModRevision, Put
 from recipes.jobs.cron.cron import Fire
-from recipes.jobs.queue.internals import store_of
 from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.keys import DELAYED, HOOK_QUEUE, QUEUES, READY, id_in, queue_base
 from recipes.jobs.queue.queue import Queue
+from recipes.jobs.queue.status import find_job
+from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.schedules.store import ScheduleStore
 from recipes.locks.lock import Lock
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
@@ -32,7 +33,6 @@ from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService
-from recipes.service.calls.status import find_job
 from recipes.service.internals import runtime_of, under_test
 from recipes.service.task import Task
 
@@ -212,7 +212,7 @@ class ServiceHarness:
         return items
 
     async def _make_due(self, name: str, position: str) -> None:
-        store = store_of(Queue(self._client, name))
+        store = QueueStore(self._client, name)
         job = await find_job(store, id_in(position), DELAYED + position.removesuffix(id_in(position)))
         if job is None or job.claim is not None or not job.due_ms:
             return

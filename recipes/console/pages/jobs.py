@@ -13,10 +13,10 @@ from recipes.console.request_context import Done, Page, RequestContext
 from recipes.console.revision_ages import ages
 from recipes.console.urls import RequestError
 from recipes.inventory.jobs import CANCEL_OUTCOMES, NO_RECORD, STATES, read_job, read_jobs
+from recipes.jobs.queue.cancel import cancel_job
 from recipes.jobs.queue.keys import queue_base
-from recipes.jobs.queue.queue import Queue
-from recipes.service.calls.cancel import cancel_job
-from recipes.service.calls.status import read_stats
+from recipes.jobs.queue.status import read_stats
+from recipes.jobs.queue.store import QueueStore
 
 PATH = "/queues/jobs"
 
@@ -45,7 +45,7 @@ async def _show_jobs(ctx: RequestContext, queue: str) -> Page:
     if after and not page.jobs:  # the page has become empty
         after = ""
         page = await read_jobs(ctx.recipes, queue, state=state, limit=ROWS_MAX)
-    stats = await read_stats(Queue(ctx.recipes, queue))
+    stats = await read_stats(QueueStore(ctx.recipes, queue))
     counts: dict[str, int] = {name: getattr(stats, name) for name in STATES}
     counts = {"": sum(counts.values()), **counts}
     details = {
@@ -87,5 +87,5 @@ async def change(ctx: RequestContext) -> Page | Done:
     if question is not None:
         return question
     with _valid_arguments():
-        result = await cancel_job(Queue(ctx.recipes, queue), job_id)
+        result = await cancel_job(QueueStore(ctx.recipes, queue), job_id)
     return Done(f"Job {job_id} {CANCEL_OUTCOMES[result]}.", ctx.link(PATH, queue=queue))

@@ -7,7 +7,8 @@ from recipes.console.formatting import readable
 from recipes.console.pages.configurations import who
 from recipes.console.request_context import Done, RequestContext
 from recipes.console.urls import RequestError
-from recipes.inventory.queue_pause import pause, resume
+from recipes.jobs.queue.pause import pause_queue, resume_queue
+from recipes.jobs.queue.store import QueueStore
 
 
 async def change(ctx: RequestContext) -> Done:
@@ -18,9 +19,9 @@ async def change(ctx: RequestContext) -> Done:
         raise RequestError(str(error)) from None
     address = ctx.link("/queues", queue=name)
     if ctx.form.text("do") == "pause":
-        await pause(ctx.recipes, name, who(ctx))
+        await pause_queue(QueueStore(ctx.recipes, name), who(ctx))
         return Done(f"Paused {readable(name)}.", address)
     if ctx.form.text("do") == "resume":
-        await resume(ctx.recipes, name)
+        await resume_queue(QueueStore(ctx.recipes, name))
         return Done(f"Resumed {readable(name)}.", address)
     raise RequestError("Missing or unknown action.")

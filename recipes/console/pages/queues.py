@@ -16,11 +16,12 @@ from recipes.console.revision_ages import ages
 from recipes.errors import NotHeldError
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.leases import lease_ttls
-from recipes.inventory.queue_pause import old_consumers
 from recipes.inventory.queue_workers import without_worker
 from recipes.inventory.queues import QueueCounts, claims, dead_letters, queue_names, read_counts, read_queues
 from recipes.jobs.queue.keys import QUEUES, queue_base
+from recipes.jobs.queue.pause import old_consumers
 from recipes.jobs.queue.queue import Queue
+from recipes.jobs.queue.store import QueueStore
 
 
 async def show(ctx: RequestContext) -> Page:
@@ -50,7 +51,7 @@ async def show(ctx: RequestContext) -> Page:
         "queue": name,
         "counts": counts,
         "has_no_worker": bool(await _without_worker(ctx, {name: counts})),
-        "old_consumers": await old_consumers(ctx.recipes, name) if counts.pause else "",
+        "old_consumers": await old_consumers(QueueStore(ctx.recipes, name)) if counts.pause else "",
         "dead": [(item, values.brief(item.value), dead_at) for item, dead_at in dead],
         "claimed": claimed,
         "ages": await ages(ctx, (claim.revision for claim in claimed)),

@@ -18,8 +18,8 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.backlog import written_by
 from recipes.inventory.jobs import CANCEL_OUTCOMES, NO_RECORD, ListedJob, read_job, read_jobs
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.jobs.queue.queue import Queue
-from recipes.service.calls.cancel import cancel_job
+from recipes.jobs.queue.cancel import cancel_job
+from recipes.jobs.queue.store import QueueStore
 
 Record = dict[str, Json]
 
@@ -44,7 +44,7 @@ def cancel(invocation: Invocation) -> None:
     if len(invocation.words) != 2:
         raise bad_args("queue cancel requires a queue name and a job ID")
     queue, job_id = invocation.words
-    result = connected(invocation, lambda client: cancel_job(Queue(client, queue), job_id))
+    result = connected(invocation, lambda client: cancel_job(QueueStore(client, queue), job_id))
     text = readable(f"job {job_id} of queue {queue} {CANCEL_OUTCOMES[result]}")
     if invocation.printer().name == "json":
         print_json(invocation, {"queue": queue, "id": job_id, "result": result.value})

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from kvserver.system.textfile import readable
-from recipes._base.arguments import author, plain_name
+from recipes._base.arguments import plain_name
 from recipes.client.client import Client
-from recipes.client.internals import core_of
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, print_json
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
-from recipes.inventory import queue_pause
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.jobs.queue.keys import queue_base
+from recipes.jobs.queue.pause import old_consumers, pause_queue, resume_queue
+from recipes.jobs.queue.store import QueueStore
 
 
 def pause(invocation: Invocation) -> None:
@@ -20,10 +20,11 @@ def pause(invocation: Invocation) -> None:
     name = _queue_name(invocation)
 
     async def write(client: Client) -> None:
-        earlier = await queue_pause.pause(client, name, core_of(client).config.user or author())
+        store = QueueStore(client, name)
+        earlier = await pause_queue(store)
         text = "paused" if earlier is None else f"already {earlier.description}"
         _report(invocation, name, text, is_paused=True, has_changed=earlier is None)
-        if old := await queue_pause.old_consumers(client, name):
+        if old := await old_consumers(store):
             invocation.eprint(readable(f"warning: consumers before 0.5.0 ignore the pause; stop or upgrade {old}"))
 
     is_known = _is_known(invocation, name)
@@ -35,7 +36,7 @@ def pause(invocation: Invocation) -> None:
 def resume(invocation: Invocation) -> None:
     """Let a queue's consumers claim items again."""
     name = _queue_name(invocation)
-    was_paused = connected(invocation, lambda client: queue_pause.resume(client, name))
+    was_paused = connected(invocation, lambda client: resume_queue(QueueStore(client, name)))
     if not was_paused:
         _is_known(invocation, name)
     _report(invocation, name, "resumed" if was_paused else "was not paused", is_paused=False, has_changed=was_paused)

@@ -7,22 +7,16 @@ from copy import copy
 from datetime import timedelta
 
 from recipes._core.host import Host
-from recipes.jobs.queue.capacity import Capacity
 from recipes.jobs.queue.consumer import Consumer
 from recipes.jobs.queue.dead_letter_hook import DeadLetterHook
 from recipes.jobs.queue.job import Job, QueueItem
 from recipes.jobs.queue.queue import Queue
-from recipes.jobs.queue.store import QueueStore, Tries
+from recipes.jobs.queue.store import QueueStore
 
 
 def store_of(queue: Queue | Consumer) -> QueueStore:
     """Return the queue's client, key layout and settings."""
     return queue._store
-
-
-def capacity_of(queue: Queue) -> Capacity | None:
-    """Return what enforces ``max_items``, or None if the queue is unbounded."""
-    return queue._capacity
 
 
 def hosted_on(queue: Queue, host: Host) -> Queue:
@@ -37,11 +31,6 @@ def hook_for(
 ) -> DeadLetterHook[QueueItem] | None:
     """Return what calls an ``on_dead_letter`` function for the queue's dead letters, or None without a function."""
     return queue._hook(function, timeout)
-
-
-def stored_item(item_id: str, value: bytes, priority: int, record: Tries) -> QueueItem:
-    """Return an item with the attempt count, the last error and the headers of its record."""
-    return QueueItem._of(item_id, value, priority, record)
 
 
 def is_suspect(job: Job) -> bool:

@@ -32,6 +32,7 @@ from recipes.jobs.queue.consumer import Consumer
 from recipes.jobs.queue.dead_letter_hook import DeadLetterHook, dead_item, read_dead_item
 from recipes.jobs.queue.job import DELAY_SECONDS_MAX, Job, QueueItem
 from recipes.jobs.queue.keys import COUNTED_SEGMENTS, DEAD, hook_base, id_in
+from recipes.jobs.queue.pause import pause_queue, resume_queue
 from recipes.jobs.queue.prefetch_policy import check_prefetch
 from recipes.jobs.queue.producer import Enqueue
 from recipes.jobs.queue.scan import QueueScanner
@@ -115,7 +116,9 @@ class Queue:
         self._keep = keep
         self._runs = Stoppable()
         self._host = STANDALONE  # see recipes.jobs.queue.internals.hosted_on
-        self._store = QueueStore(client, name, max_tries=max_tries, retry_delay=retry_delay, keep=in_seconds(keep))
+        self._store = QueueStore(
+            client, name, max_tries=max_tries, retry_delay=retry_delay, keep=in_seconds(keep), max_items=max_items
+        )
         self._scanner = QueueScanner(self._store)
         self._capacity = None if max_items is None else Capacity(self._store, whole_number("max_items", max_items))
 
@@ -367,6 +370,18 @@ class Queue:
             timeout=timeout,
         )
         return QueueStats(*(result.range(place).count for place in range(len(COUNTED_SEGMENTS))))
+
+    async def pause(self, *, timeout: float | timedelta | None = None) -> bool:
+        """Stop all consumers from claiming items, until :meth:`resume`. Return False if it was already paused.
+
+        Running jobs finish, and producers are unaffected. The pause is stored, so it outlasts restarts. Consumers
+        before 0.5.0 ignore it.
+        """
+        return await pause_queue(self._store, timeout=timeout) is None
+
+    async def resume(self, *, timeout: float | timedelta | None = None) -> bool:
+        """Let consumers claim items again. Return False if the queue was not paused."""
+        return await resume_queue(self._store, timeout=timeout)
 
     async def dead_letters(self, *, timeout: float | timedelta | None = None) -> list[QueueItem]:
         """Return up to 100 dead letters in priority order, each with its last error."""

@@ -14,7 +14,7 @@ Keys, under ``queues/<name>/``:
 - ``skip``: a leased hint that consumers before 0.5.0 share;
 - ``admitted/..``: two counters for producers with ``max_items`` (:mod:`recipes.jobs.queue.capacity`);
 - ``receipts/<id>``: leased proof of a put in the caller's own txn (:mod:`recipes._core.handoff`);
-- ``receipts/cancelled/..``: leased notice that a claimed item was cancelled (:mod:`recipes.service.calls.cancel`);
+- ``receipts/cancelled/..``: leased notice that a claimed item was cancelled (:mod:`recipes.jobs.queue.cancel`);
 - ``receipts/``: leased; written to give each such put a revision of its own;
 - ``voided/<lease>``: the leased fence of a consumer that lost a claim's response (:mod:`recipes.jobs.queue.claims`);
 - ``voided/puts``: the fence of producers that lost a put's response (:mod:`recipes.jobs.queue.producer`).
@@ -32,6 +32,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from recipes._base.arguments import plain_name
 from recipes._base.loggers import get_logger
 from recipes._core.expiry import Expiry
 from recipes._core.metadata import now_ms
@@ -169,7 +170,7 @@ class Tries:
 
 
 class QueueStore:
-    """The keys and settings of one queue, shared by its producers and consumers.
+    """The keys and settings of one queue, shared by its producers and consumers. Tools need no settings.
 
     Args:
         client: The client.
@@ -177,6 +178,7 @@ class QueueStore:
         max_tries: The number of attempts before an item is dead-lettered.
         retry_delay: Seconds before the first retry.
         keep: Seconds to keep dead letters, or None for forever.
+        max_items: The limit that producers enforce, or None.
 
     Attributes:
         base: The queue's key prefix.
@@ -188,9 +190,19 @@ class QueueStore:
         result_key: For a worker pool, maps an item id to its result key.
     """
 
-    def __init__(self, client: Client, name: str, *, max_tries: int, retry_delay: float, keep: float | None) -> None:
+    def __init__(
+        self,
+        client: Client,
+        name: str,
+        *,
+        max_tries: int = 1,
+        retry_delay: float = 0,
+        keep: float | None = None,
+        max_items: int | None = None,
+    ) -> None:
         self.client = client
-        self.name = name
+        self.name = plain_name("queue", name)
+        self.max_items = max_items
         self.max_tries = max_tries
         self.retry_delay = retry_delay
         self.base = queue_base(name)

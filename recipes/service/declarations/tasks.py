@@ -16,13 +16,13 @@ from typing import (
 
 from recipes._base.arguments import whole_number
 from recipes._base.callables import Handler
+from recipes.jobs.queue.cancel import CancellationListener
 from recipes.jobs.queue.internals import hosted_on
 from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.prefetch_policy import check_prefetch
 from recipes.jobs.queue.queue import Queue
+from recipes.jobs.queue.retry_filter import RetryFilter
 from recipes.jobs.schedules.store import ScheduleStore
-from recipes.service.calls.cancel import CancellationListener
-from recipes.service.calls.retry_filter import RetryFilter
 from recipes.service.core import KEEP_DEAD_LETTERS, ServiceCore
 from recipes.service.declaration_record import DEFAULT_POOL, Declaration
 from recipes.service.handler_signature import HandlerSignature

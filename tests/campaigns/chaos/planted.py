@@ -12,8 +12,8 @@ from recipes._core import owner
 from recipes.jobs.cron.active_runs import ActiveRuns
 from recipes.jobs.cron.worker_list import WorkerList
 from recipes.jobs.queue.producer import Enqueue
+from recipes.jobs.queue.status import StoredJob
 from recipes.jobs.queue.store import Tries
-from recipes.service.calls.status import StoredJob
 
 _decode = Tries.decode
 
@@ -59,7 +59,7 @@ BUGS = {
     ),
     # Cancelling a running job leaves its claim and does not notify its worker, which then acknowledges it.
     "cancel-leaves-claim": PlantedBug(
-        mock.patch("recipes.service.calls.cancel._remove", _remove_all_but_the_claim), "cancel", in_service=True
+        mock.patch("recipes.jobs.queue.cancel._remove", _remove_all_but_the_claim), "cancel", in_service=True
     ),
     # A cron run leaves its claim to the end of the lease, which a service keeps.
     "claim-left-on-lease": PlantedBug(

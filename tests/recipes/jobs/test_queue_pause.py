@@ -7,10 +7,11 @@ import asyncio
 import pytest
 
 from recipes import Client, Job, Queue
-from recipes.inventory.queue_pause import Pause, old_consumers, pause, resume
 from recipes.inventory.queues import read_counts
 from recipes.inventory.undelete.recipe_keys import is_routine
 from recipes.jobs.queue import candidates
+from recipes.jobs.queue.pause import Pause, old_consumers, pause_queue
+from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.queue.watcher import QueueWatcher
 from tests.recipes.conftest import Connect
 from tests.recipes.jobs.test_idle_consumers import running
@@ -43,13 +44,13 @@ async def test_paused_queue_rejects_a_claim_based_on_an_earlier_scan(
 
     async with running(queue.run(handle, prefetch=0, ttl=TTL)):
         await eventually(lambda: started)
-        await pause(kv, "mail", "ann")
+        assert await Queue(kv, "mail").pause()
         proceed.set()
         await in_line(kv, 1)
         await claimed_reaches(queue, 0)
         assert started == ["a"]
         assert (await queue.stats()).ready == 2  # the running job was acknowledged
-        await resume(kv, "mail")
+        await Queue(kv, "mail").resume()
         await eventually(lambda: started == ["a", "b", "c"])
 
 
@@ -64,19 +65,19 @@ async def test_queue_pause_makes_a_busy_worker_release_its_prefetched_items(kv: 
     async with running(queue.run(handle, prefetch=5, ttl=TTL)):
         try:
             await claimed_reaches(queue, 6)
-            await pause(kv, "mail", "ann")
+            assert await Queue(kv, "mail").pause()
             await claimed_reaches(queue, 1)
         finally:
             proceed.set()
         await claimed_reaches(queue, 0)
         assert attempts == [1]
-        await resume(kv, "mail")
+        await Queue(kv, "mail").resume()
         await eventually(lambda: attempts == [1] * 6)
 
 
 async def test_new_consumers_get_nothing_until_the_queue_is_resumed(kv: Client) -> None:
     queue = Queue(kv, "mail")
-    await pause(kv, "mail", "ann")
+    assert await Queue(kv, "mail").pause()
     await queue.put("a")
     assert await queue.pop() is None
     async with queue.consumer(ttl=TTL) as jobs:
@@ -84,7 +85,7 @@ async def test_new_consumers_get_nothing_until_the_queue_is_resumed(kv: Client) 
         async with running(jobs.claim()) as claim:
             await in_line(kv, 1)
             assert not claim.done()
-            await resume(kv, "mail")
+            await Queue(kv, "mail").resume()
             assert (await asyncio.wait_for(claim, SECONDS_MAX)).text == "a"
 
 
@@ -97,7 +98,7 @@ async def test_puts_to_a_paused_queue_cause_no_consumer_txn(
     monkeypatch.setattr(QueueWatcher, "follow", lambda self, start: (follow(self, start), followed.append(start)))
     worker = await connect()
     costs = Costs(monkeypatch, worker)
-    await pause(kv, "mail", "ann")
+    assert await Queue(kv, "mail").pause()
     async with running(Queue(worker, "mail").run(print, ttl=TTL)):
         await eventually(lambda: followed)
         before = costs.requests["Txn"]
@@ -109,16 +110,17 @@ async def test_puts_to_a_paused_queue_cause_no_consumer_txn(
 
 async def test_paused_queue_still_allows_moving_its_items_to_another_queue(kv: Client) -> None:
     await Queue(kv, "mail").put("a")
-    await pause(kv, "mail", "ann")
+    assert await Queue(kv, "mail").pause()
     assert await Queue(kv, "mail").hand_over(Queue(kv, "spare")) == 1
 
 
 async def test_pausing_a_paused_queue_keeps_the_first_pause_record(kv: Client) -> None:
-    assert await pause(kv, "mail", "ann") is None
+    assert await pause_queue(QueueStore(kv, "mail"), "ann") is None
     first = (await read_counts(kv, "mail")).pause
-    assert await pause(kv, "mail", "bob") == first
+    assert await pause_queue(QueueStore(kv, "mail"), "bob") == first
+    assert await Queue(kv, "mail").pause() is False
     assert first.by == "ann"
-    assert [await resume(kv, "mail"), await resume(kv, "mail")] == [True, False]
+    assert [await Queue(kv, "mail").resume(), await Queue(kv, "mail").resume()] == [True, False]
 
 
 @pytest.mark.parametrize("value", ["", "[]", '{"since": 1e99, "by": 1}'])
@@ -134,11 +136,11 @@ async def test_up_to_date_queue_consumers_are_not_reported_as_too_old_to_honour_
         await jobs.claim()
         async with running(jobs.claim()):
             await in_line(kv, 1)
-            assert await old_consumers(kv, "mail") == ""
+            assert await old_consumers(QueueStore(kv, "mail")) == ""
 
 
 async def test_undelete_does_not_treat_removal_of_a_queue_pause_marker_as_data_loss(kv: Client) -> None:
-    await pause(kv, "mail", "ann")
+    assert await Queue(kv, "mail").pause()
     await Queue(kv, "mail").put("a")
     paused, item = (await kv.range("queues/mail/", prefix=True))._raw.kvs
     assert is_routine([paused], by_recipe=False)

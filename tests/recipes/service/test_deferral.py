@@ -7,7 +7,8 @@ import asyncio
 import pytest
 
 from recipes import Client, Job, Queue, Service
-from recipes.service.deferral import BACKOFF_SECONDS_MIN, DEFERRAL_SECONDS, delay_seconds
+from recipes.jobs.queue.due_time import DEFERRAL_SECONDS_MIN, deferral_seconds
+from recipes.service.deferral import DEFERRAL_SECONDS
 from tests.support.waiting import eventually
 
 
@@ -21,10 +22,10 @@ def make(kv, endpoint, namespace, monkeypatch):
 def test_job_whose_arguments_mismatch_its_handler_is_postponed_a_bounded_number_of_times(skew):
     age = -skew
     delays = []
-    while (delay := delay_seconds(age, DEFERRAL_SECONDS)) is not None:
+    while (delay := deferral_seconds(age, DEFERRAL_SECONDS)) is not None:
         delays.append(delay)
         age += delay
-    assert all(delay >= BACKOFF_SECONDS_MIN for delay in delays)
+    assert all(delay >= DEFERRAL_SECONDS_MIN for delay in delays)
     assert sum(delays) <= 2 * DEFERRAL_SECONDS
     assert len(delays) < 60
 

@@ -266,6 +266,18 @@ class Queue(BlockingProxy):
         """Return the number of items in each state."""
         return run(self._inner.stats(timeout=timeout))
 
+    def pause(self, *, timeout: float | timedelta | None = None) -> bool:
+        """Stop all consumers from claiming items, until :meth:`resume`. Return False if it was already paused.
+
+        Running jobs finish, and producers are unaffected. The pause is stored, so it outlasts restarts. Consumers
+        before 0.5.0 ignore it.
+        """
+        return run(self._inner.pause(timeout=timeout))
+
+    def resume(self, *, timeout: float | timedelta | None = None) -> bool:
+        """Let consumers claim items again. Return False if the queue was not paused."""
+        return run(self._inner.resume(timeout=timeout))
+
     def dead_letters(self, *, timeout: float | timedelta | None = None) -> list[QueueItem]:
         """Return up to 100 dead letters in priority order, each with its last error."""
         return run(self._inner.dead_letters(timeout=timeout))

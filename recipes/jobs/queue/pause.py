@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import time
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
-from recipes._base.arguments import plain_name
-from recipes.client.client import Client
+from recipes._base.arguments import author
+from recipes.client.internals import core_of
 from recipes.client.txn import CreateRevision, Get, Put
 from recipes.client.types import KeyValue
-from recipes.jobs.queue.keys import CLAIMS, HONOURS_PAUSE, IDLE_CONSUMERS, PAUSED, queue_base
+from recipes.jobs.queue.keys import CLAIMS, HONOURS_PAUSE, IDLE_CONSUMERS
+from recipes.jobs.queue.store import QueueStore
 
 NAMED_CONSUMERS_MAX = 5
 """How many consumers of earlier releases a warning names."""
@@ -46,33 +47,33 @@ class Pause:
         return "paused" if self.since is None else f"paused since {self.since:%Y-%m-%dT%H:%M:%SZ}"
 
 
-async def pause(client: Client, queue: str, by: str) -> Pause | None:
-    """Pause a queue. If it is paused already, change nothing and return that pause."""
-    key = _pause_key(queue)
-    record = json.dumps({"since": int(time.time()), "by": by})
-    result = await client.txn(when=[CreateRevision(key) == 0], then=[Put(key, record)], otherwise=[Get(key)])
+async def pause_queue(store: QueueStore, by: str = "", timeout: float | timedelta | None = None) -> Pause | None:
+    """Pause a queue. If it is paused already, change nothing and return that pause.
+
+    ``by`` defaults to the client's user, or else to the user of this process.
+    """
+    key = store.pause_key
+    record = json.dumps({"since": int(time.time()), "by": by or core_of(store.client).config.user or author()})
+    result = await store.client.txn(
+        when=[CreateRevision(key) == 0], then=[Put(key, record)], otherwise=[Get(key)], timeout=timeout
+    )
     return None if result.succeeded else Pause.decode(result.range(0).first)
 
 
-async def resume(client: Client, queue: str) -> bool:
+async def resume_queue(store: QueueStore, timeout: float | timedelta | None = None) -> bool:
     """Resume a queue, and return whether it was paused."""
-    return (await client.delete(_pause_key(queue))).deleted > 0
+    return (await store.client.delete(store.pause_key, timeout=timeout)).deleted > 0
 
 
-async def old_consumers(client: Client, queue: str) -> str:
+async def old_consumers(store: QueueStore) -> str:
     """Name the busy and idle consumers that ignore a pause. Return "" if there are none."""
-    base = queue_base(queue)
-    found = await client.txn(then=[Get(base + CLAIMS, prefix=True), Get(base + IDLE_CONSUMERS, prefix=True)])
+    found = await store.client.txn(then=[Get(store.base + part, prefix=True) for part in (CLAIMS, IDLE_CONSUMERS)])
     claims = {_text(item).rpartition(" ")[0] or _text(item) for item in found.range(0) if _is_old(item)}
     owners = sorted(claims | {_text(item) for item in found.range(1) if _is_old(item)})
     names = ", ".join(owners[:NAMED_CONSUMERS_MAX])
     if len(owners) > NAMED_CONSUMERS_MAX:
         names += f" and {len(owners) - NAMED_CONSUMERS_MAX} more"
     return names
-
-
-def _pause_key(queue: str) -> str:
-    return queue_base(plain_name("queue", queue)) + PAUSED
 
 
 def _text(item: KeyValue) -> str:

@@ -33,15 +33,15 @@ from recipes.client.retry import Retry, is_outage
 from recipes.client.session import Attempts
 from recipes.client.txn import CreateRevision, Delete, ModRevision, Operation, Put, Txn
 from recipes.errors import DeadlineExceededError, OutcomeUnknownError
-from recipes.jobs.queue.internals import capacity_of, defer_job, store_of
+from recipes.jobs.queue.capacity import Capacity
+from recipes.jobs.queue.due_time import deferral_seconds
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.keys import id_in
-from recipes.jobs.queue.queue import Queue, checked_delay
+from recipes.jobs.queue.queue import checked_delay
+from recipes.jobs.queue.status import StoredJob, find_job
 from recipes.jobs.queue.store import Origin, QueueStore, Tries
-from recipes.service import deferral
-from recipes.service.calls.status import StoredJob, find_job
 
-logger = get_logger(__name__)
+logger = get_logger("recipes.service.calls.debounce")
 
 ID_PREFIX = "debounce-"
 
@@ -69,7 +69,7 @@ def is_debounced(job_id: str) -> bool:
 
 
 async def put_debounced(
-    queue: Queue,
+    store: QueueStore,
     key: str,
     value: bytes,
     *,
@@ -79,8 +79,8 @@ async def put_debounced(
 ) -> str:
     """Enqueue a call or update the key's waiting one, and return the job's id. The options are those of ``put``."""
     seconds = checked_delay(priority, delay)
-    with Sending(destination_of(queue.name), headers) as send:
-        send.id = await _DebouncedPut(queue, key, value, priority, seconds, send.headers or {}).run()
+    with Sending(destination_of(store.name), headers) as send:
+        send.id = await _DebouncedPut(store, key, value, priority, seconds, send.headers or {}).run()
     return send.id
 
 
@@ -93,10 +93,10 @@ class _DebouncedPut:
     """
 
     def __init__(
-        self, queue: Queue, key: str, value: bytes, priority: int, delay: float, headers: Mapping[str, str]
+        self, store: QueueStore, key: str, value: bytes, priority: int, delay: float, headers: Mapping[str, str]
     ) -> None:
-        self._store = store_of(queue)
-        self._capacity = capacity_of(queue)
+        self._store = store
+        self._capacity = None if store.max_items is None else Capacity(store, store.max_items)
         self._client = self._store.client
         self._timeout = default_timeout(self._client)
         self._key_part = f"{ID_PREFIX}{blake2b(to_bytes(key), digest_size=HASH_BYTES).hexdigest()}-"
@@ -185,9 +185,8 @@ class _DebouncedPut:
         return [Put(key, self._value), Put(self._store.tries_key(id_in(key)), record.encode())]
 
 
-async def take_turn(queue: Queue, job: Job) -> bool:
+async def take_turn(store: QueueStore, job: Job) -> bool:
     """Return whether a debounced job runs now. Otherwise it has been deferred, or a newer job supersedes it."""
-    store = store_of(queue)
     attempts = Attempts(job.session, f"queue {store.name!r}", extra={"queue": store.name, "job_id": job.id})
     others = await attempts.call(partial(_clear_predecessors, store, job.id))
     # Not at a first attempt: in a steady stream of calls, a newer job would always exist by then.
@@ -195,7 +194,7 @@ async def take_turn(queue: Queue, job: Job) -> bool:
         return False
     if any(other > job.id for other in others):
         age = timedelta() if job.enqueued_at is None else datetime.now(UTC) - job.enqueued_at
-        await defer_job(job, job.item.error, deferral.delay_seconds(age.total_seconds(), math.inf) or 0)
+        await job._defer(job.item.error, deferral_seconds(age.total_seconds(), math.inf) or 0)
         return False
     return True
 

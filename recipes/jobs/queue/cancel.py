@@ -27,14 +27,12 @@ from recipes.client.idempotent_writes import commit_once
 from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import Operation, Put
 from recipes.errors import ClientError, OutcomeUnknownError
-from recipes.jobs.queue.internals import store_of
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.keys import CANCELLED, RECEIPTS, cancelled_key, queue_base
-from recipes.jobs.queue.queue import Queue
-from recipes.jobs.queue.store import ID_BYTES
-from recipes.service.calls.status import StoredJob, find_job
+from recipes.jobs.queue.status import StoredJob, find_job
+from recipes.jobs.queue.store import ID_BYTES, QueueStore
 
-logger = get_logger(__name__)
+logger = get_logger("recipes.service.calls.cancel")
 
 
 class CancelResult(StrEnum):
@@ -57,13 +55,12 @@ class CancelResult(StrEnum):
         return self in (CancelResult.REMOVED, CancelResult.INTERRUPTED)
 
 
-async def cancel_job(queue: Queue, job_id: str) -> CancelResult:
+async def cancel_job(store: QueueStore, job_id: str) -> CancelResult:
     """Cancel a waiting or running job.
 
     Raises:
         OutcomeUnknownError: The job may have been cancelled.
     """
-    store = store_of(queue)
     receipt = f"{store.base}{RECEIPTS}cancel-{secrets.token_hex(ID_BYTES)}"
     has_failed = False
     while True:

@@ -16,10 +16,8 @@ from recipes._core.metadata import to_datetime
 from recipes.client.txn import Compare, CreateRevision, Delete, Get
 from recipes.client.types import KeyValue
 from recipes.errors import CompactedError
-from recipes.jobs.queue.internals import store_of, stored_item
 from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, READY, id_in, segment_end
-from recipes.jobs.queue.queue import Queue
 from recipes.jobs.queue.search import Search, find_key
 from recipes.jobs.queue.store import Origin, QueueStore, Tries
 
@@ -113,7 +111,7 @@ class StoredJob:
         """Return its payload, priority and headers."""
         segments = self.item.key.removeprefix(self.store.base).split("/")
         priority = segments[2] if self.item.key.startswith(self.store.base + DELAYED) else segments[1]
-        return stored_item(self.id, self.item.value, int(priority), self.tries)
+        return QueueItem._of(self.id, self.item.value, int(priority), self.tries)
 
     def unchanged(self) -> list[Compare]:
         """Return the conditions that it is in the same place, and has the same claim or none."""
@@ -189,15 +187,14 @@ async def _search(store: QueueStore, job_id: str, tries: Tries, revision: int) -
     return None if found is None else (await store.client.range(found.key, revision=revision)).first
 
 
-async def read_status(queue: Queue, job_id: str) -> JobStatus | None:
+async def read_status(store: QueueStore, job_id: str) -> JobStatus | None:
     """Return the status of a job, or None if it is finished or unknown."""
-    job = await find_job(store_of(queue), job_id)
-    return None if job is None else job.status(await job.store.due_ms(0))
+    job = await find_job(store, job_id)
+    return None if job is None else job.status(await store.due_ms(0))
 
 
-async def read_stats(queue: Queue) -> TaskStats:
+async def read_stats(store: QueueStore) -> TaskStats:
     """Count the jobs in each state. Claimed items stay in place, and were due when they were claimed."""
-    store = store_of(queue)
     not_due = store.delayed_key(await store.due_ms(0) + 1, 0, "")
     reads = [Get(store.base + segment, prefix=True, count_only=True) for segment in (READY, DELAYED, CLAIMS, DEAD)]
     reads.append(Get(not_due, range_end=segment_end(store.base + DELAYED), count_only=True))
