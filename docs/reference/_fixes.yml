@@ -892,7 +892,7 @@
     - messages:
         - service … was not started
       fix: |
-        An ASGI server has been serving for five seconds without it. See
+        An ASGI server is serving without it. See
         [where no lifespan runs](../how-to/shut-down-and-deploy.md#where-no-lifespan-runs).
     - messages:
         - "cannot …: service … is not running"
@@ -905,11 +905,6 @@
         - "service …: this process is not listed as a worker"
       fix: |
         The role cannot write the worker record, which only tools read. Run the command, and restart the process.
-    - messages:
-        - "service …: could not write the worker record"
-      fix: |
-        The handlers run, but tools do not list the process until the retry succeeds. The traceback shows a bug:
-        [report it](../versions.md#report-a-bug).
 
 - heading: "## A Service does not shut down cleanly"
   fixes:
@@ -1023,10 +1018,9 @@
         - "topic …: this process may have missed broadcasts: …"
         - "topic …: a broadcast handler failed on …"
         - "topic …: on_gap failed"
-        - "topic …: this process receives no broadcasts"
       fix: |
         Whatever the [broadcasts](service.md#broadcasts) maintain in this process may be stale; pass `on_gap=` to
-        rebuild it. The last is usually a missing permission to read the topic.
+        rebuild it.
     - messages:
         - tracing failed; the operation continues without it
       fix: |

@@ -1,31 +1,596 @@
-"""The declarations of a service, shared by the async and the blocking class."""
+"""The declarations of a service: the signatures that the async and the blocking class share."""
 
 from __future__ import annotations
 
-from recipes.service.core import KEEP_DEAD_LETTERS
-from recipes.service.declarations.cron import CronDeclarations
-from recipes.service.declarations.discovery import DiscoveryDeclarations
-from recipes.service.declarations.hooks import HookDeclarations
-from recipes.service.declarations.leaders import LeaderDeclarations
-from recipes.service.declarations.limits import LimitDeclarations
-from recipes.service.declarations.locks import LockDeclarations, LockedDecorator
-from recipes.service.declarations.settings import ConfigOptions, SettingsDeclarations
-from recipes.service.declarations.subscriptions import SubscriptionDeclarations
-from recipes.service.declarations.tasks import TaskDeclarations
-from recipes.service.task import Enqueued
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from datetime import UTC, timedelta, tzinfo
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, ClassVar, Concatenate, Generic, Literal, TypedDict, TypeVar, cast, overload
 
-__all__ = ["KEEP_DEAD_LETTERS", "BaseService", "ConfigOptions", "LockedDecorator"]
+from recipes._base.arguments import duration, plain_name, whole_number
+from recipes._base.serialization import Storable, to_value
+from recipes.client.client import Client
+from recipes.config.binding import Model
+from recipes.config.document import DocumentFormat
+from recipes.config.hot_config import HotConfig
+from recipes.discovery.discovery import Discovery
+from recipes.discovery.health_check import Check
+from recipes.discovery.own_address import LOOPBACK, PORT_MAX, is_bare_host, join_host_port
+from recipes.discovery.shared_registration import SharedRegistration
+from recipes.jobs.cron.cron import check_overlap
+from recipes.jobs.queue.job import QueueItem
+from recipes.locks.lock import Lock
+from recipes.locks.semaphore import Semaphore
+from recipes.primitives.rate_limiter.limit import Limit, OnOutage
+from recipes.pubsub.consumer_group.dead_letters import DeadLetter
+from recipes.pubsub.subscriber import Resync
+from recipes.pubsub.topic import SHARDS, Topic
+from recipes.routing.resolver import AnyClient, Listed
+from recipes.service.app_resources import AppResource
+from recipes.service.around_hooks import HandlerCall
+from recipes.service.connection import Connection
+from recipes.service.declaration_record import DEFAULT_POOL
+from recipes.service.declaration_site import DeclarationSite
+from recipes.service.declarations.broadcasts import broadcast_decorator
+from recipes.service.declarations.cron import declare_cron
+from recipes.service.declarations.handlers import invoker
+from recipes.service.declarations.leaders import declare_leader
+from recipes.service.declarations.locks import LockedDecorator, SkippingDecorator, locked_decorator
+from recipes.service.declarations.subscriptions import declare_subscription
+from recipes.service.declarations.tasks import declare_task
+from recipes.service.default_topic import DEFAULT_MESSAGES, DefaultTopic
+from recipes.service.handler_signature import F, HandlerSignature
+from recipes.service.health import Health
+from recipes.service.http_clients import HttpClients
+from recipes.service.recipe_use import RecipeUse
+from recipes.service.registration import Announcer
+from recipes.service.reloader_guard import ReloaderGuard
+from recipes.service.runtime import Runtime
+from recipes.service.task import C, Enqueued, P, R, Task, TaskDecorator
+from recipes.service.worker_info import WorkerInfo, read_workers
+from recipes.service.workload import Workload
+
+Hook = TypeVar("Hook", bound=Callable[[HandlerCall], Iterator[object] | AsyncIterator[object]])
+Source = TypeVar("Source", bound=AbstractContextManager[Any] | AbstractAsyncContextManager[Any] | Callable[[], object])
+
+KEEP_DEAD_LETTERS = timedelta(days=14)
+"""How long a service keeps dead letters by default."""
+
+DEFAULT_TRIES = 5
+DEFAULT_RETRY_DELAY = 1.0
+
+CACHED_LIMITS = 1024
+"""How many limits a service remembers. A program may compute their arguments, for example per customer."""
 
 
-class BaseService(
-    DiscoveryDeclarations,
-    SettingsDeclarations,
-    LockDeclarations,
-    LimitDeclarations,
-    TaskDeclarations[Enqueued],
-    SubscriptionDeclarations,
-    CronDeclarations,
-    LeaderDeclarations,
-    HookDeclarations,
-):
+class ConfigOptions(TypedDict, total=False):
+    """The arguments of :class:`~recipes.HotConfig` that ``svc.config`` passes on."""
+
+    format: DocumentFormat | None
+    tree: bool
+    cache: str | Path | None
+    labels: Mapping[str, str] | None
+    instance: str | None
+    debounce: float | timedelta
+    debounce_max: float | timedelta
+    resync: float | timedelta
+    store_schema: bool
+    on_deleted: Literal["default", "keep"]
+
+
+class BaseService(Generic[Enqueued]):
     """What :class:`recipes.Service` and :class:`recipes.sync.Service` have in common."""
+
+    _is_blocking: ClassVar[bool]
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        endpoints: str | Sequence[str] | None = None,
+        namespace: str = "",
+        workers: bool = True,
+        ttl: int | timedelta = 10,
+        drain: float | timedelta = 30.0,
+        include: Iterable[str] = (),
+        concurrency: int | None = None,
+        pools: Iterable[str] | None = None,
+    ) -> None:
+        self.name = plain_name("service", name)
+        members = endpoints if endpoints is None or isinstance(endpoints, str) else ",".join(endpoints)
+        self._connection = Connection(members, namespace, blocking=self._is_blocking)
+        self._runtime = Runtime(
+            self.name,
+            self._connection,
+            ttl=ttl,
+            drain_seconds=duration("drain", drain, zero=True),
+            include=_module_names(include),
+            workers=workers,
+            workload=Workload.of(pools, concurrency),
+            is_blocking=self._is_blocking,
+            expose=self._expose,
+        )
+        self._sites: dict[str, DeclarationSite] = {}
+        self._topics: dict[str, Callable[[], Topic]] = {}
+        self._limits: dict[tuple[object, ...], Limit] = {}
+        self._declared_shards: dict[str, int] = {}
+        self._http_clients: HttpClients | None = None
+        if self._is_blocking:
+            self._runtime.resources.append(ReloaderGuard(self._runtime))
+
+    @overload
+    def task(
+        self, function: Callable[Concatenate[C, P], R], /
+    ) -> Task[P, Callable[Concatenate[C, P], R], Enqueued]: ...
+
+    @overload
+    def task(self, function: Callable[P, R], /) -> Task[P, Callable[P, R], Enqueued]: ...
+
+    @overload
+    def task(
+        self,
+        /,
+        *,
+        name: str | None = None,
+        max_tries: int = 5,
+        retry_delay: float | timedelta = 5.0,
+        concurrency: int = 1,
+        prefetch: int | None = None,
+        timeout: float | timedelta | None = None,
+        keep: float | timedelta | None = KEEP_DEAD_LETTERS,
+        max_items: int | None = None,
+        on_dead_letter: Callable[[QueueItem], object] | None = None,
+        pool: str = DEFAULT_POOL,
+        retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
+    ) -> TaskDecorator[Enqueued]: ...
+
+    def task(
+        self,
+        function: Callable[..., object] | None = None,
+        /,
+        *,
+        name: str | None = None,
+        max_tries: int = 5,
+        retry_delay: float | timedelta = 5.0,
+        concurrency: int = 1,
+        prefetch: int | None = None,
+        timeout: float | timedelta | None = None,
+        keep: float | timedelta | None = KEEP_DEAD_LETTERS,
+        max_items: int | None = None,
+        on_dead_letter: Callable[[QueueItem], object] | None = None,
+        pool: str = DEFAULT_POOL,
+        retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
+    ) -> object:
+        """Declare a background task: ``send_receipt.enqueue(7)`` runs it on some instance, at least once.
+
+        Arguments are validated by their annotations at ``enqueue`` and again in the worker. A parameter annotated with
+        ``Job`` receives the job; put it first. The function may take ``*args`` and ``**kwargs``.
+
+        A worker whose signature does not match a call defers it, without using an attempt, in case a newer release
+        accepts it. It dead-letters such a call once it was enqueued 15 minutes ago.
+
+        Args:
+            function: The function, when the decorator is used without parentheses.
+            name: The queue's name. Defaults to ``SERVICE.FUNCTION``, so set it before you rename the function.
+            max_tries: Attempts before a call is dead-lettered.
+            retry_delay: Seconds before the first retry; each further delay is four times as long.
+            concurrency: How many calls run concurrently in each process.
+            prefetch: How many more calls each process claims in advance. Adaptive by default; see ``Queue.run``.
+            timeout: Seconds after which an attempt fails. Defaults to no limit.
+            keep: How long dead letters are kept; None keeps them forever.
+            max_items: ``enqueue`` raises ``QueueFullError`` above this many unfinished calls. Defaults to no limit.
+            on_dead_letter: Called at least once with each dead-lettered call, as a ``QueueItem``.
+            pool: Only processes that run this pool run the task; see :meth:`serve`.
+            retry_on: The exceptions to retry; any other dead-letters the call immediately. Defaults to all. A timeout
+                is a ``TimeoutError``. A call whose worker died is always redelivered.
+        """
+        if isinstance(function, str):
+            raise TypeError(f"@task takes the queue's name as a keyword: write @svc.task(name={function!r})")
+        decorate = partial(
+            declare_task,
+            self._runtime,
+            self._submit,
+            name=name,
+            max_tries=max_tries,
+            retry_delay=retry_delay,
+            concurrency=concurrency,
+            prefetch=prefetch,
+            timeout=timeout,
+            keep=keep,
+            max_items=max_items,
+            on_dead_letter=on_dead_letter,
+            pool=pool,
+            retry_on=retry_on,
+        )
+        return decorate if function is None else decorate(function)
+
+    def topic(
+        self,
+        name: str,
+        *,
+        keep_bytes: int | None = None,
+        keep_messages: int | None = DEFAULT_MESSAGES,
+        keep_seconds: float | timedelta | None = None,
+        shards: int = SHARDS,
+    ) -> None:
+        """Declare a topic's limits and its number of shards, before the service starts.
+
+        Publishers enforce the limits, so declare the same ones in every service that publishes to the topic. A limit
+        deletes messages even if a consumer group has not handled them; they are counted as the group's lost messages.
+
+        If no limit is declared, the topic keeps 100,000 messages. Those that every consumer group has handled are then
+        kept only up to 16 MiB or 5% of the server's quota, whichever is less, and not at all on a full store.
+
+        Args:
+            name: The topic's name.
+            keep_bytes: Keep the newest messages up to this total payload size. None for no limit.
+            keep_messages: Keep this many of the newest messages. None for no limit.
+            keep_seconds: Keep each message for this long. None for no limit.
+            shards: The number of shards of this service's consumer groups, which limits how many processes handle
+                messages. Must be the same for all members of a group.
+        """
+        self._runtime.check_not_running("topic")
+        if self._is_duplicate(f"topic {name}") and name in self._declared_shards:
+            raise ValueError(f"topic {name!r} is already declared: pass all its options to one svc.topic call")
+        whole_number("shards", shards)
+        create: Callable[[Client], Topic] = partial(DefaultTopic, name=name)
+        declares_limits = keep_messages is not DEFAULT_MESSAGES or keep_bytes is not None or keep_seconds is not None
+        if declares_limits:
+            create = partial(
+                Topic, name=name, keep_bytes=keep_bytes, keep_messages=keep_messages, keep_seconds=keep_seconds
+            )
+        self._topics[name] = self._connection.per_connection(create)  # validates the arguments now
+        self._declared_shards[name] = shards
+
+    def subscribe(
+        self,
+        topic: str,
+        *,
+        group: str | None = None,
+        max_tries: int = DEFAULT_TRIES,
+        retry_delay: float | timedelta = DEFAULT_RETRY_DELAY,
+        concurrency: int = 1,
+        timeout: float | timedelta | None = None,
+        keep: float | timedelta | None = KEEP_DEAD_LETTERS,
+        replay: bool = True,
+        on_dead_letter: Callable[[DeadLetter], object] | None = None,
+        pool: str = DEFAULT_POOL,
+        broadcast: bool = False,
+        on_gap: Callable[[Resync], object] | Callable[[], object] | None = None,
+    ) -> Callable[[F], F]:
+        """Handle a topic's messages with the decorated function: each one on one instance, at least once.
+
+        The annotation of its parameter decides how messages are parsed: a model, ``str``, ``bytes`` or ``Message``.
+        Invalid messages are dead-lettered without retries. A parameter annotated with ``Delivery`` receives that.
+
+        Args:
+            topic: The topic's name.
+            group: The consumer group. Defaults to the service's name.
+            max_tries: Attempts before a message is dead-lettered.
+            retry_delay: Seconds before the first retry; each further delay is four times as long.
+            concurrency: How many messages are handled concurrently in each process. Those with one key stay in order.
+            timeout: Seconds after which an attempt fails. Defaults to no limit.
+            keep: How long dead letters are kept; None keeps them forever.
+            replay: Whether a new group starts at the oldest retained message instead of the next one.
+            on_dead_letter: Called at least once with each ``DeadLetter``.
+            pool: Only processes that run this pool join the group; see :meth:`serve`.
+            broadcast: Handle each message in every started process instead, in order and with one attempt, also with
+                ``workers=False``. There is no group, so of the other options only ``timeout`` applies.
+            on_gap: With ``broadcast``: called if this process may have missed a message, or the function failed on one.
+                It may take a ``Resync``.
+        """
+        if not isinstance(topic, str):
+            raise TypeError('@subscribe takes a topic: write @svc.subscribe("order-events")')
+        if broadcast:
+            is_given = {
+                "group": group is not None,
+                "max_tries": max_tries not in (1, DEFAULT_TRIES),
+                "retry_delay": retry_delay != DEFAULT_RETRY_DELAY,
+                "concurrency": concurrency != 1,
+                "keep": keep != KEEP_DEAD_LETTERS,
+                "on_dead_letter": on_dead_letter is not None,
+                "pool": pool != DEFAULT_POOL,
+            }
+            if unusable := ", ".join(f"{option}=" for option, given in is_given.items() if given):
+                raise TypeError(f"a broadcast reaches every process once, without a consumer group: remove {unusable}")
+            return broadcast_decorator(self._runtime, topic, on_gap, timeout)
+        if on_gap is not None:
+            raise TypeError("on_gap= needs broadcast=True; the messages that a consumer group loses are logged")
+        return partial(
+            declare_subscription,
+            self._runtime,
+            self._declared_shards,
+            topic=topic,
+            group=self.name if group is None else group,
+            max_tries=max_tries,
+            retry_delay=retry_delay,
+            concurrency=concurrency,
+            timeout=timeout,
+            keep=keep,
+            replay=replay,
+            on_dead_letter=on_dead_letter,
+            pool=pool,
+        )
+
+    def cron(
+        self,
+        schedule: str | int | timedelta,
+        *,
+        name: str | None = None,
+        zone: str | tzinfo = UTC,
+        overlap: Literal["skip", "wait", "allow"] = "skip",
+        retry: bool = False,
+        late: float | timedelta = 60.0,
+        timeout: float | timedelta | None = None,
+        pool: str = DEFAULT_POOL,
+    ) -> Callable[[F], F]:
+        """Run the decorated function on a schedule: once per cluster, however many processes run the service.
+
+        A parameter annotated with ``Fire`` receives the scheduled time, its guard and its fencing token.
+
+        Args:
+            schedule: A cron expression such as ``"0 3 * * *"``, or an interval in whole seconds.
+            name: The job's name. Defaults to ``SERVICE.FUNCTION``.
+            zone: The time zone of the expression, such as ``"Europe/Berlin"``.
+            overlap: What happens to a scheduled time while the previous run is still in progress.
+            retry: Whether a run that fails, or whose process dies, is retried (five attempts in all).
+            late: Seconds after its time in which a run may still start.
+            timeout: Seconds after which a run fails. Defaults to no limit.
+            pool: Only processes that run this pool run the job; see :meth:`serve`.
+        """
+        if callable(schedule):
+            raise TypeError('@cron takes a schedule: write @svc.cron("0 3 * * *")')
+        check_overlap(overlap)
+        return partial(
+            declare_cron,
+            self._runtime,
+            schedule=schedule,
+            name=name,
+            zone=zone,
+            overlap=overlap,
+            retry=retry,
+            late=late,
+            timeout=timeout,
+            pool=pool,
+        )
+
+    def leader(self, name: str, *, pool: str = DEFAULT_POOL) -> Callable[[F], F]:
+        """Run the decorated function on one instance at a time; see :meth:`recipes.Election.run`.
+
+        An async function is cancelled when the leadership is lost or the service stops. A plain function cannot be
+        cancelled: it must take a ``Leadership`` parameter and return once ``leadership.revoked`` is set.
+
+        Args:
+            name: What is led. The election's name is ``leaders/SERVICE/NAME``.
+            pool: Only processes that run this pool are candidates; see :meth:`serve`.
+        """
+        if not isinstance(name, str):
+            raise TypeError('@leader takes a name: write @svc.leader("reconciler")')
+        election = f"leaders/{self.name}/{plain_name('leader', name)}"
+        return partial(declare_leader, self._runtime, election, pool=pool)
+
+    @overload
+    def locked(  # type: ignore[overload-overlap]
+        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: Literal[False] = False
+    ) -> LockedDecorator: ...
+
+    @overload
+    def locked(
+        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: bool
+    ) -> SkippingDecorator: ...
+
+    def locked(
+        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: bool = False
+    ) -> LockedDecorator | SkippingDecorator:
+        """Run the decorated function under a distributed lock.
+
+        A parameter annotated with ``HeldLock`` receives the lock, for its guard and fencing token; put it first. If the
+        lock is lost, an async function is cancelled, and either kind of call raises ``SessionLostError``.
+
+        The lock is reentrant: a locked function may call another with the same lock name, in the same task or thread.
+        It may stand above or below ``@svc.task``, ``@svc.subscribe``, ``@svc.cron`` and ``@svc.leader``.
+
+        Args:
+            name: The lock's name, with placeholders for the function's parameters, such as ``"orders/{id}"``.
+            timeout: Seconds to wait for the lock before raising ``AcquireTimeoutError``. Defaults to no limit.
+            limit: How many calls may run concurrently in the cluster. Above 1 the lock is a semaphore.
+            skip: If the lock is taken, return None without calling the function: immediately, or after ``timeout``. An
+                unreachable cluster still raises ``ClientError``.
+        """
+        if not isinstance(name, str) or not name:
+            raise TypeError('@locked takes a lock name: write @svc.locked("orders/{order_id}")')
+        return locked_decorator(self._runtime, self._hold_blocking, name, timeout, limit, skip)
+
+    def register(
+        self,
+        *,
+        port: int | None = None,
+        address: str | None = None,
+        check: Check | str | None = "tcp",
+        drain: float | timedelta = 5.0,
+        metadata: Mapping[str, str] | None = None,
+        tags: Iterable[str] = (),
+        weight: float = 1.0,
+        version: str = "",
+    ) -> None:
+        """Register this process as an instance of the service while it runs.
+
+        The worker processes of one server share one record. At SIGTERM the instance is marked as draining, and the
+        server gets the signal ``drain`` seconds later.
+
+        Args:
+            port: The port to register, with the address from which this machine reaches the cluster.
+            address: ``HOST:PORT`` to register instead; or only the host, together with ``port``.
+            check: The instance is listed only while this passes: ``"tcp"`` (its port accepts connections), a URL that
+                responds with 2xx, a function that returns a bool, or None for no check.
+            drain: Seconds that callers get to stop choosing the instance before its port closes.
+            metadata: Key-value labels.
+            tags: Tags that callers can filter by.
+            weight: The instance's share of the calls.
+            version: The version of its software.
+        """
+        self._runtime.check_not_running("register")
+        if self._is_duplicate("register") and self._runtime.announcer is not None:
+            raise ValueError(f"service {self.name!r} is already registered; use Registry.register for a second port")
+        if port is not None:
+            whole_number("port", port, most=PORT_MAX)
+            if address and not is_bare_host(address):
+                raise ValueError(f"address={address!r}: together with port=, give only the host")
+            address = address and join_host_port(address.strip("[]"), port)
+        elif not address:
+            raise ValueError('register() needs port=8000 or address="10.0.0.5:8000"')
+        if callable(check):
+            signature = HandlerSignature(check, "register")
+            check = cast(Check, partial(invoker(self._runtime, check, signature, None, self.name), None, dict))
+        create = partial(
+            SharedRegistration.of,
+            self.name,
+            ttl=self._runtime.ttl,
+            check=check,
+            metadata=metadata,
+            tags=tuple(tags),
+            weight=weight,
+            version=version,
+        )
+        create(self._runtime.client, address or f"{LOOPBACK}:{port}").discard()  # validates the arguments now
+        self._runtime.announcer = Announcer(create, address or "", port or 0, duration("drain", drain, zero=True))
+
+    def around(self, hook: Hook, /) -> Hook:
+        """Wrap each call of a task, subscription, cron job, leader or ``on_dead_letter`` function in a hook.
+
+        The hook takes a :class:`~recipes.HandlerCall` and yields once. The handler runs at the ``yield``, on the same
+        thread or in the same task, and its exception is raised there. What the hook raises or catches decides the
+        outcome: an error after the ``yield`` fails the attempt. The first hook declared is the outermost.
+
+        A plain hook wraps both kinds of handler; around an async one it runs on the event loop, and must not block. An
+        async hook requires that all handlers are async.
+
+        ::
+
+            @svc.around
+            def in_app_context(call):
+                with app.app_context():
+                    yield
+        """
+        self._runtime.check_not_running("around")
+        self._runtime.hooks.add(hook, allow_async=not self._is_blocking)
+        return hook
+
+    def resource(self, resource: Source, /) -> Source:
+        """Enter a context manager at each start, before the handlers, and leave it after the last one has ended.
+
+        Resources are entered in the order of their declaration, after the settings are loaded and also with
+        ``workers=False``. If one fails, the start raises its error. A plain one is entered and left on one thread of
+        its own. Handlers do not see the context variables that a resource sets: use :meth:`around` for those.
+
+        Args:
+            resource: A context manager, which may be async in an async service. If it cannot be entered twice and the
+                service starts again, as in tests, pass a function that returns one, or a function that yields once.
+
+        Returns:
+            The argument: ``pool = svc.resource(ConnectionPool(...))``.
+        """
+        self._runtime.check_not_running("resource")
+        declared = AppResource(resource, allow_async=not self._is_blocking)
+        resources = self._runtime.app_resources
+        for position, earlier in enumerate(resources):
+            if declared.site.repeats(earlier.site):  # a second import of its module
+                resources[position] = declared
+                return resource
+        resources.append(declared)
+        return resource
+
+    def health(self) -> Health:
+        """Return the state of the service in this process, for a readiness endpoint.
+
+        It sends no request, so it returns immediately during an outage. It works on any thread, and is never awaited.
+        """
+        return self._runtime.health()
+
+    def __repr__(self) -> str:
+        return f"Service({self.name!r})"
+
+    def _is_duplicate(self, declaration: str) -> bool:
+        """Record a declaration that may be made only once. A second import of its module does not count."""
+        site = DeclarationSite.current()
+        earlier = self._sites.get(declaration)
+        if earlier is not None and not site.repeats(earlier):
+            return True
+        self._sites[declaration] = site
+        return False
+
+    # Behind the methods whose result types differ between the two classes.
+
+    def _config(self, key: str, model: type[Model], options: Mapping[str, Any]) -> HotConfig[Model]:
+        self._runtime.check_not_running("config")
+        config = HotConfig(self._runtime.client, key, model=model, wait=False, **options)
+        self._runtime.resources.append(config)
+        self._runtime.uses.add(RecipeUse("config", key))
+        return config
+
+    def _discover(self, service: str, **options: Any) -> Discovery:
+        self._runtime.check_not_running("discover")
+        view = Discovery(self._runtime.client, service, wait=False, **options)
+        self._runtime.resources.append(view)
+        self._runtime.uses.add(RecipeUse("discovery", service))
+        return view
+
+    def _http_client(self, library: str, client: AnyClient, services: Iterable[Listed], options: dict[str, Any]) -> Any:
+        if library == "httpx" and find_spec("httpx") is None and find_spec("httpx2") is not None:
+            library = "httpx2"
+        if self._http_clients is None:
+            self._http_clients = HttpClients(self._runtime, client)
+        created = self._http_clients.create(library, services, options)
+        self._runtime.uses.update(RecipeUse("discovery", name) for name in self._http_clients.listed_names)
+        return created
+
+    def _limit(
+        self, name: str, calls: int, per: float | timedelta, on_outage: OnOutage, timeout: float | timedelta | None
+    ) -> Limit:
+        """Return the same object for the same arguments, since it remembers the keys that were rejected."""
+        limit = Limit(self._runtime.client, name, calls, per=per, on_outage=on_outage, timeout=timeout)
+        arguments = (name, calls, per, on_outage, timeout)
+        if len(self._limits) >= CACHED_LIMITS and arguments not in self._limits:
+            self._limits.clear()  # atomic, as this runs on any thread
+        return self._limits.setdefault(arguments, limit)
+
+    def _publish(
+        self, method: Callable[..., Awaitable[R]], topic: str, value: Storable, **options: Any
+    ) -> Coroutine[Any, Any, R]:
+        payload = to_value(value)
+        if options["headers"] is None:
+            options["headers"] = {}
+        return self._connection.send(lambda: method(self._topic(topic), payload, **options))
+
+    def _topic(self, topic: str) -> Topic:
+        if topic not in self._topics:
+            self._topics[topic] = self._connection.per_connection(partial(DefaultTopic, name=topic))
+        return self._topics[topic]()
+
+    def _read_workers(self) -> Coroutine[Any, Any, list[WorkerInfo]]:
+        return self._connection.send(lambda: read_workers(self._runtime.client, self.name))
+
+    # What each of the two classes does in its own way.
+
+    def _submit(self, request: Callable[[], Awaitable[Any]]) -> Enqueued:
+        """Send a task's request, or return a coroutine that does."""
+        raise NotImplementedError
+
+    def _expose(self, context: object) -> object:
+        """Return a job, lock or leadership as handlers see it."""
+        raise NotImplementedError
+
+    def _hold_blocking(self, lock: Lock | Semaphore, body: Callable[[object], R]) -> R:
+        """Call ``body(held)`` on the calling thread while holding a lock."""
+        raise NotImplementedError
+
+
+def _module_names(include: Iterable[str]) -> tuple[str, ...]:
+    if isinstance(include, Iterable) and not isinstance(include, str):
+        names = tuple(include)
+        if all(isinstance(name, str) and name and not name.startswith(".") for name in names):
+            return names
+    raise TypeError(f'include={include!r}: expected a list of absolute module names, such as ["shop.tasks"]')

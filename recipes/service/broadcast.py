@@ -11,26 +11,22 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
-from functools import partial
 
 from recipes._base.arguments import plain_name
 from recipes._base.callables import ABANDONED, UNWIND_SECONDS, Handler, perform_in_task
-from recipes._base.lifecycle import first_of, start_detached
+from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
 from recipes._core.telemetry import Attempt
 from recipes.client.client import Client
 from recipes.client.retry import Retry
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.subscriber import Message, Resync, Subscriber
-from recipes.service.health import FailingLoops
+from recipes.service.supervisor import Supervisor
 
 logger = get_logger(__name__)
 
 START_SECONDS = 2.0
 """How long a start waits for the subscriptions. One that begins later reports a gap."""
-
-RESTART_SECONDS_MAX = 30.0
-"""The longest backoff after a permanent error, such as a missing permission."""
 
 
 class Broadcast:
@@ -84,22 +80,14 @@ class Broadcast:
         self._began = asyncio.Event()
         return self._began
 
-    async def run(self, backoff: Callable[[Retry], Awaitable[object]] = Retry.backoff) -> None:
-        """Handle messages one at a time. After a failure of the subscription, restart it once ``backoff`` returns."""
+    async def run(self) -> None:
+        """Handle messages one at a time, from the last position."""
         stop = self._stop
-        retry = Retry(logger, f"topic {self.keys.name}", stop=stop, max_backoff=RESTART_SECONDS_MAX)
-        while not stop.is_set():
-            try:
-                await self._follow(stop)
-            except Exception as error:
-                self._began.set()  # the start need not wait for a missing permission
-                logger.exception("topic %s: this process receives no broadcasts; retrying: %s", self.keys.name, error)
-                await backoff(retry)
-
-    async def _follow(self, stop: asyncio.Event) -> None:
-        if self.position is None:
-            await first_of(self._find_position(), stop.wait())
-        self._began.set()
+        try:
+            if self.position is None:
+                await first_of(self._find_position(), stop.wait())
+        finally:
+            self._began.set()  # also after an error: the start need not wait for a missing permission
         if self.position is None:
             return
         if self._has_missed_start:
@@ -152,16 +140,16 @@ class BroadcastLoops:
         broadcasts: By description. The service may add more, and then calls :meth:`add_missing`.
         drain: Seconds that a running handler gets to finish.
         hurried: Set when the shutdown must not wait any longer.
-        failing: Where a subscription that fails is recorded.
+        supervisor: Restarts a subscription that fails.
     """
 
     def __init__(
-        self, broadcasts: Mapping[str, Broadcast], drain: float, hurried: asyncio.Event, failing: FailingLoops
+        self, broadcasts: Mapping[str, Broadcast], drain: float, hurried: asyncio.Event, supervisor: Supervisor
     ) -> None:
         self._broadcasts = broadcasts
         self._drain = drain
         self._hurried = hurried
-        self._failing = failing
+        self._supervisor = supervisor
         self._stop = asyncio.Event()
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._began: list[asyncio.Event] = []
@@ -184,8 +172,7 @@ class BroadcastLoops:
         for description, broadcast in list(self._broadcasts.items()):  # a copy: another thread may be importing
             if description not in self._tasks:
                 self._began.append(broadcast.prepare(self._stop))
-                backoff = partial(self._failing.backoff, description)
-                self._tasks[description] = start_detached(broadcast.run(backoff), name=description)
+                self._tasks[description] = self._supervisor.start(description, broadcast.run, self._stop)
 
     async def close(self) -> None:
         """Let running handlers finish, and abandon them after the drain period."""

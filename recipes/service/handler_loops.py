@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from datetime import timedelta
-from typing import NoReturn
 
-from recipes._base.callables import perform
 from recipes._base.lifecycle import first_of, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.dispatcher import UNLIMITED, Dispatcher
@@ -14,19 +12,20 @@ from recipes._core.host import Host
 from recipes._core.session_source import SharedSession
 from recipes.client.cancellation import past_deadline, wait_for_cleanup
 from recipes.client.client import Client
-from recipes.client.lease_clock import SessionState, now
-from recipes.client.retry import Retry
+from recipes.client.lease_clock import SessionState
+from recipes.client.session import check_ttl
+from recipes.jobs.cron.schedule import digest
+from recipes.jobs.cron.worker_list import WorkerList
+from recipes.jobs.schedules.scheduler import Scheduler
+from recipes.jobs.schedules.store import ScheduleStore
 from recipes.service.declaration_record import Declaration, Declarations
-from recipes.service.health import FailingLoops
-from recipes.service.scheduler_loop import SchedulerLoop
+from recipes.service.keys import schedulers_prefix
 from recipes.service.shutdown import coordinator
+from recipes.service.supervisor import Supervisor
 from recipes.service.worker_record import WorkerRecord
 from recipes.service.workload import Workload
 
 logger = get_logger(__name__)
-
-RESTART_SECONDS_MAX = 30.0
-"""The longest backoff before a failed handler loop is restarted. A loop that ran this long resets the backoff."""
 
 UNWIND_SECONDS = 5.0
 """How long the handlers that were cancelled at the end of the drain period get to clean up and return their jobs."""
@@ -53,21 +52,24 @@ class HandlerLoops:
         workload: Workload,
         ttl: int | timedelta,
         drain: float,
-        failing: FailingLoops,
+        supervisor: Supervisor,
     ) -> None:
         self._name = name
         self._client = client
         self._declarations = declarations
         self._workload = workload
+        self._ttl = check_ttl(ttl)
         self._drain = drain
         self._session = SharedSession(client, ttl)
         self.host = Host(self._session, Dispatcher(workload.concurrency or UNLIMITED))
         self.deadline: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._record = WorkerRecord(client, name, self._session, self._listed, workload.concurrency)
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._failing = failing
+        self._supervisor = supervisor
         self._draining: asyncio.Task[None] | None = None
-        self._scheduler = SchedulerLoop(name, client, self.host, ttl, failing)
+        self._stop = asyncio.Event()
+        self._stores: list[ScheduleStore] = []
+        self._stores_changed = asyncio.Event()
         self._hurried = asyncio.Event()
 
     @property
@@ -95,32 +97,35 @@ class HandlerLoops:
         """Start the loops that do not run yet."""
         if not self.is_claiming:
             return
-        for declaration in self._selected():
-            if (description := declaration.description) not in self._tasks:
-                self._tasks[description] = start_detached(self._supervise(declaration), name=description)
+        selected = self._selected()
+        loops = {declaration.description: declaration.run for declaration in selected}
+        stores = [declaration.schedules for declaration in selected if declaration.schedules is not None]
+        if stores:
+            loops["scheduler"] = self._serve_schedules
+        if len(stores) > len(self._stores):  # a task was declared late
+            self._stores = stores
+            self._stores_changed.set()
+        for description, run in loops.items():
+            if description not in self._tasks:
+                self._tasks[description] = self._supervisor.start(description, run, self._stop)
         if self._tasks:
-            self._record.start()
-            self._scheduler.start(self._selected())
+            self._record.start(self._supervisor)
 
-    async def _supervise(self, declaration: Declaration) -> NoReturn:
-        retry = Retry(logger, declaration.description, max_backoff=RESTART_SECONDS_MAX)
-        while True:
-            began = now()
-            try:
-                await perform(declaration.run)
-            except Exception:
-                logger.exception("service %s: the %s failed; restarting it", self._name, declaration.description)
-            if not self.is_claiming:  # an error during shutdown replaced the cancellation
-                raise asyncio.CancelledError
-            if now() - began > RESTART_SECONDS_MAX:
-                retry.reset()
-            await self._failing.backoff(declaration.description, retry)
+    async def _serve_schedules(self) -> None:
+        """Enqueue the calls of the stored schedules of this process's tasks. It needs no slot."""
+        what = f"service {self._name}: the scheduler"
+        while not self._stop.is_set():
+            self._stores_changed.clear()
+            prefix = schedulers_prefix(self._name, digest("/".join(sorted(store.queue for store in self._stores))))
+            scheduler = Scheduler(self._stores, WorkerList(self._client, prefix, self._ttl, self.host, what=what))
+            await first_of(scheduler.run(), self._stores_changed.wait())
+            await self._stores_changed.wait()  # the scheduler returns if the user may read no schedules
 
     def drain(self) -> asyncio.Task[None]:
         """Stop claiming and begin the drain period, unless it has begun. Return the task that waits for handlers."""
         if self._draining is None:
             self._record.mark_draining()
-            self._scheduler.stop()
+            self._stop.set()
             for task in self._tasks.values():
                 task.cancel()  # each recipe waits for its running handlers, and cancels them after the drain period
             self._draining = start_detached(self._wait_for_handlers(), name="recipes-drain-handlers")
@@ -153,7 +158,6 @@ class HandlerLoops:
 
     async def close(self) -> None:
         """Release whatever the loops still hold."""
-        await self._scheduler.close()
         # A cancelled recipe leaves slow cleanup, such as committing offsets, to the background. That needs the session.
         cleanup = asyncio.ensure_future(wait_for_cleanup(self._client))
         has_timed_out = False

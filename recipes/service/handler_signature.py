@@ -8,7 +8,7 @@ import sys
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from types import NoneType, SimpleNamespace, UnionType
-from typing import Annotated, Any, ForwardRef, Protocol, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, ForwardRef, Protocol, TypeVar, Union, get_args, get_origin, get_type_hints
 
 from recipes._base.callables import check_function
 from recipes.client.txn import Compare
@@ -20,6 +20,8 @@ if sys.version_info >= (3, 14):
     _signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
 else:
     _signature = inspect.signature
+
+F = TypeVar("F", bound=Callable[..., object])
 
 _PROVIDERS = {"Job": "task", "Delivery": "subscribe", "Fire": "cron", "Leadership": "leader"}
 _PROVIDERS.update(dict.fromkeys(("Held", "HeldLock", "HeldPermit"), "locked"))

@@ -2,14 +2,7 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
-
-from recipes.client.lease_clock import now
-from recipes.client.retry import Retry
-
-RECOVERY_SECONDS = 5.0
-"""A restarted loop counts as failing for this long, or one that fails at each start would look healthy in between."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,23 +31,3 @@ class Health:
 
     def __bool__(self) -> bool:
         return self.ok
-
-
-class FailingLoops:
-    """Records which loops of one start are being restarted."""
-
-    def __init__(self) -> None:
-        self._until: dict[str, float] = {}
-
-    async def backoff(self, description: str, retry: Retry) -> None:
-        """Wait before the restart of a loop that has failed."""
-        self._until[description] = math.inf
-        try:
-            await retry.backoff()
-        finally:
-            self._until[description] = now() + RECOVERY_SECONDS
-
-    @property
-    def descriptions(self) -> tuple[str, ...]:
-        """The loops that have failed recently. Safe on any thread."""
-        return tuple(description for description, until in self._until.copy().items() if now() < until)

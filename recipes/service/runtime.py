@@ -12,10 +12,11 @@ there adds the child's own handler loops, registration and application resources
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from importlib import import_module
 from typing import Protocol
 
 from recipes._base.callables import run_in_background
@@ -30,11 +31,15 @@ from recipes.service.around_hooks import AroundHooks
 from recipes.service.broadcast import Broadcast, BroadcastLoops
 from recipes.service.connection import Connection
 from recipes.service.declaration_record import Declaration, Declarations
+from recipes.service.deferral import Deferral
 from recipes.service.handler_loops import HandlerLoops
-from recipes.service.health import FailingLoops, Health
+from recipes.service.health import Health
+from recipes.service.recipe_use import RecipeUse
 from recipes.service.registration import Announcer, Cause
 from recipes.service.shutdown import coordinator, in_handler
-from recipes.service.startup_report import report_late, report_shutdown_limits
+from recipes.service.start_check import StartCheck
+from recipes.service.startup_report import report_late, report_shutdown_limits, report_start
+from recipes.service.supervisor import Supervisor
 from recipes.service.workload import Workload
 
 CANCELLED_STOP_SECONDS = 3.0
@@ -61,7 +66,7 @@ class _Run:
     loops: HandlerLoops | None = None
     broadcasts: BroadcastLoops | None = None
     stopping: asyncio.Task[None] | None = None
-    failing: FailingLoops = field(default_factory=FailingLoops)
+    supervisor: Supervisor | None = None
     starting: asyncio.Lock = field(default_factory=asyncio.Lock)  # a stop waits for it
     hurried: asyncio.Event = field(default_factory=asyncio.Event)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
@@ -72,6 +77,10 @@ class Runtime:
 
     Attributes:
         connection: The connection to the cluster.
+        workers: Whether ``start()`` runs the ``workload``.
+        expose: Converts a job, lock or leadership to what handlers see.
+        group_overrides: Options that the test harness forces on every consumer group.
+        uses: What the declarations other than handlers use in the cluster.
         declarations: The tasks, subscriptions, cron jobs and leaders.
         broadcasts: The state of each broadcast subscription, by its description.
         resources: Opened before the handlers start, and closed after they finish.
@@ -81,11 +90,31 @@ class Runtime:
         loop: The event loop while the service is open.
     """
 
-    def __init__(self, name: str, connection: Connection, ttl: int | timedelta, drain: float) -> None:
-        self._name = name
-        self._ttl = ttl
-        self._drain = drain
+    def __init__(
+        self,
+        name: str,
+        connection: Connection,
+        *,
+        ttl: int | timedelta,
+        drain_seconds: float,
+        include: Sequence[str],
+        workers: bool,
+        workload: Workload,
+        is_blocking: bool,
+        expose: Callable[[object], object],
+    ) -> None:
+        self.name = name
         self.connection = connection
+        self.ttl = ttl
+        self.drain_seconds = drain_seconds
+        self._include = include
+        self.workers = workers
+        self.workload = workload
+        self.is_blocking = is_blocking
+        self.expose = expose
+        self.deferral = Deferral()
+        self.group_overrides: Mapping[str, object] = {}
+        self.uses: set[RecipeUse] = set()
         self.declarations = Declarations(name)
         self.broadcasts: dict[str, Broadcast] = {}
         self.resources: list[Resource] = []
@@ -96,6 +125,8 @@ class Runtime:
         self._opened = AsyncExitStack()
         self._in_handlers: set[object] = set()
         self._run = _Run()
+        self.start_check = StartCheck(name, lambda: bool(self.declarations or include), workers=workers)
+        self.start_check.note_use()
         register_after_fork(self)
 
     def after_fork(self) -> None:
@@ -140,22 +171,14 @@ class Runtime:
         loops = run.loops
         is_started = self.loop is not None
         is_serving = is_started and not run.is_draining
-        failing = run.failing.descriptions
+        failing = () if run.supervisor is None else run.supervisor.failing
         are_running = is_serving and not failing
-        if loops is None or not loops.has_handlers:
-            return Health(
-                ok=are_running,
-                started=is_started,
-                handlers_running=False,
-                session_alive=False,
-                draining=run.is_draining,
-                failing=failing,
-            )
-        is_alive = loops.is_session_alive
+        has_handlers = loops is not None and loops.has_handlers
+        is_alive = loops is not None and has_handlers and loops.is_session_alive
         return Health(
-            ok=are_running and is_alive,
+            ok=are_running and (is_alive or not has_handlers),
             started=is_started,
-            handlers_running=are_running,
+            handlers_running=are_running and has_handlers,
             session_alive=is_alive,
             draining=run.is_draining,
             failing=failing,
@@ -165,7 +188,7 @@ class Runtime:
         """Return the event loop, or raise ``RuntimeError`` if the service is not open."""
         if self.loop is None:
             raise RuntimeError(
-                f"cannot {action}: service {self._name!r} is not running; call start(), enter it as a context "
+                f"cannot {action}: service {self.name!r} is not running; call start(), enter it as a context "
                 "manager, or pass lifespan=svc.lifespan to the ASGI application"
             )
         return self.loop
@@ -178,7 +201,7 @@ class Runtime:
         if workload is None or not workload.includes(declaration):
             return
         if loops is not None and loops.is_claiming and self.loop is not None:
-            report_late(self._name, declaration)
+            report_late(self.name, declaration)
             self.loop.call_soon_threadsafe(loops.start)
 
     def declare_broadcast(self, declaration: Declaration, broadcast: Broadcast) -> None:
@@ -186,7 +209,7 @@ class Runtime:
         self.declarations.add(declaration)
         self.broadcasts[declaration.description] = broadcast
         if (loops := self._run.broadcasts) is not None and self.loop is not None:
-            report_late(self._name, declaration)
+            report_late(self.name, declaration)
             self.loop.call_soon_threadsafe(loops.add_missing)
             if (handlers := self._run.loops) is not None:  # updates the worker record
                 self.loop.call_soon_threadsafe(handlers.start)
@@ -194,7 +217,7 @@ class Runtime:
     def check_not_running(self, declaration: str) -> None:
         """Raise ``RuntimeError`` for a declaration that comes too late to take effect."""
         if self.loop is not None:
-            raise RuntimeError(f"service {self._name!r} is already running: call {declaration}() before starting it")
+            raise RuntimeError(f"service {self.name!r} is already running: call {declaration}() before starting it")
 
     @contextmanager
     def handling(self) -> Iterator[None]:
@@ -212,26 +235,40 @@ class Runtime:
         """Raise ``RuntimeError`` if a stop would wait for its own caller."""
         if current_caller() in self._in_handlers:
             raise RuntimeError(
-                f"a handler cannot stop service {self._name!r}, which waits for its handlers: call stop() from "
+                f"a handler cannot stop service {self.name!r}, which waits for its handlers: call stop() from "
                 "another task or thread"
             )
+
+    def import_included(self) -> None:
+        """Import the modules of ``include``. Not on the background loop, which must never wait for an import lock."""
+        for module in self._include:
+            try:
+                import_module(module)
+            except ImportError as error:
+                error.add_note(f"service {self.name!r} lists {module!r} in include=")
+                raise
 
     def prepare(self, workload: Workload | None, *, register: bool) -> None:
         """Do the part of the start that belongs on the caller's thread. Call ``coordinator.uninstall()`` to undo it."""
         if self._run.is_active:
             return
+        self.start_check.note_start()
+        self.import_included()
+        if workload is not None:
+            workload.check(self.name, self.declarations, serving=not register)
+        report_start(self.name, self.declarations, workload, serving=not register)
         coordinator.install()
         delay = 0.0
         if register and self.announcer is not None:
             self.announcer.skips_delay = has_reloader()
             delay = self.announcer.delay
         has_handlers = workload is not None and bool(workload.select(self.declarations))
-        report_shutdown_limits(self._name, has_handlers=has_handlers, drain_delay=delay)
+        report_shutdown_limits(self.name, has_handlers=has_handlers, drain_delay=delay)
 
     async def start(self, workload: Workload | None, *, register: bool) -> None:
         """Start the service, and the handlers of a workload if there is one; after a failure nothing stays open."""
         if self._run.is_active:
-            raise RuntimeError(f"service {self._name!r} is already running: start it once per process")
+            raise RuntimeError(f"service {self.name!r} is already running: start it once per process")
         run = _Run(is_active=True, workload=workload)
         self._run = run
         coordinator.join(self)
@@ -240,13 +277,20 @@ class Runtime:
                 if self.loop is None:
                     await self._open()
                 self.connection.attach()
-                run.resources = EnteredResources(self._name, self.app_resources, run.hurried)
+                run.resources = EnteredResources(self.name, self.app_resources, run.hurried)
                 await run.resources.enter()
-                run.broadcasts = BroadcastLoops(self.broadcasts, self._drain, run.hurried, run.failing)
+                run.supervisor = Supervisor(self.name)
+                run.broadcasts = BroadcastLoops(self.broadcasts, self.drain_seconds, run.hurried, run.supervisor)
                 await run.broadcasts.start()
                 if workload is not None and not run.is_draining:
                     run.loops = HandlerLoops(
-                        self._name, self.client, self.declarations, workload, self._ttl, self._drain, run.failing
+                        self.name,
+                        self.client,
+                        self.declarations,
+                        workload,
+                        self.ttl,
+                        self.drain_seconds,
+                        run.supervisor,
                     )
             except BaseException:
                 await self._close(run)
@@ -380,4 +424,4 @@ class Runtime:
             await asyncio.wait({run.stopping})
 
     def __repr__(self) -> str:
-        return f"Service({self._name!r})"
+        return f"Service({self.name!r})"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
@@ -24,11 +24,10 @@ from recipes.locks.fencing import Held
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
 from recipes.primitives.rate_limiter.limit import Limit, OnOutage
+from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService, ConfigOptions
 from recipes.service.nested_locks import with_callers_locks
 from recipes.service.shutdown import coordinator
-from recipes.service.start_check import on_lookup
-from recipes.service.task import AsyncTask
 from recipes.service.worker_info import WorkerInfo
 from recipes.service.workload import Workload
 
@@ -76,7 +75,6 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
     """
 
     _is_blocking = False
-    _task_class = AsyncTask
 
     @property
     def client(self) -> Client:
@@ -107,7 +105,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         cache: str | Path | None = None,
     ) -> Discovery:
         """Return a live view of another service's instances; see :meth:`recipes.Registry.discover`."""
-        return self._discover(service, strategy, tags, ejection, cache)
+        return self._discover(service, strategy=strategy, tags=tags, ejection=ejection, cache=cache)
 
     def limit(
         self,
@@ -151,7 +149,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         headers: Mapping[str, str] | None = None,
     ) -> int:
         """Publish a message and return its offset; see :meth:`recipes.Topic.publish`."""
-        return await self._publish(topic, value, key, id, headers)
+        return await self._publish(Topic.publish, topic, value, key=key, id=id, headers=headers)
 
     async def prepare_publish(
         self,
@@ -163,7 +161,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         headers: Mapping[str, str] | None = None,
     ) -> Handoff:
         """Return an operation that publishes as part of a txn; see :meth:`recipes.Topic.prepare_publish`."""
-        return await self._prepare_publish(topic, value, key, id, headers)
+        return await self._publish(Topic.prepare_publish, topic, value, key=key, id=id, headers=headers)
 
     async def workers(self) -> list[WorkerInfo]:
         """Return the live processes that run this service's handlers. It takes one request and needs no start.
@@ -183,10 +181,9 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
             ValueError: No handler is in one of the ``pools``.
             ClientError: Settings without a default could not be read.
         """
-        await self._start(self._start_workload(), register=True)
+        await self._start(self._runtime.workload if self._runtime.workers else None, register=True)
 
     async def _start(self, workload: Workload | None, *, register: bool) -> None:
-        self._resolve_declarations(workload, serving=not register)
         try:
             self._runtime.prepare(workload, register=register)
             await self._runtime.start(workload, register=register)
@@ -221,7 +218,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         Raises:
             ValueError: No handler is in one of the pools.
         """
-        workload = self._serve_workload(pools, concurrency)
+        workload = self._runtime.workload.for_serve(pools, concurrency)
         with coordinator.serving(self._runtime):
             await self._start(workload, register=False)
             try:
@@ -229,10 +226,6 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
             finally:
                 await self.stop()
 
-    def _note_lifespan(self) -> None:
-        self._start_check.note_lifespan()
-
-    @on_lookup(_note_lifespan)
     @asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncIterator[None]:
         """Run the service as the lifespan of a FastAPI, Starlette or Litestar application."""
@@ -267,8 +260,9 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # leaves the thread's current loop alone
             return runner.run(call)
 
-    def _submit(self, enqueue: Coroutine[Any, Any, str]) -> Coroutine[Any, Any, str]:
-        return enqueue
+    def _submit(self, request: Callable[[], Awaitable[Any]]) -> Coroutine[Any, Any, str]:
+        self._runtime.start_check.note_use()
+        return self._connection.send(request)
 
     def _expose(self, context: object) -> object:
         return context

@@ -21,7 +21,7 @@ import orjson
 from kvserver import __version__
 from kvserver.errors import Code
 from recipes._base.arguments import unique_owner
-from recipes._base.lifecycle import first_of, start_detached
+from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
 from recipes._core.session_source import SessionSource
 from recipes.client.client import Client
@@ -32,6 +32,7 @@ from recipes.client.txn import Delete, Operation, Put, Txn, Version
 from recipes.errors import ClientError, LeaseNotFoundError
 from recipes.service.declaration_record import Declaration
 from recipes.service.keys import digest_in, handler_list_key, handler_lists_prefix, processes_prefix
+from recipes.service.supervisor import Supervisor
 
 logger = get_logger(__name__)
 
@@ -78,13 +79,14 @@ class WorkerRecord:
         self._state = "running"
         self._keys: set[str] = set()  # where the record may be; it moves when a handler is declared late
         self._changed = asyncio.Event()
+        self._closed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    def start(self) -> None:
+    def start(self, supervisor: Supervisor) -> None:
         """Write the record, or write it again because the handlers have changed."""
         self._changed.set()
         if self._task is None:
-            self._task = start_detached(self._maintain(), name="recipes-worker-record")
+            self._task = supervisor.start("worker record", self._maintain, self._closed, vital=False)
 
     def mark_draining(self) -> None:
         """Record that the process takes no more work."""
@@ -93,6 +95,7 @@ class WorkerRecord:
 
     async def close(self) -> None:
         """Stop updating the record."""
+        self._closed.set()
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait({self._task})
@@ -108,12 +111,9 @@ class WorkerRecord:
                 # Roles granted by earlier releases lack these prefixes.
                 if error.code == Code.PERMISSION_DENIED and not await self._sessions.recover(error):
                     self._warn_denied()
+                    self._closed.set()
                     return
                 await retry.backoff(error)
-                continue
-            except Exception:  # nothing awaits this task, so the process would stay unlisted without a trace
-                logger.exception("service %s: could not write the worker record; retrying", self._service)
-                await retry.backoff()
                 continue
             retry.reset()
             await first_of(self._changed.wait(), session.lost.wait())

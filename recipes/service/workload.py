@@ -49,6 +49,10 @@ class Workload:
             raise ValueError("pools is empty: omit it to run all pools, or use Service(workers=False) to run none")
         return cls(names, concurrency)
 
+    def for_serve(self, pools: Iterable[str] | None, concurrency: int | None) -> Workload:
+        """Return what ``serve()`` runs: its own pools, and this limit unless it has its own."""
+        return Workload.of(pools, self.concurrency if concurrency is None else concurrency)
+
     def includes(self, declaration: Declaration) -> bool:
         """Return whether the process runs a handler as part of its work. A broadcast is none: it runs everywhere."""
         if declaration.kind == "broadcast":

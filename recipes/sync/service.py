@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -20,8 +20,8 @@ from recipes.discovery.outlier_ejection import Ejection
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
 from recipes.primitives.rate_limiter.limit import OnOutage
+from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService, ConfigOptions
-from recipes.service.handler_signature import HandlerSignature
 from recipes.service.shutdown import coordinator
 from recipes.service.worker_info import WorkerInfo
 from recipes.service.workload import Workload
@@ -89,7 +89,8 @@ class Service(BaseService[str]):
         cache: str | Path | None = None,
     ) -> Discovery:
         """Return a live view of another service's instances; see :meth:`recipes.Registry.discover`."""
-        return cast("Discovery", wrap(self._discover(service, strategy, tags, ejection, cache)))
+        view = self._discover(service, strategy=strategy, tags=tags, ejection=ejection, cache=cache)
+        return cast("Discovery", wrap(view))
 
     def limit(
         self,
@@ -121,7 +122,7 @@ class Service(BaseService[str]):
         headers: Mapping[str, str] | None = None,
     ) -> int:
         """Publish a message and return its offset; see :meth:`recipes.Topic.publish`."""
-        return run(self._publish(topic, value, key, id, headers))
+        return run(self._publish(Topic.publish, topic, value, key=key, id=id, headers=headers))
 
     def prepare_publish(
         self,
@@ -133,7 +134,7 @@ class Service(BaseService[str]):
         headers: Mapping[str, str] | None = None,
     ) -> Handoff:
         """Return an operation that publishes as part of a txn; see :meth:`recipes.Topic.prepare_publish`."""
-        return run(self._prepare_publish(topic, value, key, id, headers))
+        return run(self._publish(Topic.prepare_publish, topic, value, key=key, id=id, headers=headers))
 
     def workers(self) -> list[WorkerInfo]:
         """Return the live processes that run this service's handlers; see :meth:`recipes.Service.workers`."""
@@ -141,10 +142,9 @@ class Service(BaseService[str]):
 
     def start(self) -> None:
         """Start the service as :meth:`recipes.Service.start` does. It is stopped when the process exits."""
-        self._start(self._start_workload(), register=True)
+        self._start(self._runtime.workload if self._runtime.workers else None, register=True)
 
     def _start(self, workload: Workload | None, *, register: bool) -> None:
-        self._resolve_declarations(workload, serving=not register)
         starting = Call(self._runtime.start(workload, register=register), lambda _: self._runtime.stop())
         try:
             self._runtime.prepare(workload, register=register)
@@ -178,7 +178,7 @@ class Service(BaseService[str]):
         It does not register. This is all that a Django management command needs in its ``handle``. For the
         arguments, see :meth:`recipes.Service.serve`.
         """
-        workload = self._serve_workload(pools, concurrency)
+        workload = self._runtime.workload.for_serve(pools, concurrency)
         with coordinator.serving(self._runtime):
             self._stopper = None
             self._start(workload, register=False)
@@ -224,15 +224,12 @@ class Service(BaseService[str]):
             Call(self._runtime.stop(), must_start=True).abandon()
             coordinator.uninstall()
 
-    def _submit(self, enqueue: Coroutine[object, object, str]) -> str:
-        return run(enqueue)
+    def _submit(self, request: Callable[[], Awaitable[str]]) -> str:
+        self._runtime.start_check.note_use()
+        return run(self._connection.send(request))
 
     def _expose(self, context: object) -> object:
         return wrap(context)
-
-    def _check_handler(self, signature: HandlerSignature) -> None:
-        if signature.is_async:
-            raise TypeError(f"{signature.label} is async: use a plain def, or import Service from recipes")
 
     def _hold_blocking(self, lock: Lock | Semaphore, body: Callable[[object], T]) -> T:
         with Within(cast("AbstractAsyncContextManager[object]", lock)) as held:

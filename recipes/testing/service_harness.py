@@ -33,7 +33,7 @@ from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService
-from recipes.service.internals import runtime_of, under_test
+from recipes.service.internals import runtime_of
 from recipes.service.task import Task
 
 T = TypeVar("T")
@@ -67,8 +67,16 @@ class ServiceHarness:
         cleanup.callback(self._reset_broadcasts)
         # freezegun stops the clock of the application's event loop, and with it every sleep and timeout.
         cleanup.enter_context(patch.object(asyncio.BaseEventLoop, "time", _REAL_MONOTONIC))
-        cleanup.enter_context(patch.object(self._runtime, "announcer", None))
-        cleanup.enter_context(under_test(service, workers=workers))
+        as_only_process = patch.multiple(
+            self._runtime,
+            announcer=None,
+            workers=workers,
+            workload=replace(self._runtime.workload, pools=None),
+            # With replay, a group also gets what the test published before the group first ran.
+            group_overrides={"retry_delay": 0, "replay": True},
+        )
+        cleanup.enter_context(as_only_process)
+        cleanup.enter_context(patch.object(self._runtime.deferral, "limit_seconds", 0))  # no newer release will come
 
     def run_until_idle(self, *, allow_dead_letters: bool = False, timeout: float | timedelta = 30.0) -> None:
         """Run tasks, subscriptions and dead-letter hooks until none has work left, skipping delays and backoff.

@@ -17,7 +17,7 @@ from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.errors import RecipeError
 from recipes.service.base import BaseService
-from recipes.service.internals import import_included, runtime_of
+from recipes.service.internals import runtime_of
 from recipes.service.service import Service
 from recipes.service.shutdown import coordinator
 from recipes.service.workload import Workload
@@ -71,7 +71,7 @@ def load_service(module: str, name: str) -> Any:
         service = _import_service(module, name)
         # Only now: the module may choose the settings, or prepare the environment and set Django up itself.
         _set_up_django()
-        import_included(service)
+        runtime_of(service).import_included()
     return service
 
 

@@ -1,1 +1,1 @@
-"""The declarations of a service: one file and one base class of ``BaseService`` for each kind."""
+"""The functions behind the decorators of ``BaseService``. Each adds a handler's record and its loop to the runtime."""

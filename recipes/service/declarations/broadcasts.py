@@ -5,69 +5,69 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from recipes._base.callables import check_function, perform
 from recipes.pubsub.subscriber import Resync
 from recipes.service.broadcast import Broadcast
-from recipes.service.core import ServiceCore
 from recipes.service.declaration_record import Declaration
-from recipes.service.handler_signature import HandlerSignature
+from recipes.service.declarations.handlers import invoker
+from recipes.service.handler_signature import F, HandlerSignature
+from recipes.service.runtime import Runtime
 from recipes.service.subscription import MessageHandler
 
-F = TypeVar("F", bound=Callable[..., object])
 
+def broadcast_decorator(
+    runtime: Runtime, topic: str, on_gap: Callable[..., object] | None, timeout: float | timedelta | None
+) -> Callable[[F], F]:
+    """Return a decorator that declares a broadcast subscription."""
+    report_gap = _gap_handler(runtime, on_gap, topic)
 
-class BroadcastDeclarations(ServiceCore):
-    """Declares broadcast subscriptions."""
-
-    def _broadcast(
-        self, topic: str, on_gap: Callable[..., object] | None, timeout: float | timedelta | None
-    ) -> Callable[[F], F]:
-        report_gap = self._gap_handler(on_gap, topic)
-
-        def decorate(function: F) -> F:
-            signature = HandlerSignature(function, "subscribe")
-            if signature.context is not None:
-                raise TypeError(f"{signature.label}: a broadcast has no Delivery; annotate the parameter with Message")
-            invoke = self._invoker(function, signature, "subscription", topic)
-            messages = MessageHandler(signature, invoke)
-            broadcast = Broadcast(self._runtime.client, topic, messages.handle_broadcast, report_gap, timeout)
-            declaration = Declaration(
-                kind="broadcast",
-                name=topic,
-                group=getattr(function, "__qualname__", None) or repr(function),
-                function=function,
-                invoke=invoke,
-                run=broadcast.run,
-            )
-            self._runtime.declare_broadcast(declaration, broadcast)
-            return function
-
-        return decorate
-
-    def _gap_handler(self, on_gap: Callable[..., Any] | None, topic: str) -> Callable[[Resync], Awaitable[None]]:
-        """Return ``on_gap`` as a function that runs as handlers do."""
-        if on_gap is None:
-            return _ignore_gap
-        takes_gap = _takes_gap(check_function("on_gap", on_gap))
-
-        # A handler needs a signature, which built-in methods such as dict.clear lack.
-        def call_on_gap(gap: Resync) -> object:
-            return on_gap(gap) if takes_gap else on_gap()
-
-        async def await_on_gap(gap: Resync) -> None:
-            await perform(call_on_gap, gap)
-
-        function = await_on_gap if inspect.iscoroutinefunction(on_gap) else call_on_gap
+    def decorate(function: F) -> F:
         signature = HandlerSignature(function, "subscribe")
-        signature.label = f"on_gap={on_gap!r}"
-        invoke = self._invoker(function, signature, "subscription", topic)
+        if signature.context is not None:
+            raise TypeError(f"{signature.label}: a broadcast has no Delivery; annotate the parameter with Message")
+        invoke = invoker(runtime, function, signature, "subscription", topic)
+        messages = MessageHandler(signature, invoke)
+        broadcast = Broadcast(runtime.client, topic, messages.handle_broadcast, report_gap, timeout)
+        declaration = Declaration(
+            kind="broadcast",
+            name=topic,
+            group=getattr(function, "__qualname__", None) or repr(function),
+            function=function,
+            invoke=invoke,
+            run=broadcast.run,
+        )
+        runtime.declare_broadcast(declaration, broadcast)
+        return function
 
-        async def report(gap: Resync) -> None:
-            await invoke(None, lambda: {"gap": gap})
+    return decorate
 
-        return report
+
+def _gap_handler(
+    runtime: Runtime, on_gap: Callable[..., Any] | None, topic: str
+) -> Callable[[Resync], Awaitable[None]]:
+    """Return ``on_gap`` as a function that runs as handlers do."""
+    if on_gap is None:
+        return _ignore_gap
+    takes_gap = _takes_gap(check_function("on_gap", on_gap))
+
+    # A handler needs a signature, which built-in methods such as dict.clear lack.
+    def call_on_gap(gap: Resync) -> object:
+        return on_gap(gap) if takes_gap else on_gap()
+
+    async def await_on_gap(gap: Resync) -> None:
+        await perform(call_on_gap, gap)
+
+    function = await_on_gap if inspect.iscoroutinefunction(on_gap) else call_on_gap
+    signature = HandlerSignature(function, "subscribe")
+    signature.label = f"on_gap={on_gap!r}"
+    invoke = invoker(runtime, function, signature, "subscription", topic)
+
+    async def report(gap: Resync) -> None:
+        await invoke(None, lambda: {"gap": gap})
+
+    return report
 
 
 async def _ignore_gap(gap: Resync) -> None:

@@ -7,31 +7,20 @@ from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
 from functools import wraps
-from typing import (
-    Any,
-    Concatenate,
-    Literal,
-    ParamSpec,
-    Protocol,
-    TypeVar,
-    cast,
-    overload,
-)
+from typing import Any, Concatenate, Protocol, TypeVar, cast, overload
 
 from recipes._base.arguments import whole_number
 from recipes.errors import AcquireTimeoutError, is_outage
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
-from recipes.service.core import ServiceCore
-from recipes.service.handler_signature import HandlerSignature
+from recipes.service.declarations.handlers import check_handler
+from recipes.service.handler_signature import F, HandlerSignature
 from recipes.service.lock_name import LockNameTemplate
 from recipes.service.nested_locks import LockedCall
 from recipes.service.recipe_use import RecipeUse
-from recipes.service.task import C, Task
+from recipes.service.runtime import Runtime
+from recipes.service.task import C, P, R, Task
 
-P = ParamSpec("P")
-R = TypeVar("R")
-F = TypeVar("F", bound=Callable[..., object])
 T = TypeVar("T", bound=Task[Any, Any, Any])
 
 
@@ -68,135 +57,107 @@ class SkippingDecorator(Protocol):
     def __call__(self, function: Callable[P, R], /) -> Callable[P, R | None]: ...
 
 
-class LockDeclarations(ServiceCore):
-    """Declares locked functions."""
+def locked_decorator(
+    runtime: Runtime,
+    hold_blocking: Callable[[Lock | Semaphore, Callable[[object], Any]], Any],
+    name: str,
+    timeout: float | timedelta | None,
+    limit: int,
+    skip: bool,
+) -> LockedDecorator:
+    """Return the decorator. ``hold_blocking(lock, body)`` calls ``body(held)`` on its caller's thread."""
+    if skip and timeout is None:
+        timeout = 0
 
-    def _hold_blocking(self, lock: Lock | Semaphore, body: Callable[[object], R]) -> R:
-        """Call ``body(held)`` on the calling thread while holding a lock."""
-        raise NotImplementedError
+    def is_skipped(call: LockedCall, error: BaseException) -> bool:
+        """Return whether the lock was taken. The function itself may time out on another lock."""
+        return skip and isinstance(error, AcquireTimeoutError) and not is_outage(error) and not call.has_begun
 
-    @overload
-    def locked(  # type: ignore[overload-overlap]
-        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: Literal[False] = False
-    ) -> LockedDecorator: ...
+    def create(lock_name: str) -> Lock | Semaphore:
+        if whole_number("limit", limit) == 1:
+            return Lock(runtime.client, lock_name, ttl=runtime.ttl, timeout=timeout)
+        return Semaphore(runtime.client, lock_name, limit, ttl=runtime.ttl, timeout=timeout)
 
-    @overload
-    def locked(
-        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: bool
-    ) -> SkippingDecorator: ...
+    # Python evaluates stacked decorators top down and applies them bottom up. So a handler that is declared
+    # between now and the call of decorate was written below this one.
+    declared_before = set(runtime.declarations)
 
-    def locked(
-        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: bool = False
-    ) -> LockedDecorator | SkippingDecorator:
-        """Run the decorated function under a distributed lock.
+    def decorate(function: Any) -> Any:
+        declared_since = set(runtime.declarations) - declared_before
+        below = [one for one in declared_since if one.wrappers_in(function) is not None]
+        if below and isinstance(function, Task):  # stays a task, as with the other order
+            function.function = lock(function.function)
+            locked = function
+        else:
+            locked = lock(function)
+        for declaration in below:
+            declaration.invoke.wrap(lock)
+            declaration.applied_wrappers.append(getattr(locked, "__func__", locked))
+        return locked
 
-        A parameter annotated with ``HeldLock`` receives the lock, for its guard and fencing token; put it first. If the
-        lock is lost, an async function is cancelled, and either kind of call raises ``SessionLostError``.
+    def lock(function: Any) -> Any:
+        if isinstance(function, staticmethod | classmethod):
+            return type(function)(lock(function.__func__))
+        signature = HandlerSignature(function, "locked")
+        check_handler(runtime, signature)
+        template = LockNameTemplate(name, signature)
+        create(name)  # validates the arguments now
+        runtime.uses.add(RecipeUse("lock", name))
 
-        The lock is reentrant: a locked function may call another with the same lock name, in the same task or thread.
-        It may stand above or below ``@svc.task``, ``@svc.subscribe``, ``@svc.cron`` and ``@svc.leader``.
+        def prepare(*args: object, **kwargs: object) -> tuple[LockedCall, Callable[[object], Any]]:
+            given = signature.public.bind(*args, **kwargs)
+            values = dict(given.arguments)
+            given.apply_defaults()
+            call = LockedCall(
+                label=signature.label,
+                service=runtime,
+                keyspace=(runtime.connection.endpoints, runtime.client.namespace),
+                name=template.fill(given.arguments),
+                limit=limit,
+                skips=skip,
+            )
 
-        Args:
-            name: The lock's name, with placeholders for the function's parameters, such as ``"orders/{id}"``.
-            timeout: Seconds to wait for the lock before raising ``AcquireTimeoutError``. Defaults to no limit.
-            limit: How many calls may run concurrently in the cluster. Above 1 the lock is a semaphore.
-            skip: If the lock is taken, return None without calling the function: immediately, or after ``timeout``. An
-                unreachable cluster still raises ``ClientError``.
-        """
-        if not isinstance(name, str) or not name:
-            raise TypeError('@locked takes a lock name: write @svc.locked("orders/{order_id}")')
-        if skip and timeout is None:
-            timeout = 0
+            def body(held: object) -> object:
+                call.begin(held)
+                if signature.context is None:  # unchanged: a wrapper may look for a keyword
+                    return function(*args, **kwargs)
+                bound = signature.bind(held, values)
+                return function(*bound.args, **bound.kwargs)
 
-        def is_skipped(call: LockedCall, error: BaseException) -> bool:
-            """Return whether the lock was taken. The function itself may time out on another lock."""
-            return skip and isinstance(error, AcquireTimeoutError) and not is_outage(error) and not call.has_begun
+            return call, body
 
-        def create(lock_name: str) -> Lock | Semaphore:
-            if whole_number("limit", limit) == 1:
-                return Lock(self._runtime.client, lock_name, ttl=self._ttl, timeout=timeout)
-            return Semaphore(self._runtime.client, lock_name, limit, ttl=self._ttl, timeout=timeout)
+        async def call_async(*args: object, **kwargs: object) -> object:
+            call, body = prepare(*args, **kwargs)
+            try:
+                if (held := call.reenter()) is not None:
+                    return await body(held)
+                async with cast("AbstractAsyncContextManager[object]", create(call.name)) as held:
+                    return await body(held)
+            except AcquireTimeoutError as error:
+                if is_skipped(call, error):
+                    return None
+                raise
+            finally:
+                call.end()
 
-        # Python evaluates stacked decorators top down and applies them bottom up. So a handler that is declared
-        # between now and the call of decorate was written below this one.
-        declared_before = set(self._runtime.declarations)
+        def call_blocking(*args: object, **kwargs: object) -> object:
+            call, body = prepare(*args, **kwargs)
+            try:
+                held = call.reenter()
+                result = hold_blocking(create(call.name), body) if held is None else body(held)
+                call.end()  # not in a finally, whose own first instructions may be interrupted
+            except BaseException as error:
+                call.end()
+                if is_skipped(call, error):
+                    return None
+                raise
+            if inspect.iscoroutine(result):
+                result.close()
+                raise TypeError(f"{signature.label}: its coroutine would run unlocked; wrap it with an async def")
+            return result
 
-        def decorate(function: Any) -> Any:
-            declared_since = set(self._runtime.declarations) - declared_before
-            below = [one for one in declared_since if one.wrappers_in(function) is not None]
-            if below and isinstance(function, Task):  # stays a task, as with the other order
-                function.function = lock(function.function)
-                locked = function
-            else:
-                locked = lock(function)
-            for declaration in below:
-                declaration.invoke.wrap(lock)
-                declaration.applied_wrappers.append(getattr(locked, "__func__", locked))
-            return locked
+        wrapper = wraps(function)(call_async if signature.is_async else call_blocking)
+        wrapper.__signature__ = signature.public  # type: ignore[attr-defined]
+        return wrapper
 
-        def lock(function: Any) -> Any:
-            if isinstance(function, staticmethod | classmethod):
-                return type(function)(lock(function.__func__))
-            signature = HandlerSignature(function, "locked")
-            self._check_handler(signature)
-            template = LockNameTemplate(name, signature)
-            create(name)  # validates the arguments now
-            self._uses.add(RecipeUse("lock", name))
-
-            def prepare(*args: object, **kwargs: object) -> tuple[LockedCall, Callable[[object], Any]]:
-                given = signature.public.bind(*args, **kwargs)
-                values = dict(given.arguments)
-                given.apply_defaults()
-                call = LockedCall(
-                    label=signature.label,
-                    service=self,
-                    keyspace=(self._connection.endpoints, self._runtime.client.namespace),
-                    name=template.fill(given.arguments),
-                    limit=limit,
-                    skips=skip,
-                )
-
-                def body(held: object) -> object:
-                    call.begin(held)
-                    if signature.context is None:  # unchanged: a wrapper may look for a keyword
-                        return function(*args, **kwargs)
-                    bound = signature.bind(held, values)
-                    return function(*bound.args, **bound.kwargs)
-
-                return call, body
-
-            async def call_async(*args: object, **kwargs: object) -> object:
-                call, body = prepare(*args, **kwargs)
-                try:
-                    if (held := call.reenter()) is not None:
-                        return await body(held)
-                    async with cast("AbstractAsyncContextManager[object]", create(call.name)) as held:
-                        return await body(held)
-                except AcquireTimeoutError as error:
-                    if is_skipped(call, error):
-                        return None
-                    raise
-                finally:
-                    call.end()
-
-            def call_blocking(*args: object, **kwargs: object) -> object:
-                call, body = prepare(*args, **kwargs)
-                try:
-                    held = call.reenter()
-                    result = self._hold_blocking(create(call.name), body) if held is None else body(held)
-                    call.end()  # not in a finally, whose own first instructions may be interrupted
-                except BaseException as error:
-                    call.end()
-                    if is_skipped(call, error):
-                        return None
-                    raise
-                if inspect.iscoroutine(result):
-                    result.close()
-                    raise TypeError(f"{signature.label}: its coroutine would run unlocked; wrap it with an async def")
-                return result
-
-            wrapper = wraps(function)(call_async if signature.is_async else call_blocking)
-            wrapper.__signature__ = signature.public  # type: ignore[attr-defined]
-            return wrapper
-
-        return cast(LockedDecorator, decorate)
+    return cast(LockedDecorator, decorate)

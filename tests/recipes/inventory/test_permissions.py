@@ -22,6 +22,7 @@ from recipes.client.auth import Permission
 from recipes.ctl.cli import main as kvctl
 from recipes.errors import ClientError
 from recipes.inventory import permissions
+from recipes.service.supervisor import Supervisor
 from recipes.service.worker_record import WorkerRecord
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
@@ -218,7 +219,7 @@ async def use_service(kv: Client, root: Client) -> None:
 async def use_worker_record(kv: Client, root: Client) -> None:
     session = PrivateSession(kv, 60)
     record = WorkerRecord(kv, "payments", session, list)
-    record.start()
+    record.start(Supervisor("payments"))
     await eventually(lambda: root.range("services.processes/payments/", prefix=True))
     await record.close()
     await session.close()

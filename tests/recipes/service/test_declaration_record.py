@@ -197,7 +197,7 @@ class Jobs:
 def test_service_start_warns_about_decorators_that_workers_bypass(module, caplog, kind):
     module("shop_core", f"from {kind} import Service\nsvc = Service('shop')")
     module("shop_tasks", WRAPPERS)
-    import_module("shop_tasks").svc._resolve_declarations(Workload(), serving=False)
+    report_start("shop", import_module("shop_tasks").svc._runtime.declarations, Workload(), serving=False)
     assert [message.split("'")[1] for message in caplog.messages if "without the decorators above" in message] == [
         "shop.wrapped_above",
         "shop.hidden_above",
@@ -311,5 +311,5 @@ def test_service_warns_about_missing_handlers_only_when_it_should_run_some(
 ):
     settings = SimpleNamespace(configured=True, ROOT_URLCONF=urls)
     monkeypatch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=settings))
-    Service("shop")._resolve_declarations(Workload() if consume else None, serving=serving)
+    report_start("shop", Service("shop")._runtime.declarations, Workload() if consume else None, serving=serving)
     assert ("starts without handlers" in caplog.text) == warns

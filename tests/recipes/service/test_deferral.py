@@ -60,7 +60,7 @@ async def test_job_with_mismatched_arguments_is_dead_lettered_once_its_postponem
     await Queue(kv, "receipts").put({"order": 7, "language": "de"})
     async with svc:
         await eventually(lambda: "deferring job" in caplog.text)
-        svc._deferral.limit_seconds = 0
+        svc._runtime.deferral.limit_seconds = 0
         letter = await letters.get()
     assert (letter.tries, letter.error) == (1, "invalid arguments: language: no such parameter")
 

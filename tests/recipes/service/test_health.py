@@ -11,7 +11,7 @@ import pytest
 from recipes import Health, Service
 from recipes.jobs.schedules.scheduler import Scheduler
 from recipes.pubsub.subscriber import Subscriber
-from recipes.service import health
+from recipes.service import supervisor
 from recipes.testing import FaultProxy
 from tests.recipes.unreliable import lose_response
 from tests.support.waiting import eventually
@@ -69,7 +69,7 @@ async def test_service_health_reports_an_outage_and_the_recovery(node, namespace
 
 
 async def test_service_health_names_a_failing_handler_loop_until_it_recovers(make, monkeypatch):
-    monkeypatch.setattr(health, "RECOVERY_SECONDS", 0)
+    monkeypatch.setattr(supervisor, "RECOVERY_SECONDS", 0)
     svc, errors = make(), [OSError("denied")]
     (mail,) = svc._runtime.declarations
 
@@ -97,7 +97,7 @@ async def test_service_health_names_a_failing_handler_loop_until_it_recovers(mak
 async def test_service_health_names_a_failing_broadcast_subscription_or_scheduler_until_it_recovers(
     make, monkeypatch, workers, broken, method, name
 ):
-    monkeypatch.setattr(health, "RECOVERY_SECONDS", 0)
+    monkeypatch.setattr(supervisor, "RECOVERY_SECONDS", 0)
     svc = make(workers=workers)
     svc.subscribe("cache", broadcast=True)(invalidate)
 

@@ -13,6 +13,7 @@ from recipes import Client, Election, Job, Leadership, Lock, Put, Service, Sessi
 from recipes._core.dispatcher import Dispatcher
 from recipes._core.host import Host
 from recipes._core.session_source import SharedSession
+from recipes.service.supervisor import Supervisor
 from recipes.service.worker_record import WorkerRecord
 from recipes.testing import FaultProxy
 from tests.recipes.unreliable import lose_response
@@ -303,7 +304,7 @@ async def test_write_that_is_denied_for_another_handlers_key_succeeds_on_a_new_l
                 stack.callback(election.stop)
             else:
                 record = WorkerRecord(kv, "shop", shared, list)
-                record.start()
+                record.start(Supervisor("shop"))
                 stack.push_async_callback(record.close)
             await until_count(root, "leaders/" if writer == "leader" else "services.processes/", 1)
 

@@ -2,66 +2,85 @@
 
 from __future__ import annotations
 
-import threading
-
 import pytest
 
 from recipes import Service
 from recipes.service import start_check
 
 
+class FakeTimer:
+    def __init__(self, function):
+        self.function = function
+        self.is_set = False
+
+    def start(self):
+        self.is_set = True
+
+    def cancel(self):
+        self.is_set = False
+
+    def is_alive(self):
+        return self.is_set
+
+
 @pytest.fixture
-def in_server(monkeypatch, caplog):
-    """Pretend to be an ASGI server. Yields a function that runs the checks, and returns the services that warned."""
-    serving = threading.Event()
+def timers(monkeypatch):
+    created = []
+
+    def create(_seconds, function):
+        created.append(FakeTimer(function))
+        return created[-1]
+
     monkeypatch.setattr(start_check, "_started", set())
-    monkeypatch.setattr(start_check, "POLL_SECONDS", 0)
+    monkeypatch.setattr(start_check, "Timer", create)
+    return created
+
+
+@pytest.fixture
+def expire(monkeypatch, caplog, timers):
+    """Pretend to be an ASGI server. Returns a function that ends the grace period, and names who has warned."""
     monkeypatch.setattr(start_check, "is_called_by_asgi_server", lambda: True)
-    monkeypatch.setattr(start_check, "is_serving_asgi", serving.wait)
-    earlier = checks()
 
-    def serve():
-        own = checks() - earlier
-        serving.set()
-        for thread in own:
-            thread.join()
-        return [record.args[0] for record in caplog.records if record.thread in {thread.ident for thread in own}]
+    def expire(*, is_serving=True):
+        monkeypatch.setattr(start_check, "is_serving_asgi", lambda: is_serving)
+        for timer in filter(FakeTimer.is_alive, timers):
+            timer.function()
+            timer.cancel()
+        return [record.args[0] for record in caplog.records if "was not started" in record.msg]
 
-    yield serve
-    serve()
+    return expire
 
 
-def checks():
-    return {thread for thread in threading.enumerate() if thread.name == "recipes-start-check"}
-
-
-def with_cron_job(name, **options):
+def with_task(name, **options):
     svc = Service(name, **options)
-    svc.cron(60, name="report")(lambda: None)
-    return svc
+    return svc.task(name="report")(lambda: None)
 
 
-def test_unstarted_service_warns_once_and_only_if_it_should_run_handlers(in_server):
-    svc = with_cron_job("shop")
-    assert svc.lifespan
-    with_cron_job("producer", workers=False)
+def test_unstarted_service_warns_once_and_only_if_it_should_run_handlers(expire):
+    report = with_task("shop")
+    with_task("producer", workers=False)
     Service("settings-only")
-    assert in_server() == ["shop"]
+    report.enqueue().close()
+    assert expire() == ["shop"]
+    report.enqueue().close()
+    assert expire() == ["shop"]
+
+
+def test_unstarted_service_with_a_slow_import_warns_after_its_next_enqueue(expire):
+    report = with_task("shop")
+    assert expire(is_serving=False) == []
+    report.enqueue().close()
+    assert expire() == ["shop"]
 
 
 @pytest.mark.asyncio
-async def test_never_started_service_warns_only_if_it_has_an_asgi_lifespan_when_another_is_running(
-    in_server, node, namespace
-):
-    with_cron_job("shop")  # as when the main module is imported a second time
-    with_cron_job("imported-to-enqueue")
-    assert with_cron_job("mounted").lifespan
+async def test_unstarted_service_does_not_warn_beside_a_started_one(expire, node, namespace):
+    with_task("shop")  # as when the main module is imported a second time
+    with_task("imported-to-enqueue")
     async with Service("shop", endpoints=node.endpoint, namespace=namespace):
-        assert in_server() == ["mounted"]
+        assert expire() == []
 
 
-def test_never_started_service_warning_spawns_no_thread_outside_an_asgi_server(monkeypatch):
-    monkeypatch.setattr(start_check, "is_asgi_server_imported", lambda: False)  # another test may have imported one
-    earlier = checks()
-    assert with_cron_job("script").lifespan
-    assert checks() <= earlier
+def test_unstarted_service_sets_no_timer_outside_an_asgi_server(timers):
+    with_task("script").enqueue().close()
+    assert timers == []

@@ -97,9 +97,10 @@ async def test_failed_write_of_a_service_workers_status_record_is_logged_and_ret
 ):
     describe = Mock(side_effect=chain([RuntimeError("unexpected")], repeat([])))
     monkeypatch.setattr("recipes.service.worker_record.describe_handlers", describe)
-    async with make("a"):
+    async with make("a") as svc:
         await records(kv, 1)
-    (logged,) = [record for record in caplog.records if "could not write the worker record" in record.getMessage()]
+        assert svc.health().failing == ()
+    (logged,) = [record for record in caplog.records if "the worker record failed" in record.getMessage()]
     assert logged.exc_info[0] is RuntimeError
 
 

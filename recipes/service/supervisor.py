@@ -1,0 +1,62 @@
+"""Restarts the loops of a started service when they fail."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+
+from recipes._base.callables import perform
+from recipes._base.lifecycle import start_detached
+from recipes._base.loggers import get_logger
+from recipes.client.lease_clock import now
+from recipes.client.retry import Retry
+
+logger = get_logger("recipes.service.handler_loops")
+
+RESTART_SECONDS_MAX = 30.0
+"""The longest backoff before a failed loop is restarted. A loop that ran this long resets the backoff."""
+
+RECOVERY_SECONDS = 5.0
+"""A restarted loop counts as failing for this long, or one that fails at each start would look healthy in between."""
+
+
+class Supervisor:
+    """Runs loops, and knows which of them are failing."""
+
+    def __init__(self, service: str) -> None:
+        self._service = service
+        self._failing_until: dict[str, float] = {}
+
+    @property
+    def failing(self) -> tuple[str, ...]:
+        """The loops that have failed recently. Safe on any thread."""
+        return tuple(description for description, until in self._failing_until.copy().items() if now() < until)
+
+    def start(
+        self, description: str, run: Callable[[], Awaitable[object]], stop: asyncio.Event, *, vital: bool = True
+    ) -> asyncio.Task[None]:
+        """Call ``run`` in a new task, and again whenever it ends, until ``stop`` is set.
+
+        Set ``stop`` before cancelling the task, since an error during cleanup may replace the cancellation. Only a
+        ``vital`` loop counts as failing.
+        """
+        failing_until = self._failing_until if vital else {}
+
+        async def supervise() -> None:
+            retry = Retry(logger, description, stop=stop, max_backoff=RESTART_SECONDS_MAX)
+            while not stop.is_set():
+                began = now()
+                try:
+                    await perform(run)
+                except Exception:
+                    logger.exception("service %s: the %s failed; restarting it", self._service, description)
+                if stop.is_set():
+                    return
+                if now() - began > RESTART_SECONDS_MAX:
+                    retry.reset()
+                failing_until[description] = math.inf
+                await retry.backoff()
+                failing_until[description] = now() + RECOVERY_SECONDS
+
+        return start_detached(supervise(), name=description)
