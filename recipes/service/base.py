@@ -8,6 +8,7 @@ from datetime import UTC, timedelta, tzinfo
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any, ClassVar, Concatenate, Generic, Literal, TypedDict, TypeVar, cast, overload
 
 from recipes._base.arguments import duration, plain_name, whole_number
@@ -51,13 +52,16 @@ from recipes.service.reloader_guard import ReloaderGuard
 from recipes.service.runtime import Runtime
 from recipes.service.task import C, Enqueued, P, R, Task, TaskDecorator
 from recipes.service.worker_info import WorkerInfo, read_workers
-from recipes.service.workload import Workload
+from recipes.service.workload import TASK_CONCURRENCY, Workload
 
 Hook = TypeVar("Hook", bound=Callable[[HandlerCall], Iterator[object] | AsyncIterator[object]])
 Source = TypeVar("Source", bound=AbstractContextManager[Any] | AbstractAsyncContextManager[Any] | Callable[[], object])
 
 KEEP_DEAD_LETTERS = timedelta(days=14)
 """How long a service keeps dead letters by default."""
+
+VERSION_CHARS_MAX = 200
+"""Every worker's record contains the version."""
 
 DEFAULT_TRIES = 5
 DEFAULT_RETRY_DELAY = 1.0
@@ -98,6 +102,8 @@ class BaseService(Generic[Enqueued]):
         include: Iterable[str] = (),
         concurrency: int | None = None,
         pools: Iterable[str] | None = None,
+        task_concurrency: int = 1,
+        version: str = "",
     ) -> None:
         self.name = plain_name("service", name)
         members = endpoints if endpoints is None or isinstance(endpoints, str) else ",".join(endpoints)
@@ -105,15 +111,17 @@ class BaseService(Generic[Enqueued]):
         self._runtime = Runtime(
             self.name,
             self._connection,
+            version=_version(version),
             ttl=ttl,
             drain_seconds=duration("drain", drain, zero=True),
             include=_module_names(include),
             workers=workers,
-            workload=Workload.of(pools, concurrency),
+            workload=Workload.of(pools, concurrency, task_concurrency),
             is_blocking=self._is_blocking,
             expose=self._expose,
         )
         self._sites: dict[str, DeclarationSite] = {}
+        self._tasks: dict[str, Task[Any, Any, Enqueued]] = {}
         self._topics: dict[str, Callable[[], Topic]] = {}
         self._limits: dict[tuple[object, ...], Limit] = {}
         self._declared_shards: dict[str, int] = {}
@@ -137,7 +145,7 @@ class BaseService(Generic[Enqueued]):
         name: str | None = None,
         max_tries: int = 5,
         retry_delay: float | timedelta = 5.0,
-        concurrency: int = 1,
+        concurrency: int = TASK_CONCURRENCY,
         prefetch: int | None = None,
         timeout: float | timedelta | None = None,
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
@@ -155,7 +163,7 @@ class BaseService(Generic[Enqueued]):
         name: str | None = None,
         max_tries: int = 5,
         retry_delay: float | timedelta = 5.0,
-        concurrency: int = 1,
+        concurrency: int = TASK_CONCURRENCY,
         prefetch: int | None = None,
         timeout: float | timedelta | None = None,
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
@@ -177,7 +185,8 @@ class BaseService(Generic[Enqueued]):
             name: The queue's name. Defaults to ``SERVICE.FUNCTION``, so set it before you rename the function.
             max_tries: Attempts before a call is dead-lettered.
             retry_delay: Seconds before the first retry; each further delay is four times as long.
-            concurrency: How many calls run concurrently in each process.
+            concurrency: How many calls run concurrently in each process. Defaults to the service's
+                ``task_concurrency``.
             prefetch: How many more calls each process claims in advance. Adaptive by default; see ``Queue.run``.
             timeout: Seconds after which an attempt fails. Defaults to no limit.
             keep: How long dead letters are kept; None keeps them forever.
@@ -189,23 +198,34 @@ class BaseService(Generic[Enqueued]):
         """
         if isinstance(function, str):
             raise TypeError(f"@task takes the queue's name as a keyword: write @svc.task(name={function!r})")
-        decorate = partial(
-            declare_task,
-            self._runtime,
-            self._submit,
-            name=name,
-            max_tries=max_tries,
-            retry_delay=retry_delay,
-            concurrency=concurrency,
-            prefetch=prefetch,
-            timeout=timeout,
-            keep=keep,
-            max_items=max_items,
-            on_dead_letter=on_dead_letter,
-            pool=pool,
-            retry_on=retry_on,
-        )
+
+        def decorate(function: Callable[..., object]) -> Task[Any, Any, Enqueued]:
+            task = declare_task(
+                self._runtime,
+                self._submit,
+                function,
+                name=name,
+                max_tries=max_tries,
+                retry_delay=retry_delay,
+                concurrency=concurrency,
+                prefetch=prefetch,
+                timeout=timeout,
+                keep=keep,
+                max_items=max_items,
+                on_dead_letter=on_dead_letter,
+                pool=pool,
+                retry_on=retry_on,
+            )
+            self._tasks[task.name] = task
+            return task
+
         return decorate if function is None else decorate(function)
+
+    @property
+    def tasks(self) -> Mapping[str, Task[..., Callable[..., Any], Enqueued]]:
+        """The tasks by name, as a read-only view. The modules of ``include`` are imported first."""
+        self._runtime.import_included()
+        return MappingProxyType(self._tasks)
 
     def topic(
         self,
@@ -430,7 +450,7 @@ class BaseService(Generic[Enqueued]):
             metadata: Key-value labels.
             tags: Tags that callers can filter by.
             weight: The instance's share of the calls.
-            version: The version of its software.
+            version: The version of its software. Defaults to the service's.
         """
         self._runtime.check_not_running("register")
         if self._is_duplicate("register") and self._runtime.announcer is not None:
@@ -453,7 +473,7 @@ class BaseService(Generic[Enqueued]):
             metadata=metadata,
             tags=tuple(tags),
             weight=weight,
-            version=version,
+            version=version or self._runtime.version,
         )
         create(self._runtime.client, address or f"{LOOPBACK}:{port}").discard()  # validates the arguments now
         self._runtime.announcer = Announcer(create, address or "", port or 0, duration("drain", drain, zero=True))
@@ -586,6 +606,14 @@ class BaseService(Generic[Enqueued]):
     def _hold_blocking(self, lock: Lock | Semaphore, body: Callable[[object], R]) -> R:
         """Call ``body(held)`` on the calling thread while holding a lock."""
         raise NotImplementedError
+
+
+def _version(version: str) -> str:
+    if not isinstance(version, str):
+        raise TypeError(f'version={version!r}: expected a string, such as "2.4.1" or a commit')
+    if len(version) > VERSION_CHARS_MAX or not version.isprintable():
+        raise ValueError(f"version={version[:40]!r}: expected at most {VERSION_CHARS_MAX} printable characters")
+    return version
 
 
 def _module_names(include: Iterable[str]) -> tuple[str, ...]:

@@ -29,6 +29,10 @@ _DUPLICATE_FIXES: dict[Kind, str] = {
 }
 
 
+class Undeclared(int):
+    """A default that can be distinguished from the same number passed explicitly."""
+
+
 class WrappableInvoke(Protocol):
     """Calls a handler, to which ``@svc.locked`` may still be applied after its declaration."""
 

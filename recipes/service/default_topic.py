@@ -5,13 +5,9 @@ from __future__ import annotations
 from recipes.client.client import Client
 from recipes.pubsub.handled_messages import HandledLimit
 from recipes.pubsub.topic import MESSAGES_KEPT, Topic
+from recipes.service.declaration_record import Undeclared
 
-
-class _Undeclared(int):
-    """A default that can be distinguished from the same number passed explicitly."""
-
-
-DEFAULT_MESSAGES: int = _Undeclared(MESSAGES_KEPT)
+DEFAULT_MESSAGES: int = Undeclared(MESSAGES_KEPT)
 
 
 class DefaultTopic(Topic):

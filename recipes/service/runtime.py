@@ -95,6 +95,7 @@ class Runtime:
         name: str,
         connection: Connection,
         *,
+        version: str,
         ttl: int | timedelta,
         drain_seconds: float,
         include: Sequence[str],
@@ -105,6 +106,7 @@ class Runtime:
     ) -> None:
         self.name = name
         self.connection = connection
+        self.version = version
         self.ttl = ttl
         self.drain_seconds = drain_seconds
         self._include = include
@@ -291,6 +293,7 @@ class Runtime:
                         self.ttl,
                         self.drain_seconds,
                         run.supervisor,
+                        self.version,
                     )
             except BaseException:
                 await self._close(run)

@@ -60,6 +60,9 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
             Each handler's own ``concurrency`` applies too. Defaults to no limit.
         pools: The pools whose handlers ``start()`` and ``lifespan`` run, such as ``["default"]`` in a web process.
             Defaults to all. :meth:`serve` ignores it, like ``workers``.
+        task_concurrency: How many calls of each task this process runs at a time, unless the task has its own
+            ``concurrency``.
+        version: The application's release, which tools show for each worker and for a registered instance.
 
     ::
 

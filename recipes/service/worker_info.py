@@ -60,6 +60,7 @@ class WorkerInfo:
         concurrency: Its limit for all handlers together, or None.
         state: ``"running"``, or ``"draining"`` once it takes no more work.
         handlers: What it runs.
+        service_version: The ``version`` of its ``Service``. Empty if it has none.
     """
 
     service: str
@@ -72,6 +73,7 @@ class WorkerInfo:
     concurrency: int | None
     state: str
     handlers: tuple[HandlerInfo, ...]
+    service_version: str = ""
 
 
 async def read_workers(client: Client, service: str | None = None) -> list[WorkerInfo]:
@@ -110,6 +112,7 @@ def _worker(service: str, process: str, value: str | bytes, handlers: tuple[Hand
         concurrency=_optional(record, "concurrency", int),
         state=_required(record, "state", str),
         handlers=handlers,
+        service_version=_optional(record, "service_version", str) or "",
     )
 
 

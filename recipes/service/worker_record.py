@@ -1,9 +1,9 @@
 """The record that says which process runs a service's handlers. Nothing depends on it but tools.
 
-The record is a JSON object of constant size: ``host``, ``pid``, ``version`` (of this library), ``started`` (Unix time),
-``pools``, ``concurrency``, ``state`` (``running`` or ``draining``) and ``handlers``, the digest of the list of the
-handlers that the process runs. That list is stored once, however many processes refer to it. The record is attached to
-the shared session, and is written only when it changes or the session is replaced.
+The record is a JSON object of bounded size: ``host``, ``pid``, ``version`` (of this library), ``service_version``,
+``started`` (Unix time), ``pools``, ``concurrency``, ``state`` (``running`` or ``draining``) and ``handlers``, the
+digest of the list of the handlers that the process runs. That list is stored once, however many processes refer to it.
+The record is attached to the shared session, and is written only when it changes or the session is replaced.
 """
 
 from __future__ import annotations
@@ -59,6 +59,7 @@ class WorkerRecord:
         sessions: The shared session. Its end deletes the record.
         handlers: Returns the handlers that the process runs.
         concurrency: The process's limit, if it has one.
+        version: The service's version.
     """
 
     def __init__(
@@ -68,12 +69,14 @@ class WorkerRecord:
         sessions: SessionSource,
         handlers: Callable[[], Sequence[Declaration]],
         concurrency: int | None = None,
+        version: str = "",
     ) -> None:
         self._client = client
         self._service = service
         self._sessions = sessions
         self._handlers = handlers
         self._concurrency = concurrency
+        self._version = version
         self._process = unique_owner()
         self._started = int(time.time())
         self._state = "running"
@@ -141,6 +144,7 @@ class WorkerRecord:
             "host": socket.gethostname(),
             "pid": os.getpid(),
             "version": __version__,
+            "service_version": self._version,
             "started": self._started,
             "pools": pools,
             "concurrency": self._concurrency,

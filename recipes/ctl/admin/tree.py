@@ -42,8 +42,9 @@ For an instance of a Service, this outlasts restarts at the same address. For ot
 registrations it ends with their process. The command says which."""
 
 _WORKERS_LONG = """Lists each live process that runs handlers of a Service. With a service's name, it also names the
-handlers; -w json has all details. VERSION is that of this library. A killed process stays listed
-until its lease expires. Processes of release 0.4.0 are not listed."""
+handlers; -w json has all details. VERSION is that of Service(version=), and LIBRARY that of this
+library. A killed process stays listed until its lease expires.
+Processes of release 0.4.0 are not listed."""
 
 _LOCKS_LONG = """Shows holders and waiters of locks and of anything with the same key layout, including
 'etcdctl lock' and Go's concurrency package. Fencing tokens increase with each holder."""

@@ -14,7 +14,7 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.workers import WorkerInfo, list_workers
 
-COLUMNS = ("service", "host", "pid", "version", "uptime", "pools", "state", "handlers")
+COLUMNS = ("service", "host", "pid", "version", "library", "uptime", "pools", "state", "handlers")
 
 
 def run(invocation: Invocation) -> None:
@@ -30,12 +30,14 @@ def run(invocation: Invocation) -> None:
         if invocation.printer().name == "json":
             record["uptime_seconds"] = int(uptime)
             record["handlers"] = [as_json(handler) for handler in worker.handlers]
-        elif service is None:
-            record["uptime"] = length(uptime)
-            record["handlers"] = handler_counts(handler.kind for handler in worker.handlers)
         else:
+            record["version"] = worker.service_version or "-"
+            record["library"] = worker.version
             record["uptime"] = length(uptime)
-            record["handlers"] = [handler.name for handler in worker.handlers]
+            if service is None:
+                record["handlers"] = handler_counts(handler.kind for handler in worker.handlers)
+            else:
+                record["handlers"] = [handler.name for handler in worker.handlers]
         records.append(record)
     show(invocation, records, COLUMNS)
 
@@ -47,6 +49,7 @@ def _record(worker: WorkerInfo) -> dict[str, Json]:
         "host": worker.host,
         "pid": worker.pid,
         "version": worker.version,
+        "service_version": worker.service_version,
         "started": worker.started.isoformat(),
         "pools": list(worker.pools),
         "concurrency": worker.concurrency,

@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
@@ -37,10 +38,14 @@ def run(invocation: Invocation) -> None:
     flags = invocation.flags
     pools = flags.texts("pools") if "pools" in flags.given else None
     concurrency = flags.number("concurrency") if "concurrency" in flags.given else None
+    task_concurrency = runtime.workload.task_concurrency
+    if "task-concurrency" in flags.given:
+        task_concurrency = flags.number("task-concurrency")
     try:  # not around serve(), where a ValueError may be the application's
-        Workload.of(pools, concurrency).check(service.name, runtime.declarations, serving=True)
+        Workload.of(pools, concurrency, task_concurrency).check(service.name, runtime.declarations, serving=True)
     except ValueError as error:
         raise bad_args(str(error)) from None
+    runtime.workload = replace(runtime.workload, task_concurrency=task_concurrency)
     invocation.read_environment(allow_shadowing=True)
     connection = runtime.connection
     connection.override(invocation.settings().channel_config(split_endpoints(connection.endpoints or "")))

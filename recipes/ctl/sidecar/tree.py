@@ -36,11 +36,11 @@ On SIGTERM the instance is drained first; the program receives the signal after 
 
 _SERVE_LONG = """Runs the handlers of a Service without a web server, and without registering it.
 
-$ kvctl serve shop.orders:svc
+$ kvctl serve shop.orders:svc --task-concurrency 8
 $ kvctl serve shop.orders:svc --pools imports --concurrency 8
 
 Handlers without pool= are in the pool "default". --concurrency limits all handlers together;
-the concurrency= of each, which defaults to 1, still applies.
+the concurrency= of each still applies. It defaults to 1, or for a task to --task-concurrency.
 
 The module is imported from the current directory. If DJANGO_SETTINGS_MODULE is then set, Django
 is set up before the modules in include= are imported. At SIGTERM or SIGINT running handlers finish
@@ -96,6 +96,9 @@ def sidecar_commands() -> tuple[Command, ...]:
             flags=(
                 Flag("pools", [], "run only the handlers of these pools (default: all)", kind="stringSlice"),
                 Flag("concurrency", 0, "maximum number of calls at a time (default: the service's limit)"),
+                Flag(
+                    "task-concurrency", 0, "calls at a time of each task without concurrency= (default: the service's)"
+                ),
             ),
             long=_SERVE_LONG,
             group=SIDECARS,

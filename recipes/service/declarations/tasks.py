@@ -55,7 +55,7 @@ def declare_task(
         async with CancellationListener(runtime.connection.client, task_name, task._handle) as listener:
             await hosted.run(
                 listener.handle,
-                concurrency=concurrency,
+                concurrency=runtime.workload.limit_of(concurrency),
                 prefetch=prefetch,
                 ttl=runtime.ttl,
                 drain=runtime.drain_seconds,

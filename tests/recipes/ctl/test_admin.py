@@ -92,7 +92,7 @@ async def test_kvctl_services_lists_instances(kv: Client, kvctl: Kvctl) -> None:
 def shop(kv: Client, endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> Service:
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", f"{SECONDS}s")
     monkeypatch.setattr(services, "RESPONSE_SECONDS_MAX", SECONDS)
-    svc = Service("shop", endpoints=endpoint, namespace=namespace, ttl=600, concurrency=8)
+    svc = Service("shop", endpoints=endpoint, namespace=namespace, ttl=600, concurrency=8, version="2.4.1")
     svc.register(address="10.0.0.5:80", check=None, drain=0)
     svc.task(name="mail")(lambda: None)
     svc.task(name="rows", pool="imports")(lambda: None)
@@ -104,12 +104,23 @@ async def test_kvctl_workers_lists_running_processes(shop: Service, kvctl: Kvctl
     async with shop:
         await eventually(shop.workers)
         header, row = (await kvctl("workers")).splitlines()
-        assert header.split() == ["SERVICE", "HOST", "PID", "VERSION", "UPTIME", "POOLS", "STATE", "HANDLERS"]
-        assert row.split()[:4] == ["shop", socket.gethostname(), str(os.getpid()), __version__]
+        assert header.split() == [
+            "SERVICE",
+            "HOST",
+            "PID",
+            "VERSION",
+            "LIBRARY",
+            "UPTIME",
+            "POOLS",
+            "STATE",
+            "HANDLERS",
+        ]
+        assert row.split()[:5] == ["shop", socket.gethostname(), str(os.getpid()), "2.4.1", __version__]
         assert " ".join(row.split()).endswith("default imports running 2 tasks, 1 cron job")
         assert (await kvctl("workers", "shop")).endswith("sweep mail rows\n")
         (record,) = json.loads(await kvctl("workers", "shop", "-w", "json"))
         assert (record["pid"], record["concurrency"], record["state"]) == (os.getpid(), 8, "running")
+        assert (record["service_version"], record["version"]) == ("2.4.1", __version__)
         assert [one["pool"] for one in record["handlers"]] == ["default", "default", "imports"]
         assert json.loads(await kvctl("workers", "sho", "-w", "json")) == []
 

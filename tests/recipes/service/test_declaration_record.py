@@ -313,3 +313,15 @@ def test_service_warns_about_missing_handlers_only_when_it_should_run_some(
     monkeypatch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=settings))
     report_start("shop", Service("shop")._runtime.declarations, Workload() if consume else None, serving=serving)
     assert ("starts without handlers" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("kind", ["recipes", "recipes.sync"])
+def test_service_tasks_has_those_of_included_modules_and_is_read_only(module, kind):
+    module("shop_core", f"from {kind} import Service\nsvc = Service('shop', include=['shop_tasks'])")
+    module("shop_tasks", "from shop_core import svc\n@svc.task\ndef mail(): ...\n@svc.cron(60)\ndef sweep(): ...")
+    svc = import_module("shop_core").svc
+    tasks = svc.tasks
+    late = svc.task(name="late")(lambda: None)
+    assert tasks == {"shop.mail": sys.modules["shop_tasks"].mail, "late": late}
+    with pytest.raises(TypeError):
+        tasks["other"] = late

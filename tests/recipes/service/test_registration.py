@@ -31,7 +31,7 @@ async def listen(port):
 
 @pytest.mark.asyncio
 async def test_service_is_registered_only_while_its_port_accepts_connections(kv: Client, endpoint, namespace):
-    svc, port = Service("orders", endpoints=endpoint, namespace=namespace, ttl=2), free_port()
+    svc, port = Service("orders", endpoints=endpoint, namespace=namespace, ttl=2, version="2.4.1"), free_port()
     svc.register(port=port, tags=["blue"], drain=3600)
     async with svc, Registry(kv).discover("orders") as view:
         await eventually(lambda: svc._runtime.announcer.registration is not None)
@@ -40,6 +40,7 @@ async def test_service_is_registered_only_while_its_port_accepts_connections(kv:
         async with await listen(port):
             instance = (await view.wait_for()).pick()
             assert (instance.address, instance.tags) == (f"127.0.0.1:{port}", ("blue",))
+            assert instance.version == "2.4.1"
         await view.wait_for(lambda view: not view.instances)
     # The stop did not wait for the drain period, since the port was closed.
 

@@ -61,6 +61,50 @@ async def test_service_handlers_share_its_concurrency_and_claim_only_for_free_sl
 
 
 @pytest.mark.asyncio
+@pytest.mark.parametrize("serves", [False, True])
+async def test_task_concurrency_applies_to_tasks_without_a_limit_of_their_own(make, serves):
+    svc, running, finish = make(task_concurrency=3), [], asyncio.Event()
+
+    async def work(name: str) -> None:
+        running.append(name)
+        await finish.wait()
+
+    svc.task(name="default")(work)
+    svc.task(name="one", concurrency=1)(work)
+    svc.task(name="two", concurrency=2)(work)
+    svc.subscribe("events")(work)
+    for name, task in svc.tasks.items():
+        for _ in range(4):
+            await task.enqueue(name)
+    starting = asyncio.create_task(svc.serve() if serves else svc.start())
+    try:
+        await eventually(lambda: len(running) >= 6)
+        await eventually(svc.workers)
+        (listed,) = await svc.workers()
+        assert sorted(running) == ["default"] * 3 + ["one"] + ["two"] * 2
+    finally:
+        finish.set()
+        await svc.stop()
+        await starting
+    assert {one.name: one.concurrency for one in listed.handlers} == {"default": 3, "one": 1, "two": 2, "events": 1}
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({"task_concurrency": 0}, ValueError),
+        ({"task_concurrency": "8"}, TypeError),
+        ({"version": 2}, TypeError),
+        ({"version": "2.4\n"}, ValueError),
+        ({"version": "2" * 201}, ValueError),
+    ],
+)
+def test_service_rejects_an_invalid_task_concurrency_or_version(options, error):
+    with pytest.raises(error, match=f"^{next(iter(options))}="):
+        Service("shop", **options)
+
+
+@pytest.mark.asyncio
 async def test_backlog_of_one_task_does_not_starve_another_task(make):
     svc, is_done = make(concurrency=1), asyncio.Event()
 
@@ -211,13 +255,14 @@ def test_two_kvctl_serve_processes_each_run_only_their_own_pool(endpoint, namesp
             stack.callback(process.kill)
             return process
 
-        mailer = start("recipes", "--pools=default")
+        mailer = start("recipes", "--pools=default", "--task-concurrency=4")
         importer = start("recipes.sync", "--pools", "imports", "--concurrency", "8")
         until(lambda: len(observer.workers()) == 2)
         assert {one.pid: (one.pools, one.concurrency) for one in observer.workers()} == {
             mailer.pid: (("default",), None),
             importer.pid: (("imports",), 8),
         }
+        assert {one.pid: one.handlers[0].concurrency for one in observer.workers()} == {mailer.pid: 4, importer.pid: 1}
         for process, task in ((mailer, "shop.mail"), (importer, "shop.rows")):
             assert [process.stdout.readline(), process.stdout.readline()] == ["open\n", f"{task}\n"]
             process.terminate()

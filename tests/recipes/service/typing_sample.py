@@ -199,3 +199,8 @@ def use_blocking(job: sync.Job) -> None:
     refund(job)  # type: ignore[call-arg]
     settle("7")  # type: ignore[arg-type]
     audit.enqueue()  # type: ignore[call-arg]
+
+
+async def by_name() -> None:
+    assert_type(await svc.tasks["orders.bare"].enqueue(7, express=True), str)
+    assert_type(sync.Service("billing").tasks["billing.charge"].status("id"), JobStatus | None)
