@@ -142,7 +142,7 @@ def _stopped_queues(catalog: Catalog, below: str, now: float) -> Iterator[Alert]
     unattended = without_worker(catalog, now)
     for queue in _below(catalog, RecipeKind.QUEUE, below):
         items = queue.backlog.items
-        ready = f"{many(items.waiting, 'item is', 'items are')} ready"
+        ready = f"{many(items.queued, 'item is', 'items are')} ready"
         if (pause := items.pause) is not None:
             since = "" if pause.since is None else f" since {moment(pause.since)}"
             yield _about(queue, "queue", f"Queue {_name(queue)} is paused", f"Paused{since}; {ready}.")
@@ -165,7 +165,7 @@ def _retention(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:
 
 def _failures(catalog: Catalog, below: str) -> Iterator[Alert]:
     for queue in _below(catalog, RecipeKind.QUEUE, below):
-        if (dead := queue.backlog.items.failed) and not queue.backlog.kept.is_unbounded:
+        if (dead := queue.backlog.items.dead) and not queue.backlog.kept.is_unbounded:
             advice = "Check the errors, then retry or drop the items."
             yield _about(queue, "queue", f"{many(dead, 'dead letter')} in {_name(queue)}", advice)
     for topic in _below(catalog, RecipeKind.TOPIC, below):

@@ -16,8 +16,9 @@ from recipes.errors import ClientError
 from recipes.inventory.access import if_permitted
 from recipes.inventory.consumer_lag import Lag, Shard, read_lags
 from recipes.inventory.names import names_below
-from recipes.inventory.queues import QueueCounts, read_counts
 from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, READY, id_in, queue_base, segment_end
+from recipes.jobs.queue.status import QueueCounts, read_counts
+from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.work.keys import results_prefix
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import DEAD_LETTERS, TopicKeys
@@ -57,7 +58,7 @@ class Backlog:
     """
 
     is_empty: bool = False
-    items: QueueCounts = field(default_factory=lambda: QueueCounts(0, 0, 0, 0, 0))
+    items: QueueCounts = field(default_factory=QueueCounts)
     oldest_ready: int = 0
     first_due: float = math.inf
     valid_until: float = math.inf
@@ -106,14 +107,14 @@ async def queue_backlog(client: Client, name: str) -> Backlog:
     """Return the backlog of a queue."""
     base = queue_base(name)
     began_ms = int(time.time() * 1000)
-    items = await read_counts(client, name)
-    backlog = Backlog(not (items.waiting or items.later or items.in_work or items.failed), items)
-    backlog.kept = await count_retained(client, base + DEAD, items.failed)
-    if items.waiting:
+    items = await read_counts(QueueStore(client, name))
+    backlog = Backlog(not (items.queued or items.delayed or items.running or items.dead), items)
+    backlog.kept = await count_retained(client, base + DEAD, items.dead)
+    if items.queued:
         claimed = {id_in(claim.key) for claim in await client.range(base + CLAIMS, prefix=True, keys_only=True)}
         backlog.oldest_ready = await _oldest_ready(client, base, claimed)
         backlog.first_due = await _first_due(client, base, 0, claimed)
-    if items.later:
+    if items.delayed:
         backlog.valid_until = await _first_due(client, base, began_ms + 1, ())
     return backlog
 

@@ -15,7 +15,8 @@ from recipes.client.txn import Get
 from recipes.client.types import KeyValue, RangeResult
 from recipes.jobs.queue.cancel import CancelResult
 from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, READY, id_in, segment_end
-from recipes.jobs.queue.status import JobState, JobStatus, StoredJob, find_job, likely_keys
+from recipes.jobs.queue.search import likely_keys
+from recipes.jobs.queue.status import JobState, JobStatus, StoredJob, find_job
 from recipes.jobs.queue.store import QueueStore, Tries
 
 STATES: tuple[JobState, ...] = ("running", "queued", "delayed", "dead")

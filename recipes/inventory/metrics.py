@@ -57,6 +57,9 @@ GAUGES = {
 }
 """Help texts by metric name, without the ``recipes_`` prefix."""
 
+ITEM_STATES = {"waiting": "queued", "later": "delayed", "in_work": "running", "failed": "dead"}
+"""The state of a job, by its released label."""
+
 _Samples = Iterator[tuple[str, dict[str, str], float]]
 
 
@@ -111,8 +114,8 @@ def _queues(catalog: Catalog, now: float) -> _Samples:
     unattended = without_worker(catalog, now)
     for (namespace, name), queues in with_inboxes.items():
         labels = {"prefix": namespace, "name": name}
-        for state in ("waiting", "later", "in_work", "failed"):
-            yield "queue_items", {**labels, "state": state}, sum(getattr(one.backlog.items, state) for one in queues)
+        for label, state in ITEM_STATES.items():
+            yield "queue_items", {**labels, "state": label}, sum(getattr(one.backlog.items, state) for one in queues)
         yield (
             "queue_idle_consumers",
             labels,

@@ -14,9 +14,9 @@ from recipes.client.client import Client
 from recipes.inventory.access import if_permitted
 from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.queues import QueueCounts
 from recipes.inventory.workers import WorkerInfo, list_workers, workers_in
 from recipes.jobs.queue.keys import CLAIMS, HOOK_QUEUE, queue_base
+from recipes.jobs.queue.status import QueueCounts
 from recipes.pubsub.keys import TopicKeys
 
 NEXT_CLAIM_SECONDS = 0.5
@@ -28,7 +28,9 @@ BETWEEN_ITEMS_SECONDS = 5.0
 
 async def read_without_worker(client: Client, queues: Mapping[str, QueueCounts]) -> set[str]:
     """Return the queues among these that have ready items and no worker."""
-    unattended = {name for name, counts in queues.items() if counts.is_unattended}
+    unattended = {
+        name for name, counts in queues.items() if counts.queued and not (counts.running or counts.idle_consumers)
+    }
     if not unattended:
         return set()
     names = list(unattended - _queues_of(await if_permitted(list_workers(client), [])))
@@ -46,7 +48,7 @@ def without_worker(catalog: Catalog, now: float) -> set[Resource]:
 def _is_unattended(queue: Resource, now: float) -> bool:
     has_consumer = queue.parts["claims"] or queue.parts["waiting"]  # these keys are more recent than the counts
     had_consumer = now - queue.consumer_seen_at < BETWEEN_ITEMS_SECONDS
-    return queue.backlog.items.waiting > 0 and not (has_consumer or had_consumer or queue.is_inbox)
+    return queue.backlog.items.queued > 0 and not (has_consumer or had_consumer or queue.is_inbox)
 
 
 def _queues_of(workers: Iterable[WorkerInfo]) -> set[str]:

@@ -17,10 +17,11 @@ from recipes.errors import NotHeldError
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.leases import lease_ttls
 from recipes.inventory.queue_workers import without_worker
-from recipes.inventory.queues import QueueCounts, claims, dead_letters, queue_names, read_counts, read_queues
+from recipes.inventory.queues import claims, dead_letters, queue_names, read_queues
 from recipes.jobs.queue.keys import QUEUES, queue_base
 from recipes.jobs.queue.pause import old_consumers
 from recipes.jobs.queue.queue import Queue
+from recipes.jobs.queue.status import QueueCounts, read_counts
 from recipes.jobs.queue.store import QueueStore
 
 
@@ -29,7 +30,7 @@ async def show(ctx: RequestContext) -> Page:
     name = ctx.query.text("queue")
     if not name:
         names, pager = paged(ctx, await queue_names(ctx.recipes))
-        queues = {name: counts for name, (_, counts) in (await read_queues(ctx.recipes, names)).items()}
+        queues = await read_queues(ctx.recipes, names)
         listed = {
             "queues": list(queues.items()),
             "now": time.time(),
@@ -40,13 +41,13 @@ async def show(ctx: RequestContext) -> Page:
         return Page("queues.html", "Queues", listed, (ctx.below(QUEUES),), every=5.0)
     after = ctx.query.text("after")
     counts, (dead, last), claimed = await asyncio.gather(
-        read_counts(ctx.recipes, name), dead_letters(ctx.recipes, name, after), claims(ctx.recipes, name)
+        read_counts(QueueStore(ctx.recipes, name)), dead_letters(ctx.recipes, name, after), claims(ctx.recipes, name)
     )
     if after and not dead:  # the page has become empty
         after = ""
         dead, last = await dead_letters(ctx.recipes, name)
     details = {
-        "pager": cursor_pager(ctx, len(dead), counts.failed, last, is_first=not after),
+        "pager": cursor_pager(ctx, len(dead), counts.dead, last, is_first=not after),
         "after": after,
         "queue": name,
         "counts": counts,
@@ -62,7 +63,9 @@ async def show(ctx: RequestContext) -> Page:
 
 async def _without_worker(ctx: RequestContext, queues: Mapping[str, QueueCounts]) -> set[str]:
     """Return the queues among these that have no worker, as the overview's alerts judge it."""
-    unattended = {name for name, counts in queues.items() if counts.is_unattended}
+    unattended = {
+        name for name, counts in queues.items() if counts.queued and not (counts.running or counts.idle_consumers)
+    }
     if not unattended:
         return set()
     live = await ctx.session.live.current()

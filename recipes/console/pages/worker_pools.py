@@ -7,9 +7,11 @@ from recipes.console.recipe_alerts import elsewhere
 from recipes.console.request_context import Page, RequestContext
 from recipes.console.revision_ages import ages
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.queues import inboxes, pool_names, read_counts
+from recipes.inventory.queues import inboxes, pool_names
 from recipes.inventory.worker_pools import read_pool
 from recipes.jobs.queue.keys import queue_base
+from recipes.jobs.queue.status import read_counts
+from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.work.keys import POOLS, RESULTS
 
 
@@ -19,7 +21,7 @@ async def show(ctx: RequestContext) -> Page:
     if not name:
         follows = (ctx.below(POOLS), ctx.below(RESULTS))
         names, pager = paged(ctx, await pool_names(client))
-        listed = [(await read_pool(client, name), await read_counts(client, name)) for name in names]
+        listed = [(await read_pool(client, name), await read_counts(QueueStore(client, name))) for name in names]
         others = [] if listed else await elsewhere(ctx, RecipeKind.POOL)
         return Page("pools.html", "Work", {"pools": listed, "pager": pager, "elsewhere": others}, follows, every=5.0)
     pool = await read_pool(client, name)
@@ -28,7 +30,7 @@ async def show(ctx: RequestContext) -> Page:
     details = {
         "pager": pager,
         "pool": pool,
-        "counts": await read_counts(client, name),
+        "counts": await read_counts(QueueStore(client, name)),
         "ages": await ages(ctx, (job.fencing_token for jobs in by_worker.values() for job in jobs)),
         "by_worker": by_worker,
         "inboxes": await inboxes(client, name),

@@ -67,21 +67,21 @@ def delete(invocation: Invocation) -> None:
 
 async def _queues(client: Client) -> list[Record]:
     queues = await read_queues(client, await queue_names(client))
-    unattended = await read_without_worker(client, {name: counts for name, (_, counts) in queues.items()})
+    unattended = await read_without_worker(client, queues)
     records: list[Record] = []
-    for name, (stats, counts) in queues.items():
+    for name, counts in queues.items():
         pause = counts.pause
         states = [*([pause.description] if pause else []), *(["no worker"] if name in unattended else [])]
         records.append(
             {
                 "queue": name,
-                "ready": stats.ready,
-                "delayed": stats.delayed,
-                "claimed": stats.claimed,
-                "dead": stats.dead,
-                "waiting": stats.waiting,
-                "due": counts.waiting,
-                "not_due": counts.later,
+                "ready": counts.ready_keys,
+                "delayed": counts.delayed_keys,
+                "claimed": counts.running,
+                "dead": counts.dead,
+                "waiting": counts.idle_consumers,
+                "due": counts.queued,
+                "not_due": counts.delayed,
                 "state": ", ".join(states) or "ok",
                 "no_worker": name in unattended,
                 "paused": pause is not None,

@@ -63,7 +63,7 @@ async def _workers(client: Client, name: str) -> list[Record]:
     ]
     busy = {progress.worker for progress in jobs}
     held = {
-        worker: counts.waiting + counts.later + counts.in_work + counts.failed
+        worker: counts.unclaimed + counts.running + counts.dead
         for worker, counts in (await inboxes(client, name)).items()
     }
     records += [

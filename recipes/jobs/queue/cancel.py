@@ -91,7 +91,7 @@ async def _remove(job: StoredJob, receipt: str, result: CancelResult) -> bool:
     except ClientError as error:
         if isinstance(error, OutcomeUnknownError) or not is_store_full(error):
             raise
-    return bool(await store.client.txn(when=job.unchanged(), then=job.removal()))
+    return await job.remove()
 
 
 class CancellationListener:

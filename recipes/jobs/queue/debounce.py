@@ -211,6 +211,6 @@ async def _clear_predecessors(store: QueueStore, job_id: str) -> list[str]:
         if other is None or other.is_dead:
             continue
         is_superseded = other_id > job_id and not other.is_running
-        if not (is_superseded and await store.client.txn(when=other.unchanged(), then=other.removal())):
+        if not (is_superseded and await other.remove()):
             others.append(other_id)
     return others

@@ -26,17 +26,17 @@ from recipes.client.internals import default_timeout
 from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import CreateRevision, Delete, Get, Operation, Put, Txn
 from recipes.client.types import DeleteResult
-from recipes.errors import ClientError, CompactedError, NotHeldError
+from recipes.errors import ClientError, NotHeldError
 from recipes.jobs.queue.capacity import BATCH_ITEMS_MAX, Capacity
 from recipes.jobs.queue.consumer import Consumer
 from recipes.jobs.queue.dead_letter_hook import DeadLetterHook, dead_item, read_dead_item
 from recipes.jobs.queue.job import DELAY_SECONDS_MAX, Job, QueueItem
-from recipes.jobs.queue.keys import COUNTED_SEGMENTS, DEAD, hook_base, id_in
+from recipes.jobs.queue.keys import DEAD, hook_base, id_in
 from recipes.jobs.queue.pause import pause_queue, resume_queue
 from recipes.jobs.queue.prefetch_policy import check_prefetch
 from recipes.jobs.queue.producer import Enqueue
 from recipes.jobs.queue.scan import QueueScanner
-from recipes.jobs.queue.search import Search
+from recipes.jobs.queue.status import find_job, read_counts
 from recipes.jobs.queue.store import QueueStore, Tries
 from recipes.jobs.queue.worker_loop import WorkerLoop
 
@@ -233,18 +233,12 @@ class Queue:
         Raises:
             OutcomeUnknownError: the response was lost; the item may or may not have been removed.
         """
-        store = self._store
+        seconds = in_seconds(timeout)
         while True:
-            search = Search(store, plain_name("item", item_id), timeout=in_seconds(timeout))
-            await search.begin()
-            try:
-                place = None if search.claimed else await search.place()
-            except CompactedError:
-                continue
-            if place is None:
+            job = await find_job(self._store, plain_name("item", item_id), thorough=True, timeout=seconds)
+            if job is None or job.is_dead or job.claim is not None:
                 return False
-            removal = [Delete(place.key), Delete(store.tries_key(item_id))]
-            if await self._client.txn(when=store.is_free(place), then=removal, timeout=timeout):
+            if await job.remove(seconds):
                 return True
 
     # consuming
@@ -365,11 +359,8 @@ class Queue:
 
     async def stats(self, *, timeout: float | timedelta | None = None) -> QueueStats:
         """Return the number of items in each state."""
-        result = await self._client.txn(
-            then=[Get(self._store.base + part, prefix=True, count_only=True) for part in COUNTED_SEGMENTS],
-            timeout=timeout,
-        )
-        return QueueStats(*(result.range(place).count for place in range(len(COUNTED_SEGMENTS))))
+        counts = await read_counts(self._store, timeout=timeout)
+        return QueueStats(counts.ready_keys, counts.delayed_keys, counts.running, counts.dead, counts.idle_consumers)
 
     async def pause(self, *, timeout: float | timedelta | None = None) -> bool:
         """Stop all consumers from claiming items, until :meth:`resume`. Return False if it was already paused.

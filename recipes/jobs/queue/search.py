@@ -1,8 +1,8 @@
 """Finds a queue item by id.
 
-Keys sort in delivery order, and there is no index by id. The search first tries the original key encoded in the id,
-then the keys written in the same txn as the attempt record (items with a custom id or a pending retry), and only then
-all possible keys.
+Keys sort in delivery order, so an id alone is not a key. A generated id encodes the item's first key, and the attempt
+record names any other. A scan is needed only for an item whose record an earlier release wrote, that has a custom id
+and no headers, or that failed on a full store, which may keep no record.
 """
 
 from __future__ import annotations
@@ -13,10 +13,23 @@ from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue
 from recipes.jobs.queue.keys import DEAD, DELAYED, READY, id_in, segment_end
-from recipes.jobs.queue.store import ItemPosition, Origin, QueueStore, Tries
+from recipes.jobs.queue.store import Origin, QueueStore, Tries
 
 PAGE_KEYS = 5000
 """Keys read per request."""
+
+
+def likely_keys(store: QueueStore, item_id: str, place: str) -> list[str]:
+    """Return the keys that an item may have, given the place in its record. The likeliest comes first."""
+    keys = [f"{store.base}{place}{item_id}"] if place else []
+    if (origin := origin_of(item_id)) is not None:
+        keys += [store.origin_key(origin, item_id), store.dead_key(origin.priority, item_id)]
+    return keys
+
+
+def origin_of(item_id: str) -> Origin | None:
+    """Return the position in a generated id, also in that of a batch's item."""
+    return Origin.of(item_id) or Origin.of(item_id.rpartition("-")[0])
 
 
 class Search:
@@ -29,61 +42,53 @@ class Search:
         timeout: Deadline of each request in seconds.
 
     Attributes:
-        origin: The position encoded in the id, or None for a custom id.
         tries: The item's attempt record. Its ``mod_revision`` is 0 if none is stored.
-        claimed: Whether a consumer holds the item.
-        unmoved: The item, if it is still at its original key.
+        claim: The item's claim, if it has one.
     """
 
     def __init__(self, store: QueueStore, item_id: str, revision: int = 0, timeout: float | None = None) -> None:
         self._store = store
         self._id = item_id
-        self._revision = revision
         self._timeout = timeout
-        self.origin = Origin.of(item_id) or Origin.of(item_id.rpartition("-")[0])  # an item of a batch
+        self.revision = revision
         self.tries = Tries()
-        self.claimed = False
-        self.unmoved: KeyValue | None = None
+        self.claim: KeyValue | None = None
 
-    async def begin(self) -> None:
-        """Read the keys that can be derived from the id."""
-        store, revision = self._store, self._revision
-        reads = [Get(key, revision=revision) for key in (store.tries_key(self._id), store.claim_key(self._id))]
-        if self.origin is not None:
-            reads.append(Get(store.origin_key(self.origin, self._id), keys_only=True, revision=revision))
+    async def begin(self, place: str = "", *, keys_only: bool = True) -> KeyValue | None:
+        """Return the item if its id or its record leads to it. Knowing the ``place`` in the record saves a request."""
+        store = self._store
+        reads = [Get(key, revision=self.revision) for key in (store.tries_key(self._id), store.claim_key(self._id))]
+        reads += [Get(key, keys_only=keys_only, revision=self.revision) for key in likely_keys(store, self._id, place)]
         result = await store.client.txn(then=reads, timeout=self._timeout)
-        self._revision = revision or result.revision
-        self.tries, self.claimed = Tries.decode(result.range(0).first), bool(result.range(1))
-        self.unmoved = None if self.origin is None else result.range(2).first
+        record, self.claim, *items = (result.range(index).first for index in range(len(reads)))
+        self.revision = self.revision or result.revision
+        self.tries = Tries.decode(record)
+        item = next((item for item in items if item is not None), None)
+        if item is None and self.tries.place not in ("", place):
+            return await self.begin(self.tries.place, keys_only=keys_only)
+        return item
 
-    async def place(self) -> ItemPosition | None:
-        """Return the item's position, or None if it is not in the queue."""
-        store, origin, written = self._store, self.origin, self.tries.mod_revision
-        ready = self._part(READY if origin is None else f"{READY}{origin.priority:03d}/")
-        parts = [self._part(DELAYED), ready]
-        if written:
+    async def scan_unfinished(self) -> KeyValue | None:
+        """Look among the keys that were written with the attempt record, and then among all possible ones."""
+        origin = origin_of(self._id)
+        parts = [self._part(DELAYED), self._part(READY if origin is None else f"{READY}{origin.priority:03d}/")]
+        if written := self.tries.mod_revision:
             parts[:0] = [replace(part, min_mod_revision=written, max_mod_revision=written) for part in parts]
-        found = self.unmoved
-        while found is None and parts:
-            found = await find_key(store.client, parts.pop(0), self._id, self._timeout)
-        return None if found is None else store.place(found.key, found.create_revision)
+        for part in parts:
+            if (found := await find_key(self._store.client, part, self._id, self._timeout)) is not None:
+                return found
+        return None
 
-    async def is_dead(self) -> bool:
-        """Return whether the item is a dead letter."""
-        if self.claimed or self.unmoved is not None:
-            return False
-        if self.tries.mod_revision and not self.tries.count:  # a full store may have a dead letter without a record
-            return False
-        if self.origin is None:
-            dead = replace(self._part(DEAD), min_mod_revision=self.tries.mod_revision)
-        else:
-            dead = Get(self._store.dead_key(self.origin.priority, self._id), revision=self._revision)
-        return await find_key(self._store.client, dead, self._id, self._timeout) is not None
+    async def scan_dead(self) -> KeyValue | None:
+        """Look among the dead letters, unless :meth:`begin` has ruled that out."""
+        is_untried = self.tries.mod_revision and not self.tries.count
+        if is_untried or self.claim is not None or origin_of(self._id) is not None:
+            return None
+        return await find_key(self._store.client, self._part(DEAD), self._id, self._timeout)
 
     def _part(self, segment: str) -> Get:
-        return Get(
-            self._store.base + segment, range_end=segment_end(self._store.base + segment), revision=self._revision
-        )
+        prefix = self._store.base + segment
+        return Get(prefix, range_end=segment_end(prefix), revision=self.revision)
 
 
 async def find_key(client: Client, where: Get, item_id: str, timeout: float | None = None) -> KeyValue | None:

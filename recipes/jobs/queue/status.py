@@ -1,25 +1,21 @@
-"""The state of a job by its id, and a queue's counts by state.
-
-Item keys sort in delivery order, so an id alone is not a key. A generated id encodes the item's first key, and the
-attempt record names any other. Only an item whose record an earlier release wrote, or that has a custom id and no
-headers, is searched for. A full store may keep a failed item without a record; it is not found until its next attempt.
-"""
+"""The state of a job by its id, and a queue's counts by state."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Literal, TypeAlias
 
 from recipes._base.arguments import plain_name
-from recipes._core.metadata import to_datetime
+from recipes._core.metadata import now_ms, to_datetime
 from recipes.client.txn import Compare, CreateRevision, Delete, Get
 from recipes.client.types import KeyValue
 from recipes.errors import CompactedError
 from recipes.jobs.queue.job import QueueItem
-from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, READY, id_in, segment_end
-from recipes.jobs.queue.search import Search, find_key
-from recipes.jobs.queue.store import Origin, QueueStore, Tries
+from recipes.jobs.queue.keys import COUNTED_SEGMENTS, DEAD, DELAYED, id_in, segment_end
+from recipes.jobs.queue.pause import Pause
+from recipes.jobs.queue.search import Search
+from recipes.jobs.queue.store import QueueStore, Tries
 
 JobState: TypeAlias = Literal["queued", "delayed", "running", "dead"]
 
@@ -68,6 +64,44 @@ class TaskStats:
     delayed: int
     running: int
     dead: int
+
+
+@dataclass(frozen=True, slots=True)
+class QueueCounts:
+    """The numbers of a queue's keys at one revision, and of its jobs by state.
+
+    Attributes:
+        ready_keys: Unfinished items without a delay. Claimed items stay in place.
+        delayed_keys: Unfinished items with a delay, due or not.
+        future_keys: Those of them that are not due.
+        running: Claims.
+        dead: Dead letters.
+        idle_consumers: Consumers in the wait list.
+        pause: The queue's pause, if it is paused.
+    """
+
+    ready_keys: int = 0
+    delayed_keys: int = 0
+    future_keys: int = 0
+    running: int = 0
+    dead: int = 0
+    idle_consumers: int = 0
+    pause: Pause | None = None
+
+    @property
+    def unclaimed(self) -> int:
+        """The jobs that are queued or delayed."""
+        return max(0, self.ready_keys + self.delayed_keys - self.running)
+
+    @property
+    def delayed(self) -> int:
+        """The jobs that are not due. A claimed one does not count, even if its worker's clock is ahead."""
+        return min(self.future_keys, self.unclaimed)
+
+    @property
+    def queued(self) -> int:
+        """The jobs that are due and wait for a worker."""
+        return self.unclaimed - self.delayed
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,9 +159,13 @@ class StoredJob:
         """Return the deletions of its keys."""
         return [Delete(key) for key in (self.item.key, self.store.tries_key(self.id), self.store.claim_key(self.id))]
 
-    def status(self, now_ms: int) -> JobStatus:
+    async def remove(self, timeout: float | None = None) -> bool:
+        """Delete it, unless it has changed. Return whether it was deleted."""
+        return bool(await self.store.client.txn(when=self.unchanged(), then=self.removal(), timeout=timeout))
+
+    def status(self, time_ms: int) -> JobStatus:
         """Return its status at a time on the cluster's clock."""
-        state = self._state(now_ms)
+        state = self._state(time_ms)
         tries = self.tries
         attempt = tries.count
         worker = ""
@@ -136,55 +174,41 @@ class StoredJob:
             is_counted = tries.running and tries.count > 0  # a worker counts some attempts after the claim
             attempt += not is_counted
         traceback = "" if state == "running" else tries.traceback
-        due_at = to_datetime(self.due_ms) if state == "delayed" and self.due_ms > now_ms else None
+        due_at = to_datetime(self.due_ms) if state == "delayed" and self.due_ms > time_ms else None
         return JobStatus(self.id, state, attempt, tries.error, traceback, worker, due_at, self.to_item().enqueued_at)
 
-    def _state(self, now_ms: int) -> JobState:
+    def _state(self, time_ms: int) -> JobState:
         if self.is_dead:
             return "dead"
         if self.is_running:
             return "running"
         is_parked = self.claim is not None
-        return "delayed" if is_parked or self.due_ms > now_ms else "queued"
+        return "delayed" if is_parked or self.due_ms > time_ms else "queued"
 
 
-def likely_keys(store: QueueStore, job_id: str, place: str) -> list[str]:
-    """Return the keys that a job's item may have, given the place in its record. The likeliest comes first."""
-    keys = [f"{store.base}{place}{job_id}"] if place else []
-    origin = Origin.of(job_id) or Origin.of(job_id.rpartition("-")[0])  # an item of a batch
-    if origin is not None:
-        keys += [store.origin_key(origin, job_id), store.dead_key(origin.priority, job_id)]
-    return keys
+async def find_job(
+    store: QueueStore, job_id: str, place: str = "", *, thorough: bool = False, timeout: float | None = None
+) -> StoredJob | None:
+    """Return a job, or None if it is finished or unknown.
 
-
-async def find_job(store: QueueStore, job_id: str, place: str = "") -> StoredJob | None:
-    """Return a job, or None if it is finished or unknown. Knowing the ``place`` in its record saves a request."""
-    plain_name("job", job_id)
+    Args:
+        store: The queue.
+        job_id: The job's id.
+        place: The place in its attempt record, if the caller has read that.
+        thorough: Also scan for a job that has moved and has no record. An unknown id then costs a scan too.
+        timeout: Deadline of each request in seconds.
+    """
     while True:
-        keys = [store.tries_key(job_id), store.claim_key(job_id), *likely_keys(store, job_id, place)]
-        result = await store.client.txn(then=[Get(key) for key in keys])
-        record, claim, *items = (result.range(index).first for index in range(len(keys)))
-        tries = Tries.decode(record)
-        item = next((item for item in items if item is not None), None)
-        if item is None and record is not None:
-            if tries.place and tries.place != place:
-                place = tries.place
-                continue
-            try:
-                item = await _search(store, job_id, tries, result.revision)
-            except CompactedError:
-                continue
-        return None if item is None else StoredJob(store, item, claim, tries)
-
-
-async def _search(store: QueueStore, job_id: str, tries: Tries, revision: int) -> KeyValue | None:
-    """Return an item whose record does not say where it is."""
-    search = Search(store, job_id, revision)
-    await search.begin()
-    place = None if tries.dead_at else await search.place()
-    dead = Get(store.base + DEAD, range_end=segment_end(store.base + DEAD), revision=revision)
-    found = place or await find_key(store.client, dead, job_id)
-    return None if found is None else (await store.client.range(found.key, revision=revision)).first
+        search = Search(store, plain_name("job", job_id), timeout=timeout)
+        try:
+            item = await search.begin(place, keys_only=False)
+            if item is None and (thorough or search.tries.mod_revision):
+                found = await search.scan_dead() or await search.scan_unfinished()
+                if found is not None:
+                    item = (await store.client.range(found.key, revision=search.revision, timeout=timeout)).first
+        except CompactedError:
+            continue
+        return None if item is None else StoredJob(store, item, search.claim, search.tries)
 
 
 async def read_status(store: QueueStore, job_id: str) -> JobStatus | None:
@@ -193,13 +217,17 @@ async def read_status(store: QueueStore, job_id: str) -> JobStatus | None:
     return None if job is None else job.status(await store.due_ms(0))
 
 
-async def read_stats(store: QueueStore) -> TaskStats:
-    """Count the jobs in each state. Claimed items stay in place, and were due when they were claimed."""
-    not_due = store.delayed_key(await store.due_ms(0) + 1, 0, "")
-    reads = [Get(store.base + segment, prefix=True, count_only=True) for segment in (READY, DELAYED, CLAIMS, DEAD)]
+async def read_counts(store: QueueStore, time_ms: int = 0, timeout: float | timedelta | None = None) -> QueueCounts:
+    """Count a queue's jobs with one request. ``time_ms`` decides which are due, and defaults to the local time."""
+    not_due = store.delayed_key((time_ms or now_ms()) + 1, 0, "")
+    reads = [Get(store.base + segment, prefix=True, count_only=True) for segment in COUNTED_SEGMENTS]
     reads.append(Get(not_due, range_end=segment_end(store.base + DELAYED), count_only=True))
-    result = await store.client.txn(then=reads)
-    ready, delayed, running, dead, later = (result.range(index).count for index in range(len(reads)))
-    waiting = max(0, ready + delayed - running)
-    later = min(later, waiting)  # a worker's clock may be slightly ahead
-    return TaskStats(queued=waiting - later, delayed=later, running=running, dead=dead)
+    result = await store.client.txn(then=[*reads, Get(store.pause_key)], timeout=timeout)
+    ready, delayed, claims, dead, idle, later = (result.range(index).count for index in range(len(reads)))
+    return QueueCounts(ready, delayed, later, claims, dead, idle, Pause.decode(result.range(-1).first))
+
+
+async def read_stats(store: QueueStore) -> TaskStats:
+    """Count the jobs in each state, by the cluster's clock."""
+    counts = await read_counts(store, await store.due_ms(0))
+    return TaskStats(counts.queued, counts.delayed, counts.running, counts.dead)

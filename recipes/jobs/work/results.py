@@ -14,7 +14,8 @@ from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError, CompactedError, JobFailedError, NoResultError
-from recipes.jobs.queue.search import Search, find_key
+from recipes.jobs.queue.keys import DEAD
+from recipes.jobs.queue.search import Search, find_key, origin_of
 from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.work.keys import inboxes_range
 
@@ -83,7 +84,7 @@ class AwaitedResult:
             return key
         worker = await inbox_with(pool, self._id, revision)
         was_never_seen = worker is None and self._last is None
-        if was_never_seen and Search(pool, self._id).origin is None:
+        if was_never_seen and origin_of(self._id) is None:
             return self._key  # a job with this custom id may still be submitted
         if key := await self._key_in(pool if worker is None else self._inbox(worker), revision, thorough=True):
             return key
@@ -94,21 +95,21 @@ class AwaitedResult:
 
     async def _key_in(self, store: QueueStore, revision: int, *, thorough: bool) -> str | None:
         search = Search(store, self._id, revision)
-        await search.begin()
+        item = await search.begin() or await search.scan_dead()
         tries = search.tries
-        if await search.is_dead():
+        if item is not None and item.key.startswith(store.base + DEAD):
             raise JobFailedError(
                 f"job {self._id} is a dead letter of queue {store.name!r}; attempt {tries.count} failed: {tries.error}",
                 error=tries.error,
                 tries=tries.count,
             )
-        if search.unmoved is not None:
-            key = search.unmoved.key
-        elif search.claimed:
+        if item is not None:
+            key = item.key
+        elif search.claim is not None:
             key = store.claim_key(self._id)
         elif tries.mod_revision:
             key = store.tries_key(self._id)
-        elif thorough and (place := await search.place()) is not None:
+        elif thorough and (place := await search.scan_unfinished()) is not None:
             key = place.key
             self._place = key
         else:

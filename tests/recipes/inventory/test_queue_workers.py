@@ -8,11 +8,12 @@ import time
 
 import pytest
 
-from recipes import Client, Queue, Service
+from recipes import Client, Queue, QueueStats, Service
 from recipes.console.recipe_alerts import recipe_alerts
 from recipes.inventory import queue_workers
 from recipes.inventory.queue_workers import read_without_worker, without_worker
-from recipes.inventory.queues import read_counts
+from recipes.jobs.queue.status import read_counts
+from recipes.jobs.queue.store import QueueStore
 from tests.recipes.ctl.test_admin import Kvctl, kvctl  # noqa: F401
 from tests.recipes.inventory.test_metrics import HOUR, Exported, exported  # noqa: F401
 from tests.support.waiting import SECONDS_MAX, eventually
@@ -70,7 +71,7 @@ async def test_queue_is_not_reported_as_having_no_worker_while_its_consumer_is_b
     monkeypatch.setattr(queue_workers, "NEXT_CLAIM_SECONDS", SECONDS_MAX)
     mail = Queue(kv, "mail")
     await mail.put("a")
-    counts = await read_counts(kv, "mail")
+    counts = await read_counts(QueueStore(kv, "mail"))
     async with mail.consumer(ttl=600) as jobs:
         found, _ = await asyncio.gather(read_without_worker(kv, {"mail": counts}), jobs.claim())
         await exported.reach("queue_items", 1, state="in_work")
@@ -101,7 +102,7 @@ async def test_queue_is_not_reported_as_having_no_worker_while_its_service_runs_
 
     async def is_starved() -> bool:
         has_record = bool(await kv.range("services.processes/", prefix=True))
-        return has_record and (await read_counts(kv, "shop.starved")).is_unattended
+        return has_record and await Queue(kv, "shop.starved").stats() == QueueStats(1, 0, 0, 0, 0)
 
     await slow.enqueue()
     async with svc:

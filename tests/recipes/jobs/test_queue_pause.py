@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 from recipes import Client, Job, Queue
-from recipes.inventory.queues import read_counts
 from recipes.inventory.undelete.recipe_keys import is_routine
 from recipes.jobs.queue import candidates
 from recipes.jobs.queue.pause import Pause, old_consumers, pause_queue
+from recipes.jobs.queue.status import read_counts
 from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.queue.watcher import QueueWatcher
 from tests.recipes.conftest import Connect
@@ -116,7 +116,7 @@ async def test_paused_queue_still_allows_moving_its_items_to_another_queue(kv: C
 
 async def test_pausing_a_paused_queue_keeps_the_first_pause_record(kv: Client) -> None:
     assert await pause_queue(QueueStore(kv, "mail"), "ann") is None
-    first = (await read_counts(kv, "mail")).pause
+    first = (await read_counts(QueueStore(kv, "mail"))).pause
     assert await pause_queue(QueueStore(kv, "mail"), "bob") == first
     assert await Queue(kv, "mail").pause() is False
     assert first.by == "ann"
@@ -126,7 +126,7 @@ async def test_pausing_a_paused_queue_keeps_the_first_pause_record(kv: Client) -
 @pytest.mark.parametrize("value", ["", "[]", '{"since": 1e99, "by": 1}'])
 async def test_queue_is_paused_by_any_value_in_its_paused_key(kv: Client, value: str) -> None:
     await kv.put("queues/mail/paused", value)
-    assert (await read_counts(kv, "mail")).pause == Pause()
+    assert (await read_counts(QueueStore(kv, "mail"))).pause == Pause()
 
 
 async def test_up_to_date_queue_consumers_are_not_reported_as_too_old_to_honour_a_pause(kv: Client) -> None:

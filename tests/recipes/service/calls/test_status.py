@@ -23,7 +23,7 @@ async def fail(job, message="the index is locked"):
 
 @pytest.mark.parametrize("options", [{}, {"id": "order-7"}, {"debounce": "7"}], ids=["generated", "custom", "debounce"])
 async def test_task_status_reports_every_job_state_without_scanning_the_queue(kv, task, options, monkeypatch):
-    monkeypatch.delattr("recipes.jobs.queue.status._search")
+    monkeypatch.delattr("recipes.jobs.queue.search.find_key")
     job_id = await task.options(priority=7, **options).enqueue(1)
     status = await task.status(job_id)
     assert (status.id, status.state, status.attempt, status.error, status.worker) == (job_id, "queued", 0, "", "")
