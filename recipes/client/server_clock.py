@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from kvserver.errors import TROUBLESHOOTING
+from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.endpoints import Endpoint
 from recipes.client.forking import register_after_fork
 from recipes.client.http_date import DateReading, NoDateError, read_date
-from recipes.client.internals import core_of
+from recipes.client.internals import core_of, default_timeout
 from recipes.client.lease_clock import now
 from recipes.client.settings import ChannelConfig
 
@@ -53,13 +54,23 @@ TICK_SECONDS_MAX = 1.2
 TICK_POLL_SECONDS = 0.1
 
 
-async def servers_now(client: Client) -> float:
+async def servers_now(client: Client, seconds: float | None = None) -> float:
     """Return the cluster's time as a Unix timestamp.
 
     The members are sampled rarely, with one request each, in at most about three seconds. This never fails: with no
     response the last sample is extrapolated, and before the first sample the local clock is used.
+
+    Args:
+        client: The client.
+        seconds: How long to wait for a sample, which then continues in the background. Defaults to the client's
+            timeout.
     """
-    return await clock_of(client).time()
+    clock = clock_of(client)
+    if clock.needs_sample():
+        sampling = start_detached(clock.time(), name="recipes-clock")
+        core_of(client).unfinished.adopt(sampling, idle=True)
+        await asyncio.wait({sampling}, timeout=default_timeout(client) if seconds is None else seconds)
+    return clock.estimate()
 
 
 def clock_of(client: Client) -> ServersClock:
@@ -95,9 +106,9 @@ class ServersClock:
 
     async def time(self) -> float:
         """Return the cluster's time, sampling it first if the last sample is old."""
-        if self._should_sample():
+        if self.needs_sample():
             async with self._sampling:
-                if self._should_sample():  # another task may have sampled meanwhile
+                if self.needs_sample():  # another task may have sampled meanwhile
                     await self._sample()
         return self.estimate()
 
@@ -126,15 +137,17 @@ class ServersClock:
             return own
         return monotonic + self._ahead
 
-    def _should_sample(self) -> bool:
+    def needs_sample(self) -> bool:
+        """Return whether the last sample is old, or the local clock was set since."""
         monotonic = now()
         return monotonic >= self._sample_at or abs(time.time() - monotonic - self._own_ahead) > CLOCK_WAS_SET_SECONDS
 
     async def _sample(self) -> None:
         readings = await self._readings()
         monotonic = now()
-        self._own_ahead = time.time() - monotonic
+        own_ahead = time.time() - monotonic
         if not readings:
+            self._own_ahead = own_ahead
             self._sample_at = monotonic + RESAMPLE_AFTER_FAILURE_SECONDS
             return
         # With an even number of members, the local clock breaks the tie.
@@ -142,19 +155,21 @@ class ServersClock:
             ((reading.ahead_min + reading.ahead_max) / 2, endpoint) for endpoint, reading in readings.items()
         ]
         if len(votes) % 2 == 0:
-            votes.append((self._own_ahead, None))
+            votes.append((own_ahead, None))
         ahead, endpoint = sorted(votes, key=lambda vote: vote[0])[len(votes) // 2]
-        if endpoint is None or abs(self._own_ahead - ahead) <= OWN_CLOCK_SECONDS_OFF_MAX:
-            self._ahead = self._own_ahead
+        if endpoint is None or abs(own_ahead - ahead) <= OWN_CLOCK_SECONDS_OFF_MAX:
+            self._ahead = own_ahead
         else:
+            self._ahead = ahead  # for callers that cannot wait
             self._ahead = await self._narrowed(endpoint, readings[endpoint])
             logger.warning(
                 "this machine's clock is %.1f s %s the servers' time, which is used for cron schedules and "
                 "delays; see %s",
-                abs(self._own_ahead - self._ahead),
-                "ahead of" if self._own_ahead > self._ahead else "behind",
+                abs(own_ahead - self._ahead),
+                "ahead of" if own_ahead > self._ahead else "behind",
                 TROUBLESHOOTING,
             )
+        self._own_ahead = own_ahead
         self._sample_at = now() + RESAMPLE_SECONDS
 
     async def _readings(self) -> dict[Endpoint, DateReading]:

@@ -147,9 +147,10 @@ class Limit:
     async def _ask(self, known: _Known, digest: bytes, seconds: float) -> bool:
         call = CountedCall(self._client, self.name, self._calls, self._per, digest)
         lease = SharedLease(self._client, self._per, LIMIT_WINDOWS + self.name)
-        ahead = await servers_now(self._client) - time.time()
         deadline = now() + seconds
         retry = Retry(logger, self, on=is_outage, seconds=seconds)
+        # Half of the time is kept for the count, which may succeed although no server reports its time.
+        ahead = await servers_now(self._client, seconds / 2) - time.time()
         is_in_doubt = False
         while True:
             lease_id = 0

@@ -15,12 +15,12 @@ from unittest.mock import Mock
 import pytest
 import pytest_asyncio
 
-from recipes import Client, Tls
+from recipes import Client, Limit, Tls
 from recipes.client import server_clock
 from recipes.client.server_clock import servers_now
 from tests.recipes.client.secure import SERVER_NAME, Certificates, SecureEtcd
 from tests.support.processes import refusing_port
-from tests.support.waiting import SECONDS_MAX
+from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -150,6 +150,23 @@ async def test_server_clock_keeps_the_last_known_time_during_an_outage(
         shift(HOUR)
         assert await error_of(kv) < 0.05
         assert asking.call_count == 1
+
+
+async def test_timeouts_do_not_wait_for_a_silent_servers_clock(
+    members: list[Member], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server_clock, "SAMPLE_TIMEOUT_SECONDS", HOUR)
+    members.append(Member(0))
+    members[0].silent = True
+    async with Client(await members[0].start(), timeout=0.05) as kv, asyncio.timeout(SECONDS_MAX):
+        assert await Limit(kv, "login", 5, per=60, on_outage="allow", timeout=0.05).allow("ada")
+        assert await servers_now(kv) > 0
+
+
+async def test_sample_continues_after_its_caller_stops_waiting(members: list[Member]) -> None:
+    async with await client_of(members, HOUR) as kv:
+        await servers_now(kv, 0)
+        await eventually(lambda: server_clock.clock_of(kv).estimate() > time.time() + HOUR / 2)
 
 
 async def test_server_clock_falls_back_to_local_time_with_one_warning_without_http(

@@ -34,7 +34,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """The time of the limits, which stands at the start of a period until a test changes ``clock.now``."""
     fake = SimpleNamespace(now=time.time() // DAY * DAY, time=lambda: fake.now)
 
-    async def servers_now(client: Client) -> float:
+    async def servers_now(client: Client, seconds: float) -> float:
         return fake.now
 
     monkeypatch.setattr(limit_module, "time", fake)
