@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Sequence
-from contextvars import Context
+from functools import partial
 from typing import TypeAlias
 
 from kvserver.proto import kv_pb2, rpc_pb2
@@ -15,6 +15,7 @@ from recipes.client.idempotent_writes import fence
 from recipes.client.internals import watch_hub
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
+from recipes.client.loop_shutdown import start_later
 from recipes.client.session import Attempts, Session
 from recipes.client.session_internals import unnamed_lease_id
 from recipes.client.tracked_lease_id import TrackedLeaseId
@@ -101,7 +102,7 @@ class LeasedKey:
             self._unfollow()  # a waiter's timer would be too late for a holder
         if self._timer is None:
             seconds = FOLLOW_WAITER_AFTER_SECONDS if is_waiting else FOLLOW_AFTER_SECONDS
-            self._timer = asyncio.get_running_loop().call_later(seconds, self._watch, revision, context=Context())
+            self._timer = start_later(seconds, partial(self._watch, revision))
 
     def _watch(self, revision: int) -> None:
         watches = watch_hub(self._client)

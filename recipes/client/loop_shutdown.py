@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
+from contextvars import Context
 from typing import Protocol
-from weakref import WeakValueDictionary, ref
+from weakref import WeakSet, WeakValueDictionary, ref
 
 from recipes.client.background_cleanup import CUT_OFF
 
@@ -25,6 +26,7 @@ ROUND_SECONDS_MAX = 0.2
 """How long cancelled tasks may take to finish before they are cancelled again."""
 
 _sweepers: WeakValueDictionary[asyncio.AbstractEventLoop, AsyncGenerator[None]] = WeakValueDictionary()
+_swept: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 
 
 class LoopBound(Protocol):
@@ -49,6 +51,20 @@ async def close_bound() -> None:
     loop = asyncio.get_running_loop()
     things = [reference() for reference in list(_closed_with_loop)]
     await asyncio.gather(*(thing.close() for thing in things if thing is not None and thing.open_on is loop))
+
+
+def start_later(seconds: float, start: Callable[[], None]) -> asyncio.TimerHandle:
+    """Set a timer for a function that starts a task or a watch, in an empty context.
+
+    It does nothing once the loop has been swept. The loop runs on while ``asyncio.run`` waits for its thread pool.
+    """
+    loop = asyncio.get_running_loop()
+
+    def start_unless_swept() -> None:
+        if loop not in _swept:
+            start()
+
+    return loop.call_later(seconds, start_unless_swept, context=Context())
 
 
 def sweep_at_end(loop: asyncio.AbstractEventLoop) -> object:
@@ -80,6 +96,7 @@ async def _sweep() -> None:
     # Other generators are being closed concurrently, and may need the client to release their resources.
     if closing := [task for task in asyncio.all_tasks() - {this} if type(task.get_coro()) is type(this.get_coro())]:
         await asyncio.wait(closing)
+    _swept.add(asyncio.get_running_loop())
     await close_bound()
     for _ in range(CLEANUP_ROUNDS):
         tasks = list(filter(_is_ours, asyncio.all_tasks()))

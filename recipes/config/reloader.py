@@ -21,7 +21,6 @@ import asyncio
 import random
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from contextvars import Context
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -40,6 +39,7 @@ from recipes.client.forking import keep, register_after_fork
 from recipes.client.idempotent_writes import shielded
 from recipes.client.internals import core_of
 from recipes.client.key_ranges import to_bytes, to_text
+from recipes.client.loop_shutdown import start_later
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, ModRevision
 from recipes.client.types import Json
@@ -208,7 +208,7 @@ class Reloader(Openable, Generic[Model]):
         if self._burst_since is None:
             self._burst_since = loop.time()
         delay = min(self._debounce, max(0.0, self._burst_since + self._debounce_max - loop.time()))
-        self._timer = loop.call_later(delay, self._start_applying, context=Context())
+        self._timer = start_later(delay, self._start_applying)
 
     # applying
 

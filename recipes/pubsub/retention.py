@@ -25,7 +25,6 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from contextvars import Context
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -38,6 +37,7 @@ from recipes._core.redelivery import fits
 from recipes.client.client import Client
 from recipes.client.internals import is_client_closed
 from recipes.client.lease_clock import now
+from recipes.client.loop_shutdown import start_later
 from recipes.client.shared_lease import SharedLease
 from recipes.client.txn import Delete, Get, ModRevision, Put, Version
 from recipes.client.types import KeyValue
@@ -276,7 +276,7 @@ class Retention:
 
         if self._recheck is not None:
             self._recheck.cancel()
-        self._recheck = asyncio.get_running_loop().call_later(seconds, start, context=Context())
+        self._recheck = start_later(seconds, start)
 
     async def _trim_backlog(self, waited_seconds: float, limit: HandledLimit) -> None:
         """Trim handled messages, and schedule another check while the topic has more than the limit keeps.

@@ -305,6 +305,8 @@ class Partitioner(Openable):
         for number, partition in list(self._owned.items()):
             if number not in wanted:
                 self._revoke(partition)
+        if self._task is not None and self._task.cancelling():
+            return  # the event loop is shutting down, and would abandon any task that starts now
         for number in sorted(wanted - self._claiming.keys() - self._owned.keys()):
             task = start_detached(self._claim(number, self._session))
             self._claiming[number] = task

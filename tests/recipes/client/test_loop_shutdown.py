@@ -7,9 +7,16 @@ import gc
 import subprocess
 import sys
 from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
 
 from recipes import Client, Lock
+from recipes._core import leased_key
+from recipes.testing import EmbeddedNode
 from tests.support.processes import NodeProcess
+
+ROOT = Path(__file__).resolve().parents[3]
 
 SCRIPT = """
 import asyncio, sys
@@ -50,6 +57,34 @@ def test_exit_with_unclosed_recipes_prints_only_the_application_error() -> None:
         command = [sys.executable, "-W", "ignore::ResourceWarning", "-c", SCRIPT, node.endpoint]
         ended = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert ended.stderr == "the input file is missing\n"
+
+
+@pytest.mark.slow
+def test_event_loop_that_ends_at_any_request_of_a_recipe_leaves_no_task() -> None:
+    with NodeProcess() as node:
+        command = [sys.executable, "-m", "tests.recipes.client.unclosed_recipes", node.endpoint]
+        ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=240, check=False)
+    assert (ended.returncode, ended.stdout) == (0, ""), ended.stderr
+
+
+def test_lock_starts_no_watch_after_its_event_loop_was_shut_down(
+    node: EmbeddedNode, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leased_key, "FOLLOW_AFTER_SECONDS", 3600)
+
+    async def main() -> None:
+        loop = asyncio.get_running_loop()
+        async with Client(node.endpoint, namespace=namespace, timeout=60) as kv:
+            await Lock(kv, "job", ttl=60).acquire()
+            await loop.shutdown_asyncgens()  # asyncio.run then waits for its thread pool, however long that takes
+            an_hour_later = loop.time() + 3601
+            with monkeypatch.context() as patch:
+                patch.setattr(loop, "time", lambda: an_hour_later)
+                for _ in range(2):
+                    await asyncio.sleep(0)
+            assert "recipes-watch" not in {task.get_name() for task in asyncio.all_tasks()}
+
+    asyncio.run(main())
 
 
 def test_async_generator_closed_at_loop_shutdown_releases_its_lock(endpoint: str, namespace: str) -> None:
