@@ -1280,6 +1280,8 @@
     - messages:
         - this machine's clock is … s … the servers' time
         - "job …: … was claimed early by a process whose clock is ahead"
+        - "task …: … of its schedules, such as …, were advanced by a wrong clock"
+        - "beat entry …: its last run, …, was recorded by a wrong clock"
       fix: |
         Fix time synchronisation (`timedatectl`) here or on the members. Locks and leases are
         [not affected](../explanation/sessions-and-fencing.md#clocks). "certificate is not yet valid" also means a wrong

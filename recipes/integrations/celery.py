@@ -20,6 +20,7 @@ from pydantic import AwareDatetime, BaseModel, ValidationError
 
 from recipes._base.arguments import plain_name
 from recipes._base.loggers import get_logger
+from recipes._base.time_zones import standard_zone
 from recipes.client.background import background_loop
 from recipes.client.client import Client
 from recipes.client.cross_thread import run_blocking
@@ -28,6 +29,7 @@ from recipes.client.txn import Delete, ModRevision, Put
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError, is_transient
 from recipes.jobs.cron.keys import BEAT_ENTRIES
+from recipes.jobs.cron.schedule import is_premature
 from recipes.routing.extras import requires_extra
 
 with requires_extra("celery"):
@@ -127,7 +129,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def is_due(self, entry: beat.ScheduleEntry) -> tuple[bool, float | None]:
         """Claim the entry if it is due. Return whether this process must send it, and the seconds to the next check."""
         stored = _run(self._client.get(self._prefix + entry.name))
-        cluster_time = _run(self._cluster_time()).astimezone(self.app.timezone)
+        cluster_time = _run(self._cluster_time()).astimezone(standard_zone(self.app.timezone))
+        if isinstance(entry.schedule, schedules.crontab):  # with pytz, it would keep the offset of the last run
+            entry.schedule.tz = standard_zone(entry.schedule.tz)
         own_clock = entry.schedule.nowfun
         entry.schedule.nowfun = own_clock or (lambda: cluster_time)
         try:
@@ -139,8 +143,16 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         key = self._prefix + entry.name
         schedule = entry.schedule
         now = schedule.maybe_make_aware(schedule.now())
-        self._started = self._started or now
+        instant = now.astimezone(UTC)  # arithmetic in a zone would use wall times
+        self._started = min(self._started or instant, instant)
         record = None if stored is None else _parse(stored)
+        if record is not None and is_premature(record.last_run, instant):
+            logger.warning(
+                "beat entry %r: its last run, %s, was recorded by a wrong clock; it restarts now",
+                entry.name,
+                record.last_run,
+            )
+            record = None
         revision = 0 if stored is None else stored.mod_revision
         if record is not None:
             # If no run was missed before this process started, a changed schedule has nothing to catch up on.
@@ -150,7 +162,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             is_due, seconds = entry.is_due()
             if is_rebased and not is_due:
                 # Stored, or the next process to start would judge by the next run of the old schedule.
-                next_run = now + timedelta(seconds=seconds)
+                next_run = instant + timedelta(seconds=seconds)
                 if abs(next_run - record.next_run) > SAME_TIME:
                     self._swap(key, revision, _Record(last_run=last_run, next_run=next_run, claim=record.claim))
             if not is_due:
@@ -164,7 +176,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         # Either the entry is due, or it is new and gets a start time that all processes share.
         seconds = schedule.is_due(now)[1]
         claim = "" if record is None else f"{self._id}-{revision}"
-        update = _Record(last_run=now, next_run=now + timedelta(seconds=seconds or 0), claim=claim)
+        update = _Record(last_run=instant, next_run=instant + timedelta(seconds=seconds or 0), claim=claim)
         if claim:
             self._unconfirmed[entry.name] = claim
         if not self._swap(key, revision, update):

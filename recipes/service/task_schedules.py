@@ -10,6 +10,7 @@ from zoneinfo import ZoneInfo
 
 from recipes._base.arguments import whole_seconds
 from recipes._base.callables import mark_coroutine_function
+from recipes._base.time_zones import standard_zone
 from recipes._core.metadata import encode_metadata
 from recipes.jobs.cron.schedule import INTERVAL_SECONDS_MAX, NEVER, CronExpression
 from recipes.jobs.schedules.record import Definition
@@ -161,8 +162,9 @@ def _zone_name(zone: str | tzinfo) -> str:
     """Return the name under which other processes find a zone."""
     if isinstance(zone, str):
         return zone
-    if zone is UTC:
+    standard = standard_zone(zone) if isinstance(zone, tzinfo) else None
+    if standard is UTC:
         return "UTC"
-    if isinstance(zone, ZoneInfo) and zone.key:
-        return zone.key
+    if isinstance(standard, ZoneInfo) and standard.key:
+        return standard.key
     raise ValueError(f"zone={zone!r} cannot be stored: pass a name such as 'Europe/Berlin', or a ZoneInfo")

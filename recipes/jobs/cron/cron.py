@@ -35,6 +35,7 @@ from recipes._base.arguments import TimeLimit, default_owner, duration, in_secon
 from recipes._base.callables import Handler
 from recipes._base.lifecycle import Reader, first_of
 from recipes._base.loggers import get_logger
+from recipes._base.time_zones import standard_zone
 from recipes._core.dispatcher import UNLIMITED
 from recipes._core.handler_runner import Stoppable, handle
 from recipes._core.host import STANDALONE, Host
@@ -55,7 +56,7 @@ from recipes.jobs.cron.job_declaration import JobDeclaration, store_declaration
 from recipes.jobs.cron.keys import LAST_RUN, RUNS, workers_prefix
 from recipes.jobs.cron.manual_runs import ManualRuns
 from recipes.jobs.cron.missed_runs import MissedRuns, is_missed
-from recipes.jobs.cron.premature_claims import AHEAD_MAX, PrematureClaims
+from recipes.jobs.cron.premature_claims import PrematureClaims
 from recipes.jobs.cron.run_claim import ClaimTxn
 from recipes.jobs.cron.schedule import (
     NEVER,
@@ -65,6 +66,7 @@ from recipes.jobs.cron.schedule import (
     digest,
     from_timestamp,
     is_manual,
+    is_premature,
     time_text,
 )
 from recipes.jobs.cron.schedule_change import ScheduleChange, owner_suffix
@@ -169,6 +171,7 @@ class Cron(Reader):
         self._client = client
         self._clock = clock_of(client)
         self._schedule: Schedule
+        zone = standard_zone(zone) if isinstance(zone, tzinfo) else zone
         if isinstance(schedule, str):
             self._schedule = CronExpression(schedule, ZoneInfo(zone) if isinstance(zone, str) else zone)
             for surprise in self._schedule.surprises:
@@ -446,9 +449,9 @@ class Cron(Reader):
 
     def _due(self, current: datetime) -> datetime | None:
         """Return the latest time that is due, within ``late``, and not yet considered."""
-        if self._considered > current + AHEAD_MAX:
+        if is_premature(self._considered, current):
             self._considered = NEVER  # set by a wrong clock that has since been corrected
-        if self._missed.checked > current + AHEAD_MAX:
+        if is_premature(self._missed.checked, current):
             self._missed.checked = NEVER
         due = self._schedule.latest(max(self._considered, current - self._late), current)
         return None if due is None else due.astimezone(UTC)
@@ -485,7 +488,7 @@ class Cron(Reader):
 
     async def _sleep(self, worker: Worker, began: datetime, until: float) -> None:
         """Sleep until a time in Unix seconds, or until the clock is set back."""
-        while (current := await self._now(worker)) >= began - AHEAD_MAX:
+        while not is_premature(began, current := await self._now(worker)):
             left = until - current.timestamp()
             if left <= 0:
                 return

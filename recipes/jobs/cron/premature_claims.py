@@ -5,7 +5,6 @@ Once such a time has come, its claim looks like any other. So the workers on dut
 
 from __future__ import annotations
 
-from datetime import timedelta
 from typing import NoReturn
 
 from kvserver.proto.conventions import prefix_end
@@ -18,13 +17,9 @@ from recipes.client.txn import Delete, ModRevision, Put
 from recipes.client.types import KeyValue
 from recipes.jobs.cron.changes import wait_for_change
 from recipes.jobs.cron.keys import LAST_RUN, RUNS
-from recipes.jobs.cron.schedule import from_timestamp, time_text
+from recipes.jobs.cron.schedule import AHEAD_MAX, from_timestamp, time_text
 
 logger = get_logger("recipes.cron")
-
-AHEAD_MAX = timedelta(seconds=5)
-"""A claim further ahead indicates a wrong clock: accepted clocks are within 2 s of the server, so up to 4 s apart.
-"""
 
 
 class PrematureClaims:

@@ -18,6 +18,7 @@ from typing import Protocol
 from zoneinfo import ZoneInfo
 
 from recipes._base.arguments import whole_seconds
+from recipes._base.time_zones import to_utc
 
 DAYS_AHEAD_MAX = 40 * 366
 """Search limit for the next time: 29 February may be 8 years away, or 40 if it must also be a Sunday."""
@@ -29,6 +30,9 @@ PARSED_SCHEDULES_MAX = 256
 
 NEVER = datetime.fromtimestamp(0, UTC)
 """Before every scheduled time."""
+
+AHEAD_MAX = timedelta(seconds=5)
+"""Accepted clocks are within 2 s of the server, so up to 4 s apart."""
 
 _ALIASES = {
     "@hourly": "0 * * * *",
@@ -77,6 +81,14 @@ def is_manual(text: str) -> bool:
 def from_timestamp(seconds: float) -> datetime:
     """Return a Unix timestamp as a time in UTC."""
     return datetime.fromtimestamp(seconds, UTC)
+
+
+def is_premature(reached: datetime, now: datetime) -> bool:
+    """Return whether a time that some process has reached is still in the future, so that its clock was wrong.
+
+    Cron jobs, stored schedules and Celery beat all discard such progress. It would silence them until that time.
+    """
+    return reached > now + AHEAD_MAX
 
 
 def digest(text: str) -> str:
@@ -129,7 +141,7 @@ class CronExpression:
 
     Args:
         expression: Five fields, or an alias such as ``@daily``.
-        zone: The time zone in which the expression is evaluated.
+        zone: The time zone in which the expression is evaluated; see :func:`~recipes._base.time_zones.standard_zone`.
 
     Attributes:
         surprises: Warnings about misleading fields, each with a suggested fix.
@@ -243,7 +255,7 @@ class CronExpression:
         folds = (0, 1) if len(self._hours) == 24 else (0,)
         return sorted(
             {
-                datetime(day.year, day.month, day.day, hour, minute, tzinfo=self._zone, fold=fold).astimezone(UTC)
+                to_utc(datetime(day.year, day.month, day.day, hour, minute, tzinfo=self._zone, fold=fold))
                 for hour in self._hours
                 for minute in self._minutes
                 for fold in folds

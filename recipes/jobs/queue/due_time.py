@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime
 
+from recipes._base.time_zones import with_standard_zone
 from recipes.client.server_clock import servers_now
 from recipes.jobs.queue.job import DELAY_SECONDS_MAX
 from recipes.jobs.queue.store import QueueStore
@@ -26,7 +27,7 @@ def check_due_time(at: datetime) -> datetime:
             f"at={at.isoformat()} has no time zone: use datetime.now(UTC), at.replace(tzinfo=UTC), or at.astimezone() "
             "for local time"
         )
-    return at
+    return with_standard_zone(at)
 
 
 async def seconds_until_due(store: QueueStore, at: datetime) -> float:

@@ -4,6 +4,9 @@ It holds no schedules, only the earliest next time, which a watch on the index k
 through the due part of the index. Each schedule gets a nested txn that compares its record's revision, advances the
 record and enqueues the call. So competing processes, edits, lost responses and delayed requests cannot repeat a time,
 and after any failure it is enough to read again.
+
+A clock that was set ahead leaves schedules with next times that are too far away. The index cannot show that, so the
+records are checked when this process comes on duty, when its clock is set back, and hourly.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import NoReturn
 
 from kvserver.errors import Code
@@ -32,7 +35,7 @@ from recipes.client.types import KeyValue, TxnResult
 from recipes.client.watcher import Watcher
 from recipes.errors import ClientError, CompactedError, QueueFullError, is_outage
 from recipes.jobs.cron.cron import SLEEP_SECONDS_MAX
-from recipes.jobs.cron.schedule import time_text
+from recipes.jobs.cron.schedule import NEVER, is_premature, time_text
 from recipes.jobs.schedules.record import Record
 from recipes.jobs.schedules.store import ScheduleStore
 
@@ -46,6 +49,9 @@ TURN_SECONDS = 2.0
 
 RETRY_SECONDS_MAX = 5.0
 """The longest backoff, as while the queue is full."""
+
+CLOCK_CHECK_INTERVAL = timedelta(hours=1)
+"""How often the records are checked for the writes of a wrong clock that this process has not seen itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +95,9 @@ class Enqueuer:
         self._broken: dict[str, int] = {}  # name -> the revision of the record that was reported
         self._has_enqueued = False
         self._has_lost_a_race = False
+        self._last_reading = NEVER
+        self._rewind_at = NEVER
+        self._should_rewind = asyncio.Event()
 
     def wake(self) -> None:
         """Reconsider when to act, because the rank has changed."""
@@ -113,7 +122,7 @@ class Enqueuer:
             self._expect(0)
         async with self._client.watch(prefix, prefix=True, deletes=False, start_revision=found.revision + 1) as events:
             retry.reset()
-            await first_of(self._note_times(events), self._enqueue_when_due())
+            await first_of(self._note_times(events), self._enqueue_when_due(), self._rewind_when_needed())
 
     async def _note_times(self, events: Watcher) -> None:
         async for event in events:
@@ -147,15 +156,53 @@ class Enqueuer:
                 await self._stepped_in()
 
     async def _wait_for_turn(self) -> None:
-        """Sleep without any request. The clock is sampled only once something is due."""
+        """Sleep until something is due. Without schedules, not even the clock is sampled."""
         while True:
             self._changed.clear()
-            left = self._earliest + self._rank() * TURN_SECONDS - clock_of(self._client).estimate()
+            if self._earliest == math.inf:
+                await self._changed.wait()
+                continue
+            now = await self._now()
+            left = self._earliest + self._rank() * TURN_SECONDS - now.timestamp()
             if left <= 0:
                 return
             with suppress(TimeoutError):
-                async with asyncio.timeout(None if left == math.inf else min(left, SLEEP_SECONDS_MAX)):
+                async with asyncio.timeout(min(left, SLEEP_SECONDS_MAX)):
                     await self._changed.wait()
+
+    async def _now(self) -> datetime:
+        """Return the cluster's time, and have the records checked if that is due."""
+        now = await self._store.now()
+        may_be_ahead = is_premature(self._last_reading, now) or now >= self._rewind_at
+        if may_be_ahead and clock_of(self._client).is_told:  # the local clock may be the wrong one
+            self._rewind_at = now + CLOCK_CHECK_INTERVAL
+            self._should_rewind.set()
+        self._last_reading = now
+        return now
+
+    async def _rewind_when_needed(self) -> NoReturn:
+        retry = Retry(logger, self._what, max_backoff=RETRY_SECONDS_MAX, extra=self._fields)
+        while True:
+            await self._should_rewind.wait()
+            self._should_rewind.clear()
+            try:
+                names = await self._store.rewind()
+            except ClientError as error:
+                self._should_rewind.set()
+                await retry.backoff(error)
+                continue
+            except asyncio.CancelledError:
+                self._should_rewind.set()  # the watch may be starting again
+                raise
+            retry.reset()
+            if names:
+                logger.warning(
+                    "task %r: %d of its schedules, such as %r, were advanced by a wrong clock; they restart now",
+                    self._store.queue,
+                    len(names),
+                    names[0],
+                    extra=self._fields,
+                )
 
     async def _enqueue_due(self) -> None:
         """Go through the index once, up to the first time for which it is not this process's turn."""
@@ -163,7 +210,7 @@ class Enqueuer:
         end = prefix_end(start)
         while not (self._rank() and self._has_lost_a_race):
             page = await self._client.range(start, range_end=end, limit=BATCH_SCHEDULES, keys_only=True)
-            now = await self._store.now()
+            now = await self._now()
             until = now.timestamp() - self._rank() * TURN_SECONDS
             due_keys: defaultdict[str, list[str]] = defaultdict(list)
             is_last_page = not page.more
@@ -202,6 +249,8 @@ class Enqueuer:
             return _Step(name, None, Txn([is_unchanged], [Delete(key) for key in due_keys]))
         record = Record.decode(stored.value)
         due_key = store.due_key(name, record)
+        if (resumed := record.without_repeats(now)) != record:
+            return _Step(name, stored, Txn([is_unchanged], store.replacing(name, resumed, [due_key, *due_keys])))
         if record.next_time > now:  # another process was first, or an index key was restored by mistake
             repair: list[Operation] = [Delete(key) for key in due_keys if key != due_key]
             return _Step(name, stored, Txn([is_unchanged], [*repair, Put(due_key, "")]))

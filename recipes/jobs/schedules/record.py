@@ -1,7 +1,8 @@
 """The record of a stored schedule, and the rules by which its next time advances. No I/O.
 
 ``next_time`` is the first time that is neither enqueued nor skipped. It changes only in a txn that compares the
-record's revision, and the txn that advances it also enqueues the call. So no time is enqueued twice.
+record's revision, and the txn that advances it also enqueues the call. So no time is enqueued twice, except
+one that a wrong clock enqueued early: as for a cron job, that one comes again at its real time.
 """
 
 from __future__ import annotations
@@ -14,8 +15,7 @@ from typing import Any
 
 from recipes._base.arguments import whole_number
 from recipes._core.metadata import encode_metadata
-from recipes.jobs.cron.premature_claims import AHEAD_MAX
-from recipes.jobs.cron.schedule import Schedule, parse_schedule, time_text
+from recipes.jobs.cron.schedule import Schedule, is_premature, parse_schedule, time_text
 from recipes.jobs.queue.queue import PRIORITY_MAX
 
 LATE_SECONDS_MAX = 60
@@ -85,17 +85,36 @@ class Record:
         """Return the record after the call for ``time`` was enqueued."""
         return replace(self, next_time=self.definition.times.next(time), last_time=time, last_job=job_id)
 
+    def rewound(self, now: datetime) -> Record:
+        """Return the record without the progress that a clock set ahead has made. Usually there is none."""
+        times = self.definition.times
+        passed = times.latest(now, self.next_time - _SECOND)
+        if passed is None or not is_premature(passed, now):
+            return self
+        if not _is_scheduled(self.next_time, times):  # the writer has another time zone database, not another clock
+            return self
+        return replace(self, next_time=times.next(now))
+
+    def without_repeats(self, now: datetime) -> Record:
+        """Return the record without late times that were enqueued before it was rewound.
+
+        If the clock that rewound it was the wrong one, this undoes the mistake.
+        """
+        is_late = self.next_time <= now - timedelta(seconds=LATE_SECONDS_MAX)
+        if is_late and self.last_time is not None and self.next_time <= self.last_time <= now:
+            return replace(self, next_time=self.definition.times.next(self.last_time))
+        return self
+
     def redefined(self, definition: Definition, now: datetime) -> Record:
         """Return the record after an edit. A changed schedule starts now, but keeps a due time that both share."""
-        if self.last_time is not None and self.last_time > now + AHEAD_MAX:  # by a clock that has since been corrected
-            return Record(definition, definition.times.next(now))
         if (definition.schedule, definition.zone) == (self.definition.schedule, self.definition.zone):
-            return replace(self, definition=definition)
+            return replace(self.rewound(now), definition=definition)
         times = definition.times
-        if self.next_time <= now and times.next(self.next_time - _SECOND) == self.next_time:
+        if self.next_time <= now and _is_scheduled(self.next_time, times):
             return replace(self, definition=definition)
         # The scheduler's clock may be slightly ahead of the editor's.
-        return replace(self, definition=definition, next_time=times.next(max(now, self.last_time or now)))
+        enqueued = now if self.last_time is None or is_premature(self.last_time, now) else self.last_time
+        return replace(self, definition=definition, next_time=times.next(max(now, enqueued)))
 
     def encode(self) -> str:
         """Return the record as JSON."""
@@ -126,6 +145,10 @@ class Record:
             return cls(definition, parse_time(stored["next"]), last_time, str(stored["last_job"]))
         except (ValueError, KeyError, TypeError, RecursionError) as error:
             raise ValueError(f"its record is invalid: {error!r}") from None
+
+
+def _is_scheduled(time: datetime, times: Schedule) -> bool:
+    return times.next(time - _SECOND) == time
 
 
 def parse_time(text: str) -> datetime:

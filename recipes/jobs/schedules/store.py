@@ -205,6 +205,22 @@ class ScheduleStore:
                 self.report_broken(name, error)
         return schedules
 
+    async def rewind(self) -> list[str]:
+        """Rewind the schedules that a clock set ahead has advanced, and return their names. Reads every record."""
+        names = []
+        async for item in live_scan(self.client, self._named_prefix, None):
+            name = item.key.removeprefix(self._named_prefix)
+            try:
+                record = Record.decode(item.value)
+                rewound = record.rewound(await self.now())
+            except (ValueError, OverflowError):
+                continue  # reported when it is due or listed
+            if rewound != record:
+                writes = self.replacing(name, rewound, [self.due_key(name, record)])
+                if await self.client.txn(when=[ModRevision(item.key) == item.mod_revision], then=writes):
+                    names.append(name)
+        return names
+
     async def read(self, name: str) -> Record:
         """Return a schedule's record.
 

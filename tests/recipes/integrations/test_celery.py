@@ -7,13 +7,16 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
+import pytz
 
 pytest.importorskip("celery")
 
 from celery import Celery
 from celery.schedules import crontab, schedule
+from dateutil import tz
 
 from kvserver.errors import Code
 from recipes.errors import ClientError, OutcomeUnknownError, UnavailableError
@@ -171,6 +174,28 @@ def test_celery_beat_crontab_uses_the_time_zone_of_the_application(fleet: Fleet)
     assert fleet.advance(1, first, second) == ["report"]
     assert fleet.advance(24 * HOUR - 1, second, first) == []
     assert fleet.advance(1, second, first) == ["report"]
+
+
+@pytest.mark.parametrize("zone", [str, pytz.timezone, tz.gettz], ids=["name", "pytz", "dateutil"])
+@pytest.mark.parametrize(("day", "hours"), [((3, 29), 23), ((10, 25), 25)], ids=["spring", "autumn"])
+def test_celery_beat_crontab_keeps_its_wall_time_across_dst(
+    fleet: Fleet, zone: Callable[[str], object], day: tuple[int, int], hours: int
+) -> None:
+    fleet.advance((datetime(2031, *day, 14, tzinfo=ZoneInfo("Europe/Berlin")) - NOON).total_seconds())
+    scheduler = fleet.start({"report": crontab(0, 15)}, timezone=zone("Europe/Berlin"))
+    assert fleet.advance(HOUR, scheduler) == ["report"]
+    assert fleet.advance(hours * HOUR - 1, scheduler) == []
+    assert fleet.advance(1, scheduler) == ["report"]
+
+
+def test_celery_beat_resumes_after_a_clock_that_was_ahead_is_corrected(
+    fleet: Fleet, caplog: pytest.LogCaptureFixture
+) -> None:
+    right = fleet.start({"poll": 60})
+    fleet.start({"poll": 60}, skew=24 * HOUR)
+    assert fleet.advance(60, right) == ["poll"]  # sent by the other one
+    assert "recorded by a wrong clock" in caplog.text
+    assert fleet.advance(60, right) == ["poll"]
 
 
 @pytest.mark.parametrize(("hour", "zone"), [(15, "UTC"), (13, "Atlantic/South_Georgia")])

@@ -88,3 +88,33 @@ def test_decoding_a_damaged_schedule_record_raises_value_error(damage):
     stored = json.loads(Record(HOURLY, at("02:00")).encode()) | damage
     with pytest.raises(ValueError, match="its record is invalid"):
         Record.decode(json.dumps(stored).encode())
+
+
+@pytest.mark.parametrize(
+    ("record", "next_time"),
+    [
+        (Record(HOURLY, at("09:00"), at("08:00")), "02:00"),
+        (Record(HOURLY, at("03:00")), "02:00"),
+        (Record(HOURLY, at("02:00"), at("01:00")), "02:00"),
+        (Record(HOURLY, at("00:00")), "00:00"),
+        (Record(HOURLY, at("02:30"), at("01:00")), "02:30"),
+    ],
+    ids=["enqueued early", "stored by a wrong clock", "right", "overdue", "other time zone database"],
+)
+def test_only_a_schedule_that_a_wrong_clock_advanced_is_rewound(record, next_time):
+    assert record.rewound(at("01:10")).next_time == at(next_time)
+
+
+def test_a_schedule_is_not_rewound_for_the_accepted_clock_skew():
+    record = Record(HOURLY, at("02:00"), at("01:00"))
+    assert record.rewound(at("00:59:56")) == record
+
+
+def test_a_time_that_was_enqueued_early_comes_again_at_its_real_time():
+    rewound = Record(HOURLY, at("03:00"), at("02:00")).rewound(at("01:10"))
+    assert enqueue_until(rewound.without_repeats(at("02:00:01")), at("02:00:01"))[1] == ["02:00:00"]
+
+
+def test_a_clock_that_was_briefly_behind_repeats_no_time():
+    record = Record(HOURLY, at("09:00"), at("08:00"))
+    assert record.rewound(at("01:10")).without_repeats(at("08:10")) == record

@@ -19,10 +19,12 @@ from recipes.jobs.cron.schedule import time_text
 from recipes.jobs.cron.worker_list import ON_DUTY
 from recipes.jobs.queue.store import Origin
 from recipes.jobs.schedules import enqueuer
+from recipes.jobs.schedules import store as store_module
 from recipes.jobs.schedules.enqueuer import BATCH_SCHEDULES, Enqueuer
 from recipes.jobs.schedules.record import Definition, Record
 from recipes.jobs.schedules.store import ITEM_BYTES_MAX, ScheduleStore
 from recipes.testing.plugin import kv_env, kv_service
+from tests.recipes.jobs.test_cron import Clock
 from tests.recipes.unreliable import lose_response
 from tests.support.waiting import eventually
 
@@ -307,6 +309,41 @@ async def test_backup_scheduler_takes_over_from_a_hung_process_and_evicts_it(mak
     async with svc:
         await eventually(lambda: users == [1])
         assert (await schedulers(kv, 1))[0].key != hung
+
+
+async def next_time_of(store: ScheduleStore, name: str, expected: datetime) -> None:
+    async def is_stored() -> bool:
+        return (await store.read(name)).next_time == expected
+
+    await eventually(is_stored)
+
+
+@pytest.mark.parametrize("scheduler", ["keeps running", "restarts"])
+@pytest.mark.asyncio
+async def test_stored_schedule_resumes_after_a_clock_that_was_ahead_is_corrected(
+    kv: Client, monkeypatch, caplog, scheduler
+):
+    clock = Clock()
+    for module in (enqueuer, store_module):
+        monkeypatch.setattr(module, "clock_of", lambda client: clock)
+    monkeypatch.setattr(enqueuer, "SLEEP_SECONDS_MAX", 0.01)
+    store = ScheduleStore(kv, "sync")
+    real_time = clock.now
+    first = (await store.put("daily", Definition("@daily", "UTC", '{"user":7}'))).next_time
+    async with AsyncExitStack() as running:
+        await running.enter_async_context(enqueuers(kv))
+        clock.now += timedelta(days=7)
+        await next_time_of(store, "daily", first + timedelta(days=7))
+        if scheduler == "restarts":
+            await running.aclose()
+        clock.now = real_time
+        if scheduler == "restarts":
+            await running.enter_async_context(enqueuers(kv))
+        await eventually(lambda: "1 of its schedules, such as 'daily', were advanced by a wrong clock" in caplog.text)
+        clock.now = first
+        await next_time_of(store, "daily", first + timedelta(days=1))
+    assert await queued(kv) == [7, 7]
+    assert len(await kv.range(f"{BASE}due/", prefix=True)) == 1
 
 
 WORKER = """
