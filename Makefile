@@ -175,6 +175,9 @@ bench: bench-tasks bench-flags bench-limits bench-recipes bench-fleet bench-sche
 
 SEEDS ?= 200
 
+test-model: $(VENV)/.dev ## the task engine through random scripts in virtual time: make test-model SEEDS=10000 SEED=0
+	$(BIN)/python -m tests.campaigns.engine_model --seeds $(SEEDS) --jobs $(JOBS) $(if $(SEED),--seed $(SEED))
+
 sim: $(VENV)/.dev ## whole clusters through simulated storms: make sim SEEDS=1000
 	$(BIN)/python -m tests.campaigns.sim --seeds $(SEEDS)
 
@@ -188,4 +191,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-limits bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-model test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-limits bench-dns bench-transport bench sim proto proxies faces

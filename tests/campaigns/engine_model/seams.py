@@ -1,0 +1,92 @@
+"""Connects the library to the simulated world. No other module of the campaign knows the library's internals.
+
+The replacements are permanent, so they belong in a process of their own.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable
+from typing import Any
+
+from recipes._core import crash_isolation, threads
+from recipes.client import background, concurrency, http_date, lease_clock
+from tests.campaigns.engine_model.network import Network
+from tests.campaigns.engine_model.world import Process, SimulatedThread, VirtualLoop, Wakeups, World
+
+PER_PROCESS: list[tuple[object, str, Callable[[], object]]] = [
+    (background, "_leases", lambda: background._LoopThread("leases")),
+    (background, "_background", lambda: background._LoopThread("background")),
+    (threads, "_idle", dict),
+    (crash_isolation, "_loops", dict),
+    (crash_isolation, "_suspects", dict),
+]
+"""The global variables of which each simulated process has its own copy, and their initial values."""
+
+# Those of the current run.
+_world: World
+_network: Network
+
+
+def enter(world: World) -> Network:
+    """Begin a run, and return its network."""
+    global _world, _network
+    _world = world
+    world.on_switch = _swap_module_state
+    random.seed()
+    _network = Network(world)
+    return _network
+
+
+def _swap_module_state(old: Process, new: Process) -> None:
+    old.module_state = [getattr(module, name) for module, name, _ in PER_PROCESS]
+    values = new.module_state or [create() for _, _, create in PER_PROCESS]
+    for (module, name, _), value in zip(PER_PROCESS, values, strict=True):
+        setattr(module, name, value)
+
+
+def install() -> None:
+    """Replace clocks, randomness, process identity, signals, threads and sockets."""
+    seed = random.Random.seed
+    random.Random.seed = lambda self, a=None: seed(self, _world.rng.getrandbits(32) if a is None else a)
+    random.seed = random._inst.seed
+    os.urandom = random._urandom = lambda size: _world.rng.randbytes(size)
+
+    time.time = lambda: _world.process.wall_clock()
+    time.time_ns = lambda: int(time.time() * 1e9)
+    time.monotonic = _now
+    _replace(lease_clock.now, _now)
+    _replace(http_date.read_date, _read_date)
+
+    signal.signal = lambda number, handler: signal.getsignal(number)  # a real signal is not for the simulated services
+    os.getpid = lambda: 1
+    socket.gethostname = lambda: _world.process.name
+
+    background._LoopThread._start = lambda self: (VirtualLoop(_world.process), None)
+    _replace(concurrency.start_thread, lambda target, name: SimulatedThread(_world.process, target, name))
+    for create in (concurrency.new_latch, concurrency.new_wakeups, concurrency.new_pool_wakeups):
+        _replace(create, Wakeups)
+
+    VirtualLoop.create_connection = lambda loop, create, *address, **tls: _network.connect(loop, create)
+
+
+def _replace(original: object, replacement: object) -> None:
+    """Replace a function in its module, and wherever the library has imported it."""
+    for module in [module for name, module in sys.modules.items() if name.startswith("recipes.")]:
+        for name in [name for name, value in vars(module).items() if value is original]:
+            setattr(module, name, replacement)
+
+
+def _now() -> float:
+    return _world.now
+
+
+async def _read_date(*_: Any) -> http_date.DateReading:
+    sent_at = _now()
+    await _network.reach(_world.process)
+    return http_date.DateReading(int(_network.member.wall_clock()), sent_at, _now())
