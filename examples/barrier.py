@@ -1,6 +1,6 @@
 """Barrier: workers block while an operator holds it, and resume when it is released.
 
-    python -m examples.barrier --endpoints 127.0.0.1:2379
+    python -m examples.barrier
 
 It prints::
 

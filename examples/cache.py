@@ -1,6 +1,6 @@
 """Cache: an in-memory copy of a key prefix, with change notifications.
 
-    python -m examples.cache --endpoints 127.0.0.1:2379
+    python -m examples.cache
 
 It prints::
 

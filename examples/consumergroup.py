@@ -1,6 +1,6 @@
 """Consumer group: members share a topic's messages, and failed messages are retried.
 
-    python -m examples.consumergroup --endpoints 127.0.0.1:2379
+    python -m examples.consumergroup
 
 It prints::
 

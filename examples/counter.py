@@ -1,6 +1,6 @@
 """Atomic counter, and unique ids that are allocated in blocks.
 
-    python -m examples.counter --endpoints 127.0.0.1:2379
+    python -m examples.counter
 
 It prints::
 

@@ -1,6 +1,6 @@
 """Cron: two schedulers share a schedule, and each run happens on only one of them.
 
-    python -m examples.cron --endpoints 127.0.0.1:2379
+    python -m examples.cron
 
 It prints::
 

@@ -1,6 +1,6 @@
 """Service discovery: instances register, and clients balance their calls across them.
 
-    python -m examples.discovery --endpoints 127.0.0.1:2379
+    python -m examples.discovery
 
 It prints::
 

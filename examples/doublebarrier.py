@@ -1,6 +1,6 @@
 """Double barrier: three workers start a benchmark together, and report when all have finished.
 
-    python -m examples.doublebarrier --endpoints 127.0.0.1:2379
+    python -m examples.doublebarrier
 
 It prints::
 

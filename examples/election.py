@@ -1,6 +1,6 @@
 """Leader election: one candidate leads, and a standby takes over when it resigns.
 
-    python -m examples.election --endpoints 127.0.0.1:2379
+    python -m examples.election
 
 It prints::
 

@@ -1,6 +1,6 @@
 """Group membership: a live list of members, with join and leave notifications.
 
-    python -m examples.group --endpoints 127.0.0.1:2379
+    python -m examples.group
 
 It prints::
 

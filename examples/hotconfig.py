@@ -1,6 +1,6 @@
 """Hot reload: validated settings, with history and rollback.
 
-    python -m examples.hotconfig --endpoints 127.0.0.1:2379
+    python -m examples.hotconfig
 
 It prints::
 

@@ -3,7 +3,7 @@
 ``runner`` is the application. ``main`` starts two of them, and simulates a long pause of the first
 in the middle of a job. ::
 
-    python -m examples.jobrunner --endpoints 127.0.0.1:2379
+    python -m examples.jobrunner
 
 It prints::
 

@@ -1,6 +1,6 @@
 """Countdown latch: a report starts when all three tables are loaded.
 
-    python -m examples.latch --endpoints 127.0.0.1:2379
+    python -m examples.latch
 
 It prints::
 

@@ -1,6 +1,6 @@
 """Distributed lock: one holder at a time, and a former holder's writes are rejected.
 
-    python -m examples.lock --endpoints 127.0.0.1:2379
+    python -m examples.lock
 
 It prints::
 

@@ -1,6 +1,6 @@
 """MultiLock: transfers lock two accounts each, in either order, without deadlock.
 
-    python -m examples.multilock --endpoints 127.0.0.1:2379
+    python -m examples.multilock
 
 It prints::
 

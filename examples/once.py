@@ -1,6 +1,6 @@
 """Once: of three instances, one runs the migration, and all get its result.
 
-    python -m examples.once --endpoints 127.0.0.1:2379
+    python -m examples.once
 
 It prints::
 

@@ -1,6 +1,6 @@
 """Partition assignment: when a second worker joins, half of the partitions move to it.
 
-    python -m examples.partitioner --endpoints 127.0.0.1:2379
+    python -m examples.partitioner
 
 It prints::
 

@@ -1,6 +1,6 @@
 """Pub/sub: all subscribers receive the same messages in order, even if they start late.
 
-    python -m examples.pubsub --endpoints 127.0.0.1:2379
+    python -m examples.pubsub
 
 It prints::
 

@@ -1,6 +1,6 @@
 """Job queue: priorities, retries and dead letters.
 
-    python -m examples.queue --endpoints 127.0.0.1:2379
+    python -m examples.queue
 
 It prints::
 

@@ -1,6 +1,6 @@
 """Rate limiter: three clients share a limit of 50 calls per second.
 
-    python -m examples.ratelimiter --endpoints 127.0.0.1:2379
+    python -m examples.ratelimiter
 
 It prints::
 

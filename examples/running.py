@@ -18,14 +18,12 @@ def run(main: Callable[[Client], Awaitable[None]]) -> None:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
-        "--endpoints",
-        default="127.0.0.1:2379",
-        help="comma-separated HOST:PORT list (default: %(default)s)",
+        "--endpoints", help="comma-separated HOST:PORT list (default: $KVCTL_ENDPOINTS)"
     )
     arguments = parser.parse_args()
 
     async def connected() -> None:
-        async with Client(arguments.endpoints) as kv:
+        async with Client(arguments.endpoints) if arguments.endpoints else Client.from_env() as kv:
             await main(kv)
 
     try:

@@ -1,6 +1,6 @@
 """Read-write lock: readers share it, and a writer holds it exclusively.
 
-    python -m examples.rwlock --endpoints 127.0.0.1:2379
+    python -m examples.rwlock
 
 It prints::
 

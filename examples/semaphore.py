@@ -1,6 +1,6 @@
 """Semaphore: at most two downloads at a time, across all machines.
 
-    python -m examples.semaphore --endpoints 127.0.0.1:2379
+    python -m examples.semaphore
 
 It prints::
 

@@ -1,6 +1,6 @@
 """Software transactional memory: a function runs atomically, and is retried on conflict.
 
-    python -m examples.stm --endpoints 127.0.0.1:2379
+    python -m examples.stm
 
 It prints::
 

@@ -3,7 +3,7 @@
 ``service`` is the application. ``main`` starts two instances, calls them as another service would,
 and changes their settings. ::
 
-    python -m examples.webservice --endpoints 127.0.0.1:2379
+    python -m examples.webservice
 
 It prints::
 

@@ -1,8 +1,8 @@
 # The fix for each warning and error. `make pages` generates messages.md from this file and the source.
 #
 # Name a message by its first words, enough to match no other, with … for each part that varies. List it with a `fix`
-# (Markdown), or under `self_explanatory` if its text says what to do. tests/docs/test_completeness.py reports a message
-# that is missing here, and a line that matches no message or several.
+# (Markdown), or under `self_explanatory` if its text says what to do; the page omits those.
+# tests/docs/test_completeness.py reports a message that is missing here, and a line that matches no message or several.
 
 - heading: "## The client cannot connect"
 
@@ -51,7 +51,7 @@
         - …; whether item … was put is still unknown
       fix: |
         The response to a write was lost. Read the key to find out, or
-        [retry with the same ID](../how-to/job-queues.md#enqueue-idempotently).
+        [retry with the same ID](../how-to/background-tasks.md#idempotency).
     - messages:
         - "etcdserver: leader changed"
         - "etcdserver: server stopped"
@@ -239,13 +239,13 @@
     - messages:
         - "etcdserver: user name is empty"
       fix: |
-        Authentication is enabled. [Log in](../how-to/authentication.md#authenticate).
+        Authentication is enabled. [Log in](../how-to/secure-a-cluster.md#authenticate).
     - messages:
         - "etcdserver: permission denied"
       fix: |
         The user's roles do not cover the key. The library, the console, and `kvctl` on a terminal name the missing
         access and the command that grants it. For a `Service`, run
-        [`role grant-service`](../how-to/authentication.md#give-a-service-its-own-role) again.
+        [`role grant-service`](../how-to/secure-a-cluster.md#give-a-service-its-own-role) again.
     - messages:
         - "warning: lock … is not granted"
       fix: |
@@ -300,8 +300,8 @@
         - the store is full
       fix: |
         Live data has reached 90 % of its limit, which the details name.
-        [Make space](../troubleshooting-clusters.md#quota-full), or
-        [raise the quota](../troubleshooting-clusters.md#raise-the-quota).
+        [Make space](../troubleshooting.md#quota-full), or
+        [raise the quota](../troubleshooting.md#raise-the-quota).
     - messages:
         - "this member cannot become a voter: …"
         - "kvserver: the promotion would stop writes: …"
@@ -313,7 +313,7 @@
       fix: |
         With `--space-policy=etcd`, keys and history exceed `--quota-backend-bytes`. Puts, new leases and transactions
         with puts are rejected until you
-        [compact the history and disarm the alarm](../troubleshooting-clusters.md#quota-full). An alarm that a client
+        [compact the history and disarm the alarm](../troubleshooting.md#quota-full). An alarm that a client
         raised also stays until it is disarmed.
 
 - heading: "### Request rejected"
@@ -504,9 +504,9 @@
       fix: |
         Programs disagree on the number of permits or participants.
 
-- heading: "## Items are not processed"
+- heading: "## Jobs are not processed"
   introduction: |
-    `kvctl queue` shows whether a queue is [paused](../how-to/job-queues.md#pause-a-queue) or has no worker.
+    `kvctl queue` shows whether a queue is [paused](jobs.md#pause-a-queue) or has no worker.
   fixes:
     - messages:
         - "warning: consumers before 0.5.0 ignore the pause"
@@ -580,7 +580,7 @@
         - "…: the store is full"
       fix: |
         The group continues with its other messages. The dead letters are written once you
-        [make space](../troubleshooting-clusters.md#quota-full).
+        [make space](../troubleshooting.md#quota-full).
     - messages:
         - "topic …: could not count lost messages: …"
         - … will not expire
@@ -590,7 +590,7 @@
     - messages:
         - "topic …: trimmed through offset … on a full store"
       fix: |
-        Free some [space](../troubleshooting-clusters.md#quota-full), then write the offset to the named key.
+        Free some [space](../troubleshooting.md#quota-full), then write the offset to the named key.
   self_explanatory:
     - found nothing named …
     - QueueFullError
@@ -603,7 +603,7 @@
     - … is async, but its result is needed immediately
     - is a generator function
 
-- heading: "## Items are processed twice"
+- heading: "## A job runs twice"
   introduction: |
     Delivery is at least once, so make handlers idempotent.
   fixes:
@@ -694,7 +694,7 @@
         - a step exceeds its field's range and matches only once
         - times are in UTC
       fix: |
-        That line of the [crontab](../how-to/run-cron-jobs-and-scripts.md) runs, but perhaps not as intended. Check it
+        That line of the [crontab](../kvctl.md#share-a-crontab) runs, but perhaps not as intended. Check it
         with `--dry-run`.
     - messages:
         - failed to reload the crontab
@@ -752,7 +752,7 @@
         - "the new … cannot be read: …"
       fix: |
         The document is invalid or unreachable, so the previous settings or the default stay active. Publish a valid
-        one, or [roll back](../how-to/change-configuration-safely.md#roll-back).
+        one, or [roll back](../tutorials/hot-configuration.md#roll-back).
     - messages:
         - "configuration …: the document is empty"
         - "configuration …: ignoring the unknown field …"
@@ -768,7 +768,7 @@
         - "… is ambiguous: …"
       fix: |
         Drop the leading zero, quote the value, or
-        [give the field a type](../how-to/change-configuration-safely.md#yaml-values).
+        [give the field a type](config.md#yaml-values).
     - messages:
         - "… was not updated: …"
         - "… cannot be parsed (…): publish a whole document"
@@ -782,7 +782,7 @@
         - "The secrets cannot be filled in: …"
       fix: |
         The console's form has `<secret>` where it cannot tell which
-        [secret](../how-to/change-configuration-safely.md#secrets) is meant, such as in a changed list item. Enter the
+        [secret](config.md#secrets) is meant, such as in a changed list item. Enter the
         value, or edit the document with its secrets shown.
     - messages:
         - "warning: secrets are redacted"
@@ -791,7 +791,7 @@
         - "warning: comments are not preserved"
       fix: |
         The first `set` stores only the named fields, so values that a program passes in `default=` no longer apply. See
-        [how fields are changed](../how-to/change-configuration-safely.md#change-one-field).
+        [how fields are changed](config.md#values-of-single-fields).
     - messages:
         - "warning: this format cannot store …"
       fix: |
@@ -840,7 +840,7 @@
         - "service …: cannot read its instances: …"
         - "service …: calls to … are failing"
       fix: |
-        No working instance was found for a [call](../how-to/call-a-service.md). Check `kvctl services NAME` with the
+        No working instance was found for a [call](../tutorials/discover-services.md). Check `kvctl services NAME` with the
         right `--namespace`, and that the caller's role may read the service.
     - messages:
         - "the registered address … is not usable: …"
@@ -898,9 +898,9 @@
         - "cannot …: service … is not running"
         - the configuration is not open
       fix: |
-        Nothing has started the service yet. See the guide for [FastAPI](../how-to/use-with-fastapi.md),
-        [Flask](../how-to/use-with-flask.md), [Django](../how-to/use-with-django.md) or
-        [gunicorn](../how-to/use-with-gunicorn.md).
+        Nothing has started the service yet. See the guide for [FastAPI](../how-to/use-with-web-frameworks.md#fastapi),
+        [Flask](../how-to/use-with-web-frameworks.md#flask), [Django](../how-to/use-with-django.md) or
+        [gunicorn](../how-to/use-with-web-frameworks.md#gunicorn).
     - messages:
         - "service …: this process is not listed as a worker"
       fix: |
@@ -913,8 +913,7 @@
         - "service …: SIGTERM cannot be delayed here"
       fix: |
         The service was started on another thread, before the server's event loop, or under a server that handles
-        signals in native code, such as uWSGI. See
-        [what each server supports](../how-to/shut-down-and-deploy.md#application-servers).
+        signals in native code, such as [uWSGI](../how-to/use-with-web-frameworks.md#uwsgi).
     - messages:
         - "service …: with …, a worker that reaches the limit serves no requests until its running handlers have finished"
       fix: |
@@ -995,7 +994,7 @@
         - … was opened before the fork
         - the watch was opened before the fork
       fix: |
-        Open locks, watches and registrations [in the worker](../how-to/use-with-gunicorn.md#forking-and-preloading).
+        Open locks, watches and registrations [in the worker](../how-to/use-with-web-frameworks.md#forking-and-preloading).
     - messages:
         - limit … has conflicting rates
       fix: |
@@ -1005,7 +1004,7 @@
         - limit … has seen more than … keys in … s
       fix: |
         The first is an outage, handled as `on_outage` says. The second is a flood of distinct keys: limit by client
-        address first, shorten `per`, or [raise the quota](../troubleshooting-clusters.md#raise-the-quota).
+        address first, shorten `per`, or [raise the quota](../troubleshooting.md#raise-the-quota).
     - messages:
         - "no lease was granted: …"
         - no lease was granted in … s
@@ -1123,7 +1122,7 @@
         - "serving unhealthy: …"
       fix: |
         Half of the members or more are down or partitioned from this one. **Do not delete any data directory.**
-        [Restore the quorum](../troubleshooting-clusters.md#quorum-lost).
+        [Restore the quorum](../troubleshooting.md#quorum-lost).
 
 - heading: "### Member unreachable"
   fixes:
@@ -1313,7 +1312,7 @@
         - "alarm activated: CORRUPT"
       fix: |
         The members' data differs, so reads and writes of keys are stopped.
-        [Replace the corrupt member](../troubleshooting-clusters.md#data-inconsistency), in the order given there.
+        [Replace the corrupt member](../troubleshooting.md#data-inconsistency), in the order given there.
     - messages:
         - "could not compare the members' hashes: …"
       fix: |
@@ -1327,7 +1326,7 @@
         - failed to start or keep running
         - "member … rejected this member: …"
       fix: |
-        Search for the reason in the same line. See also [flags](flags.md) and [exit codes](server.md#exit-codes).
+        Search for the reason in the same line. See also [flags](server.md#flags) and [exit codes](server.md#exit-codes).
     - messages:
         - "cannot listen on …:…: …"
         - "--…=…: listen …: bind: …"
@@ -1732,7 +1731,7 @@
         - no revision is known for …
       fix: |
         Nothing was written. Check the prefix, try another member, or
-        [choose another recovery point](../how-to/recover-deleted-keys.md#choose-a-recovery-point).
+        [choose another recovery point](../how-to/back-up-and-restore.md#recover-deleted-keys).
     - messages:
         - nothing was written
         - stopped after …; resume with

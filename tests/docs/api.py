@@ -17,9 +17,14 @@ LITERAL = re.compile(r"(?:^::| ::|(?<=:):)\n\n((?:(?: {4}.*)?\n)+)", re.MULTILIN
 DOCTEST = re.compile(r"^( *>>> (?:.+\n)+)", re.MULTILINE)
 TABLE = re.compile(r"^(=+ [= ]+\n)((?:.+\n)+)", re.MULTILINE)
 ROLE = re.compile(r":\w+:`(~?)([^`]+?)(?: <([\w.]+)>)?`")
-ATTRIBUTE = re.compile(r'^    ([A-Za-z]\w*)(: [^=\n]*[^=\s]|)(?: = [^\n]*)?\n    """(.*?)"""', re.MULTILINE | re.DOTALL)
-SIGNATURE_WIDTH = 80
-LISTED_MEMBERS_MIN = 5
+ATTRIBUTE = re.compile(r'^    ([A-Za-z]\w*)(?:(?::| =) [^\n]*)?\n    """(.*?)"""', re.MULTILINE | re.DOTALL)
+CONVENTIONAL = re.compile(
+    r"client: The client\.|timeout: (Deadline (of each request )?in seconds|Seconds to wait)\.( Defaults to [\w' ]+\.)?"
+    r"|owner: (A label|An informational name) stored in .*"
+    r"|ClientError: (a permanent error occurred|the (cluster|server|request) (was )?rejected)[\w ,]*\."
+)
+"""Parameters and errors that the reference explains once, under its conventions."""
+SIGNATURE_WIDTH = 88
 CONSTRUCTED = {"AsyncChannel", "AsyncTransport", "CreateRevision", "Lease", "ModRevision", "Value", "Version"}
 """Classes that programs construct, although their docstrings list no arguments."""
 HIDDEN = {"after_fork", "engine"}
@@ -70,11 +75,15 @@ def markdown(docstring: str, links: Mapping[str, str]) -> str:
         label = "**Parameters:**" if match[1] == "Args" else f"**{match[1]}:**"
         if match[1] in ("Returns", "Yields"):
             return f"{label} {body}\n\n"
-        return f"{label}\n\n" + re.sub(r"(?m)^(\S[^:\n]*):", item, body) + "\n\n"
+        entries = [each for each in re.split(r"\n+(?=\S)", body) if not CONVENTIONAL.fullmatch(" ".join(each.split()))]
+        items = [re.sub(r"^([^:\n]+):", item, each) for each in entries]
+        if len(items) > 1:
+            return f"{label}\n\n" + "".join(f"- {each}\n" for each in items) + "\n"
+        return f"{label} {items[0]}\n\n" if items else ""
 
     def item(match: re.Match[str]) -> str:
         link = links.get(f"recipes.errors.{match[1]}")
-        return f"- [`{match[1]}`]({link}):" if link else f"- `{match[1]}`:"
+        return f"[`{match[1]}`]({link}):" if link else f"`{match[1]}`:"
 
     def role(match: re.Match[str]) -> str:
         shown = match[2].rpartition(".")[2] if match[1] else match[2]
@@ -88,7 +97,10 @@ def markdown(docstring: str, links: Mapping[str, str]) -> str:
 
 
 def signature(name: str, function: object) -> str:
-    """Return the declaration of a function or class, without ``self``; defaults that are objects show as ``...``."""
+    """Return how to call a function or class, in the style of Python's own manual.
+
+    Of the annotations it keeps the result's, and those that list choices. Defaults that are objects show as ``...``.
+    """
 
     def written(annotation: object) -> object:
         text = getattr(annotation, "__forward_arg__", annotation)
@@ -101,21 +113,20 @@ def signature(name: str, function: object) -> str:
         plain = each.default is each.empty or "<" not in repr(each.default)
         if each.name not in ("self", "cls", *renamed.values()) and not each.name.startswith("_"):
             default = each.default if plain else _Verbatim("...")
-            shown = renamed.get(each.name, each.name)
-            parameters.append(each.replace(name=shown, annotation=written(each.annotation), default=default))
-    returns = found.empty if inspect.isclass(function) else written(found.return_annotation)
-    keyword = "class" if inspect.isclass(function) else "async def" if inspect.iscoroutinefunction(function) else "def"
-    call = f"{keyword} {name}{found.replace(parameters=parameters, return_annotation=returns)}"
-    if len(call) <= SIGNATURE_WIDTH or not parameters:
-        return call
-    lines = [str(each) for each in parameters]
-    kinds = [each.kind for each in parameters]
-    if inspect.Parameter.KEYWORD_ONLY in kinds and inspect.Parameter.VAR_POSITIONAL not in kinds:
-        lines.insert(kinds.index(inspect.Parameter.KEYWORD_ONLY), "*")
-    if inspect.Parameter.POSITIONAL_ONLY in kinds:
-        lines.insert(kinds.count(inspect.Parameter.POSITIONAL_ONLY), "/")
-    end = str(inspect.Signature(return_annotation=returns)).removeprefix("(")
-    return "\n".join([f"{keyword} {name}(", *(f"    {line}," for line in lines), end])
+            choices = written(each.annotation) if "Literal[" in str(each.annotation) else each.empty
+            parameters.append(each.replace(name=renamed.get(each.name, each.name), annotation=choices, default=default))
+    is_untyped = inspect.isclass(function) or found.return_annotation in ("None", "object", None)
+    returns = found.empty if is_untyped else written(found.return_annotation)
+    call = f"{name}{found.replace(parameters=parameters, return_annotation=returns)}"
+    return f"await {call}" if inspect.iscoroutinefunction(function) else call
+
+
+def _shown(declaration: str) -> str:
+    """Return a declaration as a line of code, or as a block if it is too long for one."""
+    if len(declaration) <= SIGNATURE_WIDTH:
+        return f"`{declaration}`"
+    lines = textwrap.wrap(declaration, SIGNATURE_WIDTH, subsequent_indent="    ", break_on_hyphens=False)
+    return "\n".join(["```", *lines, "```"])
 
 
 def expand(names: list[str]) -> Iterator[str]:
@@ -147,8 +158,16 @@ def _type_arguments(kind: type) -> dict[type, dict[str, str]]:
     return found
 
 
-def members(kind: type, described: Container[str]) -> dict[str, tuple[str, str]]:
-    """Return the declaration and docstring of each public member, by name.
+class Member(typing.NamedTuple):
+    """A public method, property or attribute of a class."""
+
+    declaration: str
+    docstring: str
+    is_method: bool
+
+
+def members(kind: type, described: Container[str]) -> dict[str, Member]:
+    """Return the public members by name.
 
     A base that is ``described`` keeps its members, unless it is generic: then their types depend on the subclass.
     """
@@ -158,25 +177,21 @@ def members(kind: type, described: Container[str]) -> dict[str, tuple[str, str]]
     own = [base for base in kind.__mro__ if base not in elsewhere and base.__module__.startswith(("recipes", "kvs"))]
     found = {}
     for base in own:
-        for name, annotation, text in ATTRIBUTE.findall(_source(base)):
-            found.setdefault(name, (f"attribute {name}{annotation}" if annotation else "", text))
+        for name, text in ATTRIBUTE.findall(_source(base)):
+            found.setdefault(name, Member(name, text, is_method=False))
     for name in dict.fromkeys(name for base in own for name in vars(base)):
         value = getattr(kind, name, None)
         if name.startswith("_") or name in HIDDEN or f"{kind.__name__}.{name}" in ALIASED_METHODS:
             continue
         if isinstance(value, property):
-            returns = getattr(value.fget, "__annotations__", {}).get("return")
-            declaration = f"property {name}: {returns}" if returns else f"property {name}"
+            found[name] = Member(name, inspect.getdoc(value) or "", is_method=False)
         elif inspect.isfunction(value) or inspect.ismethod(value):
-            wrapper = type(inspect.getattr_static(kind, name))
-            decorator = f"@{wrapper.__name__}\n" if wrapper in (classmethod, staticmethod) else ""
-            declaration = decorator + signature(name, value)
-        else:
-            continue
-        for types in generic.values():
-            for variable, concrete in types.items():
-                declaration = re.sub(rf"\b{variable}\b", concrete, declaration)
-        found[name] = declaration, inspect.getdoc(value) or ""
+            is_on_class = isinstance(inspect.getattr_static(kind, name), classmethod | staticmethod)
+            declaration = signature(f"{kind.__name__}.{name}" if is_on_class else name, value)
+            for types in generic.values():
+                for variable, concrete in types.items():
+                    declaration = re.sub(rf"\b{variable}\b", concrete, declaration)
+            found[name] = Member(declaration, inspect.getdoc(value) or "", is_method=True)
     return found
 
 
@@ -192,12 +207,6 @@ def link_to(value: type, links: Mapping[str, str]) -> str:
     return f"[`{value.__name__}`]({links[full_name(value)]})"
 
 
-def summary(value: type, links: Mapping[str, str]) -> str:
-    """Return a list item with the link to a class or function, and the first paragraph of its docstring."""
-    first = inspect.cleandoc(value.__doc__ or "").partition("\n\n")[0].removesuffix(" ::")
-    return f"- {link_to(value, links)}: {' '.join(markdown(first, links).split())}"
-
-
 def describe(names: list[str], links: Mapping[str, str]) -> Iterator[str]:
     """Yield the paragraphs about modules, classes and functions.
 
@@ -205,9 +214,10 @@ def describe(names: list[str], links: Mapping[str, str]) -> Iterator[str]:
     the summary line, joins that of the class after it.
     """
     notes = ""
+    explained: dict[str, str] = {}
     for position, value in enumerate(map(pkgutil.resolve_name, expand(names))):
         if not inspect.ismodule(value):
-            yield from _entry(value, notes, links)
+            yield from _entry(value, notes, links, explained)
             notes = ""
         elif position:
             notes = markdown(value.__doc__ or "", links).partition("\n\n")[2]
@@ -215,43 +225,46 @@ def describe(names: list[str], links: Mapping[str, str]) -> Iterator[str]:
             yield markdown(value.__doc__ or "", links)
 
 
-def _entry(value: type, notes: str, links: Mapping[str, str]) -> Iterator[str]:
-    """Yield the paragraphs about a class or function. Each member has a heading, for links and for the search."""
+def _entry(value: type, notes: str, links: Mapping[str, str], explained: dict[str, str]) -> Iterator[str]:
+    """Yield the paragraphs about a class or function. Each method has a heading, for links and for the search.
+
+    ``explained`` has a link for each docstring of a method so far, so that one that is shared is printed once.
+    """
     yield f"### {value.__name__}"
-    if isinstance(value, enum.EnumType):
-        yield "**Values:** " + ", ".join(f"`{member}`" for member in value.__members__) + "."
-    elif _has_signature(value):
-        yield f"```py\n{signature(value.__name__, value)}\n```"
+    if _has_signature(value):
+        yield _shown(signature(value.__name__, value))
     yield markdown(value.__doc__ or "", links)
-    if notes:
-        yield f"**Notes:**\n\n{notes}"
+    yield notes
     if not inspect.isclass(value):
         return
-    own = members(value, links)
     if bases := [base for base in value.__bases__ if _is_worth_naming(base, links)]:
         yield "**Bases:** " + markdown(", ".join(f":class:`~{full_name(base)}`" for base in bases), links)
-    inherited = {
-        member: links[f"{full_name(base)}.{member}"]
-        for base in reversed(value.__mro__[1:])
-        if full_name(base) in links
-        for member in members(base, links)
-        if member not in own
-    }
-    if inherited:
-        yield "**Inherited:** " + ", ".join(f"[`{member}`]({link})" for member, link in inherited.items())
-    if len(own) >= LISTED_MEMBERS_MIN:
-        yield "**Members:** " + ", ".join(f"[`{member}`]({links[f'{full_name(value)}.{member}']})" for member in own)
-    for member, (declaration, text) in own.items():
-        yield f"#### {value.__name__}.{member}"
-        yield declaration and f"```py\n{declaration}\n```"
-        yield markdown(text, links)
+    own = members(value, links)
+    if isinstance(value, enum.EnumType) and not own.keys() >= value.__members__.keys():
+        yield "**Values:** " + ", ".join(f"`{member}`" for member in value.__members__) + "."
+    fields = [
+        f"- `{each.declaration}`: {markdown(each.docstring, links)}" for each in own.values() if not each.is_method
+    ]
+    yield "\n".join(textwrap.indent(field, "  ").lstrip() for field in fields)
+    for name, member in own.items():
+        if not member.is_method:
+            continue
+        title = f"{value.__name__}.{name}"
+        yield f"#### {title}"
+        yield _shown(member.declaration)
+        yield explained.get(member.docstring) or markdown(member.docstring, links)
+        explained.setdefault(member.docstring, f"As [`{title}`]({links[f'{full_name(value)}.{name}']}).")
 
 
 def _has_signature(value: type) -> bool:
-    """Return whether programs call it. The constructors of handles and results are internal."""
-    if inspect.isfunction(value) or dataclasses.is_dataclass(value) or hasattr(value, "_fields"):
+    """Return whether it tells more than the docstring. The constructors of handles and results are internal."""
+    text = value.__doc__ or ""
+    if inspect.isfunction(value) or "Args:" in text or value.__name__ in CONSTRUCTED:
         return True
-    return "Args:" in (value.__doc__ or "") or value.__name__ in CONSTRUCTED
+    if not dataclasses.is_dataclass(value) and not hasattr(value, "_fields"):
+        return False
+    has_defaults = any(each.default is not each.empty for each in inspect.signature(value).parameters.values())
+    return has_defaults or "Attributes:" not in text
 
 
 def _is_worth_naming(base: type, links: Mapping[str, str]) -> bool:

@@ -43,6 +43,8 @@ INFORMATIONAL = ("restored …", "mirrored …", "Unknown help", "Invalid comman
 """What ``kvctl`` writes to stderr although nothing has failed."""
 FIXED_WORDS_MIN = 2
 """A text with fewer words only wraps another message."""
+SHOWN_WORDS_MIN = 3
+"""The index shows a message up to the end of the first clause by which it has so many fixed words."""
 
 
 def text_of(node: ast.expr) -> str:
@@ -60,6 +62,10 @@ def text_of(node: ast.expr) -> str:
 def normalized(text: str) -> str:
     """Return a message on one line and with adjacent placeholders merged."""
     return " ".join(re.sub(f"{PLACEHOLDER}+", PLACEHOLDER, text).split())
+
+
+def _fixed_words(text: str) -> int:
+    return len(re.findall(r"[A-Za-z]{2,}", text))
 
 
 def _reported(node: ast.AST) -> Iterator[str]:
@@ -103,8 +109,7 @@ def messages() -> dict[str, str]:
     for file, module in _modules().items():
         for node in ast.walk(module):
             for text in map(normalized, _reported(node)):
-                words = re.findall(r"[A-Za-z]{2,}", text)
-                if len(words) >= FIXED_WORDS_MIN and not text.startswith(INFORMATIONAL):
+                if _fixed_words(text) >= FIXED_WORDS_MIN and not text.startswith(INFORMATIONAL):
                     found[text] = f"{file}:{node.lineno}"
     return found
 
@@ -152,8 +157,16 @@ def mismatched() -> dict[str, list[str]]:
     return {start: starting_with(start) for start in _starts() if len(starting_with(start)) != 1}
 
 
+def beginning(text: str) -> str:
+    """Return the part of a message that identifies it. The rest is detail or advice, which its reader already has."""
+    for end in re.finditer(r"[:;.,] | \(", text):
+        if _fixed_words(text[: end.start()].removeprefix("etcdserver: mvcc")) >= SHOWN_WORDS_MIN:
+            return text[: end.start()]
+    return text
+
+
 def _quoted(starts: list[str]) -> list[str]:
-    return [f"`{text}`" for start in starts for text in starting_with(start)]
+    return list(dict.fromkeys(f"`{beginning(text)}`" for start in starts for text in starting_with(start)))
 
 
 def _list_item(entry: dict[str, Any]) -> str:
@@ -163,11 +176,8 @@ def _list_item(entry: dict[str, Any]) -> str:
 
 
 def index() -> Iterator[str]:
-    """Yield the paragraphs of the index of messages."""
+    """Yield the paragraphs of the index of messages, without the messages that state their own fix."""
     for section in _sections():
         yield section["heading"]
         yield section.get("introduction", "").strip()
         yield from map(_list_item, section.get("fixes", []))
-        if "self_explanatory" in section:
-            yield "Messages that state their own fix:"
-            yield "\n".join(f"- {text}" for text in _quoted(section["self_explanatory"]))

@@ -19,7 +19,7 @@ from functools import cache
 from itertools import groupby
 from pathlib import Path
 
-from tests.docs import api, messages, tables
+from tests.docs import api, messages
 
 ROOT = Path(__file__).resolve().parents[2]
 REFERENCE = ROOT / "docs" / "reference"
@@ -32,9 +32,10 @@ CODE = re.compile(r"^```([^`\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 TAKEN = re.compile(r"^(<!-- (\S+) -->\n+```\w*\n)(.*?)(^```$)", re.MULTILINE | re.DOTALL)
 """A block of code below the name of the file that it comes from."""
 GENERATED = re.compile(r"^(<!-- generated (\w+)([^>]*)-->\n).*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
-"""Generated text: ``flags``, ``commands``, ``summary``, ``index``, ``messages``, or ``api`` with dotted names."""
+"""Generated text: ``summary``, ``index``, ``messages``, or ``api`` with dotted names."""
 CONSTANT = re.compile(r"(<!--=([\w.]+)-->).*?(<!---->)")
 """A number in the text, after the dotted name of the constant that it comes from."""
+UNITS = {"BYTES": {"MiB": 2**20, "KiB": 2**10, "bytes": 1}, "SECONDS": {"days": 86_400, "hours": 3600, "seconds": 1}}
 
 
 def anchor(heading: str) -> str:
@@ -73,8 +74,8 @@ def described() -> dict[str, str]:
             if part[4]:
                 headings.append(("", part[4]))
             for value in _entries(part[0]):
-                members = api.members(value, known) if isinstance(value, type) else ()
-                for suffix in ["", *(f".{member}" for member in members)]:
+                members = api.members(value, known) if isinstance(value, type) else {}
+                for suffix in ["", *(f".{name}" for name, member in members.items() if member.is_method)]:
                     headings.append((api.full_name(value) + suffix, value.__name__ + suffix))
         places = numbered(anchor(heading) for _, heading in headings)
         links |= {name: f"{page}#{place}" for (name, _), place in zip(headings, places, strict=True) if name}
@@ -86,15 +87,13 @@ def _generate(match: re.Match[str]) -> str:
     if match[2] == "api":
         parts = list(api.describe(match[3].split(), links))
     elif match[2] == "summary":
-        parts = ["\n".join(api.summary(value, links) for value in _entries(match.string))]
+        parts = [",\n".join(api.link_to(value, links) for value in _entries(match.string))]
     elif match[2] == "index":
         values = [value for page in sorted(REFERENCE.glob("*.md")) for value in _entries(page.read_text())]
         names = sorted((api.link_to(value, links) for value in values), key=str.lower)
         parts = [",\n".join(group) for _, group in groupby(names, lambda name: name.lstrip("[`")[0].lower())]
-    elif match[2] == "messages":
-        parts = list(messages.index())
     else:
-        parts = list(getattr(tables, match[2])())
+        parts = list(messages.index())
     return "\n\n".join([match[1].rstrip(), *filter(None, parts), "<!-- end -->"])
 
 
@@ -114,9 +113,17 @@ def excerpt(reference: str) -> str:
     return "".join(source.splitlines(keepends=True)[spans[first][0] - 1 : spans[last or first][1]])
 
 
+def amount(name: str) -> str:
+    """Return the value of a constant, given by its dotted name, in the largest unit that gives a round number."""
+    value = pkgutil.resolve_name(name)
+    units = next((units for word, units in UNITS.items() if word in name), {"": 1})
+    unit, size = next((unit, size) for unit, size in units.items() if value >= size and value * 2 % size == 0)
+    return f"{value / size:,.12g} {unit.removesuffix('s') if value == size else unit}".strip()
+
+
 def with_code(text: str) -> str:
     """Return a page's text with the present code of the files that it names, and the present reference."""
-    text = CONSTANT.sub(lambda match: match[1] + tables.amount(match[2]) + match[3], text)
+    text = CONSTANT.sub(lambda match: match[1] + amount(match[2]) + match[3], text)
     return GENERATED.sub(_generate, TAKEN.sub(lambda match: match[1] + excerpt(match[2]) + match[4], text))
 
 

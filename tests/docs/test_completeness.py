@@ -42,7 +42,7 @@ def test_old_troubleshooting_page_links_to_the_current_error_message_reference()
     assert f"]({TROUBLESHOOTING.removeprefix('docs/')})" in (DOCS / "troubleshooting.md").read_text()
 
 
-def test_examples_doc_page_mentions_every_example_program() -> None:
-    page = (DOCS / "examples.md").read_text()
+def test_index_page_mentions_every_example_program() -> None:
+    page = (DOCS / "index.md").read_text()
     names = {each.name for each in pkgutil.iter_modules(examples.__path__)} - {"running", "demo"}
     assert not {name for name in names if f"examples/{name}" not in page and f"examples.{name}" not in page}

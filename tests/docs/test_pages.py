@@ -65,7 +65,7 @@ def test_relative_links_in_the_docs_point_to_existing_files_and_headings(page: P
 @PAGES
 def test_doc_pages_contain_no_sphinx_only_directives(page: Path) -> None:
     """A git host prints the directives of Sphinx as text."""
-    assert not re.findall(r"^```\{.*|\{[a-z:]+\}`.*", page.read_text(), re.MULTILINE)
+    assert not re.findall(r"^```\{.*|(?<!`)\{[a-z:]+\}`.*", page.read_text(), re.MULTILINE)
 
 
 @PAGES
@@ -120,7 +120,7 @@ def test_shell_examples_in_the_docs_use_only_commands_that_exist(page: Path) -> 
     for kind, block in CODE.findall(page.read_text()):
         if kind not in ("sh", "shell", "console"):
             continue
-        block = re.sub(r"'\n[^']*'", "SCRIPT", block)
+        block = re.sub(r"'\n[^']*'|(?<=-c )'[^']*'", "SCRIPT", block)
         for line in block.replace("\\\n", " ").splitlines():
             if kind == "console" and not line.startswith("$ "):
                 continue

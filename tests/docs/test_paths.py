@@ -20,7 +20,7 @@ def exists(name: str) -> bool:
     return any(next((ROOT / source).rglob(name), None) for source in SOURCES)
 
 
-@pytest.mark.parametrize("page", ["docs/architecture.md", "docs/contributing.md", "docs/simulation.md"])
+@pytest.mark.parametrize("page", ["docs/architecture.md", "docs/contributing.md"])
 def test_every_file_path_mentioned_in_the_docs_exists(page: str) -> None:
     named = set(NAMED.findall((ROOT / page).read_text()))
     assert named

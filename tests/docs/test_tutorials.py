@@ -1,6 +1,6 @@
 """What pages print is what a reader gets who follows them from the top: every Python block and every ``$`` line is run.
 
-A page is run on a node of its own, its blocks one after the other:
+A page is run on a node of its own, named in the environment, its blocks one after the other:
 
 - ``python``: the ``text`` block below it is what it prints;
 - ``console``: lines that begin with ``$`` are run by a shell, the lines below them are what it prints. Numbers, ids and
@@ -18,6 +18,7 @@ import inspect
 import io
 import os
 import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Awaitable, Iterator
@@ -27,8 +28,11 @@ from typing import NamedTuple
 import pytest
 
 from recipes.testing import EmbeddedNode
-from tests.docs.pages import ROOT, TAKEN, pages
+from tests.docs.pages import CODE, ROOT, TAKEN, pages
+from tests.support.embedded import end_servers
+from tests.support.processes import refusing_port
 from tests.support.telemetry import reset_providers
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -90,50 +94,72 @@ def shape(output: str) -> str:
     return "\n".join(" ".join(VARIES.sub("#", line).split()) for line in output.splitlines()).strip()
 
 
+@pytest.fixture
+def terminal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """An empty directory and an active virtual environment."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    yield
+    end_servers(tmp_path / "data")
+
+
+def exported_endpoint(page: Path) -> str | None:
+    """Return the embedded endpoint that a page tells its reader to set."""
+    found = re.search(r"export KVCTL_ENDPOINTS=(embedded:\S+)", page.read_text())
+    return found[1] if found else None
+
+
 @pytest.mark.asyncio
+@pytest.mark.usefixtures("terminal")
 @pytest.mark.parametrize(
     "name", [str(page.relative_to(ROOT)) for page in pages() if EXECUTED.search(own_text(page)) and page.parent != ROOT]
 )
 async def test_tutorial_code_blocks_and_commands_print_the_documented_output(
-    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     page = ROOT / name
     if "opentelemetry" in page.read_text():
         reset_providers(monkeypatch)
     names: dict[str, object] = {}
     async with EmbeddedNode() as node:
-        environ = {
-            **os.environ,
-            "ETCDCTL_ENDPOINTS": node.endpoint,
-            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
-        }
-        for step in steps(own_text(page).replace("127.0.0.1:2379", node.endpoint)):
+        monkeypatch.setenv("KVCTL_ENDPOINTS", exported_endpoint(page) or node.endpoint)
+        for step in steps(own_text(page)):
+            assert ":2379" not in step.code, f"{name}, line {step.line}: use the environment's endpoint"
             if step.kind == "python":
                 assert await execute(step, page, names) == step.expected, f"{name}, line {step.line}"
                 continue
             for command, expected in commands(step):
                 done = await asyncio.to_thread(
-                    subprocess.run,
-                    f"exec 2>&1; {command}",
-                    shell=True,
-                    cwd=tmp_path,
-                    env=environ,
-                    stdout=subprocess.PIPE,
-                    text=True,
-                    timeout=60,
+                    subprocess.run, f"exec 2>&1; {command}", shell=True, stdout=subprocess.PIPE, text=True, timeout=60
                 )
                 assert shape(done.stdout) == shape(expected), f"{name}, line {step.line}: {command}"
 
 
-def test_readme_example_prints_its_documented_output_or_a_short_error_if_no_server_runs(tmp_path: Path) -> None:
-    program = next(step for step in steps(own_text(ROOT / "README.md")) if step.kind == "python")
+@pytest.mark.usefixtures("terminal")
+def test_readme_sample_runs_its_task_with_the_live_setting_and_elects_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    readme = ROOT / "README.md"
+    blocks = CODE.findall(readme.read_text())
+    Path("shop.py").write_text("".join(code for kind, code in blocks if kind == "python"))
+    (session,) = [code for _, code in blocks if code.startswith("kvctl serve")]
+    (serve, _), *others = re.findall(r"(?m)^(.*?)(?: &)? +# (.*)", session)
+    monkeypatch.setenv("KVCTL_ENDPOINTS", exported_endpoint(readme))
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
+    printed = Path("worker.out")
+    with printed.open("w") as output, subprocess.Popen(shlex.split(serve), stdout=output) as worker:
+        try:
+            for command, comment in others:
+                subprocess.run(shlex.split(command), check=True, timeout=60)
+                if "enqueue" in command:
+                    until(lambda line=comment: line in printed.read_text(), f"the worker did not print {comment!r}")
+            until(lambda: "leading" in printed.read_text(), "no leader was elected")
+        finally:
+            worker.kill()
 
-    def run(endpoint: str) -> str:
-        code = program.code.replace("127.0.0.1:2379", endpoint)
-        return subprocess.run(
-            [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True
-        ).stdout
 
-    with EmbeddedNode() as node:
-        assert run(node.endpoint) == program.expected
-    assert re.fullmatch(r"no server reached: 127\.0\.0\.1:1 \(connection refused\).*\n", run("127.0.0.1:1"))
+def test_etcd_client_example_prints_a_short_error_if_no_server_runs() -> None:
+    program = steps(own_text(DOCS / "etcd-client.md"))[0]
+    nowhere = f"127.0.0.1:{refusing_port()}"
+    environ = {**os.environ, "KVCTL_ENDPOINTS": nowhere, "KVCTL_COMMAND_TIMEOUT": "500ms"}
+    command = [sys.executable, "-c", program.code]
+    done = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=60, check=True)
+    assert re.fullmatch(rf"no server reached: {nowhere} \(connection refused\).*\n", done.stdout)

@@ -71,10 +71,10 @@ def test_fastapi_example_registers_runs_tasks_and_reloads_config(kv_node: Embedd
         assert not kv.range("services/greeter/", prefix=True).first
 
 
-def test_readme_quickstart_serves_orders_reloads_config_and_runs_its_cron_job(
+def test_quickstart_serves_orders_reloads_config_and_runs_its_cron_job(
     tmp_path: Path, request: pytest.FixtureRequest, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """Only the port differs from the README, and the cron job runs every second."""
+    """Only the port is changed, and the cron job runs every second."""
     pytest.importorskip("fastapi")
     pytest.importorskip("uvicorn")
     port = free_port()

@@ -75,10 +75,10 @@ def test_every_module_can_be_imported() -> None:
                 importlib.import_module(module.name)
 
 
-def test_readme_program_prints_its_documented_output(node: EmbeddedNode) -> None:
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    program, printed = re.search(r"```python\n([^`]*)```\s+```text\n(.*?)\n```", readme, re.DOTALL).groups()
-    program, count = re.subn(r"Client\(.*?\)", f"Client({node.endpoint!r}, timeout=60)", program)
+def test_etcd_client_example_prints_its_documented_output(node: EmbeddedNode) -> None:
+    page = (ROOT / "docs/etcd-client.md").read_text(encoding="utf-8")
+    program, printed = re.search(r"```python\n([^`]*)```\s+```text\n(.*?)\n```", page, re.DOTALL).groups()
+    program, count = re.subn(r"Client\.from_env\(\)", f"Client({node.endpoint!r}, timeout=60)", program)
     assert count == 1
     assert run("-c", program) == (0, printed)
 

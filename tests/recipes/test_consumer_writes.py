@@ -1,4 +1,4 @@
-"""Every write that a consumer makes, on a kvserver that other keys have filled. docs/sizing.md lists the writes."""
+"""Every write that a consumer makes, on a kvserver that other keys have filled. The server reference lists them."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Whole clusters on a virtual clock, network and disk: one seed is one run, exactly repeatable.
 
-See docs/simulation.md. ``python -m tests.campaigns.sim --help`` runs many seeds, or repeats one with its trace.
+See docs/contributing.md. ``python -m tests.campaigns.sim --help`` runs many seeds, or repeats one with its trace.
 
 - ``world`` time and chance: a queue of events, one generator, the trace;
 - ``host`` one machine: its clock, its disk, and the member on it, driven by the driver that runs in production;

@@ -42,9 +42,9 @@ def full_quota(reader: Reader) -> None:
     reader.type("# on every member\nsystemctl restart kvserver")
     fill = "for n in 1 2 3; do head -c 600000 /dev/zero | kvctl put big/$n || exit; done"
     look_up(on_terminal(reader, fill), "database space exceeded", "quota-full")
-    reader.follow("troubleshooting-clusters#quota-full")
+    reader.follow("troubleshooting#quota-full")
     look_up(on_terminal(reader, fill), "database space exceeded", "quota-full")  # all data is live
-    reader.follow("troubleshooting-clusters#raise-the-quota")
+    reader.follow("troubleshooting#raise-the-quota")
     reader.desk.run(f"{fill}; kvctl del --prefix big/")
 
 
@@ -122,12 +122,12 @@ def revoked_client(reader: Reader) -> None:
 
 def compacted_revision(reader: Reader) -> None:
     reader.desk.run("kvctl put a b")
-    reader.follow("troubleshooting-clusters#quota-full")
+    reader.follow("troubleshooting#quota-full")
     look_up(on_terminal(reader, "kvctl get a --rev=1"), "required revision has been compacted", "revision-compacted")
 
 
 def wrong_password(reader: Reader) -> None:
-    reader.follow("authentication#enable-authentication")
+    reader.follow("secure-a-cluster#enable-authentication")
     look_up(on_terminal(reader, "kvctl --user root:guess get a"), "invalid user ID or password", "authentication-fails")
     program = "from recipes.sync import Client; Client.from_env().get('a')"
     screen = on_terminal(reader, f"ETCDCTL_USER=root:guess /opt/kvserver/bin/python -c {shlex.quote(program)}")

@@ -29,24 +29,25 @@ def _furnish(desk: Machine) -> None:
     desk.run("mkdir -p /etc/{nginx/conf.d,haproxy,dnsmasq.d} /var/{lib,log}/nginx; ln -s /run /var/run")
     desk.run("useradd --system systemd-resolve")
     desk.run("systemd-run --service-type=notify kvserver --data-dir /var/lib/kvserver")
+    desk.run("export KVCTL_ENDPOINTS=127.0.0.1:2379")
 
 
 def take_part(reader: Reader) -> None:
     """Follow the guides, and check that calls arrive."""
     desk = reader.desk
     _furnish(desk)
-    reader.follow("configure-nginx-and-haproxy")
-    reader.follow("dns-service-discovery")
-    assert "+upstream web {" in reader.follow("configure-nginx-and-haproxy#nginx")
+    reader.follow("use-with-other-languages#render-configuration-files")
+    reader.follow("use-with-other-languages#dns-service-discovery")
+    assert "+upstream web {" in reader.follow("use-with-other-languages#nginx")
     assert desk.until("curl -fsS 127.0.0.1:8000") == "hello\n"
-    reader.follow("configure-nginx-and-haproxy#haproxy-and-multiple-templates")
+    reader.follow("use-with-other-languages#haproxy-and-multiple-templates")
     assert desk.until("curl -fsS 127.0.0.1:8001") == "hello\n"
 
     desk.until("dig @127.0.0.1 -p 8600 +short web.service.kv | grep -x 127.0.0.1")
-    assert "7f000001.addr.kv" in reader.follow("dns-service-discovery#queries-and-records")
-    assert reader.follow("dns-service-discovery#systemd-resolved").split() == ["127.0.0.1", "web.service.kv"]
-    assert reader.follow("dns-service-discovery#dnsmasq") == "127.0.0.1\n"
-    reader.follow("dns-service-discovery#haproxy")
+    assert "7f000001.addr.kv" in reader.follow("use-with-other-languages#queries-and-records")
+    assert reader.follow("use-with-other-languages#systemd-resolved").split() == ["127.0.0.1", "web.service.kv"]
+    assert reader.follow("use-with-other-languages#dnsmasq") == "127.0.0.1\n"
+    reader.follow("use-with-other-languages#haproxy")
 
     assert reader.follow("use-with-other-languages#find-a-service-by-dns") == "hello\n"
     assert reader.follow("use-with-other-languages#read-settings-from-a-file").endswith("\nEUR\n")

@@ -23,7 +23,8 @@ SHELLS = ("sh", "shell", "bash", "console")
 
 def page_of(name: str) -> Path:
     """Return the file of a guide, or of a page at the top."""
-    return next(path for folder in (DOCS / "how-to", DOCS) if (path := folder / f"{name}.md").exists())
+    folders = DOCS / "how-to", DOCS / "tutorials", DOCS, ROOT
+    return next(path for folder in folders if (path := folder / f"{name}.md").exists())
 
 
 def sections(page: Path) -> dict[str, str]:
@@ -33,10 +34,14 @@ def sections(page: Path) -> dict[str, str]:
     return {page.stem: first, **{f"{page.stem}#{anchor(title)}": text for title, text in below}}
 
 
+def text_of(section: str) -> str:
+    """Return the text of ``page#anchor``, or that below the title of ``page``."""
+    return sections(page_of(section.partition("#")[0]))[section]
+
+
 def blocks(section: str) -> list[str]:
     """Return the blocks of commands of a section."""
-    text = sections(page_of(section.partition("#")[0]))[section]
-    return [code for kind, code in CODE.findall(text) if kind in SHELLS]
+    return [code for kind, code in CODE.findall(text_of(section)) if kind in SHELLS]
 
 
 class Reader:
@@ -78,9 +83,9 @@ class Reader:
         terminal = "setsid sh -c {} >> ~/terminals.log 2>&1 & echo $! >> ~/terminals"
         return re.sub(r"(?m)^(.*)# keeps running$", lambda line: terminal.format(shlex.quote(line[1])), block)
 
-    def save_program(self, page: str, name: str) -> None:
-        """Save the first program of a page under the name that the page gives it."""
-        text = page_of(page).read_text()
+    def save_program(self, section: str, name: str) -> None:
+        """Save the first program of a section under the name that the section gives it."""
+        text = text_of(section)
         assert f"`{name}`" in text
         self.desk.write(f"/root/{name}", TAKEN.findall(text)[0][2])
 

@@ -24,16 +24,15 @@ long = pytest.mark.skipif(not os.environ.get("GUIDES_ALL"), reason="make test-gu
 
 NOT_RUN = {
     "run-on-kubernetes",  # it pushes the image to a registry
-    "upgrade-a-cluster#roles-that-are-too-wide",  # tests/released/test_roles.py runs it on a role of 0.4.0
     # These need the reader's application. The tests of kvctl run the same commands on their own.
-    "authentication#give-a-service-its-own-role",
+    "secure-a-cluster#give-a-service-its-own-role",
     "background-tasks#workers-pools-and-concurrency",
     "use-with-django#workers-without-a-management-command",
 }
 
 
 def test_every_how_to_section_with_shell_commands_is_run_by_a_test_or_explicitly_exempt() -> None:
-    guides = [*(DOCS / "how-to").glob("*.md"), DOCS / "troubleshooting-clusters.md"]
+    guides = [*(DOCS / "how-to").glob("*.md"), DOCS / "troubleshooting.md"]
     # Blocks with a prompt and output are all run by tests/docs/test_tutorials.py.
     names = [name for page in guides for name in sections(page)]
     printed = {name for name in names if any(not code.startswith("$ ") for code in blocks(name))}
@@ -53,9 +52,9 @@ def secure_cluster(reader: Reader) -> None:
 
 
 def add_users(reader: Reader) -> None:
-    reader.follow("authentication#create-a-role-and-a-user")
-    reader.follow("authentication#enable-authentication")
-    assert "permission denied" in reader.follow("authentication#authenticate")
+    reader.follow("secure-a-cluster#create-a-role-and-a-user")
+    reader.follow("secure-a-cluster#enable-authentication")
+    assert "permission denied" in reader.follow("secure-a-cluster#authenticate")
 
 
 def check_greeting(reader: Reader, *addresses: str) -> None:
@@ -276,10 +275,10 @@ def test_documented_steps_migrate_data_to_etcd_and_back(reader: Reader) -> None:
     reader.follow("static-clusters#start-without-tls")
     desk.run("kvctl put greeting hello")
     check_greeting(reader)
-    reader.follow("move-to-an-etcd-cluster#migrate-everything-with-brief-downtime")
+    reader.follow("migrate-to-or-from-etcd#to-etcd")
     check_greeting(reader, "127.0.0.1")
     desk.write("/etc/hosts", "127.0.0.1 localhost new\n10.0.0.1 old\n")
-    reader.follow("move-to-an-etcd-cluster#mirror-a-prefix-without-downtime")
+    reader.follow("migrate-to-or-from-etcd#mirror-a-prefix-without-downtime")
     desk.run("kvctl put config/colour blue; unset ETCDCTL_ENDPOINTS")
     desk.until("kvctl get config/colour | grep blue")
     reader.close_terminals()
@@ -288,10 +287,10 @@ def test_documented_steps_migrate_data_to_etcd_and_back(reader: Reader) -> None:
     urls = f"--listen-client-urls=http://{desk.address}:2379 --advertise-client-urls=http://old:2379"
     reader.type(f"etcd {urls} --listen-peer-urls=http://{desk.address}:2380 # keeps running")
     desk.until("kvctl --endpoints old:2379 put greeting hello")
-    reader.follow("move-from-an-etcd-cluster#from-a-running-cluster")
+    reader.follow("migrate-to-or-from-etcd#from-a-running-etcd")
     check_greeting(reader, "127.0.0.1")
     reader.close_terminals()
-    reader.follow("move-from-an-etcd-cluster#from-an-etcd-data-directory")
+    reader.follow("migrate-to-or-from-etcd#from-an-etcd-data-directory")
     check_greeting(reader, "127.0.0.1")
 
 
@@ -306,22 +305,22 @@ def developer(reader: Reader) -> Reader:
 @long
 def test_fastapi_flask_gunicorn_and_django_guides_produce_working_applications(developer: Reader) -> None:
     desk = developer.desk
-    developer.save_program("use-with-fastapi", "service.py")
-    developer.follow("use-with-fastapi")
+    developer.save_program("use-with-web-frameworks#fastapi", "service.py")
+    developer.follow("use-with-web-frameworks#fastapi")
     desk.until("kvctl services greeter | grep :8001")
-    assert "hello, ada" in developer.follow("use-with-fastapi#try-it")
+    assert "hello, ada" in developer.follow("use-with-web-frameworks#try-fastapi")
     desk.until("curl 127.0.0.1:8001/greet/ada | grep 'good evening, ada'")
 
-    developer.save_program("use-with-flask", "shop.py")
-    developer.follow("use-with-flask")
+    developer.save_program("use-with-web-frameworks#flask", "shop.py")
+    developer.follow("use-with-web-frameworks#flask")
     desk.until("curl 127.0.0.1:8000")
-    assert "99 left" in developer.follow("use-with-flask#try-it")
+    assert "99 left" in developer.follow("use-with-web-frameworks#try-flask")
     developer.close_terminals()
 
-    developer.save_program("use-with-gunicorn", "gunicorn.conf.py")
-    developer.follow("use-with-gunicorn")
+    developer.save_program("use-with-web-frameworks#gunicorn", "gunicorn.conf.py")
+    developer.follow("use-with-web-frameworks#gunicorn")
     desk.until("kvctl services shop | grep :8000")
-    assert "98 left" in developer.follow("use-with-flask#try-it")
+    assert "98 left" in developer.follow("use-with-web-frameworks#try-flask")
     developer.close_terminals()
 
     developer.save_program("use-with-django", "billing.py")
@@ -344,9 +343,9 @@ def test_celery_guide_starts_a_worker_and_a_beat_scheduler_that_records_its_last
 @long
 def test_documented_shell_scripts_roll_back_a_config_and_run_a_daily_job_only_once(developer: Reader) -> None:
     desk = developer.desk
-    developer.follow("change-configuration-safely#roll-back")
+    developer.follow("hot-configuration#roll-back")
     assert '"pool_size": 8' in desk.run("kvctl get config/checkout")
     desk.run(r"printf '#!/bin/sh\necho made >> backups\n' > backup; chmod +x backup")
     for _ in range(3):
-        developer.follow("kvctl#run-a-daily-job-on-one-machine")
+        developer.type(blocks("kvctl#run-a-script-once")[-1])
     assert desk.run("cat backups") == "made\n"
