@@ -87,7 +87,8 @@ def _is_model(value: object) -> bool:
     return dataclasses.is_dataclass(type(value)) or hasattr(type(value), "model_dump_json")
 
 
-def _is_secret(value: object) -> bool:
+def is_secret(value: object) -> bool:
+    """Return whether a value is one of pydantic's secret types."""
     return hasattr(value, "get_secret_value")
 
 
@@ -99,7 +100,7 @@ def _jsonable(value: object) -> object:
         return dict(value)
     if isinstance(value, set | frozenset):
         return list(value)
-    if _is_secret(value):
+    if is_secret(value):
         raise ValueError("a secret would be stored as asterisks: pass its get_secret_value()")
     import pydantic_core
 
@@ -116,7 +117,7 @@ def _write_model(value: object) -> bytes:
     return write_verified(value, _adapter(type(value)), type(value).__name__)  # type: ignore[arg-type]
 
 
-def validation_summary(error: ValueError) -> str:
+def validation_summary(error: Exception) -> str:
     """Return a validation error in one line. The input is left out, since it may be large or secret."""
     import pydantic
 
@@ -126,24 +127,33 @@ def validation_summary(error: ValueError) -> str:
 
 
 def write_verified(value: Model, adapter: TypeAdapter[Model], what: str) -> bytes:
-    """Serialize a value to JSON that round-trips, trying field aliases first and then field names."""
+    """Serialize a value to JSON that round-trips."""
+    written, _, changed = round_trip(value, adapter)
+    if changed:
+        raise ValueError(
+            f"{what} does not round-trip through JSON for {', '.join(changed)}: check these fields "
+            "for aliases, secrets, validators and unions without a discriminator, or pass a JSON string"
+        )
+    return written
+
+
+def round_trip(value: Model, adapter: TypeAdapter[Model]) -> tuple[bytes, Any, list[str]]:
+    """Return a value's JSON, what is read from it, and the :func:`changed_fields`. Tries aliases, then field names."""
     import pydantic
 
-    faults: list[list[str]] = []
+    attempts = []
     for by_alias in (True, False):
         written = adapter.dump_json(value, by_alias=by_alias, round_trip=True, warnings=False)
         try:
-            changed = changed_fields(value, adapter.validate_json(written), excluded=False)
+            back = adapter.validate_json(written)
+            changed = changed_fields(value, back, excluded=False)
         except pydantic.ValidationError as error:
+            back = None
             changed = [f"{'.'.join(map(str, line['loc']))} ({line['msg']})" for line in error.errors()]
         if not changed:
-            return written
-        faults.append(changed)
-    fewest = min(faults, key=len)
-    raise ValueError(
-        f"{what} does not round-trip through JSON for {', '.join(fewest)}: check these fields "
-        "for aliases, secrets, validators and unions without a discriminator, or pass a JSON string"
-    )
+            return written, back, changed
+        attempts.append((written, back, changed))
+    return min(attempts, key=lambda attempt: len(attempt[2]))
 
 
 def changed_fields(
@@ -179,8 +189,8 @@ def changed_fields(
     if changes_class and path and not _is_upcast(owner, *pair):
         names = [" or ".join(sorted(kind.__name__ for kind in kinds)) for kinds in (written, read)]
         return [f"{path} ({names[0]} is read as {names[1]})"]
-    before = _parts(given, excluded)
-    after = _parts(back, excluded)
+    before = parts_of(given, excluded)
+    after = parts_of(back, excluded)
     if before is None or after is None:
         return [] if _revealed(given) == _revealed(back) else [path or "the whole"]
     changed = []
@@ -228,7 +238,7 @@ def _classes(value: object) -> set[type]:
     }
 
 
-def _parts(value: Any, excluded: bool) -> dict[str, object] | None:
+def parts_of(value: Any, excluded: bool) -> dict[str, object] | None:
     """Return a value's fields or items by name, or None for a scalar."""
     if isinstance(value, Mapping):
         return {_revealed(name): inner for name, inner in value.items()}
@@ -246,7 +256,7 @@ def _revealed(value: Any) -> str:
     """Return a value as a string for comparison, with secrets revealed."""
     import pydantic_core
 
-    plain = value.get_secret_value() if _is_secret(value) else value
+    plain = value.get_secret_value() if is_secret(value) else value
     return pydantic_core.to_json(plain, fallback=_state).decode().strip('"')
 
 

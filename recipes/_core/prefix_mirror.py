@@ -164,7 +164,9 @@ class Mirror(WatchSink):
         """
         if not self._started:
             what = to_text(self._key)
-            raise RuntimeError(f"the view of {what!r} is not open: enter it as a context manager, or call open() first")
+            raise RuntimeError(
+                f"the view of {what!r} is not open: enter it as a context manager, or call open(), or start its Service"
+            )
         self.wake()
 
     async def start(self, cached: Snapshot | None = None, *, wait: bool = True) -> None:

@@ -131,7 +131,8 @@ class HotConfig(Reloader[Model], Generic[Model]):
         """
         if self._current is None:
             raise RuntimeError(
-                "the configuration is not open: enter it as a context manager, call open(), or start its Service"
+                "the configuration is not open: enter it as a context manager, call open(), or start its Service; "
+                "'flask run' and gunicorn skip the __main__ block, so call svc.start() at module level there"
             )
         self._mirror.wake()
         return self._current

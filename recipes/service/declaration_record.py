@@ -51,6 +51,7 @@ class Declaration:
         function: The function that was decorated.
         invoke: Calls the function once.
         run: Handles work until it is cancelled.
+        resolve: Resolves the annotations of its arguments, or raises ``TypeError``.
         concurrency: How many calls one process runs concurrently. None for a cron job whose runs may overlap.
         pool: The pool that it belongs to.
         group: A subscription's consumer group, or the function's name for a broadcast.
@@ -66,6 +67,7 @@ class Declaration:
     function: Callable[..., object]
     invoke: WrappableInvoke
     run: Callable[[], Awaitable[None]]
+    resolve: Callable[[], object] | None = None
     concurrency: int | None = 1
     pool: str = DEFAULT_POOL
     group: str = ""

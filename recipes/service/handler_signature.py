@@ -6,13 +6,17 @@ import inspect
 import re
 import sys
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import suppress
 from functools import partial
 from types import NoneType, SimpleNamespace, UnionType
-from typing import Annotated, Any, ForwardRef, Protocol, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, Protocol, TypeVar, Union, get_args, get_origin, get_type_hints
 
 from recipes._base.callables import check_function
 from recipes.client.txn import Compare
 from recipes.service.annotation_origin import library_name
+
+if TYPE_CHECKING:
+    from pydantic import TypeAdapter
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format
@@ -27,6 +31,9 @@ _PROVIDERS = {"Job": "task", "Delivery": "subscribe", "Fire": "cron", "Leadershi
 _PROVIDERS.update(dict.fromkeys(("Held", "HeldLock", "HeldPermit"), "locked"))
 """The decorator that provides each context type. They go by name, since async and blocking classes differ."""
 
+_UNRESOLVED = (NameError, AttributeError, TypeError, SyntaxError)
+"""What evaluating an annotation raises too early, or if only a type checker understands it."""
+
 Invoke = Callable[[object, Callable[[], Mapping[str, Any]]], Awaitable[object]]
 """Calls a handler, given its context object and a function that returns its arguments by name.
 
@@ -36,6 +43,10 @@ That function runs where the handler does: validators may block, and a second th
 
 class InvalidPayloadError(Exception):
     """A stored call or message does not match its handler's annotations. It never reaches the application."""
+
+
+class UnresolvedAnnotationError(TypeError):
+    """An annotation has a name that is not defined, or not yet: the handler's module may still be importing."""
 
 
 class Fenced(Protocol):
@@ -57,7 +68,7 @@ class HandlerSignature:
     Attributes:
         label: The decorator and the function, for error messages.
         context: The parameter that receives the context, if there is one.
-        public: The signature without that parameter. Annotations are resolved where possible.
+        public: The signature without that parameter. Annotations are resolved where that is possible already.
 
     Raises:
         TypeError: The function is a generator, an unbound method or not callable, or asks for a context twice.
@@ -78,10 +89,11 @@ class HandlerSignature:
                 "function, a @staticmethod, or the bound method of an object"
             )
         parameters = [
-            one.replace(annotation=_resolve(one.annotation, namespace)) for one in declared.parameters.values()
+            one.replace(annotation=_resolve_if_possible(one.annotation, namespace))
+            for one in declared.parameters.values()
         ]
         self._full = declared.replace(
-            parameters=parameters, return_annotation=_resolve(declared.return_annotation, namespace)
+            parameters=parameters, return_annotation=_resolve_if_possible(declared.return_annotation, namespace)
         )
         contexts = [one.name for one in parameters if _provider(one.annotation, namespace) == decorator]
         if len(contexts) > 1:
@@ -98,7 +110,7 @@ class HandlerSignature:
             variadic: Whether to allow ``*args`` and ``**kwargs``.
 
         Raises:
-            TypeError: One is variadic, has an unresolvable annotation, or asks for another decorator's context.
+            TypeError: One is variadic, or asks for another decorator's context.
         """
         for one in self.public.parameters.values():
             if provider := _provider(one.annotation, self._namespace):
@@ -106,12 +118,44 @@ class HandlerSignature:
                 raise TypeError(f"{self.label}: only @{provider} provides the parameter {one.name!r}; {fix}")
             if not variadic and one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD):
                 raise TypeError(f"{self.label}: '{one}' cannot be validated; declare each parameter by name")
-            if isinstance(one.annotation, str | ForwardRef):
-                raise TypeError(
-                    f"{self.label}: cannot resolve the annotation of '{one}'; define or import the type at module "
-                    "level, above the function and outside TYPE_CHECKING"
-                )
         return self.public.parameters.values()
+
+    def annotation(self, parameter: inspect.Parameter) -> Any:
+        """Return the type of a parameter, with the names that its module has now.
+
+        Raises:
+            UnresolvedAnnotationError: A name is missing.
+        """
+        try:
+            return Any if parameter.annotation is parameter.empty else _resolve(parameter.annotation, self._namespace)
+        except _UNRESOLVED as error:
+            raise self._unresolved(parameter, error) from None
+
+    def adapter(self, parameter: inspect.Parameter) -> TypeAdapter[Any]:
+        """Return a validator for a parameter.
+
+        Raises:
+            UnresolvedAnnotationError: A name is missing in its annotation, or in a class that this refers to.
+            TypeError: The type has no JSON form.
+        """
+        import pydantic
+
+        annotation = self.annotation(parameter)
+        try:
+            return complete_adapter(annotation)
+        except pydantic.PydanticUndefinedAnnotation as error:
+            raise self._unresolved(parameter, error.message) from None
+        except pydantic.PydanticSchemaGenerationError as error:
+            raise TypeError(
+                f"{self.label}: the parameter '{parameter}' cannot be stored as JSON; take an id, plain data, a "
+                "dataclass or a pydantic model"
+            ) from error
+
+    def _unresolved(self, parameter: inspect.Parameter, cause: object) -> UnresolvedAnnotationError:
+        return UnresolvedAnnotationError(
+            f"{self.label}: cannot resolve the annotation of {parameter.name!r} ({cause}); define or import the type "
+            "at module level, outside TYPE_CHECKING"
+        )
 
     def check_no_arguments(self) -> None:
         """Raise ``TypeError`` if the handler requires arguments."""
@@ -128,6 +172,18 @@ class HandlerSignature:
         if self._has_positional_only or self._var_positional in values:
             bound.apply_defaults()
         return bound
+
+
+def complete_adapter(annotation: Any, **options: Any) -> TypeAdapter[Any]:
+    """Return a ``TypeAdapter``. Raises for a missing name, which newer pydantic reports only at the first use."""
+    import pydantic
+
+    if hasattr(annotation, "model_rebuild"):  # pydantic 2.9 checks a bare model only at the first use too
+        annotation.model_rebuild()
+    adapter: TypeAdapter[Any] = pydantic.TypeAdapter(annotation, **options)
+    if not getattr(adapter, "pydantic_complete", True):
+        adapter.rebuild()
+    return adapter
 
 
 def _declared_signature(function: Callable[..., object]) -> inspect.Signature:
@@ -157,13 +213,17 @@ def _is_unbound_method(function: object, signature: inspect.Signature) -> bool:
 
 
 def _resolve(annotation: object, namespace: dict[str, Any]) -> object:
-    """Return an annotation with its names resolved, or unchanged if only a type checker can evaluate it."""
-    try:
-        holder = SimpleNamespace(__annotations__={"value": annotation})
-        resolved = get_type_hints(holder, namespace, include_extras=True)["value"]
-    except (NameError, AttributeError, TypeError):
-        return annotation
+    """Return an annotation with its names resolved, also inside generics."""
+    holder = SimpleNamespace(__annotations__={"value": annotation})
+    # Separate locals disable the cache of ForwardRef, in which all modules share the meaning of Optional["Order"].
+    resolved = get_type_hints(holder, namespace, {}, include_extras=True)["value"]
     return None if resolved is NoneType else resolved  # FastAPI would take NoneType for a response model
+
+
+def _resolve_if_possible(annotation: object, namespace: dict[str, Any]) -> object:
+    with suppress(*_UNRESOLVED):
+        return _resolve(annotation, namespace)
+    return annotation
 
 
 def _provider(annotation: object, namespace: dict[str, Any]) -> str | None:

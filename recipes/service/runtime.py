@@ -258,14 +258,17 @@ class Runtime:
         self.import_included()
         if workload is not None:
             workload.check(self.name, self.declarations, serving=not register)
+        selected = [] if workload is None else workload.select(self.declarations)
+        for declaration in (*selected, *self.declarations.of_kind("broadcast")):
+            if declaration.resolve is not None:
+                declaration.resolve()
         report_start(self.name, self.declarations, workload, serving=not register)
         coordinator.install()
         delay = 0.0
         if register and self.announcer is not None:
             self.announcer.skips_delay = has_reloader()
             delay = self.announcer.delay
-        has_handlers = workload is not None and bool(workload.select(self.declarations))
-        report_shutdown_limits(self.name, has_handlers=has_handlers, drain_delay=delay)
+        report_shutdown_limits(self.name, has_handlers=bool(selected), drain_delay=delay)
 
     async def start(self, workload: Workload | None, *, register: bool) -> None:
         """Start the service, and the handlers of a workload if there is one; after a failure nothing stays open."""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
-from typing import Any
+from inspect import Parameter
 
 from recipes._base.serialization import validation_summary
 from recipes.pubsub.consumer_group.group_subscriber import Delivery
 from recipes.pubsub.subscriber import Message
-from recipes.service.handler_signature import HandlerSignature, InvalidPayloadError, Invoke
+from recipes.service.handler_signature import HandlerSignature, InvalidPayloadError, Invoke, UnresolvedAnnotationError
 
 
 class MessageHandler:
@@ -20,36 +21,37 @@ class MessageHandler:
     """
 
     def __init__(self, signature: HandlerSignature, invoke: Invoke) -> None:
-        self._label = signature.label
+        self._signature = signature
         self._invoke = invoke
         required = [one for one in signature.arguments() if one.default is one.empty]
         receives_nothing = not required and not signature.context
         if len(required) > 1 or receives_nothing:
-            raise TypeError(f"{self._label}: declare one parameter for the message, such as 'event: OrderPlaced'")
-        self._parsers = {
-            one.name: self._parser(Any if one.annotation is one.empty else one.annotation) for one in required
-        }
+            raise TypeError(f"{signature.label}: declare one parameter for the message, such as 'event: OrderPlaced'")
+        self._required = required
+        self._parsers: dict[str, Callable[[Message], object]] | None = None
+        with suppress(UnresolvedAnnotationError):
+            self.resolve()
 
-    def _parser(self, annotation: Any) -> Callable[[Message], object]:
-        import pydantic
+    def resolve(self) -> dict[str, Callable[[Message], object]]:
+        """Return the parser of each parameter. Raises ``TypeError`` if its annotation still cannot be resolved."""
+        if self._parsers is None:
+            self._parsers = {one.name: self._parser(one) for one in self._required}
+        return self._parsers
 
+    def _parser(self, parameter: Parameter) -> Callable[[Message], object]:
+        annotation = self._signature.annotation(parameter)
         if annotation is Message:
             return lambda message: message
         if annotation is bytes:
             return lambda message: message.value
         if annotation is str:
             return lambda message: message.value.decode()
-        try:
-            adapter: pydantic.TypeAdapter[object] = pydantic.TypeAdapter(annotation)
-        except pydantic.PydanticSchemaGenerationError as error:
-            raise TypeError(
-                f"{self._label}: {annotation!r} cannot be read from JSON; use a dataclass, a pydantic model or Message"
-            ) from error
+        adapter = self._signature.adapter(parameter)
         return lambda message: adapter.validate_json(message.value)
 
     def _parse(self, message: Message) -> dict[str, object]:
         try:
-            return {name: parse(message) for name, parse in self._parsers.items()}
+            return {name: parse(message) for name, parse in self.resolve().items()}
         except ValueError as error:
             raise InvalidPayloadError(validation_summary(error)) from None
 

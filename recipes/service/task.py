@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from copy import copy
 from datetime import datetime, timedelta
-from functools import partial, update_wrapper
+from functools import partial, update_wrapper, wraps
 from typing import (
     Any,
     Concatenate,
@@ -32,7 +32,7 @@ from recipes.jobs.schedules.store import ScheduleStore
 from recipes.service.deferral import Deferral
 from recipes.service.handler_signature import Fenced, HandlerSignature, InvalidPayloadError, Invoke
 from recipes.service.task_arguments import SignatureMismatchError, TaskArguments
-from recipes.service.task_schedules import AsyncTaskSchedules, TaskSchedules
+from recipes.service.task_schedules import TaskSchedules
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -84,7 +84,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
 
         Raises:
             TypeError: The arguments do not match the signature.
-            ValueError: An argument does not match its annotation.
+            ValueError: An argument does not match its annotation, or would not arrive unchanged.
             OutcomeUnknownError: The call may have been queued. Repeat it with ``options(id=error.id)``, or
                 unchanged if it is debounced.
         """
@@ -225,37 +225,33 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         return f"Task({self.name!r})"
 
 
-class AsyncTask(AsyncTaskSchedules, Task[P, F, Coroutine[Any, Any, str]]):
-    """A task of an async service.
+def _awaited(method: Callable[..., Any]) -> Any:
+    """Return the async variant of a task's method that returns a coroutine.
 
     Frameworks decide by inspection whether to await a callback, and FastAPI would call an unmarked ``enqueue`` on a
-    thread and drop its coroutine. The methods are not ``async def``, so that the call captures its arguments.
+    thread and drop its coroutine. It is not ``async def``, so that the call captures its arguments.
     """
 
-    @mark_coroutine_function
-    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, str]:
-        """Queue a call; see :meth:`Task.enqueue`."""
-        return super().enqueue(*args, **kwargs)
+    @wraps(method)
+    def call(task: Any, /, *args: object, **kwargs: object) -> object:
+        coroutine = method(task, *args, **kwargs)
+        coroutine.__qualname__ = f"{task.name}.{method.__name__}"  # what Python's "never awaited" warning names
+        return coroutine
 
-    @mark_coroutine_function
-    def prepare(self, /, *args: Any, **kwargs: Any) -> Any:
-        """Return an operation that queues the call; see :meth:`Task.prepare`."""
-        return super().prepare(*args, **kwargs)
+    return mark_coroutine_function(call)
 
-    @mark_coroutine_function
-    def status(self, job_id: str) -> Any:
-        """Return the status of a call; see :meth:`Task.status`."""
-        return super().status(job_id)
 
-    @mark_coroutine_function
-    def stats(self) -> Any:
-        """Return the number of calls in each state; see :meth:`Task.stats`."""
-        return super().stats()
+class AsyncTask(Task[P, F, Coroutine[Any, Any, str]]):
+    """A task of an async service."""
 
-    @mark_coroutine_function
-    def cancel(self, job_id: str) -> Any:
-        """Cancel a call; see :meth:`Task.cancel`."""
-        return super().cancel(job_id)
+    enqueue = _awaited(Task.enqueue)
+    prepare = _awaited(Task.prepare)
+    status = _awaited(Task.status)
+    stats = _awaited(Task.stats)
+    cancel = _awaited(Task.cancel)
+    schedule = _awaited(Task.schedule)
+    unschedule = _awaited(Task.unschedule)
+    schedules = _awaited(Task.schedules)
 
 
 class TaskDecorator(Protocol[Enqueued]):

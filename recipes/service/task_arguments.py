@@ -7,15 +7,31 @@ not stored: the worker applies its own. ``bytes`` are stored as base64. Extra po
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Iterator, Mapping
-from enum import Enum
-from types import GenericAlias, NoneType
-from typing import Annotated, Any, NewType, NotRequired
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from inspect import Parameter
+from types import GenericAlias
+from typing import TYPE_CHECKING, Annotated, Any, NewType, NoReturn, NotRequired
 
 from recipes._base.loggers import get_logger
-from recipes._base.serialization import validation_summary, write_verified
-from recipes.service.handler_signature import HandlerSignature, InvalidPayloadError
+from recipes._base.serialization import round_trip, validation_summary
+from recipes.service.argument_changes import (
+    JSON_SCALARS,
+    LostValueError,
+    changed_type,
+    explain_faults,
+    explain_unserializable,
+)
+from recipes.service.handler_signature import (
+    HandlerSignature,
+    InvalidPayloadError,
+    UnresolvedAnnotationError,
+    complete_adapter,
+)
+
+if TYPE_CHECKING:
+    from pydantic import TypeAdapter
 
 logger = get_logger(__name__)
 
@@ -23,7 +39,7 @@ ARGS = "*args"
 KWARGS = "**kwargs"
 """The field under which extra keywords are validated. It is not stored."""
 
-_JSON_SCALARS = (str, int, float, bool, NoneType)
+_VARIADIC_FIELDS: dict[object, str] = {Parameter.VAR_POSITIONAL: ARGS, Parameter.VAR_KEYWORD: KWARGS}
 
 
 class SignatureMismatchError(InvalidPayloadError):
@@ -33,69 +49,100 @@ class SignatureMismatchError(InvalidPayloadError):
 class TaskArguments:
     """Validates and serializes the arguments of a task by their annotations.
 
+    An annotation with a name that is not defined yet is resolved when it is first needed.
+
     Raises:
         TypeError: A parameter cannot be stored as JSON.
     """
 
     def __init__(self, signature: HandlerSignature) -> None:
-        import pydantic
         from pydantic.fields import FieldInfo
-        from typing_extensions import TypedDict
 
         self._signature = signature
-        self._variadic: dict[str, str] = {}  # the parameter's name for ARGS and for KWARGS
+        parameters = signature.arguments(variadic=True)
+        self._parameters = {_VARIADIC_FIELDS.get(one.kind, one.name): one for one in parameters}  # by field
+        self._variadic = {field: one.name for field, one in self._parameters.items() if field != one.name}
+        self._stored_names = self._parameters.keys() - {KWARGS}
+        self._reserved_names = {*self._parameters, ARGS, signature.context}  # no extra keyword can have one of these
+        self._positional = [one.name for one in parameters if one.kind is one.POSITIONAL_OR_KEYWORD]
+        self._required = {one.name for one in parameters if one.default is one.empty}
+        self._is_simple = all(one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY) for one in parameters)
+        self._defaults = {
+            one.name: one.default.default if isinstance(one.default, FieldInfo) else one.default
+            for one in parameters
+            if one.default is not one.empty
+        }
+        self._is_storable_default: dict[str, bool] = {}
         self._warned: set[str] = set()
-        fields: dict[str, Any] = {}
-        for one in signature.arguments(variadic=True):
-            annotation = Any if one.annotation is one.empty else one.annotation
-            if one.kind is one.VAR_POSITIONAL:
-                self._variadic[ARGS] = one.name
-                fields[ARGS] = NotRequired[GenericAlias(tuple, (annotation, ...))]
-            elif one.kind is one.VAR_KEYWORD:
-                self._variadic[KWARGS] = one.name
-                fields[KWARGS] = NotRequired[GenericAlias(dict, (str, annotation))]
-            elif isinstance(one.default, FieldInfo):  # the function cannot apply such a default itself
-                fields[one.name] = Annotated[annotation, one.default]
-            else:
-                fields[one.name] = annotation if one.default is one.empty else NotRequired[annotation]
-        self._stored_names = fields.keys() - {KWARGS}
-        self._reserved_names = {*fields, ARGS, signature.context}  # no extra keyword can have one of these
+        self._adapter: TypeAdapter[dict[str, Any]] | None = None
+        with suppress(UnresolvedAnnotationError):
+            self.resolve()
+
+    def resolve(self) -> TypeAdapter[dict[str, Any]]:
+        """Return the validator of a call. Raises ``TypeError`` if an annotation still cannot be resolved."""
+        if self._adapter is None:
+            self._adapter = self._adapter_of(self._parameters)
+        return self._adapter
+
+    def _adapter_of(self, names: Iterable[str]) -> TypeAdapter[dict[str, Any]]:
+        import pydantic
+        from typing_extensions import TypedDict
+
+        fields = {name: self._field_type(self._parameters[name]) for name in names}
         # A NewType, because an adapter for a TypedDict takes no configuration.
         schema = NewType("schema", TypedDict("Arguments", fields))  # type: ignore[misc]
         config = pydantic.ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
         try:
-            self._adapter: pydantic.TypeAdapter[dict[str, Any]] = pydantic.TypeAdapter(schema, config=config)
-        except pydantic.PydanticSchemaGenerationError as error:
-            raise TypeError(
-                f"{signature.label}: a parameter cannot be stored as JSON; pass an id, a dataclass or a pydantic model"
-            ) from error
+            return complete_adapter(schema, config=config)
+        except (pydantic.PydanticSchemaGenerationError, pydantic.PydanticUndefinedAnnotation):
+            for name in fields:
+                self._signature.adapter(self._parameters[name])  # raises an error that names the parameter
+            raise
+
+    def _field_type(self, parameter: Parameter) -> Any:
+        from pydantic.fields import FieldInfo
+
+        annotation = self._signature.annotation(parameter)
+        if parameter.kind is parameter.VAR_POSITIONAL:
+            return NotRequired[GenericAlias(tuple, (annotation, ...))]
+        if parameter.kind is parameter.VAR_KEYWORD:
+            return NotRequired[GenericAlias(dict, (str, annotation))]
+        if isinstance(parameter.default, FieldInfo):  # the function cannot apply such a default itself
+            return Annotated[annotation, parameter.default]
+        return annotation if parameter.default is parameter.empty else NotRequired[annotation]
 
     def encode(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
         """Return the queue item of a call.
 
         Raises:
-            TypeError: The arguments do not match the signature.
+            TypeError: The arguments do not match the signature, or an annotation cannot be resolved.
             ValueError: An argument does not match its annotation, or would be read back changed.
         """
-        import pydantic_core
-
+        adapter = self.resolve()
         label = self._signature.label
         try:
-            values = self._adapter.validate_python(self._fields_of(args, kwargs))
-            values |= {name: list(value) for name, value in values.items() if isinstance(value, Iterator)}
+            values = adapter.validate_python(self._without_unstorable_defaults(self._fields_of(args, kwargs)))
+            for name, value in values.items():
+                if type(value) not in JSON_SCALARS and isinstance(value, Iterator):
+                    values[name] = list(value)
         except TypeError as error:
             raise TypeError(f"{label}: {error}") from None
         except ValueError as error:
             raise ValueError(f"{label}: invalid arguments: {validation_summary(error)}") from None
-        item = write_verified(values, self._adapter, label)
-        self._warn_of_changed_types(values, item)
+        item = self._write(self._without_unstorable_defaults(values), adapter)  # validation adds those of Field()
         if KWARGS not in values:
             return item
+        import pydantic_core
+
         stored = pydantic_core.from_json(item)
         keywords = stored.pop(KWARGS)
         return pydantic_core.to_json(stored | keywords)
 
     def _fields_of(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> dict[str, Any]:
+        if self._is_simple:  # Signature.bind takes as long as the rest of a small call
+            fields: dict[str, Any] = dict(zip(self._positional, args, strict=False), **kwargs)
+            if len(fields) == len(args) + len(kwargs) and self._required <= fields.keys() <= self._stored_names:
+                return fields
         fields = self._signature.public.bind(*args, **kwargs).arguments
         for field, parameter in self._variadic.items():
             if parameter in fields:
@@ -104,22 +151,79 @@ class TaskArguments:
             raise TypeError(f"the keyword {reserved.pop()!r} is also the name of a parameter; rename one of them")
         return fields
 
-    def _warn_of_changed_types(self, values: Mapping[str, object], item: bytes) -> None:
-        """Warn once for each parameter whose annotation does not restore a value. JSON has few types of its own."""
-        suspects = [name for name in values if type(values[name]) not in _JSON_SCALARS and name not in self._warned]
-        if not suspects:
-            return
-        received = self._adapter.validate_json(item)
-        for name in suspects:
-            if change := _changed_type(values[name], received[name]):
-                self._warned.add(name)
-                logger.warning(
-                    "%s: in the argument %r, a value of type %s arrives as %s; annotate the parameter with its full "
-                    "type, such as dict[int, Decimal], or convert the value first",
-                    self._signature.label,
-                    self._variadic.get(name, name),
-                    *(kind.__name__ for kind in change),
-                )
+    def _is_default(self, name: str, value: object) -> bool:
+        default = self._defaults.get(name, Parameter.empty)
+        return value is default or (type(value) is type(default) and (value == default) is True)
+
+    def _without_unstorable_defaults(self, fields: dict[str, Any]) -> dict[str, Any]:
+        """Omit an argument that is its parameter's default but cannot be stored, as with ``tags: list[str] = None``.
+
+        Other defaults that the caller passes are stored, since a later release may have different ones.
+        """
+        for name in self._defaults:
+            if name in fields and not self._is_storable_default.get(name) and self._is_default(name, fields[name]):
+                if name not in self._is_storable_default:
+                    self._is_storable_default[name] = self._survives(name, fields[name])
+                if not self._is_storable_default[name]:
+                    del fields[name]
+        return fields
+
+    def _survives(self, name: str, value: object) -> bool:
+        adapter = self._adapter_of([name])
+        try:
+            values = adapter.validate_python({name: value})
+            _, received, faults = round_trip(values, adapter)
+            return not faults and changed_type(values, received) is None
+        except (TypeError, ValueError):
+            return False
+
+    def _write(self, values: dict[str, Any], adapter: TypeAdapter[dict[str, Any]]) -> bytes:
+        """Return the JSON of validated arguments, unless they would arrive changed."""
+        try:
+            item, received, faults = round_trip(values, adapter)
+        except ValueError:
+            self._reject_first_fault(values)
+            raise
+        # Reading restores a default of Field() that was omitted.
+        if faults := [fault for fault in faults if fault in values or fault not in self._defaults]:
+            self._reject_first_fault(values)
+            self._reject(faults[0].partition(".")[0], explain_faults(values, faults))  # only together with the others
+        for name, value in values.items():
+            if type(value) not in JSON_SCALARS:
+                self._check_arrival(name, value, received[name])
+        return item
+
+    def _reject_first_fault(self, values: dict[str, Any]) -> None:
+        """Try the arguments one at a time, since pydantic's errors do not always say which one is at fault."""
+        for name, value in values.items():
+            try:
+                _, _, faults = round_trip({name: value}, self._adapter_of([name]))
+            except ValueError as error:
+                self._reject(name, explain_unserializable(error))
+            if faults:
+                self._reject(name, explain_faults(values, faults))
+
+    def _check_arrival(self, name: str, given: object, received: object) -> None:
+        """Warn once for each parameter whose annotation does not restore a type. JSON has few types of its own."""
+        try:
+            change = changed_type(given, received)
+        except LostValueError as error:
+            self._reject(name, str(error))
+        if change is not None and name not in self._warned:
+            self._warned.add(name)
+            logger.warning(
+                "%s: in the argument %r, a value of type %s arrives as %s; annotate the parameter with its full "
+                "type, such as dict[int, Decimal], or convert the value first",
+                self._signature.label,
+                self._parameters[name].name,
+                *(kind.__name__ for kind in change),
+            )
+
+    def _reject(self, name: str, explanation: str) -> NoReturn:
+        parameter = self._variadic.get(name, name)
+        raise ValueError(
+            f"{self._signature.label}: the argument {parameter!r} does not round-trip through JSON: {explanation}"
+        ) from None
 
     def decode(self, item: bytes) -> dict[str, Any]:
         """Return the arguments in a queue item, by parameter name.
@@ -136,59 +240,31 @@ class TaskArguments:
             raise InvalidPayloadError(f"the value: Invalid JSON: {error}") from None
         if not isinstance(stored, dict):
             raise InvalidPayloadError("the value: Input should be an object")
-        # Checked here, because extra="forbid" would apply to nested values too.
-        extra = {name: value for name, value in stored.items() if name not in self._stored_names}
-        unknown = extra.keys() & self._reserved_names if KWARGS in self._variadic else extra.keys()
-        if unknown:
-            raise SignatureMismatchError(f"{', '.join(sorted(unknown))}: no such parameter")
-        if extra:
-            item = pydantic_core.to_json(stored | {KWARGS: extra})
+        if not stored.keys() <= self._stored_names:  # checked here, since extra="forbid" applies to nested values too
+            stored = self._with_extra_keywords(stored)
+            item = pydantic_core.to_json(stored)
         try:
-            values = self._adapter.validate_json(item)
-        except ValueError as error:
+            values = self._validate(item, stored)
+        except (ValueError, UnresolvedAnnotationError) as error:  # the task's module may still be importing
             raise SignatureMismatchError(validation_summary(error)) from None
         for field, parameter in self._variadic.items():
             if field in values:
                 values[parameter] = values.pop(field)
         return values
 
+    def _with_extra_keywords(self, stored: dict[str, Any]) -> dict[str, Any]:
+        extra = {name: value for name, value in stored.items() if name not in self._stored_names}
+        unknown = extra.keys() & self._reserved_names if KWARGS in self._variadic else extra.keys()
+        if unknown:
+            raise SignatureMismatchError(f"{', '.join(sorted(unknown))}: no such parameter")
+        return stored | {KWARGS: extra}
 
-def _changed_type(given: object, received: object) -> tuple[type, type] | None:
-    """Return the first type within a value that JSON did not preserve, and what it became.
-
-    A tuple may become a list, and a subclass its base class, except for an enum.
-
-    >>> _changed_type({"sizes": ({7: "large"},)}, {"sizes": [{"7": "large"}]})
-    (<class 'int'>, <class 'str'>)
-    """
-    if isinstance(received, Iterator):
-        return None  # an Iterable[...] is validated only when the task reads it
-    is_sequence = isinstance(given, list | tuple) and isinstance(received, list | tuple)
-    is_mapping = isinstance(given, Mapping) and isinstance(received, Mapping)
-    is_same_kind = isinstance(given, type(received)) and isinstance(given, Enum) == isinstance(received, Enum)
-    if not (is_sequence or is_mapping or is_same_kind):
-        return type(given), type(received)
-    if isinstance(given, set | frozenset) and isinstance(received, set | frozenset):  # no order to pair members by
-        lost = given - received
-        gained = received - given
-        return _changed_type(next(iter(lost)), next(iter(gained))) if lost and gained else None
-    theirs = _members(received)
-    for name, member in _members(given).items():
-        if name in theirs and (change := _changed_type(member, theirs[name])):
-            return change
-    return None
-
-
-def _members(value: Any) -> Mapping[Any, object]:
-    """Return a container's keys, values or items by position, and a model's stored fields by name."""
-    if isinstance(value, Mapping):
-        return dict(enumerate([*value.keys(), *value.values()]))
-    if isinstance(value, list | tuple):
-        return dict(enumerate(value))
-    if dataclasses.is_dataclass(value):
-        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value) if field.init}
-    if hasattr(type(value), "model_dump_json"):
-        fields = type(value).model_fields
-        stored = {name: member for name, member in vars(value).items() if name in fields and not fields[name].exclude}
-        return stored | dict(value.model_extra or {})
-    return {}
+    def _validate(self, item: bytes, stored: dict[str, Any]) -> dict[str, Any]:
+        adapter = self.resolve()
+        try:
+            return adapter.validate_json(item)
+        except ValueError:  # another producer may have stored a default that its annotation rejects
+            given = {name: value for name, value in stored.items() if not self._is_default(name, value)}
+            if len(given) == len(stored):
+                raise
+        return adapter.validate_json(json.dumps(given))

@@ -9,7 +9,6 @@ from typing import Any, Generic, TypeAlias, TypeVar, cast, overload
 from zoneinfo import ZoneInfo
 
 from recipes._base.arguments import whole_seconds
-from recipes._base.callables import mark_coroutine_function
 from recipes._base.time_zones import standard_zone
 from recipes._core.metadata import encode_metadata
 from recipes.jobs.cron.schedule import INTERVAL_SECONDS_MAX, NEVER, CronExpression
@@ -137,25 +136,6 @@ class TaskSchedules(Generic[Enqueued]):
     def schedules(self) -> list[StoredSchedule] | Awaitable[list[StoredSchedule]]:
         """Return the task's schedules, sorted by name. Await it in an async service."""
         return self._request(lambda: self._schedules().all())
-
-
-class AsyncTaskSchedules(TaskSchedules[_Awaited]):
-    """Marks the methods as coroutine functions; see :class:`~recipes.service.task.AsyncTask`."""
-
-    @mark_coroutine_function
-    def schedule(self, *args: Any, **kwargs: Any) -> Any:
-        """Store a schedule; see :meth:`Task.schedule`."""
-        return super().schedule(*args, **kwargs)
-
-    @mark_coroutine_function
-    def unschedule(self, name: str) -> Any:
-        """Delete a schedule; see :meth:`Task.unschedule`."""
-        return super().unschedule(name)
-
-    @mark_coroutine_function
-    def schedules(self) -> Any:
-        """Return the schedules; see :meth:`Task.schedules`."""
-        return super().schedules()
 
 
 def _zone_name(zone: str | tzinfo) -> str:

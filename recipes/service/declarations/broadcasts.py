@@ -37,6 +37,7 @@ def broadcast_decorator(
             function=function,
             invoke=invoke,
             run=broadcast.run,
+            resolve=messages.resolve,
         )
         runtime.declare_broadcast(declaration, broadcast)
         return function

@@ -61,6 +61,7 @@ def declare_subscription(
             function=function,
             invoke=invoke,
             run=run,
+            resolve=messages.resolve,
             concurrency=concurrency,
             pool=pool_name(pool),
         )

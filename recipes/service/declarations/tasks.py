@@ -84,6 +84,7 @@ def declare_task(
             function=function,
             invoke=invoke,
             run=run,
+            resolve=task._arguments.resolve,
             concurrency=concurrency,
             pool=pool_name(pool),
             schedules=schedules,

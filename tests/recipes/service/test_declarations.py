@@ -65,8 +65,8 @@ def generator():
         (lambda svc: svc.task(generator), "generator|yields"),
         (lambda svc: svc.task(lambda: None), "no stable name; give name="),
         (lambda svc: svc.subscribe("events")(variadic), "declare each parameter by name"),
-        (lambda svc: svc.task(unresolved), "outside TYPE_CHECKING"),
-        (lambda svc: svc.task(unstorable), "cannot be stored as JSON"),
+        (lambda svc: svc.task(unresolved).enqueue(1), r"of 'amount' \(name 'Decimal' .* outside TYPE_CHECKING"),
+        (lambda svc: svc.task(unstorable), "'lock: threading.Thread' cannot be stored as JSON"),
         (lambda svc: svc.task(wrong_context), "only @cron provides"),
         (lambda svc: svc.task(unlocked), "apply @locked below"),
         (lambda svc: svc.task(two_jobs), "ask for the same object"),
@@ -80,7 +80,7 @@ def generator():
         (lambda svc: [svc.cron("@daily")(nothing), svc.cron("@hourly")(nothing)], "already has the cron job"),
         (lambda svc: svc.subscribe("events")(nothing), "one parameter for the message"),
         (lambda svc: svc.subscribe("events")(two_messages), "one parameter for the message"),
-        (lambda svc: svc.subscribe("events")(unstorable), "cannot be read from JSON"),
+        (lambda svc: svc.subscribe("events")(unstorable), "'lock: threading.Thread' cannot be stored as JSON"),
         (lambda svc: [svc.subscribe("events")(pay), svc.subscribe("events")(only_delivery)], "another group="),
         (lambda svc: svc.leader("janitor")(nothing), "return once leadership.revoked is set"),
         (lambda svc: svc.leader(nothing), "takes a name"),
@@ -105,7 +105,7 @@ def test_a_blocking_service_rejects_async_handlers():
 
 def test_reading_config_before_service_start_raises_and_names_the_fix(svc):
     settings = svc.config("config/shop", Order, default=Order(1))
-    with pytest.raises(RuntimeError, match="start its Service"):
+    with pytest.raises(RuntimeError, match="start its Service; 'flask run'"):
         _ = settings.current
 
 
@@ -166,3 +166,13 @@ svc.subscribe("events")(lambda event: None)
 assert threading.active_count() == 1
 """
     subprocess.run([sys.executable, "-W", "error", "-c", program], check=True, timeout=60)
+
+
+@pytest.mark.parametrize(
+    ("method", "args"),
+    [("enqueue", (7,)), ("prepare", (7,)), ("cancel", ("id",)), ("stats", ()), ("schedule", ("daily", 60))],
+)
+def test_forgotten_await_warning_names_the_task_and_the_method(method, args):
+    task = Service("orders").task(name="orders.pay")(lambda order_id=0: None)
+    with pytest.warns(RuntimeWarning, match=f"coroutine 'orders.pay.{method}' was never awaited"):
+        getattr(task, method)(*args)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import math
+import re
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from datetime import date
+from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from enum import StrEnum
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
@@ -75,7 +78,7 @@ def test_iterable_task_argument_is_encoded_in_full_or_rejected():
 def test_secret_str_task_argument_is_rejected_instead_of_stored_masked():
     def log_in(password: pydantic.SecretStr): ...
 
-    with pytest.raises(ValueError, match="does not round-trip through JSON for password"):
+    with pytest.raises(ValueError, match=r"log_in: the argument 'password' .* pass a reference"):
         TaskArguments(HandlerSignature(log_in, "task")).encode(("hunter2",), {})
 
 
@@ -190,3 +193,108 @@ def test_task_argument_whose_type_changes_in_json_is_logged_once(caplog, annotat
 def test_task_argument_that_keeps_its_type_in_json_logs_no_warning(caplog, annotation, value):
     taking(annotation).encode((value,), {})
     assert caplog.messages == []
+
+
+BERLIN = ZoneInfo("Europe/Berlin")
+
+
+@dataclass
+class Opening:
+    at: time
+
+
+class Login(pydantic.BaseModel):
+    photo: float
+    password: pydantic.SecretStr
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "remedy"),
+    [
+        (Any, object(), "unknown type: <class 'object'>; pass an id"),
+        (dict, {"rows": [object()]}, "pass an id"),
+        (Any, b"text", "annotated as bytes"),
+        (Any, b"\xff", "annotated as bytes"),
+        (str, "\udc80", "not valid UTF-8"),
+        (float, math.nan, "no NaN or infinity"),
+        (list[float | None], [1.0, math.inf], "value.1 would change; JSON has no NaN"),
+        (Login, {"photo": 1, "password": "hunter2"}, "value.password would change; .* pass a reference"),
+        (time, time(9, tzinfo=BERLIN), "lose its zone"),
+        (Any, time(9, tzinfo=BERLIN), "lose its zone"),
+        (list[Opening], [Opening(time(9)), Opening(time(9, tzinfo=BERLIN))], "lose its zone"),
+        (set[time], {time(9, tzinfo=BERLIN)}, "lose its zone"),
+        (list, [date(2030, 1, 2), time(9, tzinfo=BERLIN)], "lose its zone"),
+        (datetime, datetime(1890, 1, 1, tzinfo=BERLIN), "convert it to UTC"),
+        (dict, {1: "a", "1": "b"}, "keys of one type"),
+        (re.Pattern, re.compile("a", re.IGNORECASE), "write them inline"),
+    ],
+)
+def test_task_argument_that_would_not_arrive_unchanged_is_rejected_with_a_remedy(annotation, value, remedy):
+    def notify(user: int, value): ...
+
+    notify.__annotations__["value"] = annotation
+    with pytest.raises(ValueError, match=f"notify: the argument 'value' does not round-trip .*{remedy}") as raised:
+        arguments_of(notify).encode((7, value), {})
+    assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        time(9),
+        time(9, tzinfo=UTC),
+        datetime(2030, 7, 1, tzinfo=BERLIN),
+        datetime(2030, 10, 27, 2, 30, fold=1),
+        re.compile("(?i)a"),
+    ],
+)
+def test_times_and_patterns_that_json_can_hold_arrive_equal(value):
+    arguments = taking(type(value))
+    assert arguments.decode(arguments.encode((value,), {})) == {"value": value}
+
+
+UNSET = object()
+
+
+def test_task_accepts_its_own_default_even_if_its_annotation_or_json_does_not():
+    def reindex(
+        tags: list[str] = None,  # noqa: RUF013
+        since=UNSET,
+        limit: float = math.inf,
+        shards: list[int] = pydantic.Field(None),  # noqa: B008
+        *rest: int,
+    ):
+        return tags, since, limit, shards, rest
+
+    arguments = arguments_of(reindex)
+    for args in [(), (None, UNSET, float("inf"), None)] * 2:
+        assert arguments.encode(args, {}) == b"{}"
+    item = arguments.encode((None, UNSET, 2.5, None, 7), {})
+    assert call(reindex, item) == (None, UNSET, 2.5, None, (7,))
+    assert call(reindex, b'{"tags":null,"limit":1}') == (None, UNSET, 1.0, None, ())
+    with pytest.raises(ValueError, match="tags: Input should be a valid list"):
+        arguments.encode((7,), {})
+    with pytest.raises(SignatureMismatchError, match="limit: Input should be"):
+        arguments.decode(b'{"tags":null,"limit":null}')
+
+
+def test_valid_default_that_the_caller_passes_is_stored():
+    def ship(express: bool = False): ...
+
+    assert arguments_of(ship).encode((False,), {}) == b'{"express":false}'
+
+
+@pytest.mark.parametrize(
+    ("args", "kwargs", "message"),
+    [
+        ((1, 2, 3), {}, "too many positional"),
+        ((1,), {"order": 1, "note": ""}, "multiple values"),
+        ((1,), {"note": "", "other": 1}, "unexpected keyword"),
+        ((1, 2), {}, "missing a required .*'note'"),
+    ],
+)
+def test_task_call_that_does_not_match_the_signature_raises_type_error(args, kwargs, message):
+    def ship(order: int, count: int = 1, *, note: str): ...
+
+    with pytest.raises(TypeError, match=f"ship: .*{message}"):
+        arguments_of(ship).encode(args, kwargs)
