@@ -154,6 +154,25 @@ WIRE_PUMP_BYTES = 512 * 1024
 WIRE_GATHERED_BYTES_MAX = 1024
 """Reads up to this size (a call or two) are batched across connections. Larger reads are a batch on their own."""
 
+WIRE_SLICE_SECONDS = 0.01
+"""How long new requests, and then deferred ones, may take before all sockets are read again: a tenth of a heartbeat
+interval each, and enough for a batch of a thousand writers."""
+
+WIRE_SLICE_CHECK_BYTES = 1024
+"""The clock is read once per this many bytes of requests, which is some twenty small calls."""
+
+WIRE_DEFERRED_CALLS_PER_TURN = 32
+"""Deferred requests of one connection that are handled together, so that their responses share a write."""
+
+WIRE_DEFERRED_OVERHEAD_BYTES = 150
+"""The memory of a deferred request beyond its message."""
+
+WIRE_DEFERRED_BYTES_MAX = 4 * 1024 * 1024
+"""Deferred requests above which a connection is not read: some 20,000 small ones."""
+
+WIRE_DEFERRED_TOTAL_BYTES_MAX = 64 * 1024 * 1024
+"""Deferred requests of all connections, or the response budget if that is less. Any excess is handled immediately."""
+
 WIRE_FLUSH_BYTES = 512 * 1024
 """Maximum bytes written across all connections in one event loop iteration. The rest wait for the next."""
 
@@ -198,8 +217,8 @@ HTTP_HEADS_CACHED = 1024
 HTTP_HEAD_CACHED_BYTES_MAX = 1024
 """Number and maximum size of cached parsed request headers. Clients repeat them except for Content-Length."""
 
-ACCEPT_BATCH = 64
-"""Connections accepted per event loop iteration. Absorbs bursts without starving other work."""
+ACCEPT_BATCH = 256
+"""Connections accepted per event loop iteration. After a restart, lease renewals wait in the backlog with the rest."""
 
 ACCEPT_BATCH_TLS = 16
 """The accept batch size on a TLS port, where each connection costs 0.1 ms before its handshake."""
@@ -377,6 +396,9 @@ TXN_BYTES_COUNTED_MAX = 65_536
 
 PENDING_READS_MAX = 100_000
 """Maximum reads waiting for leadership confirmation, as for writes. Further reads get "too many requests"."""
+
+READS_AT_ONCE = 500
+"""Confirmed reads served per turn: 5 to 50 ms. The rest wait for the next turn, and lease renewals overtake them."""
 
 PENDING_JOBS_MAX = 10_000
 """Maximum queued long reads (large ranges, hashes): seconds of work. Further ones get "too many requests"."""
@@ -665,6 +687,9 @@ counts once more per KiB of the record."""
 WATCH_RESPONSE_BYTES_MAX = 512 * 1024
 """Maximum size of a watch response that spans several revisions. It keeps assembly fast and stays below gRPC's default
 4 MiB limit. A single revision is split only for watchers that request fragments."""
+
+WATCH_CHECKED_KEYS_MAX = 64
+"""A watcher that starts in the past needs no catch-up if its keys are unchanged. Larger ranges are not checked."""
 
 WATCH_SYNC_WATCHERS = 2048
 """Number of unsynced watchers that catch up in one batch, sharing a single read of the history."""

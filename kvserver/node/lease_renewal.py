@@ -44,7 +44,7 @@ class Leases:
         Hot: called once per renewal on the leader of a multi-member cluster.
         """
         if self._engine.is_leader:
-            self._engine.read(partial(self._confirmed, lease_id, done))
+            self._engine.read(partial(self._confirmed, lease_id, done), urgent=True)
         else:
             self._ask_leader(lease_id, done)
 
@@ -100,7 +100,7 @@ class Leases:
             else:
                 done(response)
 
-        self._confirm(confirmed)
+        self._confirm(confirmed, urgent=True)
 
     def _answer_time_to_live(self, payload: bytes, done: Done) -> None:
         request = LeaseTimeToLiveRequest.FromString(payload)
@@ -127,10 +127,10 @@ class Leases:
         else:
             done(self._time_to_live(request).SerializeToString())
 
-    def _confirm(self, confirmed: Callable[[KvError | None], None]) -> None:
+    def _confirm(self, confirmed: Callable[[KvError | None], None], *, urgent: bool = False) -> None:
         """Call back once a read index confirms that this member was the leader after this call."""
         if self._engine.is_leader:
-            self._engine.read(confirmed)
+            self._engine.read(confirmed, urgent=urgent)
         else:
             confirmed(errors.NotLeaderError())
 

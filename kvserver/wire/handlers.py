@@ -131,13 +131,15 @@ class StreamMethod:
         factory: creates the handler for each call.
         endless: whether calls are long-lived, like watches. On shutdown the server ends them immediately instead of
             waiting for them.
+        urgent: whether messages are handled as soon as they are read, even if other requests are deferred.
     """
 
-    __slots__ = ("endless", "factory")
+    __slots__ = ("endless", "factory", "urgent")
 
-    def __init__(self, factory: StreamFactory, *, endless: bool = False) -> None:
+    def __init__(self, factory: StreamFactory, *, endless: bool = False, urgent: bool = False) -> None:
         self.factory = factory
         self.endless = endless
+        self.urgent = urgent
 
 
 class HttpStream(Protocol):

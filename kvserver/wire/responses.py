@@ -472,9 +472,9 @@ class RespondingConnection(Http2Connection):
 
     # -- faults --------------------------------------------------------------------------------------------------------
 
-    def _guard(self, stream: StreamingCall, call: Callable[..., None], *args: bytes) -> None:
+    def _guard(self, stream: StreamingCall, call: Callable[[], None]) -> None:
         try:
-            call(*args)
+            call()
         except Exception as error:  # a handler bug must not close the connection
             self._handler_failed(stream.stream_id, error)
 

@@ -27,6 +27,7 @@ class Route:
         "messages_sent",
         "ok",
         "path",
+        "urgent",
     )
 
     def __init__(self, path: bytes, method: UnaryMethod | StreamMethod | None, caller: bytes = b"") -> None:
@@ -36,6 +37,7 @@ class Route:
         self.handler = method.handler if isinstance(method, UnaryMethod) else None
         self.factory = method.factory if isinstance(method, StreamMethod) else None
         self.endless = isinstance(method, StreamMethod) and method.endless
+        self.urgent = isinstance(method, StreamMethod) and method.urgent
         self.ok = 0
         """Calls that ended with status OK."""
         self.failed: dict[int, int] = {}

@@ -4,7 +4,8 @@ One :class:`GrpcServer` is shared by all connections of a process. All output ca
 Later output (after a disk write) is collected across connections and flushed in one loop callback, with one
 ``transport.write`` per connection. Small reads from several connections are batched too: read all, handle all requests,
 then write all responses. Each phase fills the CPU caches with its own code and data, so batching is cheaper than
-interleaving. One timer drives the handshake, keep-alive and drain deadlines of all connections.
+interleaving. Requests beyond a time slice are deferred (:mod:`~kvserver.wire.scheduler`). One timer drives the
+handshake, keep-alive and drain deadlines of all connections.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from typing import NamedTuple, cast
 
 from kvserver.limits import (
     SHUTDOWN_LINGER_SECONDS,
+    WIRE_DEFERRED_BYTES_MAX,
+    WIRE_DEFERRED_TOTAL_BYTES_MAX,
     WIRE_FLUSH_BYTES,
     WIRE_GATHERED_BYTES_MAX,
     WIRE_LINGER_SECONDS,
@@ -41,6 +44,7 @@ from kvserver.wire.limits import WireLimits
 from kvserver.wire.request_headers import Metadata, RoutedHead
 from kvserver.wire.responses import StreamingCall, UnaryCall
 from kvserver.wire.routes import Route, Routes
+from kvserver.wire.scheduler import Scheduler
 from kvserver.wire.server_connection import ServerConnection
 
 __all__ = [
@@ -120,6 +124,10 @@ class GrpcServer:
         self._batch: list[tuple[_Protocol, bytes]] = []
         self._flush_scheduled = False
         self._poller = BusyPoller(clock)
+        deferred_bytes_max = min(
+            WIRE_DEFERRED_TOTAL_BYTES_MAX, self.budget.limit_bytes or WIRE_DEFERRED_TOTAL_BYTES_MAX
+        )
+        self._scheduler = Scheduler(clock, deferred_bytes_max, self._schedule_deferred)
         self._timer: asyncio.TimerHandle | None = None
         self._idle: asyncio.Event | None = None
         self._stopping = False
@@ -228,15 +236,28 @@ class GrpcServer:
             return
         batch = self._batch
         self._batch = []
+        clock = self._clock
+        started = clock()
+        until = started + self._scheduler.seconds_left
         for connection, data in batch:
             connection._is_batched = False
             connection._dirty = True
             try:
-                connection.receive(data)
+                connection.receive(data, until if clock() < until else 0.0)
+                if connection.deferred_bytes:
+                    connection.wait_for_turn()
             except Exception as error:  # a server bug must not affect the other connections
                 connection._report(error)
                 connection.drop("internal error")
+        self._scheduler.charge(clock() - started)
         self._dirty += [connection for connection, _ in batch]
+        self.flush()
+
+    def _schedule_deferred(self) -> None:
+        asyncio.get_running_loop().call_soon(self._run_deferred)
+
+    def _run_deferred(self) -> None:
+        self._scheduler.run()
         self.flush()
 
     def _mark(self, connection: _Protocol) -> None:
@@ -295,7 +316,15 @@ def _counters(route: Route, open_calls: int) -> MethodCounters:
 class _Protocol(ServerConnection, asyncio.Protocol):
     """A server connection on a transport."""
 
-    __slots__ = ("_close_timer", "_is_batched", "_linger_until", "_server", "_socket_charge", "_transport")
+    __slots__ = (
+        "_close_timer",
+        "_is_backlogged",
+        "_is_batched",
+        "_linger_until",
+        "_server",
+        "_socket_charge",
+        "_transport",
+    )
 
     def __init__(self, server: GrpcServer, http: HttpRouter | None) -> None:
         super().__init__(server._routes, server.limits, server._clock, http, server.budget)
@@ -305,6 +334,8 @@ class _Protocol(ServerConnection, asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._linger_until: float | None = None
         self._close_timer: asyncio.TimerHandle | None = None
+        self._is_backlogged = False
+        """Whether reading is paused until the deferred requests are handled."""
         self._is_batched = False
         """Whether the server holds batched data from this connection, which must be processed before newer data."""
 
@@ -330,13 +361,14 @@ class _Protocol(ServerConnection, asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         server = self._server
         poller = server._poller
+        is_small = len(data) <= WIRE_GATHERED_BYTES_MAX
         if poller.last is self:
             poller.arrived()
-            is_small = False
+            joins_batch = self._is_batched
         else:
             poller.last = None
-            is_small = len(data) <= WIRE_GATHERED_BYTES_MAX
-        if is_small or self._is_batched:
+            joins_batch = is_small or self._is_batched
+        if joins_batch:
             self._is_batched = True
             batch = server._batch
             if not batch:
@@ -344,7 +376,15 @@ class _Protocol(ServerConnection, asyncio.Protocol):
             batch.append((self, data))
             return
         self._dirty = True
-        self.receive(data)
+        if is_small:  # from the only active client, which delays no other
+            self.receive(data)
+        else:
+            scheduler = server._scheduler
+            started = self._clock()
+            self.receive(data, started + scheduler.seconds_left if scheduler.seconds_left > 0 else 0.0)
+            scheduler.charge(self._clock() - started)
+        if self.deferred_bytes:
+            self.wait_for_turn()
         self.flush()
 
     def eof_received(self) -> bool:
@@ -369,8 +409,28 @@ class _Protocol(ServerConnection, asyncio.Protocol):
     def resume_writing(self) -> None:
         self._socket_charge.release()
         self.resume()
+        self._resume_reading()
+
+    def _resume_reading(self) -> None:
+        if self._paused or self._is_backlogged:
+            return
         if self._transport is not None and not self._transport.is_closing():
             self._transport.resume_reading()
+
+    # deferred requests
+
+    def wait_for_turn(self) -> None:
+        """Queue for the scheduler after deferring requests, and stop reading if there are too many."""
+        if self.deferred_bytes > WIRE_DEFERRED_BYTES_MAX and self._transport is not None:
+            self._is_backlogged = True
+            self._transport.pause_reading()
+        self._server._scheduler.add(self)
+
+    def run_deferred(self, count: int) -> None:
+        super().run_deferred(count)
+        if self._is_backlogged and self.deferred_bytes <= WIRE_DEFERRED_BYTES_MAX // 2:
+            self._is_backlogged = False
+            self._resume_reading()
 
     # output
 

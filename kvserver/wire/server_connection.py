@@ -21,16 +21,21 @@ Invariants: a call gets at most one response, since responding removes or marks 
 does nothing. The fast path runs only while ``_fast_bytes`` is 14, which :meth:`ServerConnection._update_fast_path`
 maintains: handshake complete, not draining, no header block open.
 
+Frames are always parsed as they arrive. Only the calls of handlers are deferred when the time is up
+(:mod:`~kvserver.wire.scheduler`). They keep their order, and are dropped if their stream ends first.
+
 Not here: sockets, clocks and request semantics.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
+from math import inf
 from struct import Struct
 
 from kvserver.errors import Code, StoppedError
-from kvserver.limits import WIRE_STREAMS_MAX
+from kvserver.limits import WIRE_DEFERRED_OVERHEAD_BYTES, WIRE_SLICE_CHECK_BYTES, WIRE_STREAMS_MAX
 from kvserver.response_budget import ResponseBudget
 from kvserver.wire import frames
 from kvserver.wire.errors import GrpcError, PeerFaultError, StreamFaultError
@@ -54,6 +59,9 @@ _NEVER = 1 << 62
 _DRAIN_PING = b"drain-ok"
 _KEEPALIVE_PING = b"alive?\x00\x00"
 
+_Request = tuple[int, RoutedHead | None, bytes | None]
+"""A stream id, the head if the call is unary, and a message, or None for the end of a stream's messages."""
+
 
 class ServerConnection(RespondingConnection):
     """The server's connection to one client.
@@ -61,13 +69,14 @@ class ServerConnection(RespondingConnection):
     Args:
         routes: the server's methods.
         limits: the connection's limits.
-        clock: returns monotonic seconds; read only for rare frames.
+        clock: returns monotonic seconds; not read for every frame.
         http: routes non-gRPC requests; without it they are rejected.
         budget: is charged for queued responses; unlimited by default.
     """
 
     __slots__ = (
         "_blocks",
+        "_deferred",
         "_drain_started",
         "_fast_bytes",
         "_fast_message_max",
@@ -81,6 +90,8 @@ class ServerConnection(RespondingConnection):
         "_seen_bytes",
         "_stall_marker",
         "_stalled_since",
+        "_until",
+        "deferred_bytes",
         "serves_http",
     )
 
@@ -97,6 +108,10 @@ class ServerConnection(RespondingConnection):
         self.serves_http = False
         """Whether the connection has carried a non-gRPC request."""
         self._blocks = self._head_reader.blocks
+        self._deferred: deque[_Request] = deque()
+        self.deferred_bytes = 0
+        """The memory of the deferred requests; 0 if there are none."""
+        self._until = inf
         self._preface_seen = False
         self._fast_bytes = _NEVER
         self._fast_message_max = min(_FAST_MESSAGE_BYTES_MAX, limits.message_bytes_max)
@@ -121,10 +136,16 @@ class ServerConnection(RespondingConnection):
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 
-    def receive(self, data: bytes) -> None:
-        """Process bytes from the client, calling handlers. Never raises on bad input. Hot path: "h2load 10x100"."""
+    def receive(self, data: bytes, until: float = inf) -> None:
+        """Process bytes from the client, calling handlers. Never raises on bad input. Hot path: "h2load 10x100".
+
+        Args:
+            data: the bytes.
+            until: the time after which requests are deferred; 0 if it is known to have passed.
+        """
         if self.closing:
             return
+        self._until = until
         self.bytes_received += len(data)
         try:
             self._receive(data)
@@ -151,6 +172,8 @@ class ServerConnection(RespondingConnection):
         streams_max = self.limits.streams_max
         stream_window_low = self.limits.stream_window_bytes >> 1
         fast = self._fast_bytes
+        # Requests that end before this position are handled without a look at the clock.
+        in_time = WIRE_SLICE_CHECK_BYTES if self._until and not self.deferred_bytes else 0
         while True:
             left = size - position
             if left >= fast:
@@ -167,6 +190,10 @@ class ServerConnection(RespondingConnection):
                             consumed += length + 5
                             message = data[position + 14 : end]
                             position = end
+                            if end > in_time:
+                                if self._defer_if_late(stream_id, head, message):
+                                    continue
+                                in_time = end + WIRE_SLICE_CHECK_BYTES
                             try:
                                 head.handler(self, stream_id, head, message)  # type: ignore[misc]  # is unary
                             except Exception as error:  # a handler bug must not close the connection
@@ -209,6 +236,10 @@ class ServerConnection(RespondingConnection):
                             consumed += length + 5
                             message = data[position + 14 : end]
                             position = end
+                            if end > in_time and not stream.route.urgent:
+                                if self._defer_if_late(stream_id, None, message):
+                                    continue
+                                in_time = end + WIRE_SLICE_CHECK_BYTES
                             try:
                                 stream.handler.on_message(message)  # type: ignore[union-attr]  # an assembler: a handler
                             except Exception as error:  # a handler bug must not close the connection
@@ -229,10 +260,51 @@ class ServerConnection(RespondingConnection):
             self._frame(word & 0xFF, flags, stream_id & 0x7FFFFFFF, payload)
             if self.closing:
                 return
+            if self.deferred_bytes:
+                in_time = 0
             fast = self._fast_bytes
         self._buffer = data[position:] if position < size else b""
         if consumed:
             self._take_data(consumed)
+
+    def _defer_if_late(self, stream_id: int, head: RoutedHead | None, message: bytes | None) -> bool:
+        """Defer a request if the time is up or earlier ones are deferred, and return whether it was."""
+        if not self.deferred_bytes and self._clock() < self._until:
+            return False
+        self._deferred.append((stream_id, head, message))
+        self.deferred_bytes += WIRE_DEFERRED_OVERHEAD_BYTES + len(message or b"")
+        return True
+
+    def run_deferred(self, count: int) -> None:
+        """Handle up to ``count`` deferred requests, oldest first."""
+        deferred = self._deferred
+        while deferred and count:
+            count -= 1
+            stream_id, head, message = deferred.popleft()
+            self.deferred_bytes -= WIRE_DEFERRED_OVERHEAD_BYTES + len(message or b"")
+            self._handle(stream_id, head, message)
+
+    def _handle(self, stream_id: int, head: RoutedHead | None, message: bytes | None) -> None:
+        """Pass a request to its handler, unless its stream has ended. The fast path has a copy of these calls."""
+        stream = self._streams.get(stream_id)
+        if stream is None or self.closing:
+            return
+        try:
+            if head is not None:
+                assert head.handler is not None and message is not None  # noqa: PT018
+                head.handler(self, stream_id, head, message)
+            elif isinstance(stream, StreamingCall) and stream.handler is not None and not stream.closed:
+                if message is None:
+                    stream.handler.on_half_close()
+                else:
+                    stream.handler.on_message(message)
+        except Exception as error:  # a handler bug must not close the connection
+            self._handler_failed(stream_id, error)
+
+    def _deliver(self, stream: StreamingCall, message: bytes | None) -> None:
+        """Handle or defer a message of a stream, or with None the end of its messages."""
+        if stream.route.urgent or not self._defer_if_late(stream.stream_id, None, message):
+            self._handle(stream.stream_id, None, message)
 
     def _update_fast_path(self) -> None:
         open_ = self.greeted and not self.closing and not self._goaway_sent and self._block_parts is None
@@ -375,15 +447,13 @@ class ServerConnection(RespondingConnection):
         self._drop_partial(call)
         request = call.message
         head = call.head
-        assert request is not None and head is not None and head.handler is not None  # noqa: PT018
+        assert request is not None and head is not None  # noqa: PT018
         call.message = None
         call.head = None
         if call.send_window == self._peer_window:
             self._streams[call.stream_id] = call.route
-        try:
-            head.handler(self, call.stream_id, head, request)
-        except Exception as error:  # a handler bug must not close the connection
-            self._handler_failed(call.stream_id, error)
+        if not self._defer_if_late(call.stream_id, head, request):
+            self._handle(call.stream_id, head, request)
 
     def _check_partial(self, assembler: MessageAssembler, end_stream: bool) -> GrpcError | None:
         if self._partial_bytes > self.limits.partial_bytes_max:
@@ -412,7 +482,7 @@ class ServerConnection(RespondingConnection):
                 if stream.closed:
                     break
                 stream.head.route.messages_received += 1
-                self._guard(stream, handler.on_message, message)
+                self._deliver(stream, message)
         except GrpcError as caught:
             fault = caught
         if stream.closed:
@@ -426,7 +496,7 @@ class ServerConnection(RespondingConnection):
             return
         if end_stream:
             self._drop_partial(stream)
-            self._guard(stream, handler.on_half_close)
+            self._deliver(stream, None)
             return
         limit = self.limits.stream_window_bytes
         if stream.recv_window * 2 < limit and not stream.closed:
@@ -479,6 +549,8 @@ class ServerConnection(RespondingConnection):
         self._update_fast_path()
         streams = list(self._streams.values())
         self._streams.clear()
+        self._deferred.clear()
+        self.deferred_bytes = 0
         for stream in streams:
             self._lose(stream, Code.CANCELLED)
         self._queued_bytes = 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvserver import errors
+from kvserver import errors, limits
 from kvserver.errors import Code, KvError
 from kvserver.proto import rpc_pb2 as pb
 from tests.node.cluster import Cluster
@@ -166,3 +166,38 @@ def test_read_index_response_from_before_a_restart_confirms_no_read() -> None:
         delivery()
     again.settle()
     assert not read.done
+
+
+@pytest.mark.parametrize("leads", [True, False])
+def test_renewal_overtakes_a_backlog_of_confirmed_reads(leads: bool) -> None:
+    cluster = Cluster()
+    leader = cluster.elect()
+    cluster.see_through(leader.propose(pb.LeaseGrantRequest(ID=7, TTL=60)))
+    member = leader if leads else cluster.followers()[0]
+    leader.read()  # its read index is in flight, so all the following wait for the same one
+    leader.turns()
+    reads = [leader.read() for _ in range(3 * limits.READS_AT_ONCE)]
+    renewals = leader.engine.leases_renewed
+    renewals_at_last_read: list[int] = []
+    leader.engine.read(lambda error: renewals_at_last_read.append(leader.engine.leases_renewed))
+    renewal = member.renew(7)
+    member.turns()
+    cluster.see_through(renewal, *reads)
+    assert renewal.result == 60
+    assert renewals_at_last_read == [renewals + 1]
+
+
+def test_turn_serves_a_bounded_number_of_reads_and_a_stop_fails_the_rest() -> None:
+    cluster = Cluster()
+    leader = cluster.elect()
+    reads = [leader.read() for _ in range(5 * limits.READS_AT_ONCE)]
+    leader.turns()
+    while not reads[0].done:
+        cluster.deliver(1)
+        for follower in cluster.followers():
+            follower.settle()
+        if not reads[0].done:
+            leader.turn()
+    assert [read.done for read in reads] == [True] * limits.READS_AT_ONCE + [False] * 4 * limits.READS_AT_ONCE
+    leader.engine.stop()
+    assert all(failed(read, errors.StoppedError) for read in reads[limits.READS_AT_ONCE :])

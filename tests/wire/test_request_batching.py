@@ -10,7 +10,7 @@ from hpack import Encoder
 
 from kvserver.limits import WIRE_GATHERED_BYTES_MAX
 from kvserver.wire.server import GrpcServer, RequestHead, Responder, UnaryMethod
-from tests.wire.raw import DATA, HEADERS, PREFACE, frame, message, settings
+from tests.wire.raw import DATA, HEADERS, PREFACE, FakeClock, frame, message, settings
 
 pytestmark = pytest.mark.asyncio
 
@@ -34,7 +34,7 @@ class Clients:
 
     def __init__(self, count: int) -> None:
         self.events: list[str] = []
-        self.server = GrpcServer({b"/test/Echo": UnaryMethod(self._echo)})
+        self.server = GrpcServer({b"/test/Echo": UnaryMethod(self._echo)}, clock=FakeClock())
         self.connections = [self.server.protocol() for _ in range(count)]
         for number, connection in enumerate(self.connections):
             connection.connection_made(_Transport(self.events, f"answer {number}"))

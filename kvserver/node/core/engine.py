@@ -268,17 +268,16 @@ class Engine:
         in_log = self.raft.bytes_after(applied) if self.raft.last_index() > applied else 0
         return in_log + self._proposals.forwarded_bytes
 
-    def read(self, ready: Reader) -> None:
-        """Call ``ready`` with None once a local read is linearizable, or with an error."""
+    def read(self, ready: Reader, *, urgent: bool = False) -> None:
+        """Call ``ready`` with None once a local read is linearizable, or with an error. Urgent reads go first."""
         if self.reads_are_local:
             ready(None)
         elif self._stopped:
             ready(errors.StoppedError())
-        elif len(self._reads.waiting) >= limits.PENDING_READS_MAX:
-            ready(errors.TooManyRequestsError())
-        else:
-            self._reads.waiting.append((ready, self._ticks))
+        elif self._reads.add(ready, self._ticks, urgent):
             self.wake()
+        else:
+            ready(errors.TooManyRequestsError())
 
     def fail_reads(self, error: KvError) -> None:
         """Fail all pending reads."""
@@ -508,9 +507,9 @@ class Engine:
         return begun
 
     def end_turn(self) -> None:
-        """End a turn. Request another one immediately if committed entries were deferred."""
+        """End a turn. Request another one immediately if committed entries or reads were deferred."""
         self._in_turn = False
-        if self._apply_budget_spent:
+        if self._reads.end_turn() or self._apply_budget_spent:
             self._apply_budget_spent = False
             self.wake()
 
@@ -608,7 +607,7 @@ class Engine:
         self.machine.watchable.flush()
         reads = self._reads
         while reads.is_due(self.machine.applied_index):
-            for ready, _ in reads.take_due():
+            for ready, _, _ in reads.take_due():
                 ready(None)
         if self.admission.waiting:
             self.admission.advance()
@@ -822,7 +821,7 @@ class Engine:
         if self.reads_are_local:
             group = self._reads.waiting
             self._reads.waiting = []
-            for ready, _ in group:
+            for ready, _, _ in group:
                 ready(None)
         else:
             self._reads.ask(self._ticks)

@@ -5,6 +5,8 @@ when the request arrived, and responds with its commit index. Once that index is
 local state. Reads that arrive while a request is in flight wait for the next one. So one request serves any number of
 reads, and no read is confirmed by a response older than itself.
 
+A turn serves a bounded number of confirmed reads. Urgent ones, which are lease renewals, overtake the rest.
+
 A response can be lost, so the request is retried with a new context after a timeout, and whenever the leader or term
 changes. Late responses are still accepted, or a consistently slow leader would never confirm a read. Each context
 starts with this member's incarnation, so responses to requests from before a restart are ignored.
@@ -22,8 +24,8 @@ from kvserver.raft import RawNode, ReadState
 Reader = Callable[[KvError | None], None]
 """Called with None when a read may use the local state, or with an error if it cannot be linearized."""
 
-Group = list[tuple[Reader, int]]
-"""Reads with their arrival ticks."""
+Group = list[tuple[Reader, int, bool]]
+"""Reads with their arrival ticks, and whether they are urgent."""
 
 
 class LinearizableReads:
@@ -38,12 +40,24 @@ class LinearizableReads:
         self._asked: Group = []
         self._asked_at = 0
         self._confirmed: deque[tuple[int, Group]] = deque()
+        self._left_over: Group = []
+        """Reads that are due, but exceeded the budget of their turn."""
+        self._budget = limits.READS_AT_ONCE
         self.waiting: Group = []
         self.failed = 0
         self.slow = 0
 
     def __len__(self) -> int:
-        return len(self.waiting) + len(self._asked) + sum(len(group) for _, group in self._confirmed)
+        confirmed = sum(len(group) for _, group in self._confirmed)
+        return len(self.waiting) + len(self._asked) + confirmed + len(self._left_over)
+
+    def add(self, ready: Reader, now: int, urgent: bool) -> bool:
+        """Queue a read, or return False if too many wait. Urgent reads have room that the others cannot take."""
+        most = 2 * limits.PENDING_READS_MAX if urgent else limits.PENDING_READS_MAX - len(self._left_over)
+        if len(self.waiting) >= most:
+            return False
+        self.waiting.append((ready, now, urgent))
+        return True
 
     def ask(self, now: int) -> None:
         """Request a read index for all waiting reads, unless a request is in flight or there is no leader."""
@@ -77,11 +91,27 @@ class LinearizableReads:
 
     def is_due(self, applied: int) -> bool:
         """Return whether any reads can be served at this applied index."""
+        if self._left_over and self._budget > 0:
+            return True
         return bool(self._confirmed) and self._confirmed[0][0] <= applied
 
     def take_due(self) -> Group:
-        """Remove and return the next group of reads that can be served."""
-        return self._confirmed.popleft()[1]
+        """Remove and return the next reads to serve. Call only if :meth:`is_due`."""
+        if self._left_over and self._budget > 0:
+            group = self._left_over[: self._budget]
+            del self._left_over[: self._budget]
+        else:
+            group = self._confirmed.popleft()[1]
+            if len(group) > self._budget:
+                self._left_over += [read for read in group if not read[2]]
+                return [read for read in group if read[2]]
+        self._budget -= len(group)
+        return group
+
+    def end_turn(self) -> bool:
+        """Renew the budget, and return whether reads are left for another turn."""
+        self._budget = limits.READS_AT_ONCE
+        return bool(self._left_over)
 
     def tick(self, now: int) -> None:
         """Retry the read index request if the response is overdue."""
@@ -93,7 +123,7 @@ class LinearizableReads:
     def expire(self, oldest: int, error: KvError) -> None:
         """Fail the reads that arrived at or before tick ``oldest``."""
         for group in (self.waiting, self._asked, *(group for _, group in self._confirmed)):
-            late = [ready for ready, since in group if since <= oldest]
+            late = [ready for ready, since, _ in group if since <= oldest]
             if late:
                 group[:] = [item for item in group if item[1] > oldest]
                 self.failed += len(late)
@@ -102,9 +132,9 @@ class LinearizableReads:
 
     def fail(self, error: KvError) -> None:
         """Fail all reads."""
-        groups = [self.waiting, self._asked, *(group for _, group in self._confirmed)]
-        self.waiting, self._asked = [], []
+        groups = [self.waiting, self._asked, *(group for _, group in self._confirmed), self._left_over]
+        self.waiting, self._asked, self._left_over = [], [], []
         self._confirmed.clear()
         for group in groups:
-            for ready, _ in group:
+            for ready, _, _ in group:
                 ready(error)
