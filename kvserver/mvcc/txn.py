@@ -131,6 +131,33 @@ class Txn:
         """Whether no branch of the outermost txn writes. Such a txn needs no log entry."""
         return not (self.summary.put_keys or self.summary.deletes)
 
+    def drop_reads(self) -> None:
+        """Remove the reads, and the nested txns that only read, from a plain txn whose response nobody needs.
+
+        Joining a wait queue reads and compares the whole queue, which costs many times more than the put.
+        """
+        assert self.summary.is_plain  # otherwise a read may make the txn fail
+        self.summary.ranges = self._keep_writes()
+        self.has_ranges = bool(self.summary.ranges)
+
+    def _keep_writes(self) -> list[RangeRequest | DeleteRangeRequest | Compare]:
+        """Remove the operations that write nothing, and return the multi-key compares and deletes that remain."""
+        ranges: list[RangeRequest | DeleteRangeRequest | Compare] = [each for each in self.compares if each.range_end]
+        for branch in (self.success, self.failure):
+            writes: list[Operation] = []
+            for request in branch:
+                if type(request) is Txn:
+                    nested_ranges = request._keep_writes()
+                    if request.success or request.failure:
+                        ranges += nested_ranges
+                        writes.append(request)
+                elif type(request) is not RangeRequest:
+                    writes.append(request)
+                    if type(request) is DeleteRangeRequest and request.range_end:
+                        ranges.append(request)
+            branch[:] = writes
+        return ranges
+
     def _compares(self, compares: list[Compare]) -> list[Compare]:
         for compare in compares:
             if compare.range_end:

@@ -187,6 +187,9 @@ def test_random_nested_txns_agree_with_the_reference_model(seed: int, monkeypatc
             continue
         check_txn(txn)
         steps = execute_slices(sliced, run(Txn.slices(request)), header)
+        unanswered = Txn(request)
+        if unanswered.summary.is_plain:
+            unanswered.drop_reads()
         try:
             expected = model.txn(request).SerializeToString()
         except errors.KvError as error:
@@ -196,9 +199,9 @@ def test_random_nested_txns_agree_with_the_reference_model(seed: int, monkeypatc
             with pytest.raises(type(error)):
                 run(steps)
             with pytest.raises(type(error)):
-                execute(silent, txn, header, responds=False)
+                execute(silent, unanswered, header, responds=False)
         else:
-            execute(silent, txn, header, responds=False)
+            execute(silent, unanswered, header, responds=False)
             assert whole(execute(direct, txn, header)) == whole(run(steps)) == expected
         kvs = model.range(b"\0", b"\0", model.revision)
         for store, lessor in replicas:
@@ -210,6 +213,18 @@ def test_random_nested_txns_agree_with_the_reference_model(seed: int, monkeypatc
     assert list(direct.snapshot()) == list(sliced.snapshot()) == list(silent.snapshot())
     assert model.revision > 30
     assert len(seen) >= 3, seen
+
+
+def test_dropping_reads_keeps_only_the_ranges_that_decide_or_make_writes() -> None:
+    queue = {"key": b"q/", "range_end": b"q0"}
+    reading = {"request_txn": {"compare": [queue], "failure": [{"request_range": queue}]}}
+    join = Txn(pb.TxnRequest(success=[reading, {"request_range": queue}, {"request_put": {"key": b"q/1"}}]))
+    join.drop_reads()
+    assert (join.has_ranges, join.success) == (False, [pb.PutRequest(key=b"q/1")])
+    deleting = {"request_txn": {"compare": [queue], "success": [reading, {"request_delete_range": queue}]}}
+    clear = Txn(pb.TxnRequest(failure=[deleting]))
+    clear.drop_reads()
+    assert clear.summary.ranges == [pb.Compare(**queue), pb.DeleteRangeRequest(**queue)]
 
 
 @pytest.mark.parametrize("seed", range(3))

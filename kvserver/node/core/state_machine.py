@@ -546,6 +546,8 @@ class StateMachine:
         if not isinstance(request, Txn):
             return self._apply_txn_of(None, data, request, self._apply_txn)
         self.txns += 1
+        if not self._has_waiter and request.has_ranges and request.summary.is_plain and not request.is_long:
+            request.drop_reads()
         may_be_long = request.has_ranges or request.length > APPLY_KEYS_AT_ONCE
         if may_be_long and touches_more(self.store, request, APPLY_KEYS_AT_ONCE):
             return LongEntry(execute_slices(self.store, request, self.headers.framed))

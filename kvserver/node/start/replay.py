@@ -111,7 +111,7 @@ def _replay_puts(machine: StateMachine, entries: Iterator[Entry]) -> None:
 
 
 def _apply(machine: StateMachine, entry: Entry) -> None:
-    result = machine.apply(entry, None)
+    result = machine.apply_without_waiter(entry)
     if isinstance(result, LongEntry):
         with suppress(KvError):  # the entry also failed when it was first applied
             run(result.steps)
