@@ -37,6 +37,7 @@ from kvserver.wire.server import ServerStream, StreamMethod
 
 PREFIX = b"/etcdserverpb.Watch/"
 
+_CREATED = b"\x18\x01"
 _FRAGMENT = b"\x38\x01"
 
 _parse = WatchRequest.FromString
@@ -156,7 +157,7 @@ class WatchCall(StreamCall):
                 request.range_end,
                 request.start_revision,
                 watch_id=request.watch_id,
-                filters=tuple(request.filters),
+                filters=request.filters[:],
                 prev_kv=request.prev_kv,
                 progress_notify=request.progress_notify,
             )
@@ -165,10 +166,11 @@ class WatchCall(StreamCall):
                 WatchResponse(watch_id=INVALID_WATCH_ID, created=True, canceled=True, cancel_reason=error.message)
             )
             return
-        self._id_fields[watch_id] = b"\x10" + varint(watch_id & 0xFFFF_FFFF_FFFF_FFFF) if watch_id else b""
+        id_field = b"\x10" + varint(watch_id & 0xFFFF_FFFF_FFFF_FFFF) if watch_id else b""
+        self._id_fields[watch_id] = id_field
         if request.fragment:
             self._fragmenting.add(watch_id)
-        self._control(WatchResponse(watch_id=watch_id, created=True))
+        self.stream.send(self._node.header_bytes() + id_field + _CREATED)
 
     def _cancel(self, watch_id: int) -> None:
         if self._watches.cancel(watch_id):

@@ -89,6 +89,32 @@ class Versions:
         """Return the number of keys in [start, end) that have a retained version, including deleted keys."""
         return self._order.count(start, end) + self._deleted.count(start, end)
 
+    def is_unchanged(self, start: bytes, end: bytes | None, revision: int, keys_max: int) -> bool:
+        """Return whether no key of a range was written or deleted from ``revision`` on; False if that is unknown.
+
+        Args:
+            start: The first key.
+            end: The exclusive end: b"" for a single key, None for an unbounded range.
+            revision: The first revision that counts as a change.
+            keys_max: How many keys may be examined, including deleted ones.
+        """
+        if revision <= self.compact_revision or self._suspended:
+            return False
+        keys = [start]
+        if end != b"":
+            keys = self._order.range(start, end, keys_max + 1)
+            if len(keys) <= keys_max:
+                keys += self._deleted.range(start, end, keys_max + 1)
+            if len(keys) > keys_max:
+                return False
+        for key in keys:
+            if (record := self._live.get(key)) is not None:
+                if mod_revision(record) >= revision:
+                    return False
+            elif (history := self._history.get(key)) is not None and members(history)[-1] >= revision:
+                return False
+        return True
+
     def get_at(self, key: bytes, revision: int) -> bytes | None:
         """Return the record of a key as of ``revision``, which must not be compacted; None if it did not exist."""
         record = self._live.get(key)

@@ -19,8 +19,9 @@ Watcher states::
                               |                          v
     watch(from the past) --> unsynced <--- resume ----- blocked
 
-The watchers of a slow stream are *blocked* until the stream resumes. A blocked watcher buffers no events and keeps only
-its next revision. If that revision is compacted, the watcher is cancelled with the compact revision.
+A watcher from the past starts synced if none of its keys has changed since. The watchers of a slow stream are *blocked*
+until the stream resumes. A blocked watcher buffers no events and keeps only its next revision. If that revision is
+compacted, the watcher is cancelled with the compact revision.
 
 Guarantees on every path: a watcher's events arrive in revision order, with no duplicates or gaps; a revision is never
 split across deliveries; and progress at revision r means that all events up to r have been delivered.
@@ -41,6 +42,7 @@ from itertools import islice
 from typing import Protocol
 
 from kvserver import errors
+from kvserver.limits import WATCH_CHECKED_KEYS_MAX as CHECKED_KEYS_MAX
 from kvserver.limits import WATCH_FLUSH_MATCHES_MAX as FLUSH_MATCHES_MAX
 from kvserver.limits import WATCH_STEP_COST as STEP_COST
 from kvserver.limits import WATCH_SYNC_MATCHES as SYNC_MATCHES
@@ -167,7 +169,7 @@ class WatchStream:
         start_revision: int = 0,
         *,
         watch_id: int = 0,
-        filters: tuple[int, ...] = (),
+        filters: Sequence[int] = (),
         prev_kv: bool = False,
         progress_notify: bool = False,
     ) -> tuple[int, int]:
@@ -209,9 +211,13 @@ class WatchStream:
         watchable = self._watchable
         next_revision = start_revision or watchable.store.revision + 1
         watcher = StoreWatcher(self, watch_id, start, end, next_revision, variant)
+        # Most resumed watchers have missed nothing. Their keys show that, without a scan of the log.
+        is_past = next_revision <= watchable.dispatched
+        if is_past and watchable.store.is_unchanged(start, end, next_revision, CHECKED_KEYS_MAX):
+            watcher.next_revision = watchable.dispatched + 1
         watcher.progress = progress_notify
         self.watchers[watch_id] = watcher
-        if next_revision > watchable.dispatched:
+        if watcher.next_revision > watchable.dispatched:
             watchable.make_synced(watcher)
         else:
             watchable.make_unsynced(watcher)

@@ -52,7 +52,7 @@ from recipes.client.lease_clock import now
 from recipes.client.loop_bypass import on_error, running_loop, to_loop
 from recipes.client.loop_shutdown import sweep_at_end
 from recipes.client.permission_errors import missing_permission
-from recipes.client.retry import StreamBackoff, backoff_seconds
+from recipes.client.retry import BACKOFF_SECONDS_MAX, StreamBackoff, backoff_seconds
 from recipes.client.settings import ChannelConfig
 from recipes.client.write_order import WriteOrder
 from recipes.errors import (
@@ -90,6 +90,7 @@ class Channel:
     Args:
         config: The endpoints and connection settings.
         rng: The source of backoff jitter; tests pass a seeded one.
+        redial_seconds_max: The longest backoff while no endpoint is reachable.
     """
 
     __slots__ = (
@@ -106,6 +107,7 @@ class Channel:
         "_loop",
         "_metadata",
         "_pool",
+        "_redial_seconds_max",
         "_resuming",
         "_rng",
         "_rounds_failed",
@@ -118,8 +120,15 @@ class Channel:
         "config",
     )
 
-    def __init__(self, config: ChannelConfig, *, rng: random.Random | None = None) -> None:
+    def __init__(
+        self,
+        config: ChannelConfig,
+        *,
+        rng: random.Random | None = None,
+        redial_seconds_max: float = BACKOFF_SECONDS_MAX,
+    ) -> None:
         self.config = config
+        self._redial_seconds_max = redial_seconds_max
         self._timeout = config.timeout_seconds
         self._several = len(config.endpoints) > 1
         self._rng = rng if rng is not None else random.Random()
@@ -493,7 +502,7 @@ class Channel:
         """Try every endpoint once, after a backoff if the last round failed."""
         try:
             if self._rounds_failed:
-                await asyncio.sleep(backoff_seconds(self._rounds_failed, self._rng))
+                await asyncio.sleep(backoff_seconds(self._rounds_failed, self._rng, self._redial_seconds_max))
             try:
                 connection = await self._pool.connect()
             except UnavailableError as error:

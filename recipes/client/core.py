@@ -13,7 +13,7 @@ from recipes.client.background import lease_loop
 from recipes.client.background_cleanup import CLOSE_SECONDS_MAX, BackgroundTasks
 from recipes.client.channel import Channel
 from recipes.client.forking import keep, notice_fork, register_after_fork
-from recipes.client.keepalive import KeepaliveHub, background_hub
+from recipes.client.keepalive import RECONNECT_SECONDS_MAX, KeepaliveHub, background_hub
 from recipes.client.lease_reuse import SpareLeases
 from recipes.client.loop_shutdown import close_with_loop
 from recipes.client.rpc import Rpc
@@ -74,11 +74,14 @@ class Core:
         """Return the keep-alive hub on the process's lease loop, or the one on the application's loop."""
         if own_thread:
             if self._thread_keepalives is None:
-                self._thread_keepalives = background_hub(Channel(self.config))
+                self._thread_keepalives = background_hub(self._keepalive_channel())
             return self._thread_keepalives
         if self._loop_keepalives is None:
-            self._loop_keepalives = KeepaliveHub(Channel(self.config))
+            self._loop_keepalives = KeepaliveHub(self._keepalive_channel())
         return self._loop_keepalives
+
+    def _keepalive_channel(self) -> Channel:
+        return Channel(self.config, redial_seconds_max=RECONNECT_SECONDS_MAX)
 
     def keepalive_hubs(self) -> list[KeepaliveHub]:
         """Return the keep-alive hubs that have been created so far."""

@@ -55,6 +55,9 @@ PROXY_GRACE_SECONDS = 1.0
 
 _SHORT_TTL_SECONDS = 10  # from this TTL up, a proxy's renewals arrive in time without a grace period
 
+RECONNECT_SECONDS_MAX = 0.5
+"""The longest backoff before reconnecting. Any time between a server's return and the renewal is taken from the TTL."""
+
 CLOSE_SECONDS_MAX = 1.0
 """How long closing waits for revocations in flight; the leases expire anyway."""
 
@@ -231,7 +234,7 @@ class KeepaliveHub:
         return state
 
     async def _run(self) -> None:
-        backoff = StreamBackoff(self._rng)
+        backoff = StreamBackoff(self._rng, RECONNECT_SECONDS_MAX)
         try:
             while self._keepers:
                 try:

@@ -53,9 +53,9 @@ logger = get_logger(__name__)
 
 _WATCH = b"/etcdserverpb.Watch/Watch"
 
-RESUMING_MAX = 4
-"""How many watches are resumed concurrently. After a restart every client resumes all its watches, and lease renewals
-would otherwise wait behind them for longer than their TTL."""
+RESUMING_MAX = 32
+"""How many watches are resumed concurrently. After a restart every client resumes all its watches. A batch shares its
+system calls; its limit protects the lease renewals on servers that do not let them go first."""
 
 LEARN_SECONDS = 1.0
 """The delay before fetching a record to identify the store, so that short-lived watches skip the request."""

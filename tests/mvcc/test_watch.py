@@ -411,3 +411,26 @@ def test_watcher_misses_no_event_when_the_store_installs_a_snapshot(world: World
     world.put(b"a")
     world.settle()
     assert world.sink.revisions(0)[-1] == 12
+
+
+@pytest.mark.parametrize("end", [b"", b"b"])
+@pytest.mark.parametrize("change", [None, "put", "delete"])
+def test_watch_from_the_past_needs_catching_up_only_if_its_keys_have_changed(change: str | None, end: bytes) -> None:
+    store = Store()
+    watchable, sink = WatchableStore(store), Sink()
+    store.put(b"a", b"1")
+    store.put(b"a-deleted", b"1")
+    store.delete(b"a-deleted")
+    start = store.revision + 1
+    if change == "put":
+        store.put(b"a", b"2")
+    elif change == "delete":
+        store.delete(b"a")
+    store.put(b"b", b"1")
+    watchable.flush()
+    watch_id, _ = watchable.new_stream(sink).watch(b"a", end, start)
+    assert watchable.unsynced_count == (change is not None)
+    store.put(b"a", b"3")
+    while watchable.sync_unsynced():
+        pass
+    assert sink.revisions(watch_id) == ([start, store.revision] if change else [store.revision])

@@ -193,7 +193,8 @@ async def test_client_limits_how_many_watches_it_recreates_concurrently_after_a_
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     writer, hub = await connect(), kv._core.watches
-    watchers = [kv.watch(f"k{number}") for number in range(20)]
+    numbers = range(2 * RESUMING_MAX)
+    watchers = [kv.watch(f"k{number}") for number in numbers]
     for each in watchers:
         await each.started()
     in_flight, receive = [], hub._receive_created
@@ -204,8 +205,8 @@ async def test_client_limits_how_many_watches_it_recreates_concurrently_after_a_
 
     monkeypatch.setattr(hub, "_receive_created", record)
     drop_connection(kv)
-    await writer.txn(then=[Put(f"k{number}", str(number)) for number in range(20)])
-    assert [(await each.next(SECONDS)).text for each in watchers] == [str(number) for number in range(20)]
+    await writer.txn(then=[Put(f"k{number}", str(number)) for number in numbers])
+    assert [(await each.next(SECONDS)).text for each in watchers] == [str(number) for number in numbers]
     assert 1 <= max(in_flight) <= RESUMING_MAX
     for each in watchers:
         each.close()
