@@ -20,7 +20,8 @@ from zoneinfo import ZoneInfo
 from recipes import Client, Service
 from recipes.jobs.queue.keys import READY, queue_base
 from recipes.service.keys import SCHEDULERS
-from tests.bench.fleet.scenario import POLL_SECONDS, QUIET_SECONDS, Counters
+from tests.bench.fleet.scenario import POLL_SECONDS, QUIET_SECONDS
+from tests.bench.fleet.servers import Counters
 from tests.support.processes import NodeProcess
 
 INSTANCES = 5

@@ -1,1 +1,1 @@
-"""A fleet of idle services on one member: what it costs, and how quickly it starts and recovers."""
+"""A fleet of idle services: what it costs, and how it recovers from failures of its servers."""

@@ -1,87 +1,75 @@
-"""``python -m tests.bench.fleet``: prints a table with a column for each size, and fails if a target is missed."""
+"""``python -m tests.bench.fleet``: prints a column for each size and release, and fails if a target is missed."""
 
 from __future__ import annotations
 
 import argparse
+import compileall
 import sys
+from contextlib import closing
 
-from tests.bench.fleet.scenario import Figures, Scenario
-from tests.released.checkout import checkout, server
-from tests.support.processes import NodeProcess
+from tests.bench.fleet import servers
+from tests.bench.fleet.dead_holder import seconds_until_free
+from tests.bench.fleet.report import CURRENT, FAILURE_LABELS, Results, missed_targets, table
+from tests.bench.fleet.scenario import Scenario
+from tests.released.checkout import FIFTH, ROOT, checkout, server
+from tests.support.clusters import OURS, ClusterProcesses
 
-ROWS = {
-    "leases": ("leases per instance", "{:.1f}"),
-    "messages": ("messages per second from an idle instance", "{:.2f}"),
-    "other_messages": ("those that are not renewals", "{:.3f}"),
-    "server_core": ("the server's core while idle", "{:.1f} %"),
-    "server_mib": ("the server's memory", "{:.0f} MiB"),
-    "lost_idle": ("leases lost while idle", "{}"),
-    "replace_kb": ("sent by the server to replace one instance", "{:,.0f} kB"),
-    "start": ("start the whole fleet", "{:.1f} s"),
-    "restart": ("after `kill -9` of the server, every task and shard works", "{:.1f} s"),
-    "lost_restart": ("leases lost in that restart", "{}"),
-    "new_tasks": ("after a tenth is killed, new calls of every task run", "{:.1f} s"),
-    "running_task": ("a call that was running runs again", "{:.1f} s"),
-    "shards": ("every shard has a new owner", "{:.1f} s"),
-    "leader": ("there is a new leader", "{:.1f} s"),
+COMMITS = {CURRENT: "", "0.5.0": FIFTH}
+
+FAILURES_BY_MEMBERS: dict[int, dict[str, servers.Failure]] = {
+    1: {"restart": servers.restart, "throttled": servers.throttled_restart},
+    3: {"leader": servers.killed_leader, "rolling": servers.rolling_restart},
 }
 
-LEASES_MAX = 2
-MESSAGES_PER_SECOND_MAX = 1
-CORE_PERCENT_MAX = {200: 10, 1000: 40}
+ROWS = [*FAILURE_LABELS, "lock", "costs"]
 
 
-class ReleasedNode(NodeProcess):
-    """The server of an earlier release."""
-
-    commit = ""
-
-    def command(self) -> list[str]:
-        program = super().command()
-        return [*server(self.commit), *program[program.index("kvserver") + 1 :]]
-
-
-def missed_targets(results: dict[int, Figures]) -> list[str]:
-    """Return a line for each target that the figures miss."""
-    missed = []
-    smallest = min(results)
-    for size, figures in results.items():
-        limits = {
-            "leases": LEASES_MAX,
-            "messages": MESSAGES_PER_SECOND_MAX,
-            "server_core": CORE_PERCENT_MAX.get(size, 100),
-            "lost_idle": 0,
-            "replace_kb": results[smallest].replace_kb * (size / smallest),  # linear at worst
-        }
-        for name, limit in limits.items():
-            if getattr(figures, name) > limit:
-                missed.append(f"{size} instances: {ROWS[name][0]}: {getattr(figures, name):g}, above {limit:g}")
-    return missed
-
-
-def table(results: dict[int, Figures]) -> str:
-    """Return the figures in Markdown."""
-    lines = ["| instances | " + " | ".join(f"{size:,}" for size in results) + " |", "|---|" + "--:|" * len(results)]
-    for name, (label, form) in ROWS.items():
-        cells = " | ".join(form.format(getattr(figures, name)) for figures in results.values())
-        lines.append(f"| {label} | {cells} |")
-    return "\n".join(lines)
+def measure(release: str, size: int, rows: list[str], runs: int, idle_seconds: float) -> Results:
+    """Measure some rows with the server and the library of a release. Rows with as many members share a fleet."""
+    results = Results(release, size)
+    commit = COMMITS[release]
+    program = server(commit) if commit else OURS
+    library = checkout(commit) if commit else None
+    compileall.compile_dir((library or ROOT) / "kvserver", quiet=1)  # as an installer does: the start is measured
+    if "lock" in rows:
+        with ClusterProcesses(program, 1) as cluster:
+            results.lock_seconds = seconds_until_free(cluster.endpoints, library)
+    for members, failures in FAILURES_BY_MEMBERS.items():
+        chosen = [row for row in failures if row in rows]
+        has_costs = members == 1 and "costs" in rows
+        if not chosen and not has_costs:
+            continue
+        with ClusterProcesses(program, members) as cluster, closing(Scenario(cluster, size, library)) as scenario:
+            print(f"{release}, {size} instances, {members} members: start", file=sys.stderr)
+            scenario.start()
+            for row in chosen:
+                print(f"{release}, {size} instances: {row}", file=sys.stderr)
+                results.recoveries[row] = scenario.recoveries(failures[row], runs)
+            if has_costs:
+                print(f"{release}, {size} instances: costs", file=sys.stderr)
+                results.costs = scenario.costs(idle_seconds)
+    return results
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--sizes", type=int, nargs="+", default=[200, 1000], help="the numbers of instances")
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
+    parser.add_argument("--sizes", type=int, nargs="+", default=[1000], help="the numbers of instances")
+    parser.add_argument("--releases", nargs="+", choices=COMMITS, default=list(COMMITS), help="whose code runs")
+    parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS, help="what to measure")
+    parser.add_argument("--runs", type=int, default=5, help="how often each failure is caused")
+    parser.add_argument("--earlier-rows", nargs="+", choices=ROWS, help="other rows for an earlier release")
+    parser.add_argument("--earlier-runs", type=int, help="another number of runs for an earlier release")
     parser.add_argument("--idle-seconds", type=float, default=30, help="how long the idle fleet is measured")
-    parser.add_argument("--release", metavar="COMMIT", help="run the server and the library of an earlier release")
     arguments = parser.parse_args()
-    library = checkout(arguments.release) if arguments.release else None
-    ReleasedNode.commit = arguments.release
-    results = {}
+    columns = []
     for size in arguments.sizes:
-        with (ReleasedNode if arguments.release else NodeProcess)() as node:
-            results[size] = Scenario(node, size, arguments.idle_seconds, library).run()
-    print(table(results))
-    missed = missed_targets(results)
+        for release in arguments.releases:
+            rows, runs = arguments.rows, arguments.runs
+            if release != CURRENT:
+                rows, runs = arguments.earlier_rows or rows, arguments.earlier_runs or runs
+            columns.append(measure(release, size, rows, runs, arguments.idle_seconds))
+    print(table(columns))
+    missed = missed_targets(columns)
     for line in missed:
         print(line, file=sys.stderr)
     return bool(missed)

@@ -1,4 +1,4 @@
-"""A process that runs many instances of one service. Release 0.4.0 can run it too, without the newer features.
+"""A process that runs many instances of one service.
 
 It reads commands from its input: ``declare COUNT``, ``start``, ``replace`` and ``release``. It prints a line for each
 event.
@@ -13,7 +13,6 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import nullcontext
 from itertools import cycle
-from typing import Any
 
 from recipes import Service
 
@@ -26,8 +25,6 @@ BROADCASTS = "broadcasts"
 
 POOLS = ["default", "imports"]
 CONCURRENCY = 20
-
-HAS_NEWER_FEATURES = hasattr(Service, "around")
 
 JOIN_ROUND_TRIPS = 15
 
@@ -48,12 +45,7 @@ def task_handler(released: asyncio.Event) -> Callable[..., Awaitable[None]]:
     return handle
 
 
-def newer(**options: object) -> dict[str, Any]:
-    """Return options that release 0.4.0 lacks, or none if that is running."""
-    return options if HAS_NEWER_FEATURES else {}
-
-
-def declare_newer_features(service: Service) -> None:
+def declare_extras(service: Service) -> None:
     service.limit("login", 5, per=60)
     service.resource(nullcontext())
 
@@ -66,13 +58,12 @@ def declare_newer_features(service: Service) -> None:
         report(f"broadcast {probe}")
 
 
-def declare(endpoint: str, released: asyncio.Event) -> Service:
+def declare(endpoints: str, released: asyncio.Event) -> Service:
     """Return an instance. Each declaration gets a function of its own."""
-    service = Service(SERVICE, endpoints=endpoint, **newer(concurrency=CONCURRENCY, pools=POOLS))
+    service = Service(SERVICE, endpoints=endpoints, concurrency=CONCURRENCY, pools=POOLS)
     for name, pool in zip(TASKS, cycle(POOLS)):
-        service.task(name=name, **newer(pool=pool))(task_handler(released))
-    if HAS_NEWER_FEATURES:
-        declare_newer_features(service)
+        service.task(name=name, pool=pool)(task_handler(released))
+    declare_extras(service)
     for name in CRON_JOBS:
 
         @service.cron(LEAP_DAY, name=name)
@@ -103,19 +94,19 @@ async def start(service: Service) -> None:
         await service.client.get("probe", timeout=600)
 
 
-async def main(endpoint: str) -> None:
+async def main(endpoints: str) -> None:
     released = asyncio.Event()
     declared: list[Service] = []
     while words := (await asyncio.to_thread(sys.stdin.readline)).split():
         match words:
             case ["declare", count]:
-                declared = [declare(endpoint, released) for _ in range(int(count))]
+                declared = [declare(endpoints, released) for _ in range(int(count))]
             case ["start"]:
                 for service in declared:
                     await start(service)
             case ["replace"]:
                 await declared.pop(0).stop()
-                declared.append(declare(endpoint, released))
+                declared.append(declare(endpoints, released))
                 await declared[-1].start()
             case ["release"]:
                 released.set()

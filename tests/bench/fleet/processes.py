@@ -17,11 +17,16 @@ PROGRAM = Path(__file__).with_name("instances.py")
 WAIT_SECONDS_MAX = 600.0
 
 
+def environment_for(library: Path | None) -> dict[str, str]:
+    """Return the environment of a program that runs the release in ``library``, or this one."""
+    return dict(os.environ) if library is None else {**os.environ, "PYTHONPATH": str(library)}
+
+
 class Fleet:
     """The processes. The first one runs a tenth of the instances, and starts first, so that it gets every role.
 
     Args:
-        endpoint: The server.
+        endpoints: The members.
         size: The number of instances.
         processes: The number of processes.
         library: The directory of an earlier release to run; defaults to this one.
@@ -30,10 +35,7 @@ class Fleet:
         last_sender: The number of the process whose event was consumed last.
     """
 
-    def __init__(self, endpoint: str, size: int, processes: int, library: Path | None) -> None:
-        environment = dict(os.environ)
-        if library is not None:
-            environment["PYTHONPATH"] = str(library)
+    def __init__(self, endpoints: str, size: int, processes: int, library: Path | None) -> None:
         doomed = max(1, size // 10)
         others = processes - 1
         self.sizes = [doomed, *(len(range(number, size - doomed, others)) for number in range(others))]
@@ -43,7 +45,7 @@ class Fleet:
         self._readers: list[threading.Thread] = []
         self.processes: list[subprocess.Popen[str]] = []
         for number in range(processes):
-            command = [sys.executable, "-P", str(PROGRAM), endpoint]
+            command = [sys.executable, "-P", str(PROGRAM), endpoints]
             # In a session of its own, as on a machine of its own. It exits when its input closes.
             process = subprocess.Popen(
                 command,
@@ -51,7 +53,7 @@ class Fleet:
                 stdout=subprocess.PIPE,
                 text=True,
                 bufsize=1,
-                env=environment,
+                env=environment_for(library),
                 start_new_session=True,
             )
             self.processes.append(process)

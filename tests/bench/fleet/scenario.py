@@ -1,13 +1,12 @@
-"""The life of one fleet: start, idle, replace instances, restart the server, and kill a tenth."""
+"""The life of one fleet: start, survive server failures, idle, replace instances, and kill a tenth."""
 
 from __future__ import annotations
 
 import sys
 import time
-import urllib.request
 from collections.abc import Callable
-from contextlib import closing
 from dataclasses import dataclass
+from itertools import count
 from pathlib import Path
 
 from recipes import sync
@@ -17,9 +16,9 @@ from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import SHARDS
 from tests.bench.fleet.instances import BROADCASTS, LEAP_DAY, SERVICE, TASKS, TOPICS
 from tests.bench.fleet.processes import WAIT_SECONDS_MAX, Fleet
+from tests.bench.fleet.servers import Counters, Failure, cluster_cpu_seconds, running
 from tests.bench.memory import resident_bytes
-from tests.bench.versions import cpu_seconds
-from tests.support.processes import NodeProcess
+from tests.support.clusters import ClusterProcesses
 
 PROCESSES = 4
 REPLACEMENTS = 3
@@ -29,13 +28,19 @@ QUIET_SECONDS = 3.0
 
 POLL_SECONDS = 0.25
 
+TTL_SECONDS = 10
+"""The TTL of an instance's lease: the default."""
+
+RESUMED_SHARE = 0.99
+"""The share of the earlier watches that counts as all. Their number depends a little on the order of the wait lists."""
+
 MESSAGE_KEYS = 40
 """Keys for each topic in a probe, enough to reach every shard."""
 
 
 @dataclass
-class Figures:
-    """What one run measures. Times are in seconds."""
+class Costs:
+    """What a fleet costs without a server failure. Times are in seconds."""
 
     start: float = 0
     leases: float = 0
@@ -45,28 +50,27 @@ class Figures:
     server_mib: float = 0
     lost_idle: int = 0
     replace_kb: float = 0
-    restart: float = 0
-    lost_restart: int = 0
     new_tasks: float = 0
     running_task: float = 0
     shards: float = 0
     leader: float = 0
 
 
-class Counters:
-    """One reading of the server's metrics."""
+@dataclass
+class Recovery:
+    """What one server failure costs.
 
-    def __init__(self, node: NodeProcess) -> None:
-        with urllib.request.urlopen(f"{node.client_url}/metrics", timeout=WAIT_SECONDS_MAX) as response:
-            self._lines = response.read().decode().splitlines()
-        self.at = time.monotonic()
-        self.cpu = cpu_seconds(node.pid)
-        self.received = self._total("grpc_server_msg_received_total")
-        self.renewals = self._total("grpc_server_msg_received_total", "LeaseKeepAlive")
-        self.sent_bytes = self._total("etcd_network_client_grpc_sent_bytes_total")
+    Attributes:
+        works: Seconds until every task and shard works.
+        resumed: Seconds until every instance has also resumed all its watches.
+        cpu: The CPU seconds of all members until then, including their start.
+        lost: The number of leases lost.
+    """
 
-    def _total(self, name: str, label: str = "") -> float:
-        return sum(float(line.split()[-1]) for line in self._lines if line.startswith(name) and label in line)
+    works: float
+    resumed: float
+    cpu: float
+    lost: int = 0
 
 
 def wait_for_each(names: list[str], is_ready: Callable[[str], bool], problem: str, poll_seconds: float) -> None:
@@ -80,25 +84,63 @@ def wait_for_each(names: list[str], is_ready: Callable[[str], bool], problem: st
 
 
 class Scenario:
-    """Runs a fleet of ``size`` instances of the release in ``library``, or of this one, on a running server."""
+    """A fleet of ``size`` instances of the release in ``library``, or of this one, on a running cluster."""
 
-    def __init__(self, node: NodeProcess, size: int, idle_seconds: float, library: Path | None = None) -> None:
-        self._node = node
+    def __init__(self, cluster: ClusterProcesses, size: int, library: Path | None) -> None:
+        self._cluster = cluster
+        self._node = cluster["m1"]
         self._size = size
-        self._idle_seconds = idle_seconds
-        self._client = sync.Client(node.endpoint, timeout=WAIT_SECONDS_MAX)
-        self._fleet = Fleet(node.endpoint, size, PROCESSES, library)
-        self._has_newer_features = library is None
-        self._figures = Figures()
+        self._client = sync.Client(cluster.endpoints, timeout=WAIT_SECONDS_MAX)
+        self._fleet = Fleet(cluster.endpoints, size, PROCESSES, library)
+        self._costs = Costs()
         self._renewal_bytes = 0.0
+        self._probes = (f"probe{number}" for number in count())
 
-    def run(self) -> Figures:
-        """Go through all phases."""
-        with self._client, closing(self._fleet):
-            for phase in (self._start, self._idle, self._replace, self._restart_server, self._kill_a_tenth):
-                print(f"{self._size} instances: {phase.__name__.replace('_', ' ').strip()}", file=sys.stderr)
-                phase()
-        return self._figures
+    def close(self) -> None:
+        """Kill the instances."""
+        self._fleet.close()
+        self._client.close()
+
+    def costs(self, idle_seconds: float) -> Costs:
+        """Measure the idle fleet on one member, replace instances, and kill a tenth, which stays dead."""
+        self._idle(idle_seconds)
+        self._replace()
+        self._kill_a_tenth()
+        return self._costs
+
+    def recoveries(self, failure: Failure, runs: int) -> list[Recovery]:
+        """Cause a failure several times, and measure each recovery."""
+        recoveries = []
+        leases = set(self._client.leases())
+        for run in range(1, runs + 1):
+            recovery = self._recover(failure)
+            if run == runs:
+                time.sleep(TTL_SECONDS)  # a lease that was given up may not have expired yet
+            self._wait_for_consumers(self._size)
+            self._settle()
+            remaining = set(self._client.leases())
+            recovery.lost = len(leases - remaining)
+            leases = remaining
+            recoveries.append(recovery)
+            print(f"  {recovery}", file=sys.stderr)
+        return recoveries
+
+    def _recover(self, failure: Failure) -> Recovery:
+        probe = next(self._probes)
+        watchers = self._watchers()
+        cpu_before = cluster_cpu_seconds(self._cluster)
+        began = time.monotonic()
+        with failure(self._cluster):
+            works = self._fleet.wait_for(self._enqueue(probe) + self._publish(probe))
+            sync.Topic(self._client, BROADCASTS).publish(probe)
+            self._fleet.wait_for([f"broadcast {probe}"] * self._size)
+            resumed = watchers * RESUMED_SHARE
+            wait_for_each(["the fleet"], lambda _: self._watchers() >= resumed, "lacks watches", POLL_SECONDS)
+            return Recovery(works - began, time.monotonic() - began, cluster_cpu_seconds(self._cluster) - cpu_before)
+
+    def _watchers(self) -> float:
+        """Return the number of watchers that are up to date."""
+        return sum(Counters(member).synced_watchers for member in running(self._cluster))
 
     def _settle(self) -> float:
         """Wait until the store no longer changes, and return when it last did."""
@@ -112,15 +154,15 @@ class Scenario:
 
     def _store_schedules(self) -> None:
         """Store as many schedules as there are instances, spread over the tasks."""
-        service = sync.Service(SERVICE, endpoints=self._node.endpoint, workers=False)
+        service = sync.Service(SERVICE, endpoints=self._cluster.endpoints, workers=False)
         tasks = [service.task(name=name)(lambda probe: None) for name in TASKS]
         for number in range(self._size):
             tasks[number % len(tasks)].schedule(f"user-{number}", LEAP_DAY, args=("schedule",))
 
-    def _start(self) -> None:
+    def start(self) -> None:
+        """Start the instances, and wait until all are idle."""
         fleet = self._fleet
-        if self._has_newer_features:
-            self._store_schedules()
+        self._store_schedules()
         fleet.command({number: f"declare {size}" for number, size in enumerate(fleet.sizes)})
         began = time.monotonic()
         fleet.command({0: "start"})
@@ -129,30 +171,30 @@ class Scenario:
         began = time.monotonic()
         fleet.command(dict.fromkeys(range(1, PROCESSES), "start"))
         self._wait_for_consumers(self._size)
-        self._figures.start = first_tenth + self._settle() - began
+        self._costs.start = first_tenth + self._settle() - began
 
-    def _wait_for_consumers(self, count: int) -> None:
+    def _wait_for_consumers(self, wanted: int) -> None:
         """Wait until each task has this many idle consumers. A busy process may write nothing for a while."""
 
         def has_consumers(task: str) -> bool:
-            return self._client.range(queue_base(task) + IDLE_CONSUMERS, prefix=True, limit=1).count >= count
+            return self._client.range(queue_base(task) + IDLE_CONSUMERS, prefix=True, limit=1).count >= wanted
 
-        wait_for_each(TASKS, has_consumers, f"has fewer than {count} consumers", POLL_SECONDS)
+        wait_for_each(TASKS, has_consumers, f"has fewer than {wanted} consumers", POLL_SECONDS)
 
-    def _idle(self) -> None:
-        figures = self._figures
+    def _idle(self, idle_seconds: float) -> None:
+        costs = self._costs
         leases = set(self._client.leases())
         before = Counters(self._node)
-        time.sleep(self._idle_seconds)
+        time.sleep(idle_seconds)
         after = Counters(self._node)
         seconds = after.at - before.at
         renewals = after.renewals - before.renewals
-        figures.leases = len(leases) / self._size
-        figures.messages = (after.received - before.received) / seconds / self._size
-        figures.other_messages = figures.messages - renewals / seconds / self._size
-        figures.server_core = 100 * (after.cpu - before.cpu) / seconds
-        figures.server_mib = resident_bytes(self._node.pid) / 2**20
-        figures.lost_idle = len(leases - set(self._client.leases()))
+        costs.leases = len(leases) / self._size
+        costs.messages = (after.received - before.received) / seconds / self._size
+        costs.other_messages = costs.messages - renewals / seconds / self._size
+        costs.server_core = 100 * (after.cpu - before.cpu) / seconds
+        costs.server_mib = resident_bytes(self._node.pid) / 2**20
+        costs.lost_idle = len(leases - set(self._client.leases()))
         self._renewal_bytes = (after.sent_bytes - before.sent_bytes) / max(1, renewals)
 
     def _replace(self) -> None:
@@ -163,35 +205,21 @@ class Scenario:
             self._settle()
         after = Counters(self._node)
         idle_bytes = (after.renewals - before.renewals) * self._renewal_bytes
-        self._figures.replace_kb = (after.sent_bytes - before.sent_bytes - idle_bytes) / REPLACEMENTS / 1000
-
-    def _restart_server(self) -> None:
-        leases = set(self._client.leases())
-        self._node.kill()
-        began = time.monotonic()
-        self._node.start()
-        events = self._enqueue("restart") + self._publish("restart")
-        self._figures.restart = self._fleet.wait_for(events) - began
-        if self._has_newer_features:
-            sync.Topic(self._client, BROADCASTS).publish("restart")
-            self._fleet.wait_for(["broadcast restart"] * self._size)
-        time.sleep(self._idle_seconds)  # long enough for a lease that is not renewed to expire
-        self._settle()
-        self._figures.lost_restart = len(leases - set(self._client.leases()))
+        self._costs.replace_kb = (after.sent_bytes - before.sent_bytes - idle_bytes) / REPLACEMENTS / 1000
 
     def _kill_a_tenth(self) -> None:
-        fleet, figures = self._fleet, self._figures
+        fleet, costs = self._fleet, self._costs
         held = self._occupy_a_doomed_worker()
         fleet.forget()
         began = time.monotonic()
         fleet.processes[0].kill()
         tasks, messages = self._enqueue("kill"), self._publish("kill")
-        figures.shards = self._wait_for_shard_owners() - began
-        figures.new_tasks = fleet.wait_for(tasks) - began
-        figures.running_task = fleet.wait_for([f"task {held}"]) - began
+        costs.shards = self._wait_for_shard_owners() - began
+        costs.new_tasks = fleet.wait_for(tasks) - began
+        costs.running_task = fleet.wait_for([f"task {held}"]) - began
         # Not timed: a shard's first message after a crash runs alone in its process, which hundreds share here.
         fleet.wait_for(messages)
-        figures.leader = fleet.wait_for(["leader"]) - began
+        costs.leader = fleet.wait_for(["leader"]) - began
 
     def _wait_for_shard_owners(self) -> float:
         """Wait until a surviving process has claimed every shard, and return the time."""

@@ -1,0 +1,129 @@
+"""The benchmark's figures as a table, and the targets that they miss."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from statistics import median
+
+from tests.bench.fleet.dead_holder import TTL_SECONDS
+from tests.bench.fleet.scenario import Costs, Recovery
+
+CURRENT = "current"
+
+FAILURE_LABELS = {
+    "restart": "`kill -9` of the only member",
+    "throttled": "the same, on a third of a core",
+    "leader": "`kill -9` of the leader of three",
+    "rolling": "rolling restart of three",
+}
+
+RECOVERY_LABELS = {
+    "works": "every task and shard works",
+    "resumed": "every watch has resumed",
+    "cpu": "server CPU time",
+}
+
+COST_LABELS = {
+    "leases": ("leases per instance", "{:.1f}"),
+    "messages": ("messages per second from an idle instance", "{:.2f}"),
+    "other_messages": ("those that are not renewals", "{:.3f}"),
+    "server_core": ("the server's core while idle", "{:.1f} %"),
+    "server_mib": ("the server's memory", "{:.0f} MiB"),
+    "lost_idle": ("leases lost while idle", "{}"),
+    "replace_kb": ("sent by the server to replace one instance", "{:,.0f} kB"),
+    "start": ("start the whole fleet", "{:.1f} s"),
+    "new_tasks": ("after a tenth is killed, new jobs of every task run", "{:.1f} s"),
+    "running_task": ("a job that was running runs again", "{:.1f} s"),
+    "shards": ("every shard has a new owner", "{:.1f} s"),
+    "leader": ("there is a new leader", "{:.1f} s"),
+}
+
+LEASES_MAX = 2
+MESSAGES_PER_SECOND_MAX = 1
+CORE_PERCENT_MAX = {200: 10, 1000: 40}
+
+LOCK_SECONDS_MAX = TTL_SECONDS + 1
+
+COMPARED_SIZE = 1000
+RESTART_RATIO_MAX = 0.5
+"""The time and the CPU time of a restart with :data:`COMPARED_SIZE` instances, relative to an earlier release."""
+
+
+@dataclass
+class Results:
+    """The figures of one release with one number of instances. Rows that were not run are empty."""
+
+    release: str
+    size: int
+    costs: Costs | None = None
+    lock_seconds: float | None = None
+    recoveries: dict[str, list[Recovery]] = field(default_factory=dict)
+
+    def median(self, failure: str, figure: str) -> float:
+        """Return the median of one figure of a failure's recoveries."""
+        return float(median(getattr(recovery, figure) for recovery in self.recoveries[failure]))
+
+    def lost(self, failure: str) -> int:
+        """Return the number of leases lost in all runs of a failure."""
+        return sum(recovery.lost for recovery in self.recoveries[failure])
+
+    def cells(self) -> dict[str, str]:
+        """Return the formatted figures by label."""
+        cells = {}
+        for failure, recoveries in self.recoveries.items():
+            cells[f"{FAILURE_LABELS[failure]}: leases lost"] = f"{self.lost(failure)} in {len(recoveries)} runs"
+            for figure, label in RECOVERY_LABELS.items():
+                cells[f"{FAILURE_LABELS[failure]}: {label}"] = f"{self.median(failure, figure):.1f} s"
+        if self.lock_seconds is not None:
+            cells[f"a dead holder's lock with a TTL of {TTL_SECONDS} s is free"] = f"{self.lock_seconds:.1f} s"
+        if self.costs is not None:
+            cells |= {label: form.format(getattr(self.costs, name)) for name, (label, form) in COST_LABELS.items()}
+        return cells
+
+
+def table(columns: list[Results]) -> str:
+    """Return the figures in Markdown. Times of recoveries are medians."""
+    cells = [column.cells() for column in columns]
+    heads = " | ".join(f"{column.size:,}, {column.release}" for column in columns)
+    lines = [f"| instances, release | {heads} |", "|---|" + "--:|" * len(columns)]
+    for label in dict.fromkeys(label for column in cells for label in column):
+        lines.append(f"| {label} | {' | '.join(column.get(label, '') for column in cells)} |")
+    return "\n".join(lines)
+
+
+def missed_targets(columns: list[Results]) -> list[str]:
+    """Return a line for each target that the current release misses."""
+    return [
+        f"{results.size} instances: {label}: {figure:g}, above {limit:g}"
+        for results in columns
+        if results.release == CURRENT
+        for label, figure, limit in _targets(results, columns)
+        if figure > limit
+    ]
+
+
+def _targets(results: Results, columns: list[Results]) -> Iterator[tuple[str, float, float]]:
+    """Yield the label, the figure and the limit of each target that was measured."""
+    for failure in results.recoveries:
+        yield f"{FAILURE_LABELS[failure]}: leases lost", results.lost(failure), 0
+    if results.lock_seconds is not None:
+        yield "a dead holder's lock is free", results.lock_seconds, LOCK_SECONDS_MAX
+    for earlier in columns:
+        is_compared = earlier.release != CURRENT and earlier.size == results.size == COMPARED_SIZE
+        if is_compared and "restart" in earlier.recoveries:
+            for figure in ("works", "cpu"):
+                ratio = results.median("restart", figure) / earlier.median("restart", figure)
+                yield f"{RECOVERY_LABELS[figure]}, relative to {earlier.release}", ratio, RESTART_RATIO_MAX
+    if results.costs is not None:
+        smallest = min((each for each in columns if each.release == CURRENT), key=lambda each: each.size)
+        assert smallest.costs is not None
+        limits = {
+            "leases": LEASES_MAX,
+            "messages": MESSAGES_PER_SECOND_MAX,
+            "server_core": CORE_PERCENT_MAX.get(results.size, 100),
+            "lost_idle": 0,
+            "replace_kb": smallest.costs.replace_kb * (results.size / smallest.size),  # linear at worst
+        }
+        for name, limit in limits.items():
+            yield COST_LABELS[name][0], getattr(results.costs, name), limit

@@ -1,0 +1,117 @@
+"""The fleet's servers: their counters, and the ways in which they fail."""
+
+from __future__ import annotations
+
+import os
+import resource
+import signal
+import threading
+import time
+import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+
+from tests.bench.fleet.processes import WAIT_SECONDS_MAX
+from tests.bench.versions import cpu_seconds
+from tests.support.clusters import ClusterProcesses
+from tests.support.processes import ServerProcess
+
+Failure = Callable[[ClusterProcesses], AbstractContextManager[None]]
+"""Causes a failure on entry. The fleet recovers inside the block, and all members run again after it."""
+
+THROTTLED_SHARE = 1 / 3
+THROTTLE_PERIOD_SECONDS = 0.06
+
+THROTTLE_SECONDS_MAX = 60.0
+"""A throttled server gets its whole core back after this long, so that a fleet that has collapsed still recovers."""
+
+
+class Counters:
+    """One reading of a server's metrics."""
+
+    def __init__(self, node: ServerProcess) -> None:
+        with urllib.request.urlopen(f"{node.client_url}/metrics", timeout=WAIT_SECONDS_MAX) as response:
+            self._lines = response.read().decode().splitlines()
+        self.at = time.monotonic()
+        self.cpu = cpu_seconds(node.pid)
+        self.received = self._total("grpc_server_msg_received_total")
+        self.renewals = self._total("grpc_server_msg_received_total", "LeaseKeepAlive")
+        self.sent_bytes = self._total("etcd_network_client_grpc_sent_bytes_total")
+        self.is_leader = self._total("etcd_server_is_leader") > 0
+        slow_watchers = self._total("etcd_debugging_mvcc_slow_watcher_total")
+        self.synced_watchers = self._total("etcd_debugging_mvcc_watcher_total") - slow_watchers
+
+    def _total(self, name: str, label: str = "") -> float:
+        return sum(float(line.split()[-1]) for line in self._lines if line.startswith(name) and label in line)
+
+
+def running(cluster: ClusterProcesses) -> list[ServerProcess]:
+    """Return the members that are running."""
+    return [member for member in cluster.members.values() if member.is_running]
+
+
+def cluster_cpu_seconds(cluster: ClusterProcesses) -> float:
+    """Return the CPU time of the running members plus that of all child processes that have ended."""
+    ended = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return ended.ru_utime + ended.ru_stime + sum(cpu_seconds(member.pid) for member in running(cluster))
+
+
+@contextmanager
+def throttled(server: ServerProcess) -> Iterator[None]:
+    """Limit a server to a share of one core by stopping it periodically, as a cgroup's CPU limit does."""
+    ended = threading.Event()
+    until = time.monotonic() + THROTTLE_SECONDS_MAX
+
+    def throttle() -> None:
+        while not ended.wait(THROTTLE_PERIOD_SECONDS * THROTTLED_SHARE) and time.monotonic() < until:
+            os.kill(server.pid, signal.SIGSTOP)
+            time.sleep(THROTTLE_PERIOD_SECONDS * (1 - THROTTLED_SHARE))
+            os.kill(server.pid, signal.SIGCONT)
+
+    thread = threading.Thread(target=throttle)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
+
+
+@contextmanager
+def restart(cluster: ClusterProcesses) -> Iterator[None]:
+    """Kill the only member, and start it again."""
+    (server,) = running(cluster)
+    server.kill()
+    server.start(wait=False)
+    server.wait_ready(WAIT_SECONDS_MAX)
+    yield
+
+
+@contextmanager
+def throttled_restart(cluster: ClusterProcesses) -> Iterator[None]:
+    """Kill the only member, and start it again on a third of a core."""
+    (server,) = running(cluster)
+    server.kill()
+    server.start(wait=False)
+    with throttled(server):
+        server.wait_ready(WAIT_SECONDS_MAX)
+        yield
+
+
+@contextmanager
+def killed_leader(cluster: ClusterProcesses) -> Iterator[None]:
+    """Kill the leader. It stays down until the fleet has recovered."""
+    leader = next(member for member in running(cluster) if Counters(member).is_leader)
+    leader.kill()
+    yield
+    leader.start()
+
+
+@contextmanager
+def rolling_restart(cluster: ClusterProcesses) -> Iterator[None]:
+    """Stop and start each member, as soon as the previous one is healthy."""
+    for member in running(cluster):
+        member.stop()
+        member.start(wait=False)
+        member.wait_ready(WAIT_SECONDS_MAX)
+    yield
