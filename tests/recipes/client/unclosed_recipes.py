@@ -15,11 +15,13 @@ from unittest.mock import patch
 import recipes
 from recipes import Client
 from recipes.client.channel import Channel
+from recipes.primitives.keys import PARTITION_CLAIMS, partitioner_base
 
 Handler = Callable[..., Awaitable[None]]
 
 
 async def partitioner(kv: Client, handle: Handler) -> None:
+    await recipes.Lock(kv, f"{partitioner_base('users')}{PARTITION_CLAIMS}0", ttl=60).acquire()  # a slow handover
     member = await recipes.Partitioner(kv, "users", 2, ttl=60, settle=0).open()
     await handle(await member.next())
 
