@@ -1,5 +1,5 @@
 """Integrations with other libraries. Each is an extra, and none is imported until a program uses it.
 
 ``httpx``, ``httpx2``, ``requests``, ``aiohttp`` and ``grpc`` call services through discovery. They are thin adapters
-over :mod:`recipes.routing`. ``celery`` is a beat scheduler.
+over :mod:`recipes.routing`. ``celery`` is a beat scheduler, and ``django`` a backend for ``django.tasks``.
 """

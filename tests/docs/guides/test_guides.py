@@ -23,11 +23,11 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 long = pytest.mark.skipif(not os.environ.get("GUIDES_ALL"), reason="make test-guides")
 
 NOT_RUN = {
+    "use-with-django",  # tests/docs/test_django_guide.py follows it without containers
     "run-on-kubernetes",  # it pushes the image to a registry
     # These need the reader's application. The tests of kvctl run the same commands on their own.
     "secure-a-cluster#give-a-service-its-own-role",
     "background-tasks#workers-pools-and-concurrency",
-    "use-with-django#workers-without-a-management-command",
 }
 
 
@@ -303,7 +303,7 @@ def developer(reader: Reader) -> Reader:
 
 
 @long
-def test_fastapi_flask_gunicorn_and_django_guides_produce_working_applications(developer: Reader) -> None:
+def test_fastapi_flask_and_gunicorn_guides_produce_working_applications(developer: Reader) -> None:
     desk = developer.desk
     developer.save_program("use-with-web-frameworks#fastapi", "service.py")
     developer.follow("use-with-web-frameworks#fastapi")
@@ -321,12 +321,6 @@ def test_fastapi_flask_gunicorn_and_django_guides_produce_working_applications(d
     developer.follow("use-with-web-frameworks#gunicorn")
     desk.until("kvctl services shop | grep :8000")
     assert "98 left" in developer.follow("use-with-web-frameworks#try-flask")
-    developer.close_terminals()
-
-    developer.save_program("use-with-django", "billing.py")
-    developer.follow("use-with-django")
-    desk.until("curl 127.0.0.1:8000/invoice/7 | grep queued")
-    desk.until("kvctl get invoices/7 | grep sent")
 
 
 @long

@@ -1,0 +1,5 @@
+"""A backend for ``django.tasks``, and the installed app that provides ``manage.py kvworker``."""
+
+from recipes.integrations.django.backend import TaskBackend
+
+__all__ = ["TaskBackend"]

@@ -1,0 +1,256 @@
+"""The backend for ``django.tasks``.
+
+Each of Django's queues is one task of a :class:`~recipes.sync.Service`, because Django's priorities order all calls
+in a queue. A job names the Django task to call. Its id starts with the queue's name, and is the result's id too.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import threading
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from traceback import format_exc
+from typing import Any
+
+from recipes._base.arguments import default_owner, duration
+from recipes._base.loggers import get_logger
+from recipes._base.time_zones import with_standard_zone
+from recipes.client.shared_lease import KEEP_SECONDS_MAX
+from recipes.integrations.django.results import Record, ResultStore
+from recipes.integrations.django.tasks_api import (
+    BaseTaskBackend,
+    InvalidTask,
+    TaskResultDoesNotExist,
+    base,
+    normalize_json,
+    signals,
+)
+from recipes.jobs.queue.retry_filter import RetryFilter
+from recipes.service.internals import runtime_of
+from recipes.sync import Job, Service, Task
+from recipes.sync.bridge import run
+
+# isort: split
+# Only now: tasks_api names the extra if Django is missing.
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
+
+logger = get_logger("recipes.django")
+
+DEFAULT_OPTIONS: Mapping[str, Any] = {
+    "endpoints": None,
+    "namespace": "",
+    "name": None,
+    "ttl": 10,
+    "drain": 30.0,
+    "retry_on": (),
+    "max_tries": 5,
+    "retry_delay": 5.0,
+    "timeout": None,
+    "keep_results": timedelta(days=1),
+}
+
+UNKNOWN_TASK_DELAY_SECONDS = 120
+"""When a call is offered again after a worker did not know its task, as during a rolling deploy."""
+
+_QUEUE_NAME = re.compile(r"[\w.-]{1,38}")
+_RESULT_ID = re.compile(rf"({_QUEUE_NAME.pattern})\.[0-9a-f]{{24}}")
+"""Django promises ids of less than 64 characters."""
+
+_producers: dict[tuple[int, str], _Queues] = {}
+"""By process and settings. Django creates a backend for each thread, and they share a connection."""
+
+
+class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
+    """Runs ``django.tasks`` on the cluster's queues, at least once. ``manage.py kvworker`` is its worker.
+
+    Its ``OPTIONS`` are ``name``, ``endpoints``, ``namespace``, ``ttl`` and ``drain``, as for a ``Service``;
+    ``retry_on``, ``max_tries``, ``retry_delay`` and ``timeout``, as for ``@svc.task``; and ``keep_results``. By
+    default, an exception is not retried and a result is kept for a day.
+    """
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        key = os.getpid(), repr((type(self), alias, sorted(self.queues), self.options))
+        try:
+            if unknown := self.options.keys() - DEFAULT_OPTIONS.keys():
+                raise ValueError(f"unknown option {min(unknown)!r}: expected {', '.join(DEFAULT_OPTIONS)}")
+            self._queues = _producers.get(key) or _producers.setdefault(key, _Queues(self))
+        except (TypeError, ValueError) as error:
+            raise ImproperlyConfigured(f"TASKS[{alias!r}]: {error}") from None
+
+    def validate_task(self, task: Any) -> None:
+        """Raise ``InvalidTask`` if the backend cannot run a task."""
+        super().validate_task(task)
+        if not _QUEUE_NAME.fullmatch(task.queue_name):
+            raise InvalidTask(f"queue {task.queue_name!r}: expected at most 38 letters, digits, '_', '.' and '-'")
+
+    def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Queue a call, and return its ``TaskResult``. It does not wait for a database transaction to commit."""
+        self.validate_task(task)
+        _find_task(task.module_path)
+        run_after = task.run_after
+        if run_after is not None:  # without USE_TZ, it is in local time
+            run_after = run_after.astimezone() if run_after.tzinfo is None else with_standard_zone(run_after)
+        call = {
+            "task": task.module_path,
+            "args": normalize_json(args),
+            "kwargs": normalize_json(kwargs),
+            "priority": int(task.priority),
+            "run_after": run_after,
+        }
+        job_id = f"{task.queue_name}.{secrets.token_hex(12)}"
+        priority = base.TASK_MAX_PRIORITY - int(task.priority)
+        self._queues.task(task.queue_name).options(id=job_id, priority=priority, at=run_after).enqueue(**call)
+        record = Record(**call, enqueued_at=datetime.now(UTC))
+        result = replace(self._queues.result(task.queue_name, job_id, record), task=task)
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> Any:
+        """Return a ``TaskResult``. Raise ``TaskResultDoesNotExist`` if it is unknown, cancelled or expired."""
+        parts = _RESULT_ID.fullmatch(str(result_id))
+        record = None if parts is None else run(self._queues.results(parts[1]).current(result_id))
+        if parts is None or record is None:
+            raise TaskResultDoesNotExist(result_id)
+        return self._queues.result(parts[1], result_id, record)
+
+
+def worker_service(backend: TaskBackend, queues: Iterable[str], concurrency: int) -> Service:
+    """Return the service of a worker. It has a pool for each of ``queues``, and for the backend's other queues."""
+    worker = _Queues(backend, concurrency)
+    for queue in queues:
+        worker.task(queue)
+    return worker.service
+
+
+class _Queues:
+    """The service of one backend, and its task for each queue."""
+
+    def __init__(self, backend: TaskBackend, concurrency: int = 1) -> None:
+        options = {**DEFAULT_OPTIONS, **backend.options}
+        self._alias = backend.alias
+        self._sender = type(backend)
+        self._keep_seconds = duration("keep_results", options["keep_results"], most=KEEP_SECONDS_MAX)
+        self._is_retried = RetryFilter(options["retry_on"])
+        self._task_options = {name: options[name] for name in ("retry_on", "max_tries", "retry_delay", "timeout")}
+        self.service = Service(
+            options["name"] or ("django" if backend.alias == "default" else f"django-{backend.alias}"),
+            workers=False,
+            concurrency=concurrency,
+            task_concurrency=concurrency,
+            **{name: options[name] for name in ("endpoints", "namespace", "ttl", "drain")},
+        )
+        self._tasks: dict[str, Task[..., Any, str]] = {}
+        self._declaring = threading.Lock()
+        for queue in sorted(backend.queues):
+            self.task(queue)
+
+    def task(self, queue: str) -> Task[..., Any, str]:
+        """Return a queue's task. With ``"QUEUES": []``, any name may appear."""
+
+        def call(
+            job: Job,
+            task: str,
+            args: list[Any],
+            kwargs: dict[str, Any],
+            priority: int = 0,
+            run_after: datetime | None = None,
+        ) -> None:
+            record = Record(task=task, args=args, kwargs=kwargs, priority=priority, run_after=run_after)
+            record.enqueued_at = job.enqueued_at
+            self._attempt(queue, job, record)
+
+        with self._declaring:
+            if queue not in self._tasks:
+                declare = self.service.task(name=f"{self.service.name}.{queue}", pool=queue, **self._task_options)
+                self._tasks[queue] = declare(call)
+            return self._tasks[queue]
+
+    def results(self, queue: str) -> ResultStore:
+        return ResultStore(runtime_of(self.service).client, f"{self.service.name}.{queue}", self._keep_seconds)
+
+    def _attempt(self, queue: str, job: Job, record: Record) -> None:
+        """Run one attempt on a worker's thread. The service retries or dead-letters the job if this raises."""
+        try:
+            task = _find_task(record.task)
+        except InvalidTask as error:
+            logger.warning("job %s is left for a worker that knows its task: %s", job.id, error)
+            job.nack(str(error), delay=UNKNOWN_TASK_DELAY_SECONDS)
+            return
+        results = self.results(queue)
+        record = run(results.previous(job.id, job.lost.is_set)) or record
+        if record.status == "SUCCESSFUL":
+            return  # only the acknowledgement was lost
+
+        def save() -> bool:
+            return run(results.write(job.id, record, job.guard(), job.lost.is_set))
+
+        def finish() -> None:
+            if save() and record.finished_at is not None:
+                signals.task_finished.send_robust(self._sender, task_result=self.result(queue, job.id, record))
+
+        record.start(default_owner())
+        if not save():
+            raise job.lost_error()
+        try:
+            result = self.result(queue, job.id, record)
+            signals.task_started.send(self._sender, task_result=result)
+            context = [base.TaskContext(task_result=result)] if task.takes_context else []
+            value = normalize_json(task.call(*context, *result.args, **result.kwargs))
+        except BaseException as error:
+            is_retried = isinstance(error, Exception) and self._is_retried(error)
+            record.fail(
+                type(error), format_exc(), is_retried=is_retried and job.tries < self._task_options["max_tries"]
+            )
+            finish()  # in the except block, where Django's receiver finds the traceback
+            raise
+        record.succeed(value)
+        finish()
+
+    def result(self, queue: str, job_id: str, record: Record) -> Any:
+        """Return a record as Django's ``TaskResult``."""
+        task = _find_task(record.task).using(
+            backend=self._alias, queue_name=queue, priority=record.priority, run_after=_for_django(record.run_after)
+        )
+        result = base.TaskResult(
+            task=task,
+            id=job_id,
+            status=base.TaskResultStatus(record.status),
+            enqueued_at=_for_django(record.enqueued_at),
+            started_at=_for_django(record.started_at),
+            last_attempted_at=_for_django(record.last_attempted_at),
+            finished_at=_for_django(record.finished_at),
+            args=record.args,
+            kwargs=record.kwargs,
+            backend=self._alias,
+            errors=[base.TaskError(exception_class_path=path, traceback=text) for path, text in record.errors],
+            worker_ids=list(record.worker_ids),
+        )
+        object.__setattr__(result, "_return_value", record.return_value)  # as Django's own backends do
+        return result
+
+
+def _find_task(path: str) -> Any:
+    """Import a task. Nothing else can be called through a queue."""
+    try:
+        task = import_string(path)
+    except ImportError as error:
+        raise InvalidTask(f"the task {path} cannot be imported: {error}") from error
+    if not isinstance(task, base.Task):
+        raise InvalidTask(f"{path} is not a task: decorate a module-level function with @task, and keep its name")
+    return task
+
+
+def _for_django(time: datetime | None) -> datetime | None:
+    return time if time is None or settings.USE_TZ else time.astimezone().replace(tzinfo=None)

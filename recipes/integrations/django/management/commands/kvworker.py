@@ -1,0 +1,59 @@
+"""``manage.py kvworker``: runs Django's tasks."""
+
+from __future__ import annotations
+
+import logging
+from argparse import ArgumentParser
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import BaseCommand, CommandError
+from django.utils.module_loading import autodiscover_modules
+
+from recipes.errors import RecipeError
+from recipes.integrations.django.backend import TaskBackend, worker_service
+from recipes.integrations.django.tasks_api import backends
+
+
+class Command(BaseCommand):  # type: ignore[misc]
+    """Runs the tasks of one backend."""
+
+    help = "Runs background tasks. At SIGTERM or Ctrl-C, it lets the running ones finish."
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        """Add the flags."""
+        parser.add_argument("--backend", default="default", help="the alias in TASKS (default: %(default)s)")
+        parser.add_argument("--queues", help="the queues to run, separated by commas (default: all in QUEUES)")
+        parser.add_argument("--concurrency", type=int, default=8, help="tasks at a time (default: %(default)s)")
+
+    def handle(self, *, backend: str, queues: str | None, concurrency: int, verbosity: int, **_: Any) -> None:
+        """Serve until a signal arrives."""
+        try:
+            chosen = backends[backend]
+        except ImproperlyConfigured as error:
+            raise CommandError(f"{error} Check --backend and the TASKS setting.") from None
+        if not isinstance(chosen, TaskBackend):
+            raise CommandError(f'set TASKS[{backend!r}]["BACKEND"] to "recipes.integrations.django.TaskBackend"')
+        names = sorted(chosen.queues or ["default"]) if queues is None else queues.split(",")
+        if chosen.queues and (unknown := set(names) - chosen.queues):
+            raise CommandError(f"queue {min(unknown)!r} is not in QUEUES: expected {', '.join(sorted(chosen.queues))}")
+        try:
+            service = worker_service(chosen, names, concurrency)
+        except ValueError as error:
+            raise CommandError(str(error)) from None
+        autodiscover_modules("tasks")  # so that a broken module stops the worker, not its jobs
+        _show_logs(verbosity)
+        try:
+            service.serve(pools=names)
+        except RecipeError as error:
+            raise CommandError(str(error)) from None
+
+
+def _show_logs(verbosity: int) -> None:
+    """Log to stderr, unless the LOGGING setting covers the library. Django's defaults cover only its own loggers."""
+    logger = logging.getLogger("recipes")
+    if not logger.hasHandlers():
+        handler = logging.StreamHandler()
+        handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+        logger.addHandler(handler)
+        logger.setLevel(logging.INFO if verbosity else logging.WARNING)

@@ -1,0 +1,138 @@
+"""The results of Django tasks, in expiring keys beside their queue.
+
+The job says whether a call is waiting, running or dead, so a result stays true after a crash, or when an operator
+retries or cancels the job. The record adds what the attempts have done. It is first written when one starts.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any, Literal
+
+from pydantic import AwareDatetime, BaseModel, Field
+
+from recipes._base.loggers import get_logger
+from recipes.client.client import Client
+from recipes.client.retry import Retry
+from recipes.client.shared_lease import SharedLease
+from recipes.client.txn import Compare, Put
+from recipes.errors import ClientError, JobFailedError, is_outage
+from recipes.jobs.queue.internals import store_of
+from recipes.jobs.queue.keys import RECEIPTS, queue_base
+from recipes.jobs.queue.queue import Queue
+from recipes.jobs.queue.status import find_job
+
+logger = get_logger("recipes.django")
+
+
+class Record(BaseModel):
+    """A call and its attempts. The fields up to ``run_after`` are the job's payload."""
+
+    task: str
+    args: list[Any] = Field(default_factory=list)
+    kwargs: dict[str, Any] = Field(default_factory=dict)
+    priority: int = 0
+    run_after: AwareDatetime | None = None
+    status: Literal["READY", "RUNNING", "FAILED", "SUCCESSFUL"] = "READY"
+    enqueued_at: AwareDatetime | None = None
+    started_at: AwareDatetime | None = None
+    last_attempted_at: AwareDatetime | None = None
+    finished_at: AwareDatetime | None = None
+    worker_ids: list[str] = Field(default_factory=list)
+    errors: list[tuple[str, str]] = Field(default_factory=list)
+    return_value: Any = None
+
+    def start(self, worker: str) -> None:
+        """Note the start of an attempt."""
+        self.status = "RUNNING"
+        self.last_attempted_at = datetime.now(UTC)
+        self.started_at = self.started_at or self.last_attempted_at
+        self.finished_at = None
+        self.worker_ids.append(worker)
+
+    def succeed(self, value: object) -> None:
+        """Note the return value."""
+        self.status = "SUCCESSFUL"
+        self.finished_at = datetime.now(UTC)
+        self.return_value = value
+
+    def fail(self, kind: type[BaseException], traceback: str, *, is_retried: bool) -> None:
+        """Note a failed attempt."""
+        self.status = "READY" if is_retried else "FAILED"
+        self.finished_at = None if is_retried else datetime.now(UTC)
+        self.errors.append((f"{kind.__module__}.{kind.__qualname__}", traceback))
+
+    def encode(self) -> str:
+        """Return the record as JSON. Unlike pydantic, the standard library keeps NaN and lone surrogates."""
+        return json.dumps(self.model_dump(), default=datetime.isoformat)
+
+
+class ResultStore:
+    """The records of one queue's jobs.
+
+    Args:
+        client: The client.
+        queue: The queue's name.
+        keep_seconds: How long a record is kept after its last change.
+    """
+
+    def __init__(self, client: Client, queue: str, keep_seconds: float) -> None:
+        self._client = client
+        self._queue = queue
+        self._keep_seconds = keep_seconds
+        self._prefix = f"{queue_base(queue)}{RECEIPTS}results/"
+
+    def _key(self, job_id: str) -> str:
+        return f"{self._prefix}{job_id}.json"
+
+    async def _read(self, job_id: str) -> Record | None:
+        stored = await self._client.get(self._key(job_id))
+        return None if stored is None else Record.model_validate(json.loads(stored.value))
+
+    async def current(self, job_id: str) -> Record | None:
+        """Return the state of a call, or None if it is unknown, was cancelled, or its record has expired."""
+        job = await find_job(store_of(Queue(self._client, self._queue)), job_id)
+        record = await self._read(job_id)  # second, because a worker writes it before it settles the job
+        if job is None:
+            return record if record is not None and record.finished_at is not None else None
+        status = job.status(0)
+        record = record or Record.model_validate(json.loads(job.item.value) | {"enqueued_at": status.enqueued_at})
+        if record.status == "SUCCESSFUL" or status.state == "running":
+            return record
+        if status.state != "dead":
+            return record.model_copy(update={"status": "READY", "finished_at": None})
+        if record.status != "FAILED":  # its workers crashed, it timed out, or it could not start
+            record.fail(JobFailedError, status.traceback or status.error, is_retried=False)
+            record.finished_at = datetime.fromtimestamp(job.tries.dead_at, UTC)
+        return record
+
+    async def previous(self, job_id: str, is_lost: Callable[[], bool]) -> Record | None:
+        """Return what earlier attempts have recorded. Retries during an outage, until the job is lost."""
+        return await self._retry(job_id, is_lost).call(lambda: self._read(job_id))
+
+    async def write(self, job_id: str, record: Record, guard: Compare, is_lost: Callable[[], bool]) -> bool:
+        """Store a record, and return whether the worker still holds the job.
+
+        A rejection is only logged: a full store must not keep its queues from draining.
+        """
+        lease = SharedLease(self._client, self._keep_seconds, self._prefix)
+
+        async def attempt() -> bool:
+            while True:
+                put = Put(self._key(job_id), record.encode(), lease=(lease_id := await lease.get()))
+                try:
+                    return bool(await self._client.txn(when=[guard], then=[put]))
+                except ClientError as error:
+                    if not await lease.replace(lease_id, error):
+                        raise
+
+        try:
+            return await self._retry(job_id, is_lost).call(attempt)
+        except ClientError as error:
+            logger.warning("the result of %s (job %s) is not stored: %s", record.task, job_id, error)
+            return not is_lost()
+
+    def _retry(self, job_id: str, is_lost: Callable[[], bool]) -> Retry:
+        return Retry(logger, f"the result of job {job_id}", on=lambda error: is_outage(error) and not is_lost())

@@ -1,0 +1,286 @@
+"""The contract of a ``django.tasks`` backend. Django's settings are global, so test_django.py runs it in a process."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import django
+import pytest
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import CommandError, call_command
+from django.test import override_settings
+
+from recipes.integrations.django import backend as backend_module
+from recipes.integrations.django.tasks_api import InvalidTask, TaskResultDoesNotExist, backends, base, signals
+from recipes.inventory.key_classifier import role_of
+from recipes.sync import Client, Queue
+from tests.support.waiting import SECONDS_MAX, until
+
+ENDPOINT = os.environ["KVCTL_ENDPOINTS"]
+BACKEND = "recipes.integrations.django.TaskBackend"
+
+settings.configure(INSTALLED_APPS=["recipes.integrations.django"], TASKS={"default": {"BACKEND": BACKEND}})
+django.setup()
+
+calls: list[object] = []
+may_finish = threading.Event()
+
+
+@base.task
+def echo(*args: object, **kwargs: object) -> object:
+    calls.append(args)
+    return args, kwargs
+
+
+@base.task
+async def double(number: int) -> int:
+    await asyncio.sleep(0)
+    calls.append((number,))
+    return 2 * number
+
+
+@base.task(takes_context=True)
+def fail_until(context: Any, attempt: int) -> str:
+    if context.attempt < attempt:
+        raise ConnectionError(f"attempt {context.attempt}")
+    return context.task_result.id
+
+
+@base.task
+def wait() -> None:
+    assert may_finish.wait(SECONDS_MAX)
+
+
+@base.task
+def misbehave(how: str) -> object:
+    if how == "exit":
+        raise SystemExit(3)
+    return "x" * 3_000_000 if how == "large" else object()
+
+
+def undecorated() -> None:
+    calls.append("undecorated")
+
+
+@pytest.fixture(autouse=True)
+def kv() -> Iterator[Client]:
+    calls.clear()
+    may_finish.clear()
+    namespace = f"{secrets.token_hex(8)}/"
+    options = {"namespace": namespace, "ttl": 60, "retry_delay": 0}
+    tasks = {"default": {"BACKEND": BACKEND, "QUEUES": ["default", "mail"], "OPTIONS": options}}
+    with override_settings(TASKS=tasks), Client(ENDPOINT, namespace=namespace, timeout=SECONDS_MAX) as client:
+        yield client
+
+
+def configured(*, queues: list[str] | None = None, **options: object) -> Any:
+    params = settings.TASKS["default"]
+    changed = {"OPTIONS": params["OPTIONS"] | options, "QUEUES": params["QUEUES"] if queues is None else queues}
+    return override_settings(TASKS={"default": params | changed})
+
+
+@contextmanager
+def worker(queue: str = "default") -> Iterator[None]:
+    service = backend_module.worker_service(backends["default"], [queue], 1)
+    thread = threading.Thread(target=service.serve, kwargs={"pools": [queue]})
+    thread.start()
+    try:
+        until(service.workers)
+        yield
+    finally:
+        may_finish.set()
+        service.stop()
+        thread.join()
+
+
+def reaches(result: Any, status: str) -> Any:
+    until(lambda: result.refresh() or result.status == status, f"it is not {status}")
+    return result
+
+
+def dead_letters(kv: Client) -> list[Any]:
+    read = Queue(kv, "django.default").dead_letters
+    until(read)
+    return read()
+
+
+def test_result_goes_from_ready_to_running_to_successful() -> None:
+    result = wait.enqueue()
+    assert len(result.id) < 64
+    for ready in (result, wait.get_result(result.id)):
+        assert (ready.status, ready.attempts, ready.started_at, ready.backend) == ("READY", 0, None, "default")
+        assert ready.enqueued_at is not None
+    with worker():
+        assert (reaches(result, "RUNNING").attempts, result.finished_at) == (1, None)
+        may_finish.set()
+        assert reaches(result, "SUCCESSFUL").return_value is None
+    assert result.started_at == result.last_attempted_at <= result.finished_at
+
+
+def test_arguments_and_return_values_make_a_json_round_trip() -> None:
+    result = echo.enqueue((1, 2), b"text", task="x", job=None)
+    with worker():
+        assert reaches(result, "SUCCESSFUL").return_value == [[[1, 2], "text"], {"task": "x", "job": None}]
+    with pytest.raises(TypeError, match="Unsupported type"):
+        echo.enqueue(datetime.now(UTC))
+
+
+def test_async_task_is_enqueued_run_and_read_asynchronously() -> None:
+    result = asyncio.run(double.aenqueue(21))
+    with worker():
+        reaches(result, "SUCCESSFUL")
+    assert asyncio.run(double.aget_result(result.id)).return_value == 42
+
+
+def test_higher_priority_runs_first_across_tasks_and_ties_keep_their_order() -> None:
+    order = [(echo, -100, 5), (double, 0, 2), (echo, 0, 3), (echo, 0, 4), (double, 100, 1)]
+    results = [task.using(priority=priority).enqueue(number) for task, priority, number in order]
+    assert echo.get_result(results[0].id).task.priority == -100
+    with worker():
+        reaches(results[0], "SUCCESSFUL")
+    assert calls == [(1,), (2,), (3,), (4,), (5,)]
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+def test_run_after_delays_a_call(kv: Client, use_tz: bool) -> None:
+    now = datetime.now(UTC if use_tz else None)
+    with override_settings(USE_TZ=use_tz):
+        later = echo.using(run_after=now + timedelta(days=30)).enqueue("later")
+        overdue = echo.using(run_after=now - timedelta(days=1)).enqueue("overdue")
+        with worker():
+            assert reaches(overdue, "SUCCESSFUL").finished_at > now
+        assert echo.get_result(later.id).task.run_after == now + timedelta(days=30)
+    assert (calls, Queue(kv, "django.default").stats().delayed) == ([("overdue",)], 1)
+
+
+@pytest.mark.parametrize("queues", [["default", "mail"], []], ids=["listed", "any"])
+def test_worker_runs_only_its_queues(queues: list[str]) -> None:
+    with configured(queues=queues):
+        other = echo.enqueue("default")
+        mail = echo.using(queue_name="mail").enqueue("mail")
+        with worker("mail"):
+            reaches(mail, "SUCCESSFUL")
+        assert echo.get_result(mail.id).task.queue_name == "mail"
+        assert echo.get_result(other.id).status == "READY"
+
+
+def test_exception_fails_the_call_and_an_operator_can_retry_its_dead_letter(kv: Client) -> None:
+    result = fail_until.enqueue(2)
+    with worker():
+        assert [item.id for item in dead_letters(kv)] == [result.id]
+    (error,) = reaches(result, "FAILED").errors
+    assert error.exception_class is ConnectionError
+    assert "ConnectionError: attempt 1" in error.traceback
+    assert Queue(kv, "django.default").retry(result.id)
+    assert reaches(result, "READY").finished_at is None
+    with worker():
+        assert reaches(result, "SUCCESSFUL").return_value == result.id
+
+
+@pytest.mark.parametrize(("attempt", "status", "errors"), [(3, "SUCCESSFUL", 2), (4, "FAILED", 3)])
+def test_retries_send_a_start_signal_for_each_attempt_and_finish_once(attempt: int, status: str, errors: int) -> None:
+    sent = []
+
+    def note(sender: type, signal: object, task_result: Any) -> None:
+        assert sender is backend_module.TaskBackend
+        sent.append((signal, task_result.status))
+
+    for signal in (signals.task_enqueued, signals.task_started, signals.task_finished):
+        signal.connect(note)  # weakly
+    with configured(retry_on=OSError, max_tries=3):
+        result = fail_until.enqueue(attempt)
+        with worker():
+            assert (reaches(result, status).attempts, len(result.errors)) == (3, errors)
+    for signal in (signals.task_enqueued, signals.task_started, signals.task_finished):
+        signal.disconnect(note)
+    started = [(signals.task_started, "RUNNING")] * 3
+    assert sent == [(signals.task_enqueued, "READY"), *started, (signals.task_finished, status)]
+
+
+@pytest.mark.parametrize(("how", "error"), [("exit", SystemExit), ("unsupported value", TypeError)])
+def test_exit_and_an_unsupported_return_value_fail_the_call(kv: Client, how: str, error: type) -> None:
+    result = misbehave.enqueue(how)
+    with worker():
+        dead_letters(kv)
+    assert [one.exception_class for one in reaches(result, "FAILED").errors] == [error]
+
+
+def test_result_that_is_too_large_is_dropped_without_repeating_the_call(caplog: pytest.LogCaptureFixture) -> None:
+    large = misbehave.enqueue("large")
+    with worker():
+        reaches(echo.enqueue(), "SUCCESSFUL")
+    assert caplog.text.count("is not stored") == 1
+    with pytest.raises(TaskResultDoesNotExist):
+        large.refresh()
+
+
+def test_call_that_timed_out_stays_failed_when_its_thread_ends(kv: Client) -> None:
+    with configured(timeout=0.2):
+        result = wait.enqueue()
+        with worker():
+            dead_letters(kv)
+            may_finish.set()
+        assert "Timeout" in reaches(result, "FAILED").errors[-1].traceback
+
+
+@pytest.mark.parametrize("path", [f"{__name__}.undecorated", "no.such.task"])
+def test_job_that_names_no_task_is_left_for_a_newer_worker(kv: Client, path: str) -> None:
+    queue = Queue(kv, "django.default")
+    queue.put({"task": path, "args": [], "kwargs": {}})
+    with worker():
+        until(lambda: queue.stats().delayed)
+    assert not calls
+
+
+def test_function_that_workers_could_not_find_is_rejected() -> None:
+    with pytest.raises(InvalidTask, match="undecorated is not a task"):
+        base.task(undecorated).enqueue()
+    with configured(queues=[]), pytest.raises(InvalidTask, match="at most 38 letters"):
+        echo.using(queue_name="a/b")
+
+
+@pytest.mark.parametrize("result_id", ["", "7", 7, "../x", "default." + "0" * 24, "other." + "0" * 24])
+def test_unknown_result_does_not_exist(result_id: object) -> None:
+    with pytest.raises(TaskResultDoesNotExist):
+        echo.get_result(result_id)
+
+
+def test_result_is_an_expiring_key_that_tools_ignore(kv: Client) -> None:
+    with configured(keep_results=timedelta(hours=10)):
+        result = echo.enqueue()
+        with worker():
+            reaches(result, "SUCCESSFUL")
+    (stored,) = (item for item in kv.range("queues/", prefix=True) if result.id in item.key)
+    assert 9 * 3600 < kv.lease_ttl(stored.lease_id) < 12 * 3600
+    assert role_of(stored.key) is None
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"ENDPOINTS": "x"}, "unknown option 'ENDPOINTS'"),
+        ({"retry_on": "OSError"}, "expected subclasses of Exception"),
+        ({"keep_results": -1}, "keep_results"),
+        ({"max_tries": 0}, "max_tries"),
+    ],
+)
+def test_invalid_option_is_a_configuration_error(options: dict[str, object], message: str) -> None:
+    with configured(**options), pytest.raises(ImproperlyConfigured, match=message):
+        backends["default"]
+
+
+@pytest.mark.parametrize(
+    ("flag", "message"),
+    [("--queues=mial", "expected default, mail"), ("--backend=other", "'other'"), ("--concurrency=0", "concurrency")],
+)
+def test_worker_rejects_invalid_flags(flag: str, message: str) -> None:
+    with pytest.raises(CommandError, match=message):
+        call_command("kvworker", flag)
