@@ -111,6 +111,12 @@ def request_limit_option() -> str | None:
     return "--limit-max-requests" if server is not None and server.config.limit_max_requests else None
 
 
+def gunicorn_worker_count() -> int:
+    """Return the ``--workers`` of the gunicorn that runs the caller, or 0."""
+    worker = _caller("gunicorn.workers.base", "Worker")
+    return 0 if worker is None else int(worker.cfg.workers)
+
+
 def _caller(module: str, name: str) -> Any:
     """Return the instance of a class whose method is on the call stack, or None. Servers publish no such object."""
     kind = getattr(sys.modules.get(module), name, None)

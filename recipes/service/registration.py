@@ -44,6 +44,7 @@ class Announcer:
 
     Attributes:
         skips_delay: Whether this is a development server, which no caller needs time to leave.
+        gunicorn_workers: How many workers the gunicorn that runs this process has, or 0.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class Announcer:
         self._port = port
         self._drain = drain
         self.skips_delay = False
+        self.gunicorn_workers = 0
         self.registration: SharedRegistration | None = None
         self._opening: asyncio.Task[None] | None = None
         self._draining: asyncio.Task[None] | None = None
@@ -78,7 +80,7 @@ class Announcer:
         """Register in the background."""
         self._draining = None
         self._stopping = None
-        self._master = GunicornMaster()
+        self._master = GunicornMaster(self.gunicorn_workers)
         self._opening = start_detached(self._open(client), name="recipes-announce")
 
     async def _open(self, client: Client) -> None:

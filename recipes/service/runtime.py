@@ -26,7 +26,7 @@ from recipes._core.owner import current_caller
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
 from recipes.service.app_resources import AppResource, EnteredResources
-from recipes.service.application_server import has_reloader
+from recipes.service.application_server import gunicorn_worker_count, has_reloader
 from recipes.service.around_hooks import AroundHooks
 from recipes.service.broadcast import Broadcast, BroadcastLoops
 from recipes.service.connection import Connection
@@ -267,6 +267,7 @@ class Runtime:
         delay = 0.0
         if register and self.announcer is not None:
             self.announcer.skips_delay = has_reloader()
+            self.announcer.gunicorn_workers = gunicorn_worker_count()
             delay = self.announcer.delay
         report_shutdown_limits(self.name, has_handlers=bool(selected), drain_delay=delay)
 

@@ -204,6 +204,27 @@ def test_gunicorn_master_is_detected_as_listening_on_a_unix_socket(monkeypatch, 
     assert not master.is_listening()
 
 
+@pytest.mark.parametrize(
+    ("ages", "is_reload"),
+    [([600, 0.1, 0.2], True), ([600], False), ([0.1], False), ([600, 300, 200], False)],
+    ids=["reload", "shutdown", "shutdown after a recycled worker", "shutdown after SIGTTIN"],
+)
+def test_gunicorn_without_visible_sockets_is_reloading_while_a_new_set_of_workers_lives(monkeypatch, ages, is_reload):
+    children = {os.getpid(): 601, **{-1 - index: age for index, age in enumerate(ages)}}
+    monkeypatch.setattr(gunicorn_master, "_children", lambda parent: children)
+    master = GunicornMaster(worker_count=2)
+    assert master.is_listening() == is_reload
+    children = {pid: age + 60 for pid, age in children.items()}
+    assert master.is_listening() == is_reload
+    children = {os.getpid(): 700}
+    assert not master.is_listening()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_gunicorn_master_finds_this_process_among_its_children():
+    assert gunicorn_master._children(os.getppid())[os.getpid()] > 0
+
+
 @pytest.mark.asyncio
 async def test_service_under_a_development_server_stops_without_a_drain_delay(
     kv: Client, endpoint, namespace, monkeypatch
