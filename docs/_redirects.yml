@@ -27,6 +27,7 @@ how-to/run-cron-jobs-and-scripts: kvctl
 how-to/run-under-gunicorn-and-celery: how-to/use-with-web-frameworks
 how-to/undo-a-mistake: how-to/back-up-and-restore
 how-to/use-feature-flags: tutorials/hot-configuration
+how-to/use-with-celery: how-to/migrate-from-celery
 how-to/use-with-fastapi: how-to/use-with-web-frameworks
 how-to/use-with-flask: how-to/use-with-web-frameworks
 how-to/use-with-gunicorn: how-to/use-with-web-frameworks

@@ -14,7 +14,6 @@ subtrees:
       - file: how-to/use-with-web-frameworks
       - file: how-to/use-with-django
       - file: how-to/migrate-from-celery
-      - file: how-to/use-with-celery
       - file: tutorials/build-a-shop
       - file: how-to/test-your-code
       - file: how-to/trace-and-monitor-services

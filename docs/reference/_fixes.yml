@@ -719,6 +719,21 @@
       fix: |
         Fix that entry's schedule, or stop whatever else writes below `beats/`. The other entries are not affected.
     - messages:
+        - "job … is left for a worker that knows its task: …"
+      fix: |
+        A [Django task](../how-to/use-with-django.md) is new, renamed or removed. The job is offered again every two
+        minutes, and dead-lettered after `max_tries` attempts. Deploy a worker that has the task, then retry it.
+    - messages:
+        - "the result of … (job …) is not stored: …"
+      fix: |
+        The Django task runs anyway. Return a smaller value, or lower `keep_results` if the store is full.
+    - messages:
+        - … Check --backend and the TASKS setting.
+        - set TASKS[…]["BACKEND"] to
+        - "queue … is not in QUEUES: expected …"
+      fix: |
+        The flags of `manage.py kvworker` must match [the `TASKS` setting](../how-to/use-with-django.md).
+    - messages:
         - … exited before its background processes
         - …/… is acknowledged although its background processes were stopped
       fix: |

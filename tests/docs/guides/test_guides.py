@@ -327,9 +327,9 @@ def test_fastapi_flask_and_gunicorn_guides_produce_working_applications(develope
 def test_celery_guide_starts_a_worker_and_a_beat_scheduler_that_records_its_last_run(developer: Reader) -> None:
     desk = developer.desk
     desk.run("export BROKER=memory://")
-    developer.save_program("use-with-celery", "tasks.py")
-    developer.follow("use-with-celery")
-    developer.follow("use-with-celery#high-availability-for-celery-beat")
+    developer.save_program("migrate-from-celery#keep-celery", "tasks.py")
+    developer.follow("migrate-from-celery#keep-celery")
+    developer.follow("migrate-from-celery#high-availability-for-celery-beat")
     desk.until("grep concurrency terminals.log")
     desk.until("kvctl get beats/shop/fee | grep last_run")
 
