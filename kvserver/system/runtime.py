@@ -13,6 +13,7 @@ import time
 from typing import Protocol
 
 from kvserver import limits
+from kvserver.system.clock import continuous_time
 
 
 class Clock(Protocol):
@@ -40,9 +41,9 @@ class Rng(Protocol):
 
 
 class SystemClock:
-    """The machine's monotonic clock."""
+    """The machine's monotonic clock. Leases and history age while the machine sleeps."""
 
-    monotonic = staticmethod(time.monotonic)
+    monotonic = staticmethod(continuous_time)
 
 
 def clock_problem(now: float) -> str:

@@ -12,10 +12,9 @@ This is the only object shared between the renewing thread and its readers; a lo
 from __future__ import annotations
 
 import _thread
-import time
-from collections.abc import Callable
 from enum import Enum
-from functools import partial
+
+from kvserver.system.clock import continuous_time
 
 
 class SessionState(Enum):
@@ -103,10 +102,5 @@ class LeaseClock:
         return SessionState.CONNECTED if now < self.suspends_at else SessionState.SUSPENDED
 
 
-now: Callable[[], float] = (
-    partial(time.clock_gettime, time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else partial(time.monotonic)
-)
-"""A monotonic clock that keeps counting while the machine is suspended, as the server's clock does.
-
-It also keeps counting in tests that freeze time: freezegun replaces references to a clock function, but not a partial.
-"""
+now = continuous_time
+"""The clock of all deadlines. It counts system sleep, during which a lease expires like at any other time."""
