@@ -22,6 +22,7 @@ from contextlib import nullcontext
 from dataclasses import fields
 from typing import TYPE_CHECKING
 
+from kvserver import limits
 from kvserver.config import IGNORED, Config, Flag, UsageError
 from kvserver.config.flag_parsing import LOG_STREAMS
 from kvserver.errors import TROUBLESHOOTING, MemberRemovedError, StartupError
@@ -260,11 +261,17 @@ def raise_descriptor_limit() -> None:
     except ImportError:  # not on Windows
         return
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != hard:
+    if soft == resource.RLIM_INFINITY:
+        return
+    # macOS reports an unlimited hard limit, but rejects a soft one above a maximum that getrlimit does not reveal.
+    wanted = limits.DESCRIPTORS_IF_UNLIMITED if hard == resource.RLIM_INFINITY else hard
+    while wanted > soft:
         try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
         except (ValueError, OSError):
-            log.debug("cannot raise the file descriptor limit from %d", soft)
+            wanted //= 2
+        else:
+            return
 
 
 async def serve(config: Config) -> signal.Signals | None:

@@ -226,6 +226,9 @@ ACCEPT_BATCH_TLS = 16
 ACCEPT_PAUSE_SECONDS = 0.5
 """Backoff after accept fails for lack of descriptors or memory. Retrying immediately would spin."""
 
+DESCRIPTORS_IF_UNLIMITED = 1 << 20
+"""The descriptor limit that a server asks for if the hard limit is infinite: the usual maximum of Linux."""
+
 DESCRIPTORS_RESERVED = 150
 """File descriptors reserved for the WAL, snapshots and peers: etcd's value."""
 
@@ -627,6 +630,18 @@ EMBEDDED_STOP_SECONDS_MAX = 5.0
 
 EMBEDDED_EXPIRY_SECONDS_MAX = 2.0
 """How long a starting embedded server delays its clients to revoke the leases that expired while no server ran."""
+
+EMBEDDED_RECONNECT_SECONDS = 5.0
+"""How much longer a lease may last after a crash of an embedded server, so that surviving users can renew it."""
+
+EMBEDDED_START_SECONDS_MAX = 60.0
+"""How long a first call waits, beyond its own timeout, for the embedded server that its process has started."""
+
+EMBEDDED_QUIET_SECONDS = 0.5
+"""How long the files of an embedded store must be unchanged before a server opens them. A copy may be in progress."""
+
+EMBEDDED_QUIET_SECONDS_MAX = 30.0
+"""How long a starting embedded server waits for that, and for the exit of a predecessor."""
 
 EMBEDDED_LOG_BYTES_MAX = 1 << 20
 """The size at which an embedded server rotates its log. It keeps one older file."""

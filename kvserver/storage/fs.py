@@ -22,6 +22,7 @@ from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 from kvserver.errors import DataDirError
+from kvserver.system.file_lock import try_lock_directory
 
 DIRECTORY_MODE = 0o700
 FILE_MODE = 0o600
@@ -126,7 +127,10 @@ class FileSystem(Protocol):
         """Make earlier creations, renames and removals in the directory durable."""
 
     def lock(self, path: str) -> Lock:
-        """Acquire an exclusive file lock without blocking. Raises ``DataDirError`` if it is already held."""
+        """Acquire an exclusive file lock without blocking. Raises ``DataDirError`` if it is already held.
+
+        A file named ``lock`` stands for its directory, which stays locked even if that file is deleted.
+        """
 
 
 def join(directory: str, name: str) -> str:
@@ -155,6 +159,29 @@ class _WriteFlags:
 
 
 _write_flags = _WriteFlags()
+
+_UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY)
+"""The errors of an operation that a file system lacks. On macOS, ENOTSUP and EOPNOTSUPP differ."""
+
+if sys.platform == "win32":
+    _FULL_FSYNC = 0
+else:
+    import fcntl
+
+    _FULL_FSYNC: int = getattr(fcntl, "F_FULLFSYNC", 0)
+
+
+def _fsync(fd: int) -> None:
+    """Sync a file or a directory. On macOS, ``fsync`` alone leaves the data in the drive's cache."""
+    if _FULL_FSYNC:
+        try:
+            fcntl.fcntl(fd, _FULL_FSYNC)
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:  # after an I/O error, a successful fsync would prove nothing
+                raise
+        else:
+            return
+    os.fsync(fd)
 
 
 class OsFile:
@@ -192,7 +219,7 @@ class OsFile:
             except OSError as error:
                 if error.errno == errno.ENXIO:  # no more data
                     break
-                if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):
+                if error.errno not in _UNSUPPORTED:
                     raise
                 start = offset  # the file system does not report holes
                 offset = size
@@ -222,12 +249,10 @@ class OsFile:
                 os.posix_fadvise(self._fd, offset, size, os.POSIX_FADV_DONTNEED)
 
     def fdatasync(self) -> None:
-        if sys.platform == "darwin":
-            import fcntl
-
-            fcntl.fcntl(self._fd, fcntl.F_FULLFSYNC)  # on macOS, fsync leaves the data in the drive's cache
-        else:
+        if hasattr(os, "fdatasync") and not _FULL_FSYNC:
             os.fdatasync(self._fd)
+        else:
+            _fsync(self._fd)
 
     def preallocate(self, size: int) -> None:
         have = self.size()
@@ -237,11 +262,11 @@ class OsFile:
             try:
                 os.posix_fallocate(self._fd, have, size - have)
             except OSError as error:
-                if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS):
+                if error.errno not in _UNSUPPORTED:
                     raise
                 self.truncate(size)  # no fallocate support: a sparse file also reads as zeros
         else:
-            self.truncate(size)
+            self.truncate(size)  # macOS: APFS copies on write, so no reservation would cover the later writes
 
     def truncate(self, size: int) -> None:
         os.ftruncate(self._fd, size)
@@ -251,8 +276,6 @@ class OsFile:
 
     def try_lock(self) -> bool:
         """Lock the file until it is closed. Return False if it is already locked."""
-        import fcntl
-
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -267,15 +290,15 @@ class OsFile:
 
 
 class OsLock:
-    """A lock on an open file. The OS releases it when the process exits, even after a crash."""
+    """Locks on open files. The OS releases them when the process exits, even after a crash."""
 
-    __slots__ = ("_file",)
+    __slots__ = ("_held",)
 
-    def __init__(self, file: OsFile) -> None:
-        self._file = file
+    def __init__(self, held: contextlib.ExitStack) -> None:
+        self._held = held
 
     def release(self) -> None:
-        self._file.close()
+        self._held.close()
 
 
 class OsFileSystem:
@@ -331,24 +354,26 @@ class OsFileSystem:
     def fsync_dir(self, path: str) -> None:
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            os.fsync(fd)
+            _fsync(fd)
         finally:
             os.close(fd)
 
     def lock(self, path: str) -> OsLock:
-        file = self._open(path, os.O_RDWR | os.O_CREAT)
-        try:
-            if not file.try_lock():
+        with contextlib.ExitStack() as held:
+            file = self._open(path, os.O_RDWR | os.O_CREAT)
+            held.callback(file.close)
+            parent, name = os.path.split(path)
+            directory = try_lock_directory(parent or ".") if name == "lock" else contextlib.ExitStack()
+            if directory is not None:
+                held.enter_context(directory)
+            if directory is None or not file.try_lock():
                 raise DataDirError(
                     f"{path}: the directory is in use by {_holder(file)}; stop that node or choose another --data-dir "
                     "or --wal-dir"
                 )
             file.truncate(0)
             write_all(file, f"{os.getpid()}\n".encode(), 0)
-        except BaseException:
-            file.close()
-            raise
-        return OsLock(file)
+            return OsLock(held.pop_all())
 
 
 def _holder(lock_file: OsFile) -> str:

@@ -6,8 +6,10 @@ released when the last copy is closed.
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
+from contextlib import ExitStack
 from io import FileIO
 
 
@@ -30,6 +32,29 @@ def try_lock(path: str, *, shared: bool) -> FileIO | None:
         file.close()
         raise
     return file
+
+
+def try_lock_directory(path: str) -> ExitStack | None:
+    """Lock a directory exclusively until the result is closed. Return None if it is already locked.
+
+    Unlike a lock file, it cannot be deleted without its contents. Where directories cannot be locked, as on Windows and
+    some network file systems, this always succeeds.
+    """
+    if sys.platform == "win32":
+        return ExitStack()
+    import fcntl
+
+    with ExitStack() as held:
+        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        held.callback(os.close, descriptor)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return None
+        except OSError as error:
+            if error.errno not in (errno.EBADF, errno.EINVAL, errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP):
+                raise
+        return held.pop_all()
 
 
 def is_at(file: int | os.stat_result, path: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 import subprocess
@@ -157,3 +158,36 @@ def test_durable_write_falls_back_to_fdatasync_when_dsync_is_unsupported(
     assert file.pread(10, 0) == b"abcd"
     file.close()
     assert calls == ["pwritev 2", "pwritev 0", "fdatasync", "pwritev 0", "fdatasync"]
+
+
+@not_on_windows("cannot delete a lock file that is held")
+def test_directory_stays_locked_when_its_lock_file_is_deleted(tmp_path: Path) -> None:
+    fs = OsFileSystem()
+    held = fs.lock(str(tmp_path / "lock"))
+    (tmp_path / "lock").unlink()
+    with pytest.raises(DataDirError, match="in use"):
+        fs.lock(str(tmp_path / "lock"))
+    held.release()
+    fs.lock(str(tmp_path / "lock")).release()
+
+
+@not_on_windows("has no fcntl")
+def test_full_fsync_falls_back_to_fsync_only_where_it_is_unsupported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced: list[int] = []
+    errors = iter([errno.ENOTSUP, errno.EIO])
+
+    def full_fsync(*_: int) -> None:
+        raise OSError(next(errors), "failed")
+
+    file = OsFileSystem().open(str(tmp_path / "file"), create=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(fs_module, "_FULL_FSYNC", 51)
+        patch.setattr("fcntl.fcntl", full_fsync)
+        patch.setattr(os, "fsync", synced.append)
+        file.fdatasync()
+        with pytest.raises(OSError, match="failed"):
+            file.fdatasync()
+    file.close()
+    assert len(synced) == 1
