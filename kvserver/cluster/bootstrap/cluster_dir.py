@@ -39,6 +39,7 @@ log = logging.getLogger("kvserver.cluster.home")
 _RECORD = "machine.json"
 _OPERATOR_TOKEN = "operator.token"
 OPERATOR_URL = "operator.url"
+_LOGIN_VARIABLES = ("USER", "PASSWORD", "AUTH_JWT_TOKEN")
 _OTHERS = "others.urls"
 _MACHINE_KEYS = ("member.key", "admin.key")
 
@@ -183,7 +184,11 @@ class ClusterDir:
             "ETCDCTL_CERT": str(self.path / "admin.crt"),
             "ETCDCTL_KEY": str(self.path / "admin.key"),
         }
-        text = "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
+        # Earlier settings would take precedence: each KVCTL_ variable over its twin, and a login over the certificate.
+        overriding = [name.replace("ETCDCTL_", "KVCTL_") for name in variables]
+        overriding += [prefix + name for prefix in ("KVCTL_", "ETCDCTL_") for name in _LOGIN_VARIABLES]
+        text = f"unset {' '.join(overriding)}\n"
+        text += "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
         replace_file(self.admin_env, os.fsencode(text), 0o600)
 
     def was_member(self) -> bool:
