@@ -79,9 +79,10 @@ test-storage-soak: $(VENV)/.dev ## members write 50 times their budget, and reco
 	$(BIN)/python -m tests.campaigns.storage_soak.recovery $(if $(SEED),--seed $(SEED))
 
 KILLS ?= 1000
+EVENTS ?= 300
 
-test-embedded: $(VENV)/.dev ## an embedded server and its users are killed at random: make test-embedded KILLS=100 SEED=7
-	$(BIN)/python -m tests.campaigns.embedded --kills $(KILLS) $(if $(SEED),--seed $(SEED))
+test-embedded: $(VENV)/.dev ## an embedded store under random kills, restores and deletions: make test-embedded KILLS=100 EVENTS=30 SEED=7
+	$(BIN)/python -m tests.campaigns.embedded --kills $(KILLS) --events $(EVENTS) $(if $(SEED),--seed $(SEED))
 
 test-calls: $(VENV)/.dev ## each client library calls instances that are restarted and killed; takes 5 minutes
 	$(BIN)/python -m tests.campaigns.calls

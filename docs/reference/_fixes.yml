@@ -105,8 +105,41 @@
     - messages:
         - the embedded server is not ready yet
       fix: |
-        The start took longer than the call's timeout, and continues. A large store or a busy machine needs a longer
-        timeout.
+        The start continues. A first call waits up to 60 seconds longer than its timeout for a server that its own
+        process has started. Otherwise a large store or a busy machine needs a longer timeout.
+    - messages:
+        - creating a new, empty store in
+        - there is no embedded store in
+      fix: |
+        The path has no store. If you expected one, a relative path was resolved in another working directory, or the
+        directory was moved: use an absolute path. Delete a store that was created by mistake.
+    - messages:
+        - this store has moved to
+      fix: |
+        The process has the endpoint from before [the move](../how-to/run-without-a-server.md#move-to-three-machines).
+        Change it. To use the old data again, delete the file `moved`.
+    - messages:
+        - its store is missing from
+        - … is a link to …
+      fix: |
+        The directory has had a store, or leads to a disk that is not mounted, so no empty one is created there.
+    - messages:
+        - its file system cannot hold a Unix socket
+        - its file system ignores permissions
+      fix: |
+        Use a directory on a local file system: under WSL one outside `/mnt`, in Docker Desktop a named volume.
+    - messages:
+        - clients are still running, and start the next server
+      fix: |
+        That completes an upgrade. Before you copy or move the directory, stop the application and repeat the command.
+    - messages:
+        - the embedded server has not stopped in
+      fix: |
+        The server is suspended or stuck. `kvctl embedded status` shows its process ID on Linux; killing it loses nothing.
+    - messages:
+        - KVCTL_ENDPOINTS=… overrides ETCDCTL_ENDPOINTS=
+      fix: |
+        `kvctl` and the library use the first variable, and `etcdctl` the second. Unset the one that is out of date.
     - messages:
         - an embedded server cannot have other members
       fix: |

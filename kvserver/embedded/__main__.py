@@ -14,15 +14,15 @@ from contextlib import suppress
 from kvserver.system.embedded_files import PROCESS_NAME, EmbeddedFiles
 from kvserver.system.file_lock import is_at
 
-_HOST_PID_NAMESPACE = "pid:[4026531836]"
-"""The kernel's constant name for the PID namespace outside all containers."""
+_DESCRIPTORS_MAX = 1 << 16
+"""How many descriptors are closed if the open ones cannot be listed. The process's limit may be infinite."""
 
 
-def _is_in_container() -> bool:
-    try:
-        return os.readlink("/proc/self/ns/pid") != _HOST_PID_NAMESPACE
-    except OSError:
-        return False
+def _highest_descriptor() -> int:
+    for directory in ("/proc/self/fd", "/dev/fd"):  # Linux, macOS
+        with suppress(OSError):
+            return max(map(int, os.listdir(directory)))
+    return _DESCRIPTORS_MAX
 
 
 def _detach() -> None:
@@ -34,16 +34,11 @@ def _detach() -> None:
     signal.signal(signal.SIGINT, signal.signal(signal.SIGINT, signal.SIG_IGN))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
     os.umask(0o077)
-    try:
-        inherited = [int(name) for name in os.listdir("/proc/self/fd")]
-    except OSError:
-        inherited = [os.sysconf("SC_OPEN_MAX")]
-    os.closerange(3, max(inherited) + 1)
+    os.closerange(3, _highest_descriptor() + 1)
     with suppress(OSError), open("/proc/self/comm", "w") as name:  # only Linux has it
         name.write(PROCESS_NAME)
     # As a child of init, the server is out of reach of the client's wait() and of tools that kill its process tree.
-    # A container may have no init to reap it, so there it remains a child of the client, which does.
-    if not _is_in_container() and os.fork():
+    if os.fork():
         os._exit(0)
 
 

@@ -10,22 +10,29 @@ import signal
 import stat
 import sys
 import time
+from contextlib import ExitStack
+from typing import NoReturn
 
 from kvserver import limits
 from kvserver.cli import EXIT_FAILURE, raise_descriptor_limit, set_up_logging
 from kvserver.config import Config
-from kvserver.embedded.address import Address
-from kvserver.embedded.lease_deadlines import restore_deadlines, save_deadlines
+from kvserver.embedded.address import OTHER_FILE_SYSTEM, Address
+from kvserver.embedded.container_init import is_awaited_by_init
+from kvserver.embedded.file_guard import FileGuard, wait_until_quiet
+from kvserver.embedded.lease_deadlines import LeaseDeadlines
 from kvserver.embedded.output import Output
 from kvserver.errors import StartupError
 from kvserver.server import Server
-from kvserver.system.embedded_files import IDLE_VARIABLE, EmbeddedFiles
-from kvserver.system.file_lock import is_at, try_lock
+from kvserver.storage import OsFileSystem
+from kvserver.system.embedded_files import ALONE_VARIABLE, IDLE_VARIABLE, EmbeddedFiles
+from kvserver.system.file_lock import try_lock, try_lock_directory
 from kvserver.system.processes import on_stop_signals, run_on_fastest_loop
 from kvserver.system.runtime import freeze_heap, platform_notices
 from kvserver.version import KVSERVER_VERSION
 
 log = logging.getLogger(__name__)
+
+_PREDECESSOR_POLL_SECONDS = 0.02
 
 
 class EmbeddedServer:
@@ -39,7 +46,7 @@ class EmbeddedServer:
         self._poll_seconds = min(limits.EMBEDDED_POLL_SECONDS, self._idle_seconds / 2)
         self._stop_at = float("inf")
         self._is_unused = False
-        self._member_lock = os.path.join(files.data_dir, "member", "lock")
+        self._guard = FileGuard(OsFileSystem(), _exit_untouched, forbidden=files.moved)
 
     async def serve(self) -> None:
         """Start, serve and stop.
@@ -47,7 +54,15 @@ class EmbeddedServer:
         Raises:
             StartupError: The server failed to start or hit a fatal error.
         """
-        self._restrict_folder()
+        self._guard.watch(self._files.server_lock, os.fstat(0))
+        self._guard.check()
+        self._address.check_support()
+        if not _restrict_folder():
+            raise StartupError(f"its file system ignores permissions, so any user could connect: {OTHER_FILE_SYSTEM}")
+        with _wait_for_directory(self._files):
+            await self._run_member()
+
+    async def _run_member(self) -> None:
         config = Config(
             data_dir=self._files.data_dir,
             listen_client_urls=(self._address.listen_url,),
@@ -55,16 +70,19 @@ class EmbeddedServer:
             heartbeat_interval=limits.EMBEDDED_TICK_MS,
             auto_compaction_retention=limits.EMBEDDED_HISTORY,
         )
-        async with Server(config, standalone=True, credential=self._address.credential) as server:
-            member_lock = os.stat(self._member_lock)
+        async with Server(config, fs=self._guard, standalone=True, credential=self._address.credential) as server:
+            # The paths are relative, because the absolute ones may lead to another store after a move.
+            open(os.path.basename(self._files.created), "ab").close()  # noqa: ASYNC230, nothing is served yet
             engine = server.engine
-            await restore_deadlines(engine, self._files.deadlines)
+            deadlines = LeaseDeadlines(engine.machine.lessor, engine.raft.term, os.path.basename(self._files.deadlines))
+            await deadlines.restore(may_have_users=os.environ.get(ALONE_VARIABLE) != "1")
             freeze_heap()
             on_stop_signals(self._stop_soon)
+            self._guard.check()
             self._address.publish(server.client_url)
             self._output.report_ready()
             failing = asyncio.create_task(server.wait_closed())
-            waiting = asyncio.create_task(self._wait_until_unused(member_lock))
+            waiting = asyncio.create_task(self._wait_until_unused(deadlines))
             try:
                 done, _ = await asyncio.wait((failing, waiting), return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
@@ -73,8 +91,7 @@ class EmbeddedServer:
                 failing.cancel()
                 waiting.cancel()
                 self._address.withdraw()
-        if self._is_unused:
-            save_deadlines(engine, self._files.deadlines)
+        deadlines.close(is_unused=self._is_unused)
 
     def _stop_soon(self, received: signal.Signals) -> None:
         """Let the users finish first: systemd signals them at the same time, and they have locks to release."""
@@ -82,16 +99,20 @@ class EmbeddedServer:
         self._idle_seconds = 0.0
         self._stop_at = min(self._stop_at, time.monotonic() + limits.EMBEDDED_STOP_SECONDS_MAX)
 
-    async def _wait_until_unused(self, member_lock: os.stat_result) -> None:
+    async def _wait_until_unused(self, deadlines: LeaseDeadlines) -> None:
         used_at = time.monotonic()
         last_arrival = 0
         while time.monotonic() < self._stop_at:
             await asyncio.sleep(self._poll_seconds)
-            self._exit_if_directory_is_gone(member_lock)
-            self._restrict_folder()
+            self._guard.check()
+            _restrict_folder()
             if not self._address.is_published:
                 log.info("the address was deleted, so no client can connect; shutting down")
                 return
+            if is_awaited_by_init(self._files.users_lock):
+                log.info("process 1 is waiting for this server to exit; shutting down")
+                return
+            deadlines.maintain()
             self._output.rotate_log()
             lock = try_lock(self._files.users_lock, shared=False)
             if lock is None:
@@ -109,16 +130,37 @@ class EmbeddedServer:
                     log.info("no users are left; shutting down")
                     return
 
-    def _restrict_folder(self) -> None:
-        """Close the private folder to other users again, as after ``chmod -R`` or a copy."""
-        if sys.platform != "win32" and stat.S_IMODE(os.stat(os.curdir).st_mode) & 0o077:
-            os.chmod(os.curdir, 0o700)
 
-    def _exit_if_directory_is_gone(self, member_lock: os.stat_result) -> None:
-        """Exit as in a crash. A graceful stop would write to the path, which may belong to another server by now."""
-        if not is_at(0, self._files.server_lock) or not is_at(member_lock, self._member_lock):
-            log.info("the data directory was deleted or moved; exiting")
-            os._exit(0)
+def _restrict_folder() -> bool:
+    """Close the private folder to other users again, as after ``chmod -R`` or a copy. Return whether it is closed."""
+
+    def is_private() -> bool:
+        return sys.platform == "win32" or not stat.S_IMODE(os.stat(os.curdir).st_mode) & 0o077
+
+    if not is_private():
+        os.chmod(os.curdir, 0o700)
+    return is_private()
+
+
+def _wait_for_directory(files: EmbeddedFiles) -> ExitStack:
+    """Wait until no earlier server and no copy is at work in the directory. Return the lock that makes the next wait.
+
+    A predecessor is still running if its ``server.lock`` was deleted and it has not noticed yet. All of this only
+    avoids failed starts: the member's own locks are what excludes a second server.
+    """
+    give_up_at = time.monotonic() + limits.EMBEDDED_QUIET_SECONDS_MAX
+    while (lock := try_lock_directory(files.data_dir)) is None and time.monotonic() < give_up_at:
+        time.sleep(_PREDECESSOR_POLL_SECONDS)
+    if os.path.isdir(files.member) and (member := try_lock_directory(files.member)) is not None:
+        member.close()  # no ordinary kvserver is the one that writes there
+        wait_until_quiet(files.member)
+    return lock or ExitStack()
+
+
+def _exit_untouched(path: str) -> NoReturn:
+    """Exit as in a crash. A graceful stop would write to files that are no longer this server's."""
+    log.info("another process has moved, deleted or written a file; exiting", extra={"path": path})
+    os._exit(0)
 
 
 def run(files: EmbeddedFiles) -> int:

@@ -15,7 +15,7 @@ Invariants: a key is attached to at most one lease; IDs are positive; iteration 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from math import inf
 from typing import NamedTuple
@@ -66,6 +66,8 @@ class Lessor:
         self._leases: dict[int, Lease] = {}
         self.checkpoints: dict[int, int] = {}
         """The remaining seconds of the leases that have a checkpoint."""
+        self.on_extended: Callable[[int, float], None] | None = None
+        """Gets the ID and the new expiry of each lease that is granted or renewed while promoted."""
         self._promoted = False
         self._checked_at = -inf  # the latest time passed to ``expired``
         # (check time, ID). A renewal does not touch the heap: the item is requeued when it comes due. A renewal is
@@ -109,6 +111,8 @@ class Lessor:
         if self._promoted:
             lease.expiry = now + lease.ttl
             self._queue(lease, lease.expiry)
+            if self.on_extended is not None:
+                self.on_extended(lease_id, lease.expiry)
         return lease
 
     def revoke(self, lease_id: int) -> list[bytes]:
@@ -293,6 +297,8 @@ class Lessor:
             raise errors.LeaseNotFoundError
         lease.expiry = now + lease.ttl
         lease.is_inherited = False
+        if self.on_extended is not None:
+            self.on_extended(lease_id, lease.expiry)
         return lease.ttl
 
     def _queue(self, lease: Lease, time: float) -> None:

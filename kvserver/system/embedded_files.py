@@ -8,9 +8,12 @@ because a server keeps running while the library is upgraded.
 - ``users.lock`` is locked shared by every client, before it connects. To exit, the server locks it exclusively and
   removes its address. A client that finds the address therefore keeps the server alive.
 - The address exists while the server accepts clients: ``socket``, or ``port`` where a Unix socket is not possible. That
-  file has a loopback port, and a credential that each connection must send first.
+  file has a loopback port, and a credential that each connection must send first. Deleting it stops the server.
 - ``failure`` has the cause of the last failed start, for the clients that were waiting for it.
 - ``deadlines`` tells the next server when the leases expire (``kvserver.embedded.lease_deadlines``).
+- ``created`` says that the directory has had a store, so that no empty one silently takes the place of a missing log.
+
+Beside the folder, an operator writes ``moved`` with the endpoints of the cluster that has taken over the data.
 """
 
 from __future__ import annotations
@@ -30,6 +33,9 @@ REPORT_MARK = b"\0"
 IDLE_VARIABLE = "_KVSERVER_EMBEDDED_IDLE_SECONDS"
 """Internal: shortens the server's wait for another user, in tests."""
 
+ALONE_VARIABLE = "_KVSERVER_EMBEDDED_ALONE"
+"""Internal: "1" tells a starting server that no user of its predecessor is alive."""
+
 
 class EmbeddedFiles:
     """The paths for one data directory, which must be absolute."""
@@ -44,6 +50,9 @@ class EmbeddedFiles:
         self.failure = os.path.join(self.folder, "failure")
         self.deadlines = os.path.join(self.folder, "deadlines")
         self.log = os.path.join(self.folder, "server.log")
+        self.created = os.path.join(self.folder, "created")
+        self.member = os.path.join(data_dir, "member")
+        self.moved = os.path.join(data_dir, "moved")
 
     @property
     def is_socket_path_short(self) -> bool:

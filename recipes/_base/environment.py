@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 EMBEDDED = "embedded:"
 """The prefix of an endpoint that names a data directory."""
@@ -73,6 +73,40 @@ def split_endpoints(text: str) -> list[str]:
     return endpoints
 
 
+def absolute_endpoints(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the endpoint variables that name a directory, with its absolute path, for programs that may ``cd``."""
+    resolved = {}
+    for variable in variables_of("endpoints"):
+        text = environ.get(variable, "").strip()
+        if text.startswith(EMBEDDED):
+            try:
+                resolved[variable] = EMBEDDED + _data_dir(text)
+            except (ValueError, OSError):
+                continue  # whoever uses the variable reports that
+    return resolved
+
+
+def endpoints_conflict(environ: Mapping[str, str]) -> str:
+    """Return a warning if the two endpoint variables name different servers, otherwise an empty string.
+
+    >>> endpoints_conflict({"KVCTL_ENDPOINTS": "a:1,b:1", "ETCDCTL_ENDPOINTS": "http://b:1, a:1"})
+    ''
+    >>> endpoints_conflict({"KVCTL_ENDPOINTS": "a:1", "ETCDCTL_ENDPOINTS": "b:1"})
+    "KVCTL_ENDPOINTS='a:1' overrides ETCDCTL_ENDPOINTS='b:1'; unset one of them"
+    """
+    used, ignored = (environ.get(variable, "") for variable in variables_of("endpoints"))
+    if not used or not ignored or _servers(used) == _servers(ignored):
+        return ""
+    return f"KVCTL_ENDPOINTS={used!r} overrides ETCDCTL_ENDPOINTS={ignored!r}; unset one of them"
+
+
+def _servers(text: str) -> set[str]:
+    try:
+        return {endpoint.rpartition("://")[2].rstrip("/") for endpoint in split_endpoints(text)}
+    except (ValueError, OSError):
+        return {text}
+
+
 def embedded_data_dir(endpoint: str) -> str | None:
     """Return the directory of an endpoint from :func:`split_endpoints`, or None if it is not an embedded one."""
     return endpoint.removeprefix(EMBEDDED) if endpoint.startswith(EMBEDDED) else None
@@ -98,4 +132,16 @@ def _data_dir(text: str) -> str:
     is_url = path.startswith("//") and not path.startswith("///")  # "embedded://data" would mean /data
     if not path or is_url:
         raise ValueError(f'endpoint {text!r} is invalid: write "embedded:PATH", for example "embedded:./data"')
-    return os.path.realpath(os.path.expanduser(path))
+    path = os.path.expanduser(path)
+    if dangling_link(os.path.abspath(path)):  # keep it in the path, so that no store is created at its target
+        return os.path.abspath(path)
+    return os.path.realpath(path)
+
+
+def dangling_link(path: str) -> str | None:
+    """Return the symbolic link in an absolute path whose target is missing, as on a disk that is not mounted."""
+    while not os.path.exists(path) and path != os.path.dirname(path):
+        if os.path.islink(path):
+            return path
+        path = os.path.dirname(path)
+    return None

@@ -284,7 +284,9 @@ class Channel:
                 await asyncio.sleep(delay)
             attempt += 1
             rejection = failed.message if failed is not None and needs_failover(failed.message) else ""
+            start_seconds = self._start_seconds
             connection = await self.connection(deadline - now(), rejection)
+            deadline += self._start_seconds - start_seconds
             remaining = deadline - now()
             if remaining <= 0:
                 if rejection:
@@ -457,6 +459,11 @@ class Channel:
 
     # connections
 
+    @property
+    def _start_seconds(self) -> float:
+        """The time spent on starting an embedded server, which does not count against a call's timeout."""
+        return 0.0 if self._pool.embedded is None else self._pool.embedded.start_seconds
+
     async def connection(self, timeout: float, rejection: str = "") -> GrpcConnection:
         """Return an open connection, connecting to the next working endpoint if needed.
 
@@ -469,6 +476,7 @@ class Channel:
         """
         self._check_usable()
         deadline = now() + timeout
+        start_seconds = self._start_seconds
         while True:
             connection = self._connection
             if connection is not None and not connection.closed:
@@ -479,6 +487,10 @@ class Channel:
             task = self._connecting
             remaining = deadline - now()
             done, _ = await asyncio.wait({task}, timeout=max(0.0, remaining))
+            if not done and self._start_seconds > start_seconds:
+                deadline += self._start_seconds - start_seconds
+                start_seconds = self._start_seconds
+                continue
             if not done:
                 names = ", ".join(map(str, self.config.endpoints))
                 if self._pool.embedded is not None:

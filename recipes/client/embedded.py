@@ -8,7 +8,10 @@ import socket
 from kvserver.errors import Code
 from recipes._base.embedded.sockets import connect
 from recipes._base.embedded.user import POLL_SECONDS, EmbeddedUser, StartError
+from recipes._base.loggers import get_logger
 from recipes.errors import ClientError, UnavailableError
+
+logger = get_logger("recipes.embedded")
 
 _reached: set[str] = set()
 """The directories whose server this process has reached."""
@@ -20,6 +23,9 @@ class RestartError(UnavailableError):
 
 class EmbeddedDialer(EmbeddedUser):
     """A user of an embedded server that waits on an event loop."""
+
+    def __init__(self, data_dir: str) -> None:
+        super().__init__(data_dir, logger.warning)
 
     async def dial(self) -> socket.socket:
         """Return a connection, however long the start takes. Each call that waits for it has its own deadline.

@@ -5,11 +5,15 @@ from __future__ import annotations
 import re
 import ssl
 from collections.abc import Callable, Mapping
+from functools import cache
 from typing import TypeVar
 
-from recipes._base.environment import DEFAULT_ENDPOINT, split_user, variables_of
+from recipes._base.environment import DEFAULT_ENDPOINT, endpoints_conflict, split_user, variables_of
+from recipes._base.loggers import get_logger
 from recipes.client.settings import ChannelConfig
 from recipes.client.tls import Tls, reloading_context
+
+logger = get_logger(__name__)
 
 T = TypeVar("T")
 
@@ -38,6 +42,8 @@ def config_of(environ: Mapping[str, str], timeout: float | None) -> ChannelConfi
                     raise ValueError(f"{variable}={text!r}: {error}") from None
         return default
 
+    if conflict := endpoints_conflict(environ):
+        _warn_once(conflict)
     if read("discovery-srv", str, ""):
         raise ValueError("ETCDCTL_DISCOVERY_SRV is not supported: list the servers in ETCDCTL_ENDPOINTS")
     user, password = split_user(read("user", str, ""), read("password", str, ""))
@@ -56,6 +62,11 @@ def config_of(environ: Mapping[str, str], timeout: float | None) -> ChannelConfi
         user=user or None,
         password=password or "",
     )
+
+
+@cache
+def _warn_once(text: str) -> None:
+    logger.warning("%s", text)
 
 
 _UNIT_SECONDS = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}

@@ -17,11 +17,12 @@ from typing import BinaryIO, Literal, TypeAlias
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
+from recipes._base.embedded.directory import require_store
 from recipes._base.error_classification import needs_new_token
 from recipes.client.channel import Channel
 from recipes.client.cluster import Member
 from recipes.client.rpc import Rpc
-from recipes.client.settings import ChannelConfig
+from recipes.client.settings import ChannelConfig, EmbeddedEndpoint
 from recipes.errors import ClientError, DeadlineExceededError, UnavailableError
 
 AlarmKind: TypeAlias = Literal["nospace", "corrupt"]
@@ -180,6 +181,12 @@ class Maintenance:
             ClientError: the member failed, or the snapshot was corrupt. No file is left behind.
             OSError: the file could not be written.
         """
+        source = (self._config if endpoint is None else self._config.only(endpoint)).endpoints[0]
+        if isinstance(source, EmbeddedEndpoint):
+            try:
+                require_store(source.data_dir)
+            except OSError as error:
+                raise ClientError(Code.FAILED_PRECONDITION, str(error)) from None
         target = Path(path)
         part = target.with_name(target.name + ".part")
         file = await asyncio.to_thread(_create, part)

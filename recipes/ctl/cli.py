@@ -45,9 +45,12 @@ def main(
         restore_locale()
     arguments = list(sys.argv[1:] if argv is None else argv)
     try:
+        from recipes._base.environment import absolute_endpoints
         from recipes.ctl.core.invocation import system_environ, system_streams
         from recipes.ctl.dispatch import run
 
+        if argv is None:  # an application that kvctl imports, and its children, read the process's own variables
+            os.environ.update(absolute_endpoints(os.environ))
         own = system_streams() if stdin is None or stdout is None or stderr is None else (stdin, stdout, stderr)
         streams = (stdin or own[0], stdout or own[1], stderr or own[2])
         code = run(arguments, streams, system_environ() if environ is None else environ)

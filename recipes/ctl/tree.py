@@ -387,6 +387,26 @@ def _snapshot() -> Command:
     )
 
 
+def _embedded() -> Command:
+    return Command(
+        "embedded <subcommand>",
+        "Manages the server of an embedded:PATH endpoint",
+        children=(
+            Command(
+                "status",
+                "Shows the store's absolute path and its server, without starting one",
+                "recipes.ctl.admin.embedded:status",
+            ),
+            Command(
+                "stop",
+                "Stops the server and waits for its exit; clients that are still running start the next one",
+                "recipes.ctl.admin.embedded:stop",
+            ),
+        ),
+        group=CLUSTER,
+    )
+
+
 def _downgrade() -> Command:
     return Command(
         "downgrade <TARGET_VERSION>",
@@ -635,6 +655,7 @@ def build(program: str = "kvctl") -> Command:
             _member(),
             _cluster(),
             _snapshot(),
+            _embedded(),
             Command(
                 "lock <lockname> [exec-command arg1 arg2 ...]",
                 "Acquires a named lock",

@@ -72,6 +72,7 @@ class Connection:
         variables = {name: os.environ.get(name, "") for name in os.environ if name.startswith(PREFIXES)}
         if self.endpoints is not None:
             variables["KVCTL_ENDPOINTS"] = self.endpoints
+            variables.pop("ETCDCTL_ENDPOINTS", None)
         for name in variables.keys() & variables_of("endpoints"):
             variables[name] = self._resolve(variables[name])
         return variables

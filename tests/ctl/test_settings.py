@@ -25,10 +25,10 @@ from recipes.ctl.core.commands import Command
 from recipes.ctl.tree import GLOBAL_FLAGS, build
 from tests.support.processes import NodeProcess, free_port
 
-OFFLINE = {"version", "completion", "options", "help"} | {
+OFFLINE = {"version", "completion", "options", "help", "embedded status", "embedded stop"} | {
     f"snapshot {name}" for name in ("get", "status", "restore", "hashkv")
 }
-"""Commands that never connect."""
+"""Commands that never connect to a network address."""
 
 ARGUMENTS = {
     "get|del|undelete|compaction|move-leader|watch|lock|elect|make-mirror|cluster resize|locks release": "1",

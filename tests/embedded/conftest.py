@@ -1,11 +1,14 @@
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from kvserver.system.embedded_files import IDLE_VARIABLE
+from recipes._base.embedded import launch
+from tests.platforms import macos
 from tests.support.embedded import end_servers
 
 
@@ -22,3 +25,16 @@ def data_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 def short_idle(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes servers exit right after their last user."""
     monkeypatch.setenv(IDLE_VARIABLE, "0.1")
+
+
+@pytest.fixture
+def on_macos(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Runs the servers that this process starts in the simulation of macOS."""
+    python = macos.interpreter(tmp_path_factory.mktemp("macos"))
+    monkeypatch.setattr(launch, "_interpreter", lambda: python)
+
+
+@pytest.fixture(autouse=True)
+def _platform(request: pytest.FixtureRequest) -> None:
+    if os.environ.get("TESTS_MACOS"):
+        request.getfixturevalue("on_macos")

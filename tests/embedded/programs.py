@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import multiprocessing
 import os
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from multiprocessing.synchronize import Barrier
 from pathlib import Path
 
 from kvserver.system.embedded_files import EmbeddedFiles
-from recipes.sync import Client, Lock, OutcomeUnknownError, Put
-from tests.support.embedded import is_locked, kill_server, server_pid
+from recipes import Client as AsyncClient
+from recipes.client.server_clock import clock_of
+from recipes.sync import Client, Lock, OutcomeUnknownError, Put, SessionLostError
+from tests.platforms import macos
+from tests.support.embedded import is_locked, kill_server, server_pid, start_count
 from tests.support.waiting import until
 
 PROCESSES = 12
@@ -98,29 +103,47 @@ def restart(data_dir: Path) -> None:
 
 
 def init(data_dir: Path) -> None:
-    """As process 1, check that no server remains as a zombie: neither a child, nor one that was inherited."""
+    """As process 1, check that no server remains as a zombie, whichever process has started it."""
     assert os.getpid() == 1
     kvctl = [sys.executable, "-m", "recipes.ctl", "--endpoints", f"embedded:{data_dir}", "--command-timeout=120s"]
     subprocess.run([*kvctl, "put", "key", "value"], check=True)
     with _client(data_dir) as kv:
-        for _ in ("inherited", "child"):
+        for _ in ("kvctl", "this process"):
             kv.get("key")
             process = Path(f"/proc/{server_pid(data_dir)}")
             kill_server(data_dir)
             until(lambda process=process: not process.exists(), "the server is a zombie")
 
 
-def under_init(data_dir: Path) -> None:
-    """Below a process 1 that never reaps, check that a killed server does not remain as a zombie."""
+def wait_for_children(data_dir: Path) -> None:
+    """Use the store, wait until there is no child left, and use it again."""
     with _client(data_dir) as kv:
-        kv.get("key")
-        process = Path(f"/proc/{server_pid(data_dir)}")
-        kill_server(data_dir)
-        until(lambda: not process.exists(), "the server is a zombie")
+        kv.put("key", "value")
+        with suppress(ChildProcessError):
+            while True:
+                os.wait()
+        print(kv.get("key").text, start_count(data_dir))
+
+
+def sleep(data_dir: Path) -> None:
+    """In the simulation of macOS, let the machine sleep while this process holds a lock."""
+
+    async def estimate_after_sleep() -> float:
+        async with AsyncClient(f"embedded:{data_dir}", timeout=120) as kv:
+            before = await clock_of(kv).time()
+            await asyncio.to_thread(Path(os.environ[macos.SLEPT_VARIABLE]).touch)
+            return clock_of(kv).estimate() - before
+
+    with _client(data_dir) as kv, suppress(SessionLostError), Lock(kv, "lock", ttl=3600) as held:
+        kv.put("expiring", "value", lease=kv.grant_lease(3600))
+        assert asyncio.run(estimate_after_sleep()) >= macos.SLEEP_SECONDS
+        assert held.lost.is_set()
+    with _client(data_dir) as kv:
+        until(lambda: kv.get("expiring") is None, "the server's lease clock stopped during the sleep")
 
 
 PROGRAMS: dict[str, Callable[[Path], None]] = {
-    each.__name__: each for each in (count, hold, fork, restart, init, under_init)
+    each.__name__: each for each in (count, hold, fork, restart, init, wait_for_children, sleep)
 }
 
 

@@ -43,6 +43,7 @@ def test_embedded_endpoint_resolves_symlinks_and_the_home_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "release-1").mkdir()
     (tmp_path / "current").symlink_to("release-1")
     assert split_endpoints("embedded:~/current/data") == [f"embedded:{tmp_path.resolve()}/release-1/data"]
 

@@ -91,26 +91,6 @@ def test_embedded_server_that_got_sigterm_exits_as_soon_as_its_last_client_disco
 
 
 @pytest.mark.slow
-@not_on_windows("cannot move a directory that is in use")
-def test_embedded_clients_move_to_a_new_server_when_the_directory_is_replaced(data_dir: Path) -> None:
-    with client(data_dir) as old, client(data_dir) as new:
-        old.put("old", "1")
-        data_dir.rename(data_dir.with_name("moved"))
-        new.put("new", "1")
-        until(lambda: old.get("new"), "the old server is still serving")
-        assert old.get("old") is None
-
-
-@pytest.mark.slow
-@not_on_windows("cannot move a directory that is in use")
-def test_embedded_server_stops_serving_old_data_when_its_data_directory_is_moved_away(data_dir: Path) -> None:
-    with client(data_dir) as kv:
-        kv.put("old", "1")
-        (data_dir / "member").rename(data_dir.with_name("moved"))
-        until(lambda: kv.get("old") is None, "the old server is still serving")
-
-
-@pytest.mark.slow
 @needs_fork
 def test_forked_child_counts_as_a_separate_user_of_the_embedded_server(data_dir: Path) -> None:
     run(*programs.command("fork", data_dir))
@@ -125,14 +105,30 @@ def test_client_restarts_a_killed_embedded_server_under_gevent(data_dir: Path) -
     assert run(sys.executable, "-c", patched, "restart", str(data_dir)) == "value\n"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["init", "under_init"])
-def test_embedded_server_leaves_no_zombies_in_a_container_without_init(name: str, data_dir: Path) -> None:
-    container = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child"]
-    if not shutil.which("unshare") or subprocess.run([*container, "true"]).returncode:
+def container() -> list[str]:
+    command = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child"]
+    if not shutil.which("unshare") or subprocess.run([*command, "true"]).returncode:
         pytest.skip("cannot create a PID namespace")
-    never_reaps = [sys.executable, "-c", "import subprocess, sys; sys.exit(subprocess.call(sys.argv[1:]))"]
-    run(*container, *(never_reaps if name == "under_init" else ()), *programs.command(name, data_dir))
+    return command
+
+
+@pytest.mark.slow
+def test_embedded_server_leaves_no_zombies_in_a_container_without_init(data_dir: Path) -> None:
+    run(*container(), *programs.command("init", data_dir))
+
+
+@pytest.mark.slow
+def test_embedded_server_is_not_the_child_of_an_application_in_a_container(data_dir: Path) -> None:
+    entrypoint = ["sh", "-c", '"$@"; exit', "sh"]
+    assert run(*container(), *entrypoint, *programs.command("wait_for_children", data_dir)) == "value 1\n"
+
+
+@pytest.mark.slow
+def test_embedded_server_exits_when_process_1_waits_for_it(data_dir: Path) -> None:
+    command = container()
+    if not Path("/proc/self/wchan").exists():
+        pytest.skip("this kernel does not show what a process waits for")
+    assert run(*command, *programs.command("wait_for_children", data_dir)) == "value 2\n"
 
 
 @pytest.mark.slow

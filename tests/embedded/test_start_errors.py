@@ -101,7 +101,7 @@ def test_watch_survives_a_failed_restart_of_the_embedded_server(
 def test_client_waiting_for_another_client_to_start_the_embedded_server_gets_the_startup_error(data_dir: Path) -> None:
     files = EmbeddedFiles(str(data_dir))
     os.makedirs(files.folder)
-    waiting = EmbeddedUser(str(data_dir))
+    waiting = EmbeddedUser(str(data_dir), pytest.fail)
     with try_lock(files.server_lock, shared=False):
         assert waiting.try_connect() is None
         Path(files.failure).write_text("the cause")

@@ -1,4 +1,4 @@
-"""Creates the directory of an embedded server, and checks who owns it."""
+"""Creates the directory of an embedded server, and checks who owns it and whether it has a store."""
 
 from __future__ import annotations
 
@@ -7,6 +7,10 @@ import sys
 from contextlib import suppress
 
 from kvserver.system.embedded_files import EmbeddedFiles
+from kvserver.system.textfile import readable
+from recipes._base.environment import dangling_link
+
+MARKER_BYTES_MAX = 1024
 
 
 def prepare_directory(files: EmbeddedFiles) -> None:
@@ -15,11 +19,58 @@ def prepare_directory(files: EmbeddedFiles) -> None:
     Raises:
         OSError: They cannot be created, or belong to another user. Only root may use another user's server.
     """
+    _check_links(files.data_dir)
     if sys.platform != "win32" and os.geteuid() == 0 and os.path.exists(files.server_lock):
         return  # nothing has to be created, so the owner is checked only if a server must be started
     check_owner(files)
     _create_private(files.folder)
     check_owner(files)  # another user may have been faster
+
+
+def has_store(files: EmbeddedFiles) -> bool:
+    """Return whether the directory has a log, or awaits a cluster's. Raises ``OSError`` if that cannot be seen."""
+    with suppress(FileNotFoundError, NotADirectoryError):
+        if any(name.endswith(".wal") for name in os.listdir(os.path.join(files.member, "wal"))):
+            return True
+    return os.path.isdir(os.path.join(files.member, "cluster"))
+
+
+def require_store(data_dir: str) -> None:
+    """Raise ``OSError`` unless the directory has a store that is still in use, for callers that must not create one."""
+    files = EmbeddedFiles(data_dir)
+    check_not_moved(files)
+    if not has_store(files):
+        raise FileNotFoundError(
+            f"there is no embedded store in {data_dir}: check the working directory, or use an absolute path"
+        )
+
+
+def check_not_moved(files: EmbeddedFiles) -> None:
+    """Raise ``OSError`` if the operator has marked the store as moved."""
+    try:
+        with open(files.moved, "rb") as marker:
+            place = marker.read(MARKER_BYTES_MAX).decode(errors="replace").strip()
+    except (FileNotFoundError, NotADirectoryError):
+        return
+    raise OSError(
+        f"this store has moved to {readable(place) or 'a cluster'}, according to {files.moved}: change the endpoints"
+    )
+
+
+def check_never_used(files: EmbeddedFiles) -> None:
+    """Raise ``OSError`` if a directory without a store shows that it has had one."""
+    _check_links(files.member)
+    if os.path.exists(files.created):
+        raise FileNotFoundError(
+            f"its store is missing from {files.member}: put it back, or delete the whole directory to start empty"
+        )
+
+
+def _check_links(path: str) -> None:
+    if (link := dangling_link(path)) is not None:
+        raise FileNotFoundError(
+            f"{link} is a link to {os.readlink(link)}, which does not exist: mount its disk, or create that directory"
+        )
 
 
 def check_owner(files: EmbeddedFiles) -> None:
@@ -30,7 +81,7 @@ def check_owner(files: EmbeddedFiles) -> None:
     allowed = {
         files.data_dir: (user, 0),  # a mounted volume often belongs to root
         files.folder: (user,),
-        os.path.join(files.data_dir, "member"): (user,),
+        files.member: (user,),
     }
     for path, owners in allowed.items():
         try:

@@ -16,7 +16,7 @@ from functools import cache
 from typing import Any
 
 import kvserver
-from kvserver.system.embedded_files import PROCESS_NAME, REPORT_MARK
+from kvserver.system.embedded_files import ALONE_VARIABLE, PROCESS_NAME, REPORT_MARK
 
 REAP_POLL_SECONDS = 0.5
 """How often process 1 of a container looks for a dead server that it has inherited."""
@@ -28,6 +28,7 @@ class Launch:
     Args:
         data_dir: The data directory.
         lock: The descriptor of the server's lock, which the process inherits.
+        is_alone: No user of an earlier server is alive.
 
     Attributes:
         report: None while the server is starting. Then the cause of its failure, or "" if it is ready or was killed.
@@ -36,13 +37,14 @@ class Launch:
         OSError: The process cannot be created.
     """
 
-    def __init__(self, data_dir: str, lock: int) -> None:
+    def __init__(self, data_dir: str, lock: int, *, is_alone: bool = False) -> None:
         self.report: str | None = None
         # -S and -P keep the application's sitecustomize and working directory out of the server.
         command = [_interpreter(), "-S", "-P", "-m", "kvserver.embedded", data_dir]
+        environment = {**os.environ, "PYTHONPATH": _search_path(), ALONE_VARIABLE: "1" if is_alone else ""}
         reading, writing = os.pipe()
         try:
-            reap = _spawn(command, _environment(), lock, writing)
+            reap = _spawn(command, environment, lock, writing)
             _start_thread(self._follow, reading, reap)
         except BaseException:
             os.close(reading)
@@ -68,18 +70,27 @@ def _interpreter() -> str:
     return os.path.join(sys.base_exec_prefix, "bin", f"python{sys.version_info.major}.{sys.version_info.minor}")
 
 
-def _environment() -> dict[str, str]:
-    """Return variables with which the server imports the same packages as this process.
-
-    The standard library and this package come first, so that the application's modules cannot shadow them.
-    """
+def _search_path() -> str:
+    """Return where the server finds the standard library, this package and its dependencies, but no application."""
     standard_library = os.path.dirname(os.__file__)
     installation = os.path.dirname(os.path.dirname(kvserver.__file__))
-    search_path = []
-    for entry in (standard_library, installation, *sys.path):
+    entries = []
+    for entry in sys.path:
         with suppress(FileNotFoundError):  # it is relative, and the working directory was deleted
-            search_path.append(os.path.abspath(entry))
-    return {**os.environ, "PYTHONPATH": os.pathsep.join(dict.fromkeys(search_path))}
+            entries.append(os.path.abspath(entry))
+    # The standard library comes first, because with `pip install --target` the packages are beside the application.
+    compiled = [entry for entry in entries if os.path.basename(entry) in ("lib-dynload", "DLLs")]
+    packages = filter(_has_installed_packages, entries)
+    return os.pathsep.join(dict.fromkeys((standard_library, *compiled, installation, *packages)))
+
+
+def _has_installed_packages(entry: str) -> bool:
+    if os.path.basename(entry) in ("site-packages", "dist-packages") or entry.endswith((".egg", ".whl")):
+        return True
+    try:
+        return any(name.endswith(".dist-info") for name in os.listdir(entry))
+    except OSError:
+        return False
 
 
 def _spawn(command: list[str], environment: dict[str, str], lock: int, output: int) -> Callable[[], object]:
@@ -121,7 +132,7 @@ if sys.platform == "win32":
 
 @cache
 def reap_inherited_servers() -> None:
-    """As process 1 of a container, reap from now on the servers whose own parent has exited."""
+    """As process 1 of a container, reap from now on the servers, which the kernel makes its children."""
     _start_thread(_reap_inherited)
 
 

@@ -10,12 +10,20 @@ import os
 import socket
 import time
 import weakref
+from collections.abc import Callable
 from contextlib import suppress
 from io import FileIO
 
+from kvserver.limits import EMBEDDED_START_SECONDS_MAX
 from kvserver.system.embedded_files import EmbeddedFiles
 from kvserver.system.file_lock import is_at, try_lock
-from recipes._base.embedded.directory import check_owner, prepare_directory
+from recipes._base.embedded.directory import (
+    check_never_used,
+    check_not_moved,
+    check_owner,
+    has_store,
+    prepare_directory,
+)
 from recipes._base.embedded.launch import Launch, reap_inherited_servers
 from recipes._base.embedded.sockets import connect
 
@@ -28,6 +36,12 @@ RESTART_SECONDS = (1.0, 2.0, 4.0, 8.0, 15.0, 30.0)
 KILLED_STARTS_MAX = 5
 """This many servers in a row that die without a report count as a failed start."""
 
+REPLACE_SECONDS = 1.0
+"""How long a user whose directory has disappeared creates nothing there. A deletion or a restore may be in progress."""
+
+_launches: weakref.WeakValueDictionary[str, Launch] = weakref.WeakValueDictionary()
+"""This process's latest start for each directory. One client has several users, and any of them may have made it."""
+
 # A fork must not copy the server's lock or the start's pipe: the child would keep both open after the server's death.
 _no_fork = _thread.RLock()
 if hasattr(os, "register_at_fork"):
@@ -35,6 +49,7 @@ if hasattr(os, "register_at_fork"):
     def _allow_fork_in_child() -> None:
         global _no_fork
         _no_fork = _thread.RLock()
+        _launches.clear()
 
     os.register_at_fork(
         before=lambda: _no_fork.acquire(),
@@ -48,10 +63,26 @@ class StartError(Exception):
 
 
 class EmbeddedUser:
-    """Counts as a user of a data directory's server from :meth:`try_connect` until :meth:`leave`. Not thread-safe."""
+    """Counts as a user of a data directory's server from :meth:`try_connect` until :meth:`leave`. Not thread-safe.
 
-    def __init__(self, data_dir: str) -> None:
+    Args:
+        data_dir: The directory's absolute path.
+        warn: Shows a line to the person who runs the program.
+
+    Attributes:
+        start_seconds: How long the first connection has waited for a server that this process started, up to
+            ``EMBEDDED_START_SECONDS_MAX``. Callers do not count that against their timeouts.
+    """
+
+    def __init__(self, data_dir: str, warn: Callable[[str], None]) -> None:
+        self.start_seconds = 0.0
         self._files = EmbeddedFiles(data_dir)
+        self._warn = warn
+        self._has_connected = False
+        self._has_announced_store = False
+        self._is_alone = False
+        self._own_start_seen_at: float | None = None
+        self._missing_since: float | None = None
         self._lock: FileIO | None = None
         self._unlock: weakref.finalize[[], EmbeddedUser] | None = None
         self._launch: Launch | None = None
@@ -73,14 +104,22 @@ class EmbeddedUser:
             StartError: The server cannot start.
         """
         try:
-            if not self._enter() or not self._ensure_server():
-                return None
+            check_not_moved(self._files)
+            has_server = not self._is_being_replaced() and self._enter() and self._ensure_server()
         except OSError as error:
             raise StartError(self._describe(str(error))) from None
+        finally:
+            self._measure_own_start()
+        if not has_server:
+            return None
         try:
             sock = connect(self._files.data_dir)
         except OSError:
             return None
+        self._has_connected = True
+        self._has_announced_store = False
+        self._is_alone = False
+        self._own_start_seen_at = None
         self._launch = None
         self._is_waiting_for_other = False
         self._killed_starts = 0
@@ -93,13 +132,37 @@ class EmbeddedUser:
             self._unlock()
         self._lock = None
 
+    def _measure_own_start(self) -> None:
+        now = time.monotonic()
+        if self._own_start_seen_at is not None:
+            self.start_seconds = min(self.start_seconds + now - self._own_start_seen_at, EMBEDDED_START_SECONDS_MAX)
+        launch = _launches.get(self._files.data_dir)
+        is_starting = not self._has_connected and launch is not None and launch.report is None
+        self._own_start_seen_at = now if is_starting else None
+
+    def _is_being_replaced(self) -> bool:
+        """Return whether the lock files that this user knows have disappeared only a moment ago."""
+        files = self._files
+        if self._lock is None or (is_at(self._lock.fileno(), files.users_lock) and os.path.exists(files.server_lock)):
+            self._missing_since = None
+            return False
+        if self._missing_since is None:
+            self._missing_since = time.monotonic()
+        return time.monotonic() - self._missing_since < REPLACE_SECONDS
+
     def _enter(self) -> bool:
-        """Take the users' lock. Return False if the server holds it, which it does only for a moment."""
+        """Take the users' lock. Return False if another process holds it exclusively, which takes only a moment."""
         path = self._files.users_lock
         if self._lock is not None and is_at(self._lock.fileno(), path):
             return True
         self.leave()
         prepare_directory(self._files)
+        with _no_fork:
+            probe = try_lock(path, shared=False)
+            if probe is not None:
+                probe.close()
+        self._is_alone = probe is not None and not self._has_connected
+        self._has_connected = False  # the directory may be another one now
         self._lock = try_lock(path, shared=True)
         if self._lock is None:
             return False
@@ -123,7 +186,13 @@ class EmbeddedUser:
                 if self._launch is not None and self._launch.report is None:
                     return False  # the process has exited, and its report is about to arrive
                 self._check_last_start()
+                is_new = not has_store(self._files)
+                if is_new:
+                    check_never_used(self._files)
                 self._start(lock)
+        if is_new and not self._has_announced_store:
+            self._has_announced_store = True
+            self._warn(f"creating a new, empty store in {self._files.data_dir}")
         from recipes._base.loggers import get_logger  # late, because kvctl otherwise does without logging
 
         get_logger("recipes.embedded").info("starting the embedded server for %s", self._files.data_dir)
@@ -160,7 +229,8 @@ class EmbeddedUser:
         for stale in (files.failure, files.address):
             with suppress(FileNotFoundError):
                 os.unlink(stale)
-        self._launch = Launch(files.data_dir, lock.fileno())
+        self._launch = Launch(files.data_dir, lock.fileno(), is_alone=self._is_alone)
+        _launches[files.data_dir] = self._launch
 
     def _describe(self, cause: str) -> str:
         return f"the embedded server for {self._files.data_dir} cannot start: {cause} (log: {self._files.log})"

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import os
 import sys
+from collections import ChainMap
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, redirect_stderr
-from typing import TYPE_CHECKING, BinaryIO
+from typing import TYPE_CHECKING, BinaryIO, cast
 
 from kvserver.system.bounded_input import read_line
-from recipes._base.environment import variables_of
+from recipes._base.environment import absolute_endpoints, endpoints_conflict, variables_of
 from recipes.ctl.core.commands import Command
 from recipes.ctl.core.exit_codes import EXIT_BAD_FEATURE, EXIT_ERROR, CommandError
 from recipes.ctl.core.flags import FlagError, FlagSet
@@ -54,7 +55,7 @@ class Invocation:
         self.words = words
         self.arguments = arguments
         self.stdin, self.stdout, self.stderr = streams
-        self.environ = environ
+        self.environ = _with_absolute_endpoint(environ, flags)
         self._settings: ConnectionSettings | None = None
         self._client: Client | None = None
         self._printer: Printer | None = None
@@ -181,6 +182,8 @@ class Invocation:
             return
         self._environment_read = True
         given = set(self.flags.given)
+        if "endpoints" not in given and (conflict := endpoints_conflict(self.environ)):
+            self.eprint(f"Warning: {conflict}")
         for flag in self.command.inherited_flags():
             for variable in variables_of(flag.name):
                 text = self.environ.get(variable, "")
@@ -217,6 +220,16 @@ class Invocation:
 
         self.stdout.flush()
         return Program(arguments, {**self.environ, **environ}, self.stdout, self.stderr)
+
+
+def _with_absolute_endpoint(environ: Mapping[str, str], flags: FlagSet) -> Mapping[str, str]:
+    """Return the variables with which a program finds kvctl's embedded store from any working directory."""
+    resolved = absolute_endpoints(environ)
+    if "endpoints" in flags.given and not any(map(environ.get, variables_of("endpoints"))):
+        resolved = absolute_endpoints({"KVCTL_ENDPOINTS": ",".join(flags.texts("endpoints"))})
+    changed = {name: text for name, text in resolved.items() if text != environ.get(name)}
+    # A view, because `serve` imports an application that may set further variables.
+    return ChainMap(changed, cast("dict[str, str]", environ)) if changed else environ
 
 
 def system_streams() -> tuple[BinaryIO, BinaryIO, BinaryIO]:

@@ -171,12 +171,13 @@ class _Unary:
 
 
 class Stream(CallStream):
-    """A bidirectional streaming call."""
+    """A bidirectional streaming call. ``start_seconds`` is how long it waited for an embedded server to start."""
 
-    __slots__ = ("ended", "error", "messages")
+    __slots__ = ("ended", "error", "messages", "start_seconds")
 
-    def __init__(self, machine: ClientConnection) -> None:
+    def __init__(self, machine: ClientConnection, start_seconds: float) -> None:
         super().__init__(machine)
+        self.start_seconds = start_seconds
         self.messages: deque[bytes] = deque()
         self.ended = False
         self.error: GrpcError | None = None
@@ -429,7 +430,10 @@ class Client:
         deadline = None if timeout is None else time.monotonic() + timeout
         attempts = 0
         while True:
+            start_seconds = self._start_seconds
             connection = self._connect(deadline)
+            if deadline is not None:
+                deadline += self._start_seconds - start_seconds
             unary = _Unary()
             remaining = None if deadline is None else max(0.001, deadline - time.monotonic())
             connection.machine.start_unary(unary, path, payload, remaining, self._metadata)
@@ -470,8 +474,9 @@ class Client:
         Raises:
             CallError: No server was reached before the deadline.
         """
+        start_seconds = self._start_seconds
         connection = self._connect(deadline)
-        stream = Stream(connection.machine)
+        stream = Stream(connection.machine, self._start_seconds - start_seconds)
         metadata = ((b"hasleader", b"true"), *self._metadata) if needs_leader else self._metadata
         connection.machine.start_stream(stream, b"/etcdserverpb." + method.encode(), None, metadata)
         return stream
@@ -482,6 +487,8 @@ class Client:
         Raises:
             CallError: The stream failed, or the deadline passed.
         """
+        if deadline is not None:
+            deadline += stream.start_seconds
         if not self.wait(lambda: bool(stream.messages) or stream.ended, deadline):
             raise CallError(Code.DEADLINE_EXCEEDED, DEADLINE_TEXT)
         if stream.messages:
@@ -626,6 +633,11 @@ class Client:
         """
         self._disconnect(self._connect(time.monotonic() + timeout))
 
+    @property
+    def _start_seconds(self) -> float:
+        """The time spent on starting an embedded server, which does not count against a call's timeout."""
+        return 0.0 if self._embedded is None else self._embedded.start_seconds
+
     def _connect(self, deadline: float | None) -> Connection:
         while True:
             connection = self._connection
@@ -654,13 +666,15 @@ class Client:
             CallError: It cannot start, or the command was interrupted.
             TimeoutError: It is still starting.
         """
+        from kvserver.system.textfile import readable
         from recipes._base.embedded.user import POLL_SECONDS, EmbeddedUser, StartError
 
         if self._embedded is None:
-            self._embedded = EmbeddedUser(data_dir)
+            self._embedded = EmbeddedUser(data_dir, lambda text: self._warn(readable(text)))
+        start_seconds = self._start_seconds
         try:
             while (connected := self._embedded.try_connect()) is None:
-                if deadline is not None and time.monotonic() >= deadline:
+                if deadline is not None and time.monotonic() >= deadline + self._start_seconds - start_seconds:
                     raise TimeoutError(self._embedded.not_ready_reason)
                 if self.wait(lambda: self.interrupted, time.monotonic() + POLL_SECONDS):
                     raise CallError(Code.CANCELLED, CANCELLED_TEXT)

@@ -9,7 +9,9 @@ from typing import BinaryIO
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from recipes.ctl.core.exit_codes import EXIT_INTERRUPTED, CommandError, bad_args
+from recipes._base.embedded.directory import require_store
+from recipes._base.environment import embedded_data_dir
+from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_INTERRUPTED, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.progress import ProgressLine
 from recipes.ctl.core.transport import CallError, Client
@@ -20,6 +22,11 @@ def save(invocation: Invocation) -> None:
     if len(invocation.words) != 1:
         raise bad_args("snapshot save expects one argument <filename>")
     path = invocation.words[0]
+    if (data_dir := embedded_data_dir(invocation.settings().endpoints[0])) is not None:
+        try:
+            require_store(data_dir)  # a new, empty one would replace the last backup
+        except OSError as error:
+            raise CommandError(EXIT_ERROR, str(error)) from None
     client = invocation.client()
     if len(client.endpoints) == 1:
         _save(invocation, client, path)

@@ -1,1 +1,1 @@
-"""Kills an embedded server and its users at random instants."""
+"""Kills an embedded server and its users at random instants, and changes its directory under them."""
