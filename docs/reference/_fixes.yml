@@ -953,6 +953,12 @@
         - "service …: this process is not listed as a worker"
       fix: |
         The role cannot write the worker record, which only tools read. Run the command, and restart the process.
+    - messages:
+        - "task … has no worker, and its jobs are queueing up"
+        - "service … does not declare the task …, which still has waiting jobs"
+      fix: |
+        Enqueueing stores a job; only a started service that declares a task of that name runs it. The default name is
+        `SERVICE.FUNCTION`. See [why a queue is not moving](../how-to/on-call.md#why-is-this-queue-not-moving).
 
 - heading: "## A Service does not shut down cleanly"
   fixes:

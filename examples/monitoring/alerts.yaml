@@ -205,6 +205,22 @@ groups:
         annotations:
           summary: "{{ $labels.prefix }}{{ $labels.name }} has ready items but no worker."
 
+      - alert: RecipesQueueFailing
+        expr: >-
+          recipes_queue_failing{job=~"recipes.*"} == 1
+          unless recipes_queue_paused{job=~"recipes.*"} == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The recent attempts of {{ $labels.prefix }}{{ $labels.name }} have all failed."
+
+      - alert: RecipesQueueStalled
+        expr: recipes_queue_stalled{job=~"recipes.*"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.prefix }}{{ $labels.name }} has all slots busy, and starts no job."
+
       - alert: RecipesQueueLong
         expr: recipes_queue_items{job=~"recipes.*", state="waiting"} > 10000
         for: 15m

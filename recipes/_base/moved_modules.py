@@ -113,6 +113,7 @@ MOVED: dict[str, str] = {
     "recipes.inventory.layout": "recipes.inventory.key_classifier",
     "recipes.inventory.pools": "recipes.inventory.worker_pools",
     "recipes.inventory.queue_pause": "recipes.jobs.queue.pause",
+    "recipes.inventory.queue_workers": "recipes.inventory.queue_activity",
     "recipes.inventory.survey": "recipes.inventory.live_catalog",
     "recipes.inventory.timetables": "recipes.inventory.cron_jobs",
     "recipes.inventory.work_queues": "recipes.inventory.queues",

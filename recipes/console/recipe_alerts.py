@@ -8,14 +8,16 @@ from collections.abc import Iterator
 
 from recipes._base.instance import Status
 from recipes.console.cluster_alerts import Alert
-from recipes.console.formatting import length, many, moment
+from recipes.console.formatting import length, many
+from recipes.console.queue_causes import absence_advice, causes
 from recipes.console.request_context import RequestContext
 from recipes.inventory import growth, statistics
 from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.cron_state import ALERT_SECONDS
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.live_catalog import LiveCatalog
-from recipes.inventory.queue_workers import without_worker
+from recipes.inventory.queue_activity import states_in
+from recipes.inventory.workers import roster_in
 from recipes.jobs.cron.missed_runs import MISSED
 from recipes.pubsub.keys import TopicKeys
 
@@ -139,16 +141,10 @@ def _configurations(live: LiveCatalog, below: str) -> Iterator[Alert]:
 
 
 def _stopped_queues(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:
-    unattended = without_worker(catalog, now)
-    for queue in _below(catalog, RecipeKind.QUEUE, below):
-        items = queue.backlog.items
-        ready = f"{many(items.queued, 'item is', 'items are')} ready"
-        if (pause := items.pause) is not None:
-            since = "" if pause.since is None else f" since {moment(pause.since)}"
-            yield _about(queue, "queue", f"Queue {_name(queue)} is paused", f"Paused{since}; {ready}.")
-        elif queue in unattended:
-            advice = f"{ready}, but no process consumes the queue. Start one."
-            yield _about(queue, "queue", f"Queue {_name(queue)} has no worker", advice)
+    for queue, state in states_in(catalog, now).items():
+        cause = next((cause for cause in causes(queue.name, state) if cause.is_alert), None)
+        if cause is not None and queue.namespace.startswith(below):
+            yield _about(queue, "queue", f"Queue {_name(queue)} {cause.predicate}", cause.text)
 
 
 def _retention(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:
@@ -180,10 +176,14 @@ def _failures(catalog: Catalog, below: str) -> Iterator[Alert]:
 def _cron_jobs(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:
     for job in _below(catalog, RecipeKind.CRON, below):
         is_in_use, overdue = statistics.job_alerts(job, now)
-        if overdue:
+        if overdue and (absence := roster_in(catalog, job.namespace).absence("cron", job.name)).is_removed:
+            advice = f"No worker of {absence.service} declares it. If that is intended, run “kvctl cron delete”."
+            yield _about(job, "job", f"Cron job {_name(job)} was renamed or removed", advice)
+        elif overdue:
+            pool = f" for the pool {absence.pool}" if absence.pool else ""
             advice = (
-                f"A run was due {length(overdue)} ago. Start a worker. If the job was removed on purpose, delete it "
-                f"with “kvctl cron delete”, or this alert clears in {length(ALERT_SECONDS - overdue)}."
+                f"A run was due {length(overdue)} ago. Start a worker{pool}. If the job was removed on purpose, "
+                f"delete it with “kvctl cron delete”, or this alert clears in {length(ALERT_SECONDS - overdue)}."
             )
             yield _about(job, "job", f"Cron job {_name(job)} has no worker", advice)
         elif is_in_use and [run.state for run in statistics.outcomes(job)[-1:]] == [MISSED]:
@@ -194,7 +194,12 @@ def _cron_jobs(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:
             yield _about(job, "job", f"The last run of {_name(job)} failed", advice)
     for task in _below(catalog, RecipeKind.SCHEDULES, below):
         if overdue := statistics.schedules_overdue_seconds(task, now):
-            advice = f"A call was due {length(overdue)} ago. Start a worker of the task, or check the workers' logs."
+            absence = roster_in(catalog, task.namespace).absence("task", task.name)
+            advice = f"A call was due {length(overdue)} ago. "
+            if absence.is_removed:
+                advice += f"No worker of {absence.service} declares the task. {absence_advice(absence)}"
+            else:
+                advice += "Start a worker of the task, or check the workers' logs."
             yield _about(task, "task", f"Schedules of {_name(task)} are overdue", advice)
 
 

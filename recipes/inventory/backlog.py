@@ -12,13 +12,16 @@ from kvserver.limits import LOCATED_REVISIONS_MAX
 from kvserver.proto.times_pb2 import LocateRequest
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
+from recipes.client.types import KeyValue
 from recipes.errors import ClientError
 from recipes.inventory.access import if_permitted
 from recipes.inventory.consumer_lag import Lag, Shard, read_lags
 from recipes.inventory.names import names_below
-from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, READY, id_in, queue_base, segment_end
-from recipes.jobs.queue.status import QueueCounts, read_counts
-from recipes.jobs.queue.store import QueueStore
+from recipes.inventory.queue_retries import Retries, may_be_retry, read_retries
+from recipes.inventory.queues import Claim
+from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, READY, id_in, segment_end
+from recipes.jobs.queue.status import PARKED, QueueCounts, read_counts
+from recipes.jobs.queue.store import QueueStore, time_ms_in
 from recipes.jobs.work.keys import results_prefix
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import DEAD_LETTERS, TopicKeys
@@ -49,6 +52,10 @@ class Backlog:
         is_empty: Whether none of the counted keys exists.
         items: A queue's item counts by state.
         oldest_ready: The create revision of its oldest unclaimed item without a delay, or 0.
+        enqueued: When that item was enqueued, if its id says so.
+        retries: Its failed jobs that have attempts left.
+        claims: Its oldest and its newest claim.
+        read_at: When it was read.
         first_due: The due time of its first unclaimed delayed item, or of a task's stored schedules, in Unix time.
         valid_until: The time at which a delayed item becomes due, changing the counts without a write.
         kept: The dead letters of a queue, the results of a pool, or the stored schedules of a task.
@@ -60,6 +67,10 @@ class Backlog:
     is_empty: bool = False
     items: QueueCounts = field(default_factory=QueueCounts)
     oldest_ready: int = 0
+    enqueued: float = math.inf
+    retries: Retries = field(default_factory=Retries)
+    claims: tuple[Claim, ...] = ()
+    read_at: float = field(default_factory=time.time)
     first_due: float = math.inf
     valid_until: float = math.inf
     kept: Retained = field(default_factory=Retained)
@@ -70,7 +81,16 @@ class Backlog:
     @property
     def revisions(self) -> list[int]:
         """The revisions whose age is reported."""
-        return sorted({self.oldest_ready, *(lag.oldest for lag in self.lags.values())} - {0})
+        claimed = (claim.revision for claim in self.claims)
+        return sorted({self.oldest_ready, *claimed, *(lag.oldest for lag in self.lags.values())} - {0})
+
+    def age(self, revision: int, now: float) -> float | None:
+        """Return the seconds since one of :attr:`revisions` was written, or None if that is unknown."""
+        return max(0.0, now - self.written[revision]) if revision in self.written else None
+
+    def waiting_seconds(self, now: float) -> float:
+        """Return for how long a queue's oldest queued job has waited, or 0."""
+        return max(0.0, now - min(self.written.get(self.oldest_ready, self.enqueued), self.first_due))
 
 
 async def written_by(client: Client, revisions: Sequence[int]) -> dict[int, float]:
@@ -105,35 +125,45 @@ async def count_retained(client: Client, prefix: str, size: int | None = None) -
 
 async def queue_backlog(client: Client, name: str) -> Backlog:
     """Return the backlog of a queue."""
-    base = queue_base(name)
+    store = QueueStore(client, name)
+    base = store.base
     began_ms = int(time.time() * 1000)
-    items = await read_counts(QueueStore(client, name))
+    items = await read_counts(store, began_ms)
     backlog = Backlog(not (items.queued or items.delayed or items.running or items.dead), items)
     backlog.kept = await count_retained(client, base + DEAD, items.dead)
+    claims = await client.range(base + CLAIMS, prefix=True, sort_by="create") if items.running else ()
+    if held := [claim for claim in claims if claim.value != PARKED]:
+        backlog.claims = Claim.of(held[0]), Claim.of(held[-1])
+    if items.unclaimed:
+        backlog.retries = await read_retries(store, began_ms)
     if items.queued:
-        claimed = {id_in(claim.key) for claim in await client.range(base + CLAIMS, prefix=True, keys_only=True)}
-        backlog.oldest_ready = await _oldest_ready(client, base, claimed)
-        backlog.first_due = await _first_due(client, base, 0, claimed)
+        claimed = {id_in(claim.key) for claim in claims}
+        if (oldest := await _oldest_ready(client, base, claimed)) is not None:
+            backlog.oldest_ready = oldest.create_revision
+            if not may_be_retry(store, oldest.key):
+                backlog.enqueued = time_ms_in(id_in(oldest.key)) / 1000 or math.inf
+        if items.delayed_keys:
+            backlog.first_due = await _first_due(client, base, 0, claimed)
     if items.delayed:
         backlog.valid_until = await _first_due(client, base, began_ms + 1, ())
     return backlog
 
 
-async def _oldest_ready(client: Client, base: str, claimed: Collection[str]) -> int:
-    """Return the create revision of the oldest ready item, by reading the head of each priority."""
+async def _oldest_ready(client: Client, base: str, claimed: Collection[str]) -> KeyValue | None:
+    """Return the oldest ready item, by reading the head of each priority."""
     ready = base + READY
     start = ready
-    heads: dict[str, int] = {}
+    heads: dict[str, KeyValue] = {}
     while True:
         page = await client.range(start, range_end=segment_end(base + READY), limit=len(claimed) + 1, keys_only=True)
         priority = ""
         for item in page:
             priority = item.key.removeprefix(ready).partition("/")[0]
             if priority.isdecimal() and id_in(item.key) not in claimed:
-                heads.setdefault(priority, item.create_revision)
+                heads.setdefault(priority, item)
             start = f"{item.key}\0"
         if not page.more:
-            return min(heads.values(), default=0)
+            return min(heads.values(), key=lambda item: item.create_revision, default=None)
         if priority in heads:
             start = max(start, f"{ready}{priority}0")  # "0" sorts after "/"
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import groupby
 
@@ -17,9 +17,11 @@ from recipes.client.server_clock import clock_of
 from recipes.client.txn import Get
 from recipes.client.types import TxnResult
 from recipes.inventory.access import if_permitted, scan_permitted
-from recipes.inventory.cron_state import ACTIVE, INVALID, NO_WORKER, OVERDUE, JobState, job_state
+from recipes.inventory.cron_state import ACTIVE, INVALID, NO_WORKER, OVERDUE, REMOVED, JobState, job_state
 from recipes.inventory.names import names_below
+from recipes.inventory.roster import Roster
 from recipes.inventory.stored_schedules import ScheduleView, read_schedules, schedule_names, tasks_without_worker
+from recipes.inventory.workers import read_roster
 from recipes.jobs.cron.active_runs import GIVEN_UP, SKIPPED, parse_open_run
 from recipes.jobs.cron.keys import CRON_WORKERS, LAST_RUN, OPEN_RUNS, RUN_CLAIMS, RUNS, SCHEDULES, declarations_prefix
 from recipes.jobs.cron.missed_runs import MISSED
@@ -49,6 +51,7 @@ class CronJob:
         next: The next scheduled time, or None if it is unknown or nothing would run.
         outcome: The :attr:`CronRun.state` of the latest run that was not skipped, or "". It is ``missed`` once
             a job without a worker is overdue.
+        pool: The pool that has no worker for it, if that is known.
     """
 
     job: str
@@ -61,6 +64,7 @@ class CronJob:
     zone: str | None = None
     next: str | None = None
     outcome: str = ""
+    pool: str = ""
 
     @property
     def task(self) -> str | None:
@@ -133,7 +137,15 @@ async def read_cron_jobs(client: Client, names: Sequence[str] | None = None) -> 
     for task, group in groupby(stored, key=lambda parts: parts[0]):
         views = await read_schedules(client, task, [name for _, name in group])
         found += [_of_schedule(task, view, now, has_worker=task not in unserved) for view in views]
-    return found
+    if all(job.state != NO_WORKER for job in found):
+        return found
+    roster = await if_permitted(read_roster(client), Roster())
+    return [_explained(job, roster) if job.state == NO_WORKER else job for job in found]
+
+
+def _explained(job: CronJob, roster: Roster) -> CronJob:
+    absence = roster.absence("task" if job.task else "cron", job.task or job.job)
+    return replace(job, state=REMOVED) if absence.is_removed else replace(job, pool=absence.pool)
 
 
 async def read_job_state(client: Client, job: str, last_time: float | None = None) -> JobState:

@@ -1,7 +1,8 @@
 """Whether a cron job has a worker, when it runs next, and for how long its absence is worth an alert. No I/O.
 
-Listings, alerts and metrics all decide here. A job that was removed from the code looks like one whose workers have
-died. So both alert once a run is overdue, but only for :data:`ALERT_SECONDS`.
+Listings, alerts and metrics all decide here. By its own keys, a job that was removed from the code looks like one whose
+workers have died; only the service's other workers tell them apart (:mod:`recipes.inventory.roster`). So both alert
+once a run is overdue, but only for :data:`ALERT_SECONDS`.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ ALERT_SECONDS = 86_400.0
 
 ACTIVE = "active"
 NO_WORKER = "no worker"
+REMOVED = "removed"
 OVERDUE = "overdue"
 INVALID = "invalid"
 UNKNOWN = "unknown"

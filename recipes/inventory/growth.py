@@ -46,8 +46,8 @@ def of_dead_items(namespace: str, queue: str, dead: Retained) -> Iterator[Growth
     if dead.is_unbounded:
         yield Growth(
             f"Queue {_named(namespace, queue)} keeps {dead.size:,} dead letters forever",
-            "Set Queue(keep=...) or --keep in its workers. Drop the existing ones in the console, or retry "
-            "them: " + _command(namespace, "queue", "retry", queue),
+            "Set Queue(keep=...) or --keep in its workers. To delete the existing ones: "
+            + _command(namespace, "queue", "delete", queue, "--dead"),
         )
 
 

@@ -35,6 +35,7 @@ from recipes.inventory.backlog import Backlog, pool_backlog, queue_backlog, topi
 from recipes.inventory.catalog import READ_PARTS, Catalog, Resource
 from recipes.inventory.key_classifier import BULK_PARTS, KeyRole, RecipeKind, role_of
 from recipes.inventory.locks import GETS_MAX
+from recipes.inventory.queues import has_finished_job
 from recipes.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix
 from recipes.inventory.statistics import shards_of
 from recipes.inventory.stored_schedules import schedules_backlog
@@ -130,6 +131,7 @@ class LiveCatalog(WatchSink):
         self._changed = {*self.refused, *self._find_with_reports()}
         await self._read_refusals()
         await self._count(self.catalog.stale(time.time()))
+        await asyncio.gather(*map(self._read_history, self.catalog.all(RecipeKind.QUEUE)))
         self._error = None
         with ExitStack() as stack:
             watches = watch_hub(self._client)
@@ -180,7 +182,7 @@ class LiveCatalog(WatchSink):
 
     async def _count_one(self, resource: Resource, others: int) -> None:
         began = time.monotonic()
-        client = self._client.namespaced(to_bytes(resource.namespace)) if resource.namespace else self._client
+        client = self._client_of(resource)
         if resource.kind is RecipeKind.TOPIC:
             read = topic_backlog(client, resource.name, shards_of(self.catalog, resource))
         elif resource.kind is RecipeKind.SCHEDULES:
@@ -195,6 +197,15 @@ class LiveCatalog(WatchSink):
         took = time.monotonic() - began
         resource.recount_at = time.monotonic() + min(RECOUNT_SECONDS_MAX, took * others * RECOUNT_FACTOR)
         self.catalog.counted(resource, backlog, time.time())
+
+    async def _read_history(self, queue: Resource) -> None:
+        """Find out whether a job has finished between a queue's recent failures and the start of the watch."""
+        since = queue.backlog.retries.since
+        if since and await if_permitted(has_finished_job(self._client_of(queue), queue.name, since), False):
+            queue.finished_revision = max(queue.finished_revision, since + 1)
+
+    def _client_of(self, resource: Resource) -> Client:
+        return self._client.namespaced(to_bytes(resource.namespace)) if resource.namespace else self._client
 
     async def _written(self, revisions: Sequence[int]) -> dict[int, float]:
         """Return when revisions were written: as observed here, or for earlier ones as the servers report."""
@@ -240,7 +251,7 @@ class LiveCatalog(WatchSink):
             self._revision = max(self._revision, kv.mod_revision)
             self._wake.set()
             if event.type == kv_pb2.Event.DELETE:
-                self.catalog.delete(role, now)
+                self.catalog.delete(role, now, kv.mod_revision)
             else:
                 self.catalog.put(role, kv, now)
             if role.kind is RecipeKind.CONFIGURATION:

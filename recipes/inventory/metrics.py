@@ -21,7 +21,7 @@ from recipes.inventory.backlog import Retained
 from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.live_catalog import LiveCatalog
-from recipes.inventory.queue_workers import without_worker
+from recipes.inventory.queue_activity import states_in
 from recipes.jobs.cron.missed_runs import MISSED
 
 LOCKS_MAX = 100
@@ -33,6 +33,10 @@ GAUGES = {
     "queue_idle_consumers": "Consumers waiting for an item.",
     "queue_without_worker": "1 if a queue has ready items and no worker, idle or busy.",
     "queue_paused": "1 while a queue is paused.",
+    "queue_retrying_items": "Those of the items in the state later that wait for a retry.",
+    "queue_failing": "1 if a queue's recent attempts have all failed.",
+    "queue_slots_busy": "1 if a queue's items have waited ten seconds for a free slot.",
+    "queue_stalled": "1 if those slots have started no item for a minute.",
     "queue_oldest_waiting_seconds": "Age of the oldest ready item.",
     "queue_oldest_claim_seconds": "Age of the oldest claim on an item.",
     "pool_results": "Results retained by a worker pool.",
@@ -111,7 +115,7 @@ def _queues(catalog: Catalog, now: float) -> _Samples:
     with_inboxes: defaultdict[tuple[str, str], list[Resource]] = defaultdict(list)
     for queue in catalog.all(RecipeKind.QUEUE):
         with_inboxes[queue.namespace, queue.name.partition("@")[0] if queue.is_inbox else queue.name].append(queue)
-    unattended = without_worker(catalog, now)
+    all_states = states_in(catalog, now)
     for (namespace, name), queues in with_inboxes.items():
         labels = {"prefix": namespace, "name": name}
         for label, state in ITEM_STATES.items():
@@ -121,9 +125,15 @@ def _queues(catalog: Catalog, now: float) -> _Samples:
             labels,
             sum(one.backlog.items.idle_consumers for one in queues if not one.is_inbox),
         )
-        yield "queue_without_worker", labels, not unattended.isdisjoint(queues)
+        states = [all_states[queue] for queue in queues]
+        busy = [state.busy for state in states if state.busy is not None]
+        yield "queue_without_worker", labels, any(state.no_worker is not None for state in states)
+        yield "queue_retrying_items", labels, sum(state.retrying for state in states)
+        yield "queue_failing", labels, any(state.is_failing for state in states)
+        yield "queue_slots_busy", labels, bool(busy)
+        yield "queue_stalled", labels, any(slots.is_stalled for slots in busy)
         yield "queue_paused", labels, any(one.backlog.items.pause is not None for one in queues if not one.is_inbox)
-        yield "queue_oldest_waiting_seconds", labels, max(statistics.longest_wait(one, now) for one in queues)
+        yield "queue_oldest_waiting_seconds", labels, max(state.waiting_seconds for state in states)
         yield "queue_oldest_claim_seconds", labels, max(statistics.longest_claim(one, now) for one in queues)
 
 

@@ -1,15 +1,16 @@
-"""Work queues: item counts, claims and dead letters."""
+"""Work queues: their names, counts, claims and recent activity."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from recipes.client.client import Client
-from recipes.client.txn import Get
+from recipes.client.types import KeyValue
+from recipes.errors import CompactedError
 from recipes.inventory.access import if_permitted
 from recipes.inventory.names import PAGE_KEYS, names_below
-from recipes.jobs.queue.dead_letter_hook import dead_item
 from recipes.jobs.queue.keys import (
     CLAIMS,
     DEAD,
@@ -20,13 +21,18 @@ from recipes.jobs.queue.keys import (
     id_in,
     queue_base,
 )
-from recipes.jobs.queue.queue import DEAD_ITEMS_MAX, QueueItem
 from recipes.jobs.queue.status import QueueCounts, read_counts
-from recipes.jobs.queue.store import QueueStore, Tries
+from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.work.keys import POOLS, RESULTS, inboxes_range
 
 CLAIMS_MAX = 100
 """The maximum number of claims to read."""
+
+QUEUES_CONCURRENT_MAX = 32
+"""How many queues a listing reads concurrently."""
+
+WATCH_SECONDS = 0.5
+"""How long a listing waits for a sign of life before it reports that a queue has no worker, or is failing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,10 +51,22 @@ class Claim:
     lease_id: int
     revision: int
 
+    @classmethod
+    def of(cls, item: KeyValue) -> Claim:
+        """Parse a claim's key."""
+        return cls(id_in(item.key), item.value.decode(errors="replace"), item.lease_id, item.create_revision)
 
-async def queue_names(client: Client) -> list[str]:
-    """Return the names of all queues, without the inboxes of workers."""
+    @property
+    def owner(self) -> str:
+        """The consumer's name without the claim's random suffix."""
+        return self.worker.rpartition(" ")[0] or self.worker
+
+
+async def queue_names(client: Client, *, inboxes: bool = False) -> list[str]:
+    """Return the names of all queues, by default without the inboxes of workers."""
     names = await names_below(client, QUEUES)
+    if inboxes:
+        return names
     pools = await if_permitted(pool_names(client), []) if any("@" in name for name in names) else ()
     return [name for name in names if "@" not in name or name.partition("@")[0] not in pools]
 
@@ -83,22 +101,30 @@ async def inboxes(client: Client, pool: str) -> dict[str, QueueCounts]:
 async def claims(client: Client, queue: str) -> list[Claim]:
     """Return the 100 oldest claims of a queue."""
     found = await client.range(queue_base(queue) + CLAIMS, prefix=True, sort_by="create", limit=CLAIMS_MAX)
-    return [
-        Claim(item.key.rpartition("/")[2], item.value.decode(errors="replace"), item.lease_id, item.create_revision)
-        for item in found
-    ]
+    return [Claim.of(item) for item in found]
 
 
-async def dead_letters(client: Client, queue: str, after: str = "") -> tuple[list[tuple[QueueItem, int]], str]:
-    """Return a page of dead letters with their Unix times, and the ``after`` cursor of the next page or ""."""
-    dead = queue_base(queue) + DEAD
-    page = await client.range(f"{dead}{after}\0", range_end=f"{dead[:-1]}0", limit=DEAD_ITEMS_MAX)
-    records = await client.txn(then=[Get(queue_base(queue) + TRIES + id_in(item.key)) for item in page])
-    letters = []
-    last = ""
-    for place, item in enumerate(page):
-        last = item.key.removeprefix(dead)
-        tries = Tries.decode(records.range(place).first)
-        letter = dead_item(item, tries)
-        letters.append((letter, tries.dead_at))
-    return letters, last if page.more else ""
+async def is_being_claimed(client: Client, queue: str) -> bool:
+    """Return whether a queue has a claim, or gets one within a moment."""
+    prefix = queue_base(queue) + CLAIMS
+    found = await client.range(prefix, prefix=True, count_only=True)
+    return found.count > 0 or await _has_event(client, prefix, found.revision, puts=True)
+
+
+async def has_finished_job(client: Client, queue: str, after: int) -> bool:
+    """Return whether a job has left a queue after a revision. Unlike a failure, that deletes its attempt record."""
+    return await _has_event(client, queue_base(queue) + TRIES, after, puts=False)
+
+
+async def _has_event(client: Client, prefix: str, after: int, *, puts: bool) -> bool:
+    try:
+        async with asyncio.timeout(WATCH_SECONDS):
+            while True:
+                try:
+                    async with client.watch(prefix, prefix=True, start_revision=after + 1, puts=puts) as events:
+                        await anext(events)
+                    return True
+                except CompactedError as error:
+                    after = max(after + 1, error.compact_revision)
+    except TimeoutError:
+        return False

@@ -26,12 +26,6 @@ def instances_by_status(service: Resource) -> Counter[str]:
     return Counter(one.text for one in service.parts["instances"].values())
 
 
-def longest_wait(queue: Resource, now: float) -> float:
-    """Return the age of the oldest ready item in seconds, or 0."""
-    backlog = queue.backlog
-    return max(0.0, now - min(backlog.written.get(backlog.oldest_ready, now), backlog.first_due))
-
-
 def longest_claim(queue: Resource, now: float) -> float:
     """Return the age of the oldest claim in seconds, or 0."""
     return now - next((one.at for one in queue.parts["claims"].values()), now)

@@ -3,32 +3,42 @@
 from __future__ import annotations
 
 from recipes.client.client import Client
+from recipes.client.txn import Get
 from recipes.inventory.access import if_permitted, scan_permitted
-from recipes.inventory.catalog import Catalog, Resource
+from recipes.inventory.catalog import Catalog
 from recipes.inventory.key_classifier import RecipeKind
+from recipes.inventory.roster import Roster
 from recipes.service.keys import HANDLER_LISTS, PROCESSES
-from recipes.service.worker_info import HandlerInfo, WorkerInfo, decode_workers, read_workers
+from recipes.service.worker_info import HandlerInfo, WorkerInfo, read_workers
 
-__all__ = ["HandlerInfo", "WorkerInfo", "list_workers", "read_workers", "workers_in"]
+__all__ = ["HandlerInfo", "WorkerInfo", "list_workers", "read_roster", "read_workers", "roster_in", "workers_in"]
 
 
 async def list_workers(client: Client, service: str | None = None) -> list[WorkerInfo]:
     """Return the workers of one service, or of all services whose records the user may read."""
-    if service is not None:
-        return await read_workers(client, service)
-    if (workers := await if_permitted(read_workers(client), None)) is not None:
-        return workers
-    records = [(item.key, item.value) for item in await scan_permitted(client, PROCESSES)]
-    return decode_workers(records, {item.key: item.value for item in await scan_permitted(client, HANDLER_LISTS)})
+    return (await read_roster(client)).workers if service is None else await read_workers(client, service)
+
+
+async def read_roster(client: Client) -> Roster:
+    """Return the workers of all services whose records the user may read."""
+    reads = [Get(PROCESSES, prefix=True), Get(HANDLER_LISTS, prefix=True)]
+    if (found := await if_permitted(client.txn(then=reads), None)) is not None:
+        records, lists = list(found.range(0)), list(found.range(1))
+    else:
+        records, lists = await scan_permitted(client, PROCESSES), await scan_permitted(client, HANDLER_LISTS)
+    return Roster([(item.key, item.value) for item in records], {item.key: item.value for item in lists})
 
 
 def workers_in(catalog: Catalog, namespace: str) -> list[WorkerInfo]:
     """Return what :func:`read_workers` would for a namespace, without a request."""
+    return roster_in(catalog, namespace).workers
+
+
+def roster_in(catalog: Catalog, namespace: str) -> Roster:
+    """Return what :func:`read_roster` would for a namespace, without a request."""
     services = [one for one in catalog.all(RecipeKind.WORKERS) if one.namespace == namespace]
-    return [worker for service in services for worker in _workers_of(service)]
 
+    def values(root: str, part: str) -> dict[str, str]:
+        return {f"{root}{one.name}/{rest}": key.text for one in services for rest, key in one.parts[part].items()}
 
-def _workers_of(service: Resource) -> list[WorkerInfo]:
-    records = [(f"{PROCESSES}{service.name}/{rest}", key.text) for rest, key in service.parts["processes"].items()]
-    lists = {f"{HANDLER_LISTS}{service.name}/{rest}": key.text for rest, key in service.parts["handlers"].items()}
-    return decode_workers(records, lists)
+    return Roster(values(PROCESSES, "processes").items(), values(HANDLER_LISTS, "handlers"))

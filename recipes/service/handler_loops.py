@@ -64,7 +64,9 @@ class HandlerLoops:
         self._session = SharedSession(client, ttl)
         self.host = Host(self._session, Dispatcher(workload.concurrency or UNLIMITED))
         self.deadline: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._record = WorkerRecord(client, name, self._session, self._listed, workload.concurrency, version)
+        self._record = WorkerRecord(
+            client, name, self._session, self._listed, declarations, workload.concurrency, version
+        )
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._supervisor = supervisor
         self._draining: asyncio.Task[None] | None = None

@@ -39,6 +39,11 @@ def digest_in(list_key: str) -> str:
     return list_key.rpartition("/")[2].removesuffix(_LIST_SUFFIX)
 
 
+def service_in(list_key: str) -> str:
+    """Return the service in the key of a list of handlers."""
+    return list_key.removeprefix(HANDLER_LISTS).partition("/")[0]
+
+
 def schedulers_prefix(service: str, digest: str) -> str:
     """Return the prefix of the list of processes that serve the schedules of one set of tasks."""
     return f"{SCHEDULERS}{service}/{digest}/"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
 from copy import copy
 from datetime import datetime, timedelta
 from functools import partial, update_wrapper, wraps
@@ -24,15 +24,17 @@ from recipes.jobs.queue.debounce import check_debounce_key, is_debounced, put_de
 from recipes.jobs.queue.due_time import check_due_time, seconds_until_due
 from recipes.jobs.queue.internals import set_retry_filter, store_of
 from recipes.jobs.queue.job import Job
+from recipes.jobs.queue.listing import BATCH_JOBS, check_state, read_page
 from recipes.jobs.queue.queue import Queue
 from recipes.jobs.queue.retry_filter import RetryFilter
-from recipes.jobs.queue.status import JobStatus, TaskStats, read_stats, read_status
+from recipes.jobs.queue.status import JobState, JobStatus, TaskStats, read_stats, read_status
 from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.schedules.store import ScheduleStore
 from recipes.service.deferral import Deferral
 from recipes.service.handler_signature import Fenced, HandlerSignature, InvalidPayloadError, Invoke
 from recipes.service.task_arguments import SignatureMismatchError, TaskArguments
 from recipes.service.task_schedules import TaskSchedules
+from recipes.service.unserved_tasks import WorkerCheck
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -74,6 +76,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         self._deferral = deferral or Deferral()
         self._options: dict[str, Any] = {"headers": {}}  # so that a custom id does not omit the time
         self._retry_filter = retry_filter
+        self._worker_check = WorkerCheck()
 
     @property
     def __call__(self) -> F:  # a property, so that type checkers see the function's own signature
@@ -89,7 +92,13 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
                 unchanged if it is debounced.
         """
         item = self._arguments.encode(args, kwargs)
+        if self._worker_check.is_due():
+            return self._submit(partial(self._check_and_put, item))
         return self._submit(partial(self._put, item))
+
+    async def _check_and_put(self, item: bytes) -> str:
+        await self._worker_check.run(self._store())
+        return await self._put(item)
 
     def _store(self) -> QueueStore:
         return store_of(self._queue())
@@ -192,6 +201,36 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         return self._submit(lambda: read_stats(self._store()))
 
     @overload
+    def jobs(self: Task[P, F, str], *, state: JobState | None = None) -> Iterator[JobStatus]: ...
+
+    @overload
+    def jobs(
+        self: Task[P, F, Coroutine[Any, Any, str]], *, state: JobState | None = None
+    ) -> AsyncIterator[JobStatus]: ...
+
+    def jobs(self, *, state: JobState | None = None) -> object:
+        """Yield the :class:`JobStatus` of each job in a state, or of all: running, queued, delayed, then dead.
+
+        Use ``async for`` in an async service. Jobs are read in pages, without their arguments, so one that changes its
+        state meanwhile may be yielded twice or not at all.
+        """
+        if state is not None:
+            check_state(state)
+        return self._iterate_jobs(state or "")
+
+    def _iterate_jobs(self, state: str) -> Any:
+        cursor = ""
+        while True:
+            jobs, cursor = self._read_page(state, cursor)
+            yield from (job.status for job in jobs)
+            if not cursor:
+                return
+
+    def _read_page(self, state: str, after: str) -> Any:
+        limit = BATCH_JOBS - 1  # a page reads one more, to see whether it is the last
+        return self._submit(lambda: read_page(self._store(), state=state, after=after, limit=limit))
+
+    @overload
     def cancel(self: Task[P, F, str], job_id: str) -> CancelResult: ...
 
     @overload
@@ -252,6 +291,15 @@ class AsyncTask(Task[P, F, Coroutine[Any, Any, str]]):
     schedule = _awaited(Task.schedule)
     unschedule = _awaited(Task.unschedule)
     schedules = _awaited(Task.schedules)
+
+    async def _iterate_jobs(self, state: str) -> AsyncIterator[JobStatus]:
+        cursor = ""
+        while True:
+            jobs, cursor = await self._read_page(state, cursor)
+            for job in jobs:
+                yield job.status
+            if not cursor:
+                return
 
 
 class TaskDecorator(Protocol[Enqueued]):

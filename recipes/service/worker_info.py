@@ -18,6 +18,9 @@ logger = get_logger(__name__)
 
 T = TypeVar("T")
 
+ELSEWHERE = "elsewhere"
+"""A field of a list's first handler, where earlier releases ignore it: the handlers that are left to other pools."""
+
 _MALFORMED = (ValueError, TypeError, AttributeError, OverflowError, OSError)
 """What decoding a foreign value raises. The last two come from a time that is out of range."""
 
@@ -97,6 +100,15 @@ def decode_workers(
         except _MALFORMED as error:
             logger.debug("%r is not a worker record: %s", key, error)
     return sorted(workers, key=lambda worker: (worker.service, worker.host, worker.pid, worker.started))
+
+
+def decode_declared(key: str, value: str | bytes) -> tuple[tuple[HandlerInfo, ...], bool]:
+    """Return the handlers that a list's workers declare, and whether that is all: before 0.6.0, only those they run."""
+    handlers = _decode_handlers(key, value)
+    elsewhere = orjson.loads(value)[0].get(ELSEWHERE) if handlers else None
+    if elsewhere is None:
+        return handlers, False
+    return handlers + _decode_handlers(key, orjson.dumps(elsewhere)), True
 
 
 def _worker(service: str, process: str, value: str | bytes, handlers: tuple[HandlerInfo, ...]) -> WorkerInfo:

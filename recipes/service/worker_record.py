@@ -33,6 +33,8 @@ from recipes.errors import ClientError, LeaseNotFoundError
 from recipes.service.declaration_record import Declaration
 from recipes.service.keys import digest_in, handler_list_key, handler_lists_prefix, processes_prefix
 from recipes.service.supervisor import Supervisor
+from recipes.service.unserved_tasks import report_stranded
+from recipes.service.worker_info import ELSEWHERE
 
 logger = get_logger(__name__)
 
@@ -58,6 +60,7 @@ class WorkerRecord:
         service: The service's name.
         sessions: The shared session. Its end deletes the record.
         handlers: Returns the handlers that the process runs.
+        declared: All handlers of the service, including those that the process leaves to other pools.
         concurrency: The process's limit, if it has one.
         version: The service's version.
     """
@@ -68,6 +71,7 @@ class WorkerRecord:
         service: str,
         sessions: SessionSource,
         handlers: Callable[[], Sequence[Declaration]],
+        declared: Iterable[Declaration],
         concurrency: int | None = None,
         version: str = "",
     ) -> None:
@@ -75,6 +79,7 @@ class WorkerRecord:
         self._service = service
         self._sessions = sessions
         self._handlers = handlers
+        self._declared = declared
         self._concurrency = concurrency
         self._version = version
         self._process = unique_owner()
@@ -124,7 +129,11 @@ class WorkerRecord:
     async def _write(self, session: Session) -> None:
         declarations = self._handlers()
         pools = sorted({declaration.pool for declaration in declarations if declaration.kind != "broadcast"})
-        handlers = orjson.dumps(describe_handlers(declarations), option=orjson.OPT_SORT_KEYS)
+        described = describe_handlers(declarations)
+        running = set(map(id, declarations))
+        if described:
+            described[0][ELSEWHERE] = describe_handlers(one for one in self._declared if id(one) not in running)
+        handlers = orjson.dumps(described, option=orjson.OPT_SORT_KEYS)
         digest = hashlib.blake2b(handlers, digest_size=DIGEST_BYTES).hexdigest()
         key = processes_prefix(self._service, digest) + self._process
         list_key = handler_list_key(self._service, digest)
@@ -132,12 +141,15 @@ class WorkerRecord:
         write: list[Operation] = [Put(key, self._encode(digest, pools), lease=session)]
         write += [Delete(previous) for previous in self._keys - {key}]
         try:
-            if not await self._client.txn(when=[Version(list_key) > 0], then=write):
+            is_new_list = not await self._client.txn(when=[Version(list_key) > 0], then=write)
+            if is_new_list:
                 await self._client.txn(then=[Put(list_key, handlers), *write, *await self._cleanup(list_key)])
         except LeaseNotFoundError:
             session.probe()
             raise
         self._keys = {key}
+        if is_new_list:  # once per release, and not in every process of a fleet
+            await report_stranded(self._client, self._service, [one.name for one in self._declared])
 
     def _encode(self, digest: str, pools: list[str]) -> bytes:
         record = {

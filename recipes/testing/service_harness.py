@@ -18,7 +18,6 @@ from unittest.mock import patch
 from recipes._base.arguments import TimeLimit
 from recipes._base.lifecycle import first_of
 from recipes.client.settings import ChannelConfig
-from recipes.client.txn import Delete, ModRevision, Put
 from recipes.jobs.cron.cron import Fire
 from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.keys import DELAYED, HOOK_QUEUE, QUEUES, READY, id_in, queue_base
@@ -222,15 +221,8 @@ class ServiceHarness:
     async def _make_due(self, name: str, position: str) -> None:
         store = QueueStore(self._client, name)
         job = await find_job(store, id_in(position), DELAYED + position.removesuffix(id_in(position)))
-        if job is None or job.claim is not None or not job.due_ms:
-            return
-        item = job.item
-        key = store.ready_key(job.to_item().priority, item.mod_revision, job.id)
-        record = replace(job.tries, place=store.place_hint(key))
-        await self._client.txn(
-            when=[*job.unchanged(), ModRevision(store.tries_key(job.id)) == job.tries.mod_revision],
-            then=[Delete(item.key), Put(key, item.value), Put(store.tries_key(job.id), record.encode())],
-        )
+        if job is not None:
+            await job.make_due()
 
     async def _unread_broadcasts(self) -> list[str]:
         """Return the topics whose broadcast handlers are behind. They run without the harness."""

@@ -305,6 +305,34 @@ tests:
             exp_annotations: {summary: "shop/mail has ready items but no worker."}
       - {alertname: RecipesQueueNoWorker, eval_time: 31m}
 
+  - name: RecipesQueueFailing comes and goes, but not for a paused queue
+    interval: 1m
+    input_series:
+      - {series: 'recipes_queue_failing{job="recipes", prefix="shop/", name="mail"}', values: "0x9 1x19 0x10"}
+      - {series: 'recipes_queue_failing{job="recipes", prefix="shop/", name="print"}', values: "1x40"}
+      - {series: 'recipes_queue_paused{job="recipes", prefix="shop/", name="print"}', values: "1x40"}
+    alert_rule_test:
+      - {alertname: RecipesQueueFailing, eval_time: 10m}
+      - alertname: RecipesQueueFailing
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: recipes, prefix: "shop/", name: "mail"}
+            exp_annotations: {summary: "The recent attempts of shop/mail have all failed."}
+      - {alertname: RecipesQueueFailing, eval_time: 31m}
+
+  - name: RecipesQueueStalled comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_queue_stalled{job="recipes", prefix="shop/", name="mail"}', values: "0x9 1x19 0x10"}
+    alert_rule_test:
+      - {alertname: RecipesQueueStalled, eval_time: 10m}
+      - alertname: RecipesQueueStalled
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: recipes, prefix: "shop/", name: "mail"}
+            exp_annotations: {summary: "shop/mail has all slots busy, and starts no job."}
+      - {alertname: RecipesQueueStalled, eval_time: 31m}
+
   - name: RecipesQueueLong comes and goes
     interval: 1m
     input_series:

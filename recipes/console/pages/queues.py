@@ -4,24 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
 
-from recipes.console import values
 from recipes.console.confirmation import ask
 from recipes.console.formatting import many, readable
+from recipes.console.pages.jobs import valid_arguments, with_previews
 from recipes.console.pagination import cursor_pager, paged
+from recipes.console.queue_causes import causes, last_error, retrying
 from recipes.console.recipe_alerts import elsewhere
 from recipes.console.request_context import Done, Page, RequestContext
 from recipes.console.revision_ages import ages
-from recipes.errors import NotHeldError
+from recipes.console.urls import RequestError
+from recipes.inventory.jobs import discard_dead, run_retries_now
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.leases import lease_ttls
-from recipes.inventory.queue_workers import without_worker
-from recipes.inventory.queues import claims, dead_letters, queue_names, read_queues
-from recipes.jobs.queue.keys import QUEUES, queue_base
+from recipes.inventory.queue_activity import read_states
+from recipes.inventory.queues import claims, queue_names
+from recipes.jobs.queue.keys import QUEUES
+from recipes.jobs.queue.listing import read_page
 from recipes.jobs.queue.pause import old_consumers
-from recipes.jobs.queue.queue import Queue
-from recipes.jobs.queue.status import QueueCounts, read_counts
+from recipes.jobs.queue.queue import DEAD_ITEMS_MAX, Queue
 from recipes.jobs.queue.store import QueueStore
 
 
@@ -30,56 +31,62 @@ async def show(ctx: RequestContext) -> Page:
     name = ctx.query.text("queue")
     if not name:
         names, pager = paged(ctx, await queue_names(ctx.recipes))
-        queues = await read_queues(ctx.recipes, names)
+        states = await read_states(ctx.recipes, names)
         listed = {
-            "queues": list(queues.items()),
+            "queues": [(name, state, list(causes(name, state))) for name, state in states.items()],
+            "retrying": retrying,
+            "last_error": last_error,
             "now": time.time(),
-            "without_worker": await _without_worker(ctx, queues),
             "pager": pager,
-            "elsewhere": [] if queues else await elsewhere(ctx, RecipeKind.QUEUE),
+            "elsewhere": [] if states else await elsewhere(ctx, RecipeKind.QUEUE),
         }
         return Page("queues.html", "Queues", listed, (ctx.below(QUEUES),), every=5.0)
+    with valid_arguments():
+        return await _show_queue(ctx, QueueStore(ctx.recipes, name))
+
+
+async def _show_queue(ctx: RequestContext, store: QueueStore) -> Page:
+    name = store.name
     after = ctx.query.text("after")
-    counts, (dead, last), claimed = await asyncio.gather(
-        read_counts(QueueStore(ctx.recipes, name)), dead_letters(ctx.recipes, name, after), claims(ctx.recipes, name)
+    states, dead, claimed = await asyncio.gather(
+        read_states(ctx.recipes, [name]),
+        read_page(store, state="dead", after=after, limit=DEAD_ITEMS_MAX),
+        claims(ctx.recipes, name),
     )
-    if after and not dead:  # the page has become empty
+    if after and not dead.jobs:  # the page has become empty
         after = ""
-        dead, last = await dead_letters(ctx.recipes, name)
+        dead = await read_page(store, state="dead", limit=DEAD_ITEMS_MAX)
+    if name not in states:
+        raise RequestError(f"You may read only a part of queue {readable(name)}.")
+    state = states[name]
     details = {
-        "pager": cursor_pager(ctx, len(dead), counts.dead, last, is_first=not after),
+        "pager": cursor_pager(ctx, len(dead.jobs), state.counts.dead, dead.cursor, is_first=not after),
         "after": after,
         "queue": name,
-        "counts": counts,
-        "has_no_worker": bool(await _without_worker(ctx, {name: counts})),
-        "old_consumers": await old_consumers(QueueStore(ctx.recipes, name)) if counts.pause else "",
-        "dead": [(item, values.brief(item.value), dead_at) for item, dead_at in dead],
+        "state": state,
+        "counts": state.counts,
+        "causes": [cause for cause in causes(name, state) if cause.name != "paused"],
+        "retrying": retrying(state),
+        "last_error": last_error(state),
+        "old_consumers": await old_consumers(store) if state.counts.pause else "",
+        "dead": [(job.stored.to_item(), shown, job.dead_at) for job, shown in await with_previews(dead.jobs)],
         "claimed": claimed,
         "ages": await ages(ctx, (claim.revision for claim in claimed)),
         "lives": await lease_ttls(ctx.recipes, (claim.lease_id for claim in claimed)),
     }
-    return Page("queue.html", name, details, (ctx.below(queue_base(name)),), every=5.0)
-
-
-async def _without_worker(ctx: RequestContext, queues: Mapping[str, QueueCounts]) -> set[str]:
-    """Return the queues among these that have no worker, as the overview's alerts judge it."""
-    unattended = {
-        name for name, counts in queues.items() if counts.queued and not (counts.running or counts.idle_consumers)
-    }
-    if not unattended:
-        return set()
-    live = await ctx.session.live.current()
-    found = () if live.problem else without_worker(live.catalog, time.time())
-    return unattended.intersection(queue.name for queue in found if queue.namespace == ctx.namespace)
+    return Page("queue.html", name, details, (ctx.below(store.base),), every=5.0)
 
 
 async def change(ctx: RequestContext) -> Page | Done:
-    """Retry or drop dead letters."""
+    """Retry or drop dead letters, or run the waiting retries now."""
     name = ctx.query.text("queue")
     form = ctx.form
     queue = Queue(ctx.recipes, name)
     after = ctx.query.text("after")
     address = ctx.link("/queues", queue=name, after=after, **{"from": ctx.query.text("from")})
+    if "run" in form:
+        count = await run_retries_now(QueueStore(ctx.recipes, name))
+        return Done(f"{many(count, 'retry is', 'retries are')} due now in {readable(name)}.", address)
     if "retry" in form:
         item = form.text("retry")
         count = await queue.retry(*([item] if item else []))
@@ -94,14 +101,5 @@ async def change(ctx: RequestContext) -> Page | Done:
     )
     if question is not None:
         return question
-    count = 0
-    while letters := (await dead_letters(ctx.recipes, name, after if wanted else ""))[0]:
-        for letter in [letter for letter, _ in letters if wanted in ("", letter.id)]:
-            try:
-                await queue.discard(letter)
-                count += 1
-            except NotHeldError:
-                continue  # already retried or dropped by another client
-        if wanted:
-            break
+    count = await discard_dead(QueueStore(ctx.recipes, name), wanted)
     return Done(f"{many(count, 'item')} dropped.", address)

@@ -31,7 +31,7 @@ def run(invocation: Invocation) -> None:
         _print_runs(invocation, job)
         return
     jobs = listed(invocation, RecipeKind.CRON, _jobs)
-    counts = [column for column in ("running", "waiting", "missed") if any(one[column] for one in jobs)]
+    counts = [column for column in ("running", "waiting", "missed", "pool") if any(one[column] for one in jobs)]
     show(invocation, jobs, ["job", "state", "schedule", "zone", "next", "last", "outcome", *counts])
 
 
@@ -104,6 +104,7 @@ async def _jobs(client: Client) -> list[Record]:
             "running": one.running,
             "waiting": one.waiting,
             "missed": one.missed,
+            "pool": one.pool or None,
         }
         for one in await read_cron_jobs(client)
     ]

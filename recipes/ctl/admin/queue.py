@@ -7,17 +7,24 @@ import shlex
 from kvserver.system.textfile import readable
 from recipes.client.client import Client
 from recipes.client.types import Json
+from recipes.console.formatting import length, many
+from recipes.console.queue_causes import causes, last_error
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
-from recipes.ctl.core.application import connected, one_name, show
+from recipes.ctl.core.application import connected, one_name, print_json, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
+from recipes.inventory.jobs import discard_dead, run_retries_now
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.queue_workers import read_without_worker
-from recipes.inventory.queues import queue_names, read_queues
+from recipes.inventory.queue_activity import read_states
+from recipes.inventory.queue_state import QueueState
+from recipes.inventory.queues import queue_names
 from recipes.jobs.queue.queue import DEAD_ITEMS_MAX, Queue
+from recipes.jobs.queue.store import QueueStore
 
 Record = dict[str, Json]
+
+COLUMNS = ("queue", "ready", "delayed", "claimed", "dead", "waiting", "retrying", "oldest", "state")
 
 
 def run(invocation: Invocation) -> None:
@@ -30,11 +37,11 @@ def run(invocation: Invocation) -> None:
 
 
 def _print_queues(invocation: Invocation) -> None:
-    records = listed(invocation, RecipeKind.QUEUE, _queues)
-    if invocation.printer().name != "json":
-        # The table counts each item once, like the console. Scripts rely on the overlapping counts of QueueStats.
-        records = [record | {"ready": record["due"], "delayed": record["not_due"]} for record in records]
-    show(invocation, records, ("queue", "ready", "delayed", "claimed", "dead", "waiting", "state"))
+    async def read(client: Client) -> list[tuple[str, QueueState]]:
+        return list((await read_states(client, await queue_names(client))).items())
+
+    record = _record if invocation.printer().name == "json" else _row
+    show(invocation, [record(name, state) for name, state in listed(invocation, RecipeKind.QUEUE, read)], COLUMNS)
 
 
 def _print_dead_letters(invocation: Invocation, name: str) -> None:
@@ -48,10 +55,13 @@ def _print_dead_letters(invocation: Invocation, name: str) -> None:
 
 
 def retry(invocation: Invocation) -> None:
-    """Requeue a queue's dead letters."""
+    """Requeue a queue's dead letters, or end the backoff of its waiting retries."""
     if not invocation.words:
         raise bad_args("queue retry requires a queue name, optionally followed by dead letter IDs")
     name, *ids = invocation.words
+    if invocation.flags.on("waiting"):
+        _retry_waiting(invocation, name, ids)
+        return
     count = connected(invocation, lambda client: Queue(client, name).retry(*ids))
     if count < len(set(ids)):
         raise CommandError(EXIT_ERROR, f"{count} of {len(set(ids))} requeued: the rest are not dead letters of {name}")
@@ -60,36 +70,72 @@ def retry(invocation: Invocation) -> None:
     invocation.line(f"{name}: {count} put back")
 
 
-def delete(invocation: Invocation) -> None:
-    """Delete a queue."""
-    run_delete(invocation, "queue", lambda client, name, force: Queue(client, name).delete(force=force))
-
-
-async def _queues(client: Client) -> list[Record]:
-    queues = await read_queues(client, await queue_names(client))
-    unattended = await read_without_worker(client, queues)
-    records: list[Record] = []
-    for name, counts in queues.items():
-        pause = counts.pause
-        states = [*([pause.description] if pause else []), *(["no worker"] if name in unattended else [])]
-        records.append(
-            {
-                "queue": name,
-                "ready": counts.ready_keys,
-                "delayed": counts.delayed_keys,
-                "claimed": counts.running,
-                "dead": counts.dead,
-                "waiting": counts.idle_consumers,
-                "due": counts.queued,
-                "not_due": counts.delayed,
-                "state": ", ".join(states) or "ok",
-                "no_worker": name in unattended,
-                "paused": pause is not None,
-                "paused_since": pause.since.isoformat() if pause and pause.since else None,
-                "paused_by": pause.by if pause else None,
-            }
+def _retry_waiting(invocation: Invocation, name: str, ids: list[str]) -> None:
+    count = connected(invocation, lambda client: run_retries_now(QueueStore(client, name), ids))
+    if count < len(set(ids)):
+        raise CommandError(
+            EXIT_ERROR, f"{count} of {len(set(ids))} made due: the rest are not waiting retries of {name}"
         )
-    return records
+    invocation.line(readable(f"{name}: {many(count, 'retry is', 'retries are')} due now"))
+
+
+def delete(invocation: Invocation) -> None:
+    """Delete a queue, or only its dead letters."""
+    if not invocation.flags.on("dead"):
+        run_delete(invocation, "queue", lambda client, name, force: Queue(client, name).delete(force=force))
+        return
+    if len(invocation.words) != 1:
+        raise bad_args(f"expected one queue name: {invocation.command.use_line}")
+    name = invocation.words[0]
+    count = connected(invocation, lambda client: discard_dead(QueueStore(client, name)))
+    if invocation.printer().name == "json":
+        print_json(invocation, {"queue": name, "discarded": count})
+    else:
+        invocation.line(readable(f"{name}: {many(count, 'dead letter')} discarded"))
+
+
+def _row(name: str, state: QueueState) -> Record:
+    """The table counts each job once, like the console."""
+    described = []
+    for cause in causes(name, state):
+        separator = " " if cause.name == "paused" else ": "
+        described.append(cause.name + (separator + cause.detail if cause.detail else ""))
+    if state.retries.error and not state.is_failing:
+        described = [*(described or ["ok"]), f"last error: {last_error(state)}"]
+    return _record(name, state) | {
+        "ready": state.counts.queued,
+        "delayed": state.scheduled,
+        "retrying": f"{state.retrying}+" if state.retries.is_partial else state.retrying,
+        "oldest": length(max(1, state.waiting_seconds)).replace(" ", "") if state.counts.queued else None,
+        "state": ", ".join(described) or "ok",
+    }
+
+
+def _record(name: str, state: QueueState) -> Record:
+    """Scripts rely on the overlapping counts of ``QueueStats``."""
+    counts = state.counts
+    pause = counts.pause
+    found = list(causes(name, state))
+    names = [pause.description if pause and cause.name == "paused" else cause.name for cause in found]
+    return {
+        "queue": name,
+        "ready": counts.ready_keys,
+        "delayed": counts.delayed_keys,
+        "claimed": counts.running,
+        "dead": counts.dead,
+        "waiting": counts.idle_consumers,
+        "due": counts.queued,
+        "not_due": counts.delayed,
+        "retrying": state.retrying,
+        "last_error": state.retries.error or None,
+        "oldest_seconds": int(state.waiting_seconds),
+        "state": ", ".join(names) or "ok",
+        "causes": {cause.name: cause.text for cause in found},
+        "no_worker": state.no_worker is not None,
+        "paused": pause is not None,
+        "paused_since": pause.since.isoformat() if pause and pause.since else None,
+        "paused_by": pause.by if pause else None,
+    }
 
 
 async def _dead(client: Client, name: str) -> list[Record]:

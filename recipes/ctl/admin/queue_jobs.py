@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 import time
 from datetime import UTC, datetime
@@ -16,9 +17,19 @@ from recipes.ctl.core.application import connected, print_json, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.backlog import written_by
-from recipes.inventory.jobs import CANCEL_OUTCOMES, NO_RECORD, ListedJob, read_job, read_jobs
+from recipes.inventory.jobs import (
+    CANCEL_OUTCOMES,
+    NO_RECORD,
+    PREVIEW_BYTES_MAX,
+    locate_job,
+    read_job,
+    read_values,
+    running_jobs,
+)
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.jobs.queue.cancel import cancel_job
+from recipes.jobs.queue.listing import ListedJob, read_page
+from recipes.jobs.queue.search import origin_of
 from recipes.jobs.queue.store import QueueStore
 
 Record = dict[str, Json]
@@ -30,13 +41,23 @@ ERROR_CHARS_MAX = 60
 
 
 def jobs(invocation: Invocation) -> None:
-    """Print a page of a queue's jobs, or one job."""
-    if len(invocation.words) == 1:
-        _print_page(invocation, *invocation.words)
-    elif len(invocation.words) == 2:
-        _print_job(invocation, *invocation.words)
+    """Print a page of a queue's jobs, the running jobs of all queues, or one job."""
+    words = invocation.words
+    job_id = invocation.flags.text("id")
+    if len(words) == 2 and not job_id:
+        _print_job(invocation, *words)
+    elif len(words) <= 1 and job_id:
+        _print_job(invocation, words[0] if words else None, job_id)
+    elif len(words) == 1 and origin_of(words[0]) is not None:  # a generated id
+        _print_job(invocation, None, words[0])
+    elif len(words) == 1:
+        _print_page(invocation, *words)
+    elif not words and invocation.flags.text("state") == "running" and not invocation.flags.text("after"):
+        _print_running(invocation)
     else:
-        raise bad_args("queue jobs requires a queue name, optionally followed by a job ID")
+        raise bad_args(
+            "queue jobs requires a queue name and optionally a job ID; for all queues, --id or --state running"
+        )
 
 
 def cancel(invocation: Invocation) -> None:
@@ -54,18 +75,38 @@ def cancel(invocation: Invocation) -> None:
         raise CommandError(EXIT_ERROR, text)
 
 
-def _print_page(invocation: Invocation, queue: str) -> None:
-    flags = invocation.flags
-    limit = flags.number("limit")
+def _limit(invocation: Invocation) -> int:
+    limit = invocation.flags.number("limit")
     if limit < 1:
         raise bad_args(f"--limit={limit}: must be at least 1")
+    return limit
+
+
+def _print_running(invocation: Invocation) -> None:
+    limit = _limit(invocation)
+
+    async def read(client: Client) -> list[Record]:
+        return await _records(invocation, client, await running_jobs(client, limit + 1))
+
+    records = connected(invocation, read)
+    is_json = invocation.printer().name == "json"
+    show(invocation, records[:limit] if is_json else [*map(_row, records[:limit])], ("queue", *COLUMNS))
+    if len(records) > limit and not is_json:
+        invocation.eprint(f"These {limit} have run the longest. For more, raise --limit.")
+
+
+def _print_page(invocation: Invocation, queue: str) -> None:
+    flags = invocation.flags
+    limit = _limit(invocation)
     cursor = ""
 
     async def read(client: Client) -> list[Record]:
         nonlocal cursor
-        page = await read_jobs(client, queue, state=flags.text("state"), after=flags.text("after"), limit=limit)
+        page = await read_page(
+            QueueStore(client, queue), state=flags.text("state"), after=flags.text("after"), limit=limit
+        )
         cursor = page.cursor
-        return await _records(client, page.jobs)
+        return await _records(invocation, client, page.jobs)
 
     records = listed(invocation, RecipeKind.QUEUE, read, queue)
     is_json = invocation.printer().name == "json"
@@ -74,17 +115,21 @@ def _print_page(invocation: Invocation, queue: str) -> None:
         invocation.eprint(readable(f"There are more jobs: add --after {shlex.quote(cursor)}"))
 
 
-def _print_job(invocation: Invocation, queue: str, job_id: str) -> None:
+def _print_job(invocation: Invocation, queue: str | None, job_id: str) -> None:
     if given := invocation.flags.given & {"state", "limit", "after"}:
         raise bad_args(f"--{min(given)} applies to the list of jobs: omit it, or the job ID")
 
     async def read(client: Client) -> list[Record]:
-        job = await read_job(client, queue, job_id)
-        return [] if job is None else await _records(client, [job])
+        found = await locate_job(client, job_id) if queue is None else [await read_job(client, queue, job_id)]
+        return await _records(invocation, client, [job for job in found if job is not None])
 
     records = listed(invocation, RecipeKind.QUEUE, read, queue)
     if not records:
-        raise CommandError(EXIT_ERROR, readable(f"job {job_id} of queue {queue} {NO_RECORD}"))
+        where = "" if queue is None else f" of queue {queue}"
+        raise CommandError(EXIT_ERROR, readable(f"job {job_id}{where} {NO_RECORD}"))
+    if len(records) > 1:
+        queues = ", ".join(str(record["queue"]) for record in records)
+        raise CommandError(EXIT_ERROR, readable(f"several queues have a job {job_id}, so name one: {queues}"))
     record = {name: value for name, value in records[0].items() if name != "cursor"}
     if invocation.printer().name == "json":
         print_json(invocation, record)
@@ -96,14 +141,16 @@ def _print_job(invocation: Invocation, queue: str, job_id: str) -> None:
         invocation.line("\n" + readable(traceback, keep="\n\t"))
 
 
-async def _records(client: Client, found: list[ListedJob]) -> list[Record]:
+async def _records(invocation: Invocation, client: Client, found: list[ListedJob]) -> list[Record]:
+    values = await read_values(found, math.inf if invocation.printer().name == "json" else PREVIEW_BYTES_MAX)
     started = await written_by(client, sorted({job.claimed_at for job in found} - {0}))
     records: list[Record] = []
-    for job in found:
+    for job, value in zip(found, values, strict=True):
         status = job.status
         item = job.stored.to_item()
         records.append(
             {
+                "queue": job.stored.store.name,
                 "id": status.id,
                 "state": status.state,
                 "attempt": status.attempt,
@@ -113,7 +160,7 @@ async def _records(client: Client, found: list[ListedJob]) -> list[Record]:
                 "started_at": _iso(started.get(job.claimed_at)),
                 "due_at": _iso(status.due_at),
                 "dead_at": _iso(job.dead_at),
-                "value": item.value.decode(errors="replace"),
+                "value": None if value is None else value.decode(errors="replace"),
                 "headers": {**item.headers},
                 "error": status.error,
                 "traceback": status.traceback,
@@ -134,7 +181,8 @@ def _row(record: Record) -> Record:
     error = str(record["error"])
     if len(error) > ERROR_CHARS_MAX:
         error = error[:ERROR_CHARS_MAX] + " …"
-    return record | {"when": _when(record), "value": brief(str(record["value"]).encode()), "error": error}
+    value = None if record["value"] is None else brief(str(record["value"]).encode())
+    return record | {"when": _when(record), "value": value, "error": error}
 
 
 def _when(record: Record) -> str | None:

@@ -49,19 +49,20 @@ Processes of release 0.4.0 are not listed."""
 _LOCKS_LONG = """Shows holders and waiters of locks and of anything with the same key layout, including
 'etcdctl lock' and Go's concurrency package. Fencing tokens increase with each holder."""
 
-_QUEUE_LONG = """Lists work queues, or a queue's dead letters. WAITING counts idle consumers, not items. STATE
-shows since when a queue is paused, and "no worker" if it has ready items but no worker, idle
-or busy.
+_QUEUE_LONG = """Lists work queues, or a queue's dead letters. WAITING counts idle consumers, RETRYING the jobs
+that wait for their next attempt, and OLDEST is the wait of the oldest ready job. STATE says why
+a queue is not moving: paused, no worker, failing, or all slots busy.
 
-The table counts each item once. In JSON, READY and DELAYED are "due" and "not_due", while "ready"
-and "delayed" count items by how they were enqueued, and include the claimed ones."""
+The table counts each item once. In JSON, "due" is READY and "not_due" is DELAYED plus RETRYING;
+"ready" and "delayed" count items by how they were enqueued, and include the claimed ones."""
 
 _PAUSE_LONG = """Running jobs finish, prefetched ones are released, and producers can still add items. The pause
 is stored in the cluster, so it outlasts restarts. Consumers of releases before 0.5.0 ignore
 it; the command names those that are running."""
 
 _CRON_LONG = """Lists each job with its schedule, zone, next time and last outcome. Times are in UTC. A stored
-schedule of a task is named TASK/NAME. The state is 'no worker' if no process declares it.
+schedule of a task is named TASK/NAME. The state is 'no worker' if no process runs it, and
+'removed' if its service has workers and none of them declares it.
 
 With a name, lists the job's runs, newest first, with the process that claimed each and its
 state: running, ended, failed, skipped, waiting (for a retry), given up, or missed if no process
@@ -108,7 +109,7 @@ semaphore, service, topic, work."""
 _JOBS_LONG = """Lists running jobs first, then queued and delayed ones, then dead letters. With an ID, shows that
 job's state, value, attempts, worker, next retry and the traceback of its last attempt. A finished
 job leaves no record. In JSON each job has a cursor for --after. etcd does not record when a
-running job started.
+running job started. Without a queue, --id finds a job and --state running lists all running ones.
 
 $ kvctl queue jobs shop.send_receipt --state running
 $ kvctl queue jobs shop.send_receipt order-7"""
@@ -121,11 +122,12 @@ Exits with 1 if the job is finished, unknown or a dead letter."""
 def _queue_job_commands() -> tuple[Command, ...]:
     return (
         Command(
-            "jobs <queue> [id]",
+            "jobs [queue] [id]",
             "Lists a queue's jobs, or shows one with its traceback",
             "recipes.ctl.admin.queue_jobs:jobs",
             flags=(
                 Flag("state", "", "only jobs in this state: running, queued, delayed or dead"),
+                Flag("id", "", "show the job with this ID, from whichever queue has it"),
                 Flag("limit", 50, "maximum number of jobs"),
                 Flag("after", "", "continue after this cursor, from the previous page"),
             ),
@@ -346,6 +348,7 @@ def recipe_commands() -> tuple[Command, ...]:
                     "retry <queue> [id...]",
                     "Requeues dead letters (all, unless IDs are given)",
                     "recipes.ctl.admin.queue:retry",
+                    flags=(Flag("waiting", False, "instead, run the retries that wait for their backoff now"),),
                 ),
                 Command(
                     "pause <queue>",
@@ -361,7 +364,10 @@ def recipe_commands() -> tuple[Command, ...]:
                     bare_is_name=True,
                 ),
                 _delete(
-                    "<queue>", "Deletes a work queue with all items and dead letters", "recipes.ctl.admin.queue:delete"
+                    "<queue>",
+                    "Deletes a work queue with all items and dead letters",
+                    "recipes.ctl.admin.queue:delete",
+                    Flag("dead", False, "delete only its dead letters"),
                 ),
             ),
             long=_QUEUE_LONG,

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Literal, TypeAlias
 
 from recipes._base.arguments import plain_name
 from recipes._core.metadata import now_ms, to_datetime
-from recipes.client.txn import Compare, CreateRevision, Delete, Get
+from recipes._core.redelivery import is_too_large
+from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Put
 from recipes.client.types import KeyValue
-from recipes.errors import CompactedError
+from recipes.errors import ClientError, CompactedError
 from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.keys import COUNTED_SEGMENTS, DEAD, DELAYED, id_in, segment_end
 from recipes.jobs.queue.pause import Pause
@@ -19,7 +20,7 @@ from recipes.jobs.queue.store import QueueStore, Tries
 
 JobState: TypeAlias = Literal["queued", "delayed", "running", "dead"]
 
-_PARKED = b"parked"
+PARKED = b"parked"
 """The value of a claim that no worker holds; see :mod:`recipes.jobs.queue.job`."""
 
 
@@ -133,7 +134,7 @@ class StoredJob:
     @property
     def is_running(self) -> bool:
         """Whether a worker holds it."""
-        return not self.is_dead and self.claim is not None and self.claim.value != _PARKED
+        return not self.is_dead and self.claim is not None and self.claim.value != PARKED
 
     @property
     def due_ms(self) -> int:
@@ -162,6 +163,22 @@ class StoredJob:
     async def remove(self, timeout: float | None = None) -> bool:
         """Delete it, unless it has changed. Return whether it was deleted."""
         return bool(await self.store.client.txn(when=self.unchanged(), then=self.removal(), timeout=timeout))
+
+    async def make_due(self) -> bool:
+        """End the delay of an unclaimed job, unless it has changed. Return whether it was moved."""
+        store = self.store
+        if self.claim is not None or not self.due_ms:
+            return False
+        key = store.ready_key(self.to_item().priority, self.item.mod_revision, self.id)
+        move: list[Delete | Put] = [Delete(self.item.key), Put(key, self.item.value)]
+        record = Put(store.tries_key(self.id), replace(self.tries, place=store.place_hint(key)).encode())
+        when = [*self.unchanged(), ModRevision(record.key) == self.tries.mod_revision]
+        try:
+            return bool(await store.client.txn(when=when, then=[*move, record]))
+        except ClientError as error:
+            if not is_too_large(error):
+                raise
+        return bool(await store.client.txn(when=when, then=move))  # a stale place only costs a scan
 
     def status(self, time_ms: int) -> JobStatus:
         """Return its status at a time on the cluster's clock."""

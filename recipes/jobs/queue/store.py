@@ -142,6 +142,11 @@ class Tries:
     place: str = ""
     traceback: str = ""
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether the item waits for another attempt, after one that failed or was deferred with an error."""
+        return bool(self.count or self.error) and not (self.running or self.dead_at)
+
     def encode(self) -> str:
         """Return the record as JSON."""
         record = {"tries": self.count, "error": self.error[:ERROR_CHARS_MAX]}

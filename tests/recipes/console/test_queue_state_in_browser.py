@@ -80,3 +80,33 @@ def test_console_flags_a_queue_without_a_worker_and_pauses_and_resumes_it(
                 kvctl(endpoint, "queue", "resume", "shop.mail", KVCTL_NAMESPACE=namespace)
             wait_for(ready=0, waiting=2)
     assert browser.complaints() == []
+
+
+def test_queue_list_names_each_cause_and_runs_waiting_retries(
+    browser: Browser,  # noqa: F811
+    url: str,  # noqa: F811
+    endpoint: str,
+    namespace: str,
+) -> None:
+    with Client(endpoint, namespace=namespace, timeout=60) as kv:
+        hooks, exports, paused = Queue(kv, "hooks"), Queue(kv, "exports"), Queue(kv, "paused")
+        Queue(kv, "orphans").put("a")
+        paused.pause()
+        hooks.put("a")
+        running = exports.put("running")
+        with hooks.consumer(ttl=600) as sender, exports.consumer(ttl=600) as exporter:
+            sender.claim().nack("<b>no answer</b>", delay=3600)
+            exporter.claim()
+            kv.put("queues/exports/delayed/00000000000001/100/overdue", "queued")
+
+            browser.open(f"{url}/queues?in={namespace}")
+            browser.see("No worker", "Paused", "Failing", "<b>no answer</b>", "All slots busy", running)
+            browser.click("Find a job, or see what is running")
+            browser.see("The running jobs of all queues", running)
+            browser.open(f"{url}/?in={namespace}")
+            browser.see("has no worker", "is paused", "is failing")
+            browser.click("View", within="li[contains(., 'is failing')]")
+            browser.click("Run retries now")
+            browser.see("1 retry is due now")
+            assert sender.claim(timeout=60).tries == 2
+    assert browser.complaints() == []

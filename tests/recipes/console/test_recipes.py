@@ -120,7 +120,7 @@ async def test_claimed_job_is_shown_in_progress_with_its_age(
         page = await look("/queues", queue="thumbnails")
         assert "0 ready, 1 delayed, 1 in progress" in page
         assert re.search(f"{job.id} (more than )?2 h ago", page)
-        assert "thumbnails 0 1 1 0" in await look("/queues")
+        assert "thumbnails OK 0 – 1 0 1 0 0" in await look("/queues")
         await job.report(0.5)
         assert re.search(f"ada {job.id} (more than )?2 h ago 50%", await look("/work", pool="thumbnails"))
 

@@ -6,6 +6,7 @@ import asyncio
 import io
 import json
 import os
+import re
 import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -242,11 +243,10 @@ async def test_kvctl_queue_shows_counts_and_dead_letters(kv: Client, kvctl: Kvct
     await jobs.put("fine")
     async with jobs.consumer(ttl=600) as consumer:
         await (await consumer.claim(timeout=SECONDS)).nack("by the test")
-    assert (await kvctl("queue")).splitlines() == [
-        "QUEUE     READY  DELAYED  CLAIMED  DEAD  WAITING  STATE",
-        "mail      0      1        0        0     0        ok",
-        "mail-out  1      0        0        1     0        no worker",
-    ]
+    header, later, unserved = (await kvctl("queue")).splitlines()
+    assert header == "QUEUE     READY  DELAYED  CLAIMED  DEAD  WAITING  RETRYING  OLDEST  STATE"
+    assert later == "mail      0      1        0        0     0        0         -       ok"
+    assert re.fullmatch(r"mail-out  1      0        0        1     0        0         \d+(s|min) +no worker", unserved)
     (dead,) = json.loads(await kvctl("queue", "mail-out", "-w", "json"))
     assert (dead["value"], dead["tries"], dead["error"]) == ("broken", 1, "by the test")
     assert dead["headers"] == {"tenant": "\x1b[2Jacme"}

@@ -10,7 +10,9 @@ import pytest
 
 from recipes import Client, Queue, Service, Topic
 from recipes.client.channel import Channel
-from recipes.inventory.jobs import read_jobs
+from recipes.inventory.jobs import read_values
+from recipes.jobs.queue.listing import read_page
+from recipes.jobs.queue.store import QueueStore
 from tests.recipes.ctl.test_admin import Kvctl, kvctl
 from tests.recipes.leases import revoke_all
 from tests.support.waiting import eventually
@@ -76,12 +78,16 @@ async def test_listing_a_page_of_jobs_takes_a_few_small_requests_despite_a_large
         return response
 
     monkeypatch.setattr(Channel, "unary", unary)
-    page = await read_jobs(kv, "mail", limit=30)
+    page = await read_page(QueueStore(kv, "mail"), limit=30)
 
     assert [job.status.state for job in page.jobs] == ["running"] * 20 + ["queued"] * 10
     assert page.cursor == page.jobs[-1].cursor
     assert len(sizes) == 8
-    assert sum(sizes) < 50_000
+    assert sum(sizes) < 25_000
+
+    sizes.clear()
+    assert await read_values(page.jobs[20:], 2500) == [b"x" * 1000] * 3 + [None] * 7
+    assert sum(sizes) < 4000
 
 
 async def test_kvctl_queue_jobs_shows_one_job_with_its_next_retry_and_traceback(kv: Client, kvctl: Kvctl) -> None:
@@ -98,6 +104,48 @@ async def test_kvctl_queue_jobs_shows_one_job_with_its_next_retry_and_traceback(
     assert text.endswith("in fail\n    raise OSError(CONTROL)\nOSError: no\\x1b[2J route\n")
     assert "\x1b" not in text
     assert "a finished or cancelled job leaves no record" in await kvctl("queue", "jobs", "mail", "gone", code=1)
+
+
+async def test_kvctl_queue_jobs_finds_a_job_and_lists_running_ones_across_queues(kv: Client, kvctl: Kvctl) -> None:
+    mail, prints = Queue(kv, "mail"), Queue(kv, "print")
+    first, second = await prints.put("first"), await mail.put("second")
+    await mail.put("a", id="shared")
+    await prints.put("b", id="shared")
+    async with prints.consumer(ttl=600) as printer, mail.consumer(ttl=600) as mailer:
+        await printer.claim()
+        await mailer.claim()
+        rows = (await kvctl("queue", "jobs", "--state", "running")).splitlines()[1:]
+        assert [row.split()[:2] for row in rows] == [["print", first], ["mail", second]]
+        for words in ([first], ["--id", first]):
+            job = json.loads(await kvctl("queue", "jobs", *words, "-w", "json"))
+            assert (job["queue"], job["value"]) == ("print", "first")
+    assert "so name one: mail, print" in await kvctl("queue", "jobs", "--id", "shared", code=1)
+    assert "job gone was not found" in await kvctl("queue", "jobs", "--id", "gone", code=1)
+
+
+async def test_kvctl_queue_retry_waiting_ends_backoffs_and_leaves_other_delays(kv: Client, kvctl: Kvctl) -> None:
+    queue = Queue(kv, "mail", retry_delay=3600)
+    reminder = await queue.put("reminder", delay=3600, id="reminder")
+    ids = [await queue.put("a"), await queue.put("b", id="custom"), await queue.put("c")]
+    async with queue.consumer() as jobs:
+        for _ in ids:
+            await fail(await jobs.claim())
+        assert "1 of 2 made due" in await kvctl("queue", "retry", "mail", "--waiting", ids[0], reminder, code=1)
+        assert await kvctl("queue", "retry", "mail", "--waiting") == "mail: 2 retries are due now\n"
+        again = [await jobs.try_claim() for _ in ids]
+        assert [(job.id, job.tries) for job in again] == [(job_id, 2) for job_id in ids]
+        assert await jobs.try_claim() is None
+
+
+async def test_kvctl_queue_delete_dead_discards_only_dead_letters(kv: Client, kvctl: Kvctl, monkeypatch) -> None:
+    monkeypatch.setattr("recipes.inventory.jobs.DISCARDS_PER_TXN", 2)
+    queue = Queue(kv, "mail")
+    *dead, kept = await queue.put_many(["a", "b", "c", "kept"])
+    async with queue.consumer() as jobs:
+        for _ in dead:
+            await (await jobs.claim()).reject()
+    assert await kvctl("queue", "delete", "mail", "--dead") == "mail: 3 dead letters discarded\n"
+    assert [item.key.rpartition("/")[2] for item in await kv.range("queues/mail/", prefix=True)] == [kept]
 
 
 async def test_kvctl_queue_cancel_stops_a_running_task_and_fails_for_a_missing_job(
@@ -135,6 +183,8 @@ async def test_kvctl_queue_cancel_stops_a_running_task_and_fails_for_a_missing_j
         ("jobs mail --limit=0", "must be at least 1"),
         ("jobs mail 7 --state=dead", "applies to the list of jobs"),
         ("jobs mail a/b", "without slashes"),
+        ("jobs --state=dead", "for all queues, --id or --state running"),
+        ("delete --dead", "expected one queue name"),
         ("cancel mail", "requires a queue name and a job ID"),
     ],
 )

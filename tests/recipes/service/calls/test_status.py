@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from datetime import UTC, date, datetime, timedelta, timezone
 
 import pytest
 
-from recipes import Queue, TaskStats
+from recipes import Queue, TaskStats, sync
 from recipes.client.channel import Channel
 from recipes.jobs.queue.store import Tries
 
@@ -130,3 +131,30 @@ async def test_enqueuing_a_task_for_an_invalid_datetime_raises_an_error_that_nam
         task.options(at=datetime.now(UTC), delay=5)
     with pytest.raises(ValueError, match="at most ten years"):
         await task.options(at=datetime(9000, 1, 1, tzinfo=UTC)).enqueue(1)
+
+
+async def test_task_jobs_yields_each_job_once_across_pages(kv, task, monkeypatch):
+    monkeypatch.setattr("recipes.service.task.BATCH_JOBS", 3)
+    queue = Queue(kv, "index")
+    dead, running, *queued = await queue.put_many(["{}"] * 7)
+    delayed = await queue.put("{}", delay=HOUR)
+    async with queue.consumer() as jobs:
+        await (await jobs.claim()).reject("no")
+        await jobs.claim()
+        assert [job.id async for job in task.jobs()] == [running, *queued, delayed, dead]
+        assert [job async for job in task.jobs(state="dead")] == [await task.status(dead)]
+    with pytest.raises(ValueError, match="unknown state 'failed'"):
+        task.jobs(state="failed")
+
+
+async def test_blocking_task_jobs_is_an_iterator(endpoint, namespace, monkeypatch):
+    monkeypatch.setattr("recipes.service.task.BATCH_JOBS", 3)
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
+
+    def run() -> None:
+        with sync.Service("shop", endpoints=endpoint, namespace=namespace, workers=False) as svc:
+            task = svc.task(lambda: None, name="index")
+            ids = [task.enqueue() for _ in range(5)]
+            assert [job.id for job in task.jobs(state="queued")] == ids
+
+    await asyncio.to_thread(run)

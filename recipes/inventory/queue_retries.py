@@ -1,0 +1,109 @@
+"""Tells a queue's waiting retries from its other delayed jobs. Both have the same keys; only their records differ.
+
+A queue with few attempt records has them all read, which is exact. Otherwise the delayed keys are listed from the
+earliest, for as long as they include retries. A generated id shows whether its job has moved, so few records are read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from recipes.client.txn import Get
+from recipes.jobs.queue.keys import DELAYED, TRIES, id_in, segment_end
+from recipes.jobs.queue.search import origin_of
+from recipes.jobs.queue.store import QueueStore, Tries
+
+RECORDS_MAX = 200
+"""Up to this many attempt records are all read."""
+
+PAGE_KEYS = 100
+"""The first page of delayed keys, and the records per request."""
+
+KEYS_MAX = 10_000
+"""After listing this many delayed keys, the count is given as a lower bound."""
+
+RECENT_FAILURES = 5
+"""A queue is failing if no job has succeeded since the earliest of its last so many failures."""
+
+
+class Retries(NamedTuple):
+    """The jobs of a queue that have failed and will be attempted again.
+
+    Attributes:
+        waiting: How many of them are not due yet.
+        is_partial: Whether there may be more.
+        error: The latest error among those that were read.
+        attempts: The failed attempts of the jobs that failed last.
+        since: The revision of the earliest of those failures, or 0 if there are none.
+    """
+
+    waiting: int = 0
+    is_partial: bool = False
+    error: str = ""
+    attempts: int = 0
+    since: int = 0
+
+
+def may_be_retry(store: QueueStore, key: str) -> bool:
+    """Return whether an item has left the key that its id names, or has an id that names none."""
+    origin = origin_of(id_in(key))
+    return origin is None or key != store.origin_key(origin, id_in(key))
+
+
+async def read_retries(store: QueueStore, time_ms: int) -> Retries:
+    """Return a queue's retries at a time."""
+    not_due = store.delayed_key(time_ms + 1, 0, "")
+    records = await store.client.range(store.base + TRIES, prefix=True, count_only=True)
+    if not records.count:
+        return Retries()
+    if records.count > RECORDS_MAX:
+        return await _from_delayed_keys(store, not_due)
+    found = await store.client.range(store.base + TRIES, prefix=True, limit=2 * RECORDS_MAX)
+    failed = [tries for tries in map(Tries.decode, found) if tries.has_failed]
+    waiting = sum(tries.place.startswith(DELAYED) and store.base + tries.place >= not_due for tries in failed)
+    return _summary(failed, waiting, is_partial=False)
+
+
+async def _from_delayed_keys(store: QueueStore, not_due: str) -> Retries:
+    moved: list[str] = []
+    failed: dict[str, Tries] = {}
+    start = store.base + DELAYED
+    end = segment_end(start)
+    listed = 0
+    while True:
+        limit = min(max(PAGE_KEYS, listed), KEYS_MAX - listed)
+        page = await store.client.range(start, range_end=end, keys_only=True, limit=limit)
+        listed += len(page)
+        keys = [item.key for item in page if may_be_retry(store, item.key)]
+        failed |= await _failed_among(store, [key for key in keys if origin_of(id_in(key)) is None])
+        retries = [key for key in keys if key in failed or origin_of(id_in(key)) is not None]
+        moved += retries
+        if not (page.more and retries and listed < KEYS_MAX):
+            break
+        start = page[-1].key + "\0"
+    # The latest failure is among the first if backoffs differ, and among the last if they are the same.
+    ends = {*moved[: PAGE_KEYS // 2], *moved[-PAGE_KEYS // 2 :]}
+    failed |= await _failed_among(store, sorted(ends - failed.keys()))
+    waiting = sum(key >= not_due for key in moved)
+    return _summary(list(failed.values()), waiting, is_partial=page.more and waiting > 0)
+
+
+async def _failed_among(store: QueueStore, keys: Sequence[str]) -> dict[str, Tries]:
+    """Return the records of those items that have failed, by the items' keys."""
+    failed = {}
+    for start in range(0, len(keys), PAGE_KEYS):
+        some = keys[start : start + PAGE_KEYS]
+        result = await store.client.txn(then=[Get(store.tries_key(id_in(key))) for key in some])
+        for index, key in enumerate(some):
+            if (tries := Tries.decode(result.range(index).first)).has_failed:
+                failed[key] = tries
+    return failed
+
+
+def _summary(failed: Sequence[Tries], waiting: int, *, is_partial: bool) -> Retries:
+    recent = sorted(failed, key=lambda tries: tries.mod_revision)[-RECENT_FAILURES:]
+    if not recent:
+        return Retries(waiting, is_partial)
+    attempts = sum(max(1, tries.count) for tries in recent)
+    return Retries(waiting, is_partial, recent[-1].error, attempts, recent[0].mod_revision)

@@ -1,0 +1,108 @@
+"""Warns about jobs that no worker will run: in a process that keeps enqueueing, and in a release that drops a task.
+
+Both checks are advice. If one cannot read the store, for example because the role is too narrow, it is skipped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Collection
+
+from recipes._base.loggers import get_logger
+from recipes.client.client import Client
+from recipes.client.lease_clock import now
+from recipes.errors import ClientError
+from recipes.jobs.queue.keys import QUEUES, segment_end
+from recipes.jobs.queue.status import read_counts
+from recipes.jobs.queue.store import QueueStore
+from recipes.jobs.schedules.keys import NAMED, STORED_SCHEDULES, schedules_base
+from recipes.service.worker_info import read_workers
+
+logger = get_logger(__name__)
+
+FIRST_CHECK_SECONDS = 10.0
+"""How long after a task's first enqueue its workers may still be starting."""
+
+CHECK_INTERVAL_SECONDS = 600.0
+
+CHECK_SECONDS_MAX = 1.0
+"""How long a check may delay the enqueue that it precedes."""
+
+
+class WorkerCheck:
+    """Checks, before an occasional enqueue of a task, that its earlier jobs have a worker."""
+
+    def __init__(self) -> None:
+        self._due_at = math.inf
+
+    def is_due(self) -> bool:
+        """Note an enqueue, and return whether a check should precede it."""
+        if self._due_at == math.inf:
+            self._due_at = now() + FIRST_CHECK_SECONDS
+            return False
+        if now() < self._due_at:
+            return False
+        self._due_at = now() + CHECK_INTERVAL_SECONDS
+        return True
+
+    async def run(self, store: QueueStore) -> None:
+        """Warn if the queue has queued jobs and no worker."""
+        try:
+            async with asyncio.timeout(CHECK_SECONDS_MAX):
+                counts = await read_counts(store)
+                if not counts.queued or counts.running or counts.idle_consumers or counts.pause:
+                    return
+                workers = await read_workers(store.client)  # a worker whose slots are all taken shows only here
+        except (ClientError, TimeoutError) as error:
+            logger.debug("task %r: could not check for a worker: %r", store.name, error)
+            return
+        if not any((one.kind, one.name) == ("task", store.name) for worker in workers for one in worker.handlers):
+            logger.warning(
+                "task %r has no worker, and its jobs are queueing up (%d so far): start the service with serve(), "
+                "start() or its lifespan, or run 'kvctl serve MODULE:NAME'",
+                store.name,
+                counts.queued,
+                extra={"queue": store.name},
+            )
+
+
+async def report_stranded(client: Client, service: str, tasks: Collection[str]) -> None:
+    """Warn about the jobs and schedules of tasks that are named after the service, but are not among its ``tasks``."""
+    try:
+        names = {name for root in (QUEUES, STORED_SCHEDULES) for name in await _names(client, root, f"{service}.")}
+        for name in sorted(names.difference(tasks)):
+            await _report(client, service, name)
+    except ClientError as error:
+        logger.debug("service %s: could not check for renamed tasks: %r", service, error)
+
+
+async def _report(client: Client, service: str, name: str) -> None:
+    counts = await read_counts(QueueStore(client, name))
+    schedules = await client.range(schedules_base(name) + NAMED, prefix=True, count_only=True)
+    has_consumer = counts.running or counts.idle_consumers  # of a plain queue, or of the previous release
+    if schedules.count or (counts.unclaimed and not has_consumer):
+        logger.warning(
+            "service %s does not declare the task %r, which still has waiting jobs (%d) or stored schedules (%d): if "
+            "its function was renamed, write @svc.task(name=%r); otherwise delete them with 'kvctl queue delete' and "
+            "'kvctl cron delete'",
+            service,
+            name,
+            counts.unclaimed,
+            schedules.count,
+            name,
+            extra={"queue": name},
+        )
+
+
+async def _names(client: Client, root: str, prefix: str) -> list[str]:
+    """Return the names below a root that are the prefix, which ends in a dot, and a function's name."""
+    names = []
+    start = root + prefix
+    end = start.removesuffix(".") + "/"
+    while (first := (await client.range(start, range_end=end, keys_only=True, limit=1)).first) is not None:
+        name, slash, _ = first.key.removeprefix(root).partition("/")
+        start = segment_end(f"{root}{name}/") if slash else first.key + "\0"
+        if slash and name.removeprefix(prefix).isidentifier():
+            names.append(name)
+    return names
