@@ -4,9 +4,9 @@
 from an event or from the diff of two listings. The mirror stays readable while the cluster is unreachable;
 ``stale_seconds`` is the time since it lost contact.
 
-The mirror relists and reports the diff after a compaction of events it needs, after the store is replaced, shortly
-after each outage, and in a forked child. If the cluster is unreachable at startup, it can start from a cache file
-(:mod:`recipes._core.file_cache`).
+The mirror relists and reports the diff after a compaction of events it needs, after the store is replaced, and in
+a forked child. After an outage the watch resumes, and one small read checks that it missed nothing. If the cluster is
+unreachable at startup, the mirror can start from a cache file (:mod:`recipes._core.file_cache`).
 
 This module does not interpret values. It holds them all in memory, so :mod:`recipes.inventory.live_catalog`, which
 summarizes the whole store, does not use it.
@@ -20,7 +20,8 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from kvserver.proto import kv_pb2
+from kvserver.errors import Code
+from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes._base.instruments import forget_view, report_staleness
 from recipes._base.lifecycle import start_detached
@@ -42,7 +43,7 @@ CACHED_START_SECONDS = 2.0
 """Timeout of the first listing when a cached state is available."""
 
 RECHECK_SECONDS_MAX = 5.0
-"""Maximum jitter before the extra listing after an outage, to avoid a thundering herd."""
+"""Maximum jitter before the check after an outage, to avoid a thundering herd."""
 
 RELIST_SECONDS_MAX = 1.0
 """Maximum jitter before relisting after the store was replaced, for the same reason."""
@@ -224,7 +225,7 @@ class Mirror(WatchSink):
         self._relisting = start_detached(self._relist(delay))
 
     def cancel_recheck(self) -> None:
-        """Cancel the pending post-outage listing. The next watch resumption schedules another."""
+        """Cancel the pending post-outage check. The next watch resumption schedules another."""
         if self._rechecking is not None:
             self._rechecking.cancel()
             self._rechecking = None
@@ -288,22 +289,36 @@ class Mirror(WatchSink):
         self._recheck_soon()
 
     def _recheck_soon(self) -> None:
-        if self._rechecking is None and not self._closed:
-            self._rechecking = start_detached(self._recheck())
+        if self._rechecking is None and self._subscription is not None and not self._closed:
+            self._rechecking = start_detached(self._recheck(self._subscription.next_revision))
 
-    async def _recheck(self) -> None:
-        """Relist once after an outage.
-
-        On etcd before 3.4.34 and 3.5.16, a watch that resumes exactly at the compact revision permanently misses the
-        deletions of that revision (etcd #18089).
-        """
+    async def _recheck(self, resumed_at: int) -> None:
+        """Relist after an outage, if the watch that resumed at this revision may have missed something."""
         try:
             await asyncio.sleep(random.random() * RECHECK_SECONDS_MAX)
-            await self.resync()
+            if not await self._is_complete(resumed_at):
+                await self.resync()
         except ClientError as error:
             logger.info("mirror of %r: %s", self._key, error)  # disconnected again: the next resumption rechecks
         finally:
             self._rechecking = None
+
+    async def _is_complete(self, resumed_at: int) -> bool:
+        """Return whether the history before the resumed watch still exists, and the number of keys is right.
+
+        On etcd before 3.4.34 and 3.5.16, a watch that resumes exactly at the compact revision permanently misses the
+        deletions of that revision (etcd #18089). The count exposes a replaced store of which no record was known.
+        """
+        request = rpc_pb2.TxnRequest()
+        request.success.add(request_range={"key": self._key, "revision": resumed_at - 1, "count_only": True})
+        request.success.add(request_range={"key": self._key, "range_end": self._end, "count_only": True})
+        try:
+            response = await self._client.rpc.kv.txn(request, read_only=True)
+        except ClientError as error:
+            if error.code == Code.OUT_OF_RANGE:  # compacted, or in the future
+                return False
+            raise
+        return response.responses[1].response_range.count == len(self.state)
 
     def on_interrupted(self) -> None:
         if self._stale_since is None:
