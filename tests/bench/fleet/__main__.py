@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-import compileall
+import os
 import sys
 from contextlib import closing
 
@@ -11,7 +11,7 @@ from tests.bench.fleet import servers
 from tests.bench.fleet.dead_holder import seconds_until_free
 from tests.bench.fleet.report import CURRENT, FAILURE_LABELS, Results, missed_targets, table
 from tests.bench.fleet.scenario import Scenario
-from tests.released.checkout import FIFTH, ROOT, checkout, server
+from tests.released.checkout import FIFTH, checkout, server
 from tests.support.clusters import OURS, ClusterProcesses
 
 COMMITS = {CURRENT: "", "0.5.0": FIFTH}
@@ -30,7 +30,6 @@ def measure(release: str, size: int, rows: list[str], runs: int, idle_seconds: f
     commit = COMMITS[release]
     program = server(commit) if commit else OURS
     library = checkout(commit) if commit else None
-    compileall.compile_dir((library or ROOT) / "kvserver", quiet=1)  # as an installer does: the start is measured
     if "lock" in rows:
         with ClusterProcesses(program, 1) as cluster:
             results.lock_seconds = seconds_until_free(cluster.endpoints, library)
@@ -61,6 +60,7 @@ def main() -> int:
     parser.add_argument("--earlier-runs", type=int, help="another number of runs for an earlier release")
     parser.add_argument("--idle-seconds", type=float, default=30, help="how long the idle fleet is measured")
     arguments = parser.parse_args()
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each restart compiles the server, unlike an installed one
     columns = []
     for size in arguments.sizes:
         for release in arguments.releases:

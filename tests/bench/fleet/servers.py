@@ -20,7 +20,10 @@ Failure = Callable[[ClusterProcesses], AbstractContextManager[None]]
 """Causes a failure on entry. The fleet recovers inside the block, and all members run again after it."""
 
 THROTTLED_SHARE = 1 / 3
-THROTTLE_PERIOD_SECONDS = 0.06
+THROTTLE_CHECK_SECONDS = 0.02
+
+THROTTLE_BURST_SECONDS = 0.1 * THROTTLED_SHARE
+"""The most unused CPU time that a throttled server may save up: the quota of a cgroup's default period."""
 
 THROTTLE_SECONDS_MAX = 60.0
 """A throttled server gets its whole core back after this long, so that a fleet that has collapsed still recovers."""
@@ -58,15 +61,19 @@ def cluster_cpu_seconds(cluster: ClusterProcesses) -> float:
 
 @contextmanager
 def throttled(server: ServerProcess) -> Iterator[None]:
-    """Limit a server to a share of one core by stopping it periodically, as a cgroup's CPU limit does."""
+    """Limit a server to a share of one core, as a cgroup does: it is stopped whenever it has used its CPU quota."""
     ended = threading.Event()
     until = time.monotonic() + THROTTLE_SECONDS_MAX
 
     def throttle() -> None:
-        while not ended.wait(THROTTLE_PERIOD_SECONDS * THROTTLED_SHARE) and time.monotonic() < until:
-            os.kill(server.pid, signal.SIGSTOP)
-            time.sleep(THROTTLE_PERIOD_SECONDS * (1 - THROTTLED_SHARE))
-            os.kill(server.pid, signal.SIGCONT)
+        checked_at, used = time.monotonic(), cpu_seconds(server.pid)
+        credit = 0.0
+        while not ended.wait(THROTTLE_CHECK_SECONDS) and (now := time.monotonic()) < until:
+            used_before, used = used, cpu_seconds(server.pid)
+            credit = min(credit + (now - checked_at) * THROTTLED_SHARE - (used - used_before), THROTTLE_BURST_SECONDS)
+            checked_at = now
+            os.kill(server.pid, signal.SIGCONT if credit >= 0 else signal.SIGSTOP)
+        os.kill(server.pid, signal.SIGCONT)
 
     thread = threading.Thread(target=throttle)
     thread.start()
