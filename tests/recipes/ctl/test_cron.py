@@ -79,7 +79,7 @@ async def test_cron_job_is_listed_before_its_first_run_and_after_its_last_worker
         assert (job["next"][4:], job["last"], job["outcome"]) == ("-02-29T02:00:00Z", None, None)
     header, row = (await kvctl("cron")).splitlines()
     assert header.split() == ["JOB", "STATE", "SCHEDULE", "ZONE", "NEXT", "LAST", "OUTCOME", "POOL"]
-    assert " ".join(row.split()) == f"report no worker {LEAP_DAY} Europe/Berlin - - -"
+    assert " ".join(row.split()) == f"report no worker {LEAP_DAY} Europe/Berlin - - - default"
     assert "job 'report' has no worker" in await kvctl("cron", "trigger", "report", code=1)
     assert "there is no job 'reprot'" in await kvctl("cron", "trigger", "reprot", code=1)
     async with make(lambda: None):  # a deploy changes the zone
