@@ -141,7 +141,7 @@ $(VENV)/.bench: $(VENV)/.dev
 bench-recipes: $(VENV)/.bench ## locks and queues on one member, compared with redis-py and Dramatiq; some rows: make bench-recipes ONLY=queue
 	$(BIN)/python -m tests.bench.workloads --json bench-recipes.json$(if $(ONLY), --only "$(ONLY)")
 
-bench-fleet: $(VENV)/.dev ## what 200 and 1,000 idle services cost one member, and how they recover; takes 5 minutes
+bench-fleet: $(VENV)/.dev ## what 1,000 idle services cost, and how they recover from server failures, beside 0.5.0; takes 30 minutes
 	$(BIN)/python -m tests.bench.fleet
 
 bench-schedules: $(VENV)/.dev ## the idle cost of 10,000 stored schedules, and a burst of 1,000; takes 2 minutes

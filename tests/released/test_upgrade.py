@@ -12,10 +12,11 @@ from random import Random
 import pytest
 
 from kvserver.version import PEER_VERSION, cluster_version_of
+from recipes import Get, Put
 from recipes.errors import ClientError
 from recipes.sync import Client
 from tests.cluster.machines import JoiningProcess, Machines, context_of
-from tests.released.checkout import FIRST, FOURTH, SECOND, THIRD, server
+from tests.released.checkout import FIFTH, FIRST, FOURTH, SECOND, THIRD, server
 from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
 from tests.support.small_disk import small_disk
 from tests.support.waiting import SECONDS_MAX, until
@@ -91,6 +92,24 @@ def test_a_rolling_upgrade_loses_no_write_and_can_be_rolled_back_until_it_is_com
         third.program = old
         third.start(wait=False)
         until(lambda: REFUSED.search(third.log_tail()), third.log_tail)
+
+
+@pytest.mark.slow
+def test_every_member_renews_and_reads_while_a_cluster_moves_from_0_5_0_and_back() -> None:
+    old = server(FIFTH)
+    with ClusterProcesses(old) as cluster:
+        with Client(cluster.endpoints, timeout=SECONDS_MAX) as kv:
+            lease = kv.grant_lease(600)
+        members = list(cluster.members.values())
+        steps = [(member, program) for program in (OURS, old) for member in members]
+        for step, (restarted, program) in enumerate(steps):
+            run_with(restarted, program)
+            with Client(restarted.endpoint, timeout=SECONDS_MAX) as kv:
+                kv.txn(then=[Get("n/", prefix=True), Put(f"n/{step}", "", lease=lease)])
+            for member in members:
+                with Client(member.endpoint, timeout=SECONDS_MAX) as kv:
+                    assert kv.keep_lease_alive(lease) == 600
+                    assert len(kv.range("n/", prefix=True)) == step + 1
 
 
 def put_until_full(kv: Client, prefix: str) -> int:

@@ -7,6 +7,7 @@ import os
 import sys
 from contextlib import closing
 
+from recipes.errors import DeadlineExceededError, UnavailableError
 from tests.bench.fleet import servers
 from tests.bench.fleet.dead_holder import seconds_until_free
 from tests.bench.fleet.report import CURRENT, FAILURE_LABELS, Results, missed_targets, table
@@ -43,7 +44,13 @@ def measure(release: str, size: int, rows: list[str], runs: int, idle_seconds: f
             scenario.start()
             for row in chosen:
                 print(f"{release}, {size} instances: {row}", file=sys.stderr)
-                results.recoveries[row] = scenario.recoveries(failures[row], runs)
+                try:
+                    results.recoveries[row] = scenario.recoveries(failures[row], runs)
+                except (TimeoutError, DeadlineExceededError, UnavailableError) as error:
+                    print(f"  no recovery, so this fleet's other rows are skipped: {error}", file=sys.stderr)
+                    results.collapses.append(row)
+                    has_costs = False
+                    break
             if has_costs:
                 print(f"{release}, {size} instances: costs", file=sys.stderr)
                 results.costs = scenario.costs(idle_seconds)
@@ -57,7 +64,7 @@ def main() -> int:
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS, help="what to measure")
     parser.add_argument("--runs", type=int, default=5, help="how often each failure is caused")
     parser.add_argument("--earlier-rows", nargs="+", choices=ROWS, help="other rows for an earlier release")
-    parser.add_argument("--earlier-runs", type=int, help="another number of runs for an earlier release")
+    parser.add_argument("--earlier-runs", type=int, default=1, help="how often for an earlier release, which is slow")
     parser.add_argument("--idle-seconds", type=float, default=30, help="how long the idle fleet is measured")
     arguments = parser.parse_args()
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each restart compiles the server, unlike an installed one
@@ -66,7 +73,7 @@ def main() -> int:
         for release in arguments.releases:
             rows, runs = arguments.rows, arguments.runs
             if release != CURRENT:
-                rows, runs = arguments.earlier_rows or rows, arguments.earlier_runs or runs
+                rows, runs = arguments.earlier_rows or rows, arguments.earlier_runs
             columns.append(measure(release, size, rows, runs, arguments.idle_seconds))
     print(table(columns))
     missed = missed_targets(columns)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from statistics import median
 
 from tests.bench.fleet.dead_holder import TTL_SECONDS
+from tests.bench.fleet.processes import WAIT_SECONDS_MAX
 from tests.bench.fleet.scenario import Costs, Recovery
 
 CURRENT = "current"
@@ -59,6 +60,8 @@ class Results:
     costs: Costs | None = None
     lock_seconds: float | None = None
     recoveries: dict[str, list[Recovery]] = field(default_factory=dict)
+    collapses: list[str] = field(default_factory=list)
+    """The failures from which the fleet did not recover."""
 
     def median(self, failure: str, figure: str) -> float:
         """Return the median of one figure of a failure's recoveries."""
@@ -75,6 +78,8 @@ class Results:
             cells[f"{FAILURE_LABELS[failure]}: leases lost"] = f"{self.lost(failure)} in {len(recoveries)} runs"
             for figure, label in RECOVERY_LABELS.items():
                 cells[f"{FAILURE_LABELS[failure]}: {label}"] = f"{self.median(failure, figure):.1f} s"
+        for failure in self.collapses:
+            cells[f"{FAILURE_LABELS[failure]}: {RECOVERY_LABELS['works']}"] = f"not in {WAIT_SECONDS_MAX:.0f} s"
         if self.lock_seconds is not None:
             cells[f"a dead holder's lock with a TTL of {TTL_SECONDS} s is free"] = f"{self.lock_seconds:.1f} s"
         if self.costs is not None:
@@ -105,13 +110,14 @@ def missed_targets(columns: list[Results]) -> list[str]:
 
 def _targets(results: Results, columns: list[Results]) -> Iterator[tuple[str, float, float]]:
     """Yield the label, the figure and the limit of each target that was measured."""
+    yield "failures without a recovery", len(results.collapses), 0
     for failure in results.recoveries:
         yield f"{FAILURE_LABELS[failure]}: leases lost", results.lost(failure), 0
     if results.lock_seconds is not None:
         yield "a dead holder's lock is free", results.lock_seconds, LOCK_SECONDS_MAX
     for earlier in columns:
         is_compared = earlier.release != CURRENT and earlier.size == results.size == COMPARED_SIZE
-        if is_compared and "restart" in earlier.recoveries:
+        if is_compared and "restart" in earlier.recoveries.keys() & results.recoveries.keys():
             for figure in ("works", "cpu"):
                 ratio = results.median("restart", figure) / earlier.median("restart", figure)
                 yield f"{RECOVERY_LABELS[figure]}, relative to {earlier.release}", ratio, RESTART_RATIO_MAX

@@ -103,6 +103,7 @@ class Scenario:
 
     def costs(self, idle_seconds: float) -> Costs:
         """Measure the idle fleet on one member, replace instances, and kill a tenth, which stays dead."""
+        self._wait_until_idle()
         self._idle(idle_seconds)
         self._replace()
         self._kill_a_tenth()
@@ -111,13 +112,14 @@ class Scenario:
     def recoveries(self, failure: Failure, runs: int) -> list[Recovery]:
         """Cause a failure several times, and measure each recovery."""
         recoveries = []
+        self._wait_until_idle()
         leases = set(self._client.leases())
         for run in range(1, runs + 1):
             recovery = self._recover(failure)
-            if run == runs:
+            if run < runs:
+                self._wait_until_idle()
+            else:
                 time.sleep(TTL_SECONDS)  # a lease that was given up may not have expired yet
-            self._wait_for_consumers(self._size)
-            self._settle()
             remaining = set(self._client.leases())
             recovery.lost = len(leases - remaining)
             leases = remaining
@@ -137,6 +139,11 @@ class Scenario:
             resumed = watchers * RESUMED_SHARE
             wait_for_each(["the fleet"], lambda _: self._watchers() >= resumed, "lacks watches", POLL_SECONDS)
             return Recovery(works - began, time.monotonic() - began, cluster_cpu_seconds(self._cluster) - cpu_before)
+
+    def _wait_until_idle(self) -> None:
+        """Wait until the instances that lost their leases have rejoined."""
+        self._wait_for_consumers(self._size)
+        self._settle()
 
     def _watchers(self) -> float:
         """Return the number of watchers that are up to date."""
