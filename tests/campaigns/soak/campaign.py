@@ -213,7 +213,7 @@ class Campaign:
 
     def _read_fleet_logs(self) -> None:
         for program in self._fleet.values():
-            self.record.read_log(program.log.read_text(errors="replace"))
+            self.record.read_log(program.name, program.log.read_text(errors="replace"))
 
     async def _end(self) -> None:
         """Stop all programs as a deployment does."""

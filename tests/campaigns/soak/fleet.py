@@ -14,6 +14,7 @@ import multiprocessing
 import secrets
 import signal
 import sys
+import time
 from collections.abc import Coroutine
 from typing import Any
 
@@ -37,12 +38,15 @@ from recipes import (
 )
 from recipes.errors import is_transient
 from tests.campaigns.soak import stacks
-from tests.campaigns.soak.record import TICK_SECONDS, Task
+from tests.campaigns.soak.record import RESPONSIVE, TICK_SECONDS, Task
 
 NAMESPACE = "soak/"
 TTL = 3
 PARTITIONS = 6
 RETRY_SECONDS = 0.2
+
+PROBE_WRITES = 8
+"""More round trips, and slower ones, than it takes to finish a cron run and claim the next."""
 
 KEEP_SECONDS = 5
 """Results are kept for less than a leader lives here: each new one gives leases their whole time again."""
@@ -105,6 +109,7 @@ class Fleet:
                 self._orders.run(self._send, concurrency=4, ttl=TTL),
                 self._work.run(self._draw, name=self._name, concurrency=2, ttl=TTL),
                 self._keep_time(),
+                self._probe(),
                 self._read(),
                 self._own(),
             ):
@@ -148,6 +153,21 @@ class Fleet:
                 await self._stopping.wait()
             task = Task("tick", str(int(fire.time.timestamp())))
             await write(self._kv, fire.guard(), done(task, self._name, str(fire.tries)))
+
+    async def _probe(self) -> None:
+        """Log each cron time at which this process and the cluster are quick enough to claim it."""
+        while not self._stopping.is_set():
+            due = (int(time.time()) // TICK_SECONDS + 1) * TICK_SECONDS
+            await asyncio.sleep(due - time.time())
+            try:
+                for _ in range(PROBE_WRITES):
+                    await self._kv.put(f"probes/{self._name}", "")
+            except ClientError as error:
+                if not is_transient(error):
+                    raise
+                continue
+            if time.time() < due + TICK_SECONDS / 2:
+                logging.info("%s %d", RESPONSIVE, due)
 
     async def _read(self) -> None:
         """Handle messages in four tasks, which are told when another member has the message meanwhile."""

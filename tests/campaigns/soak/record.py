@@ -23,11 +23,11 @@ SAMPLES_MIN = 12
 
 TICK_SECONDS = 1
 
-MISSED_SHARE_MAX = 0.2
-"""The share of cron times outside outages that may be reported as missed.
+READY_TICKS = 3
+"""For how many cron times in a row a worker must have been responsive, so that it is in no backoff or older request."""
 
-Cron catches up only on the latest time, so a disk or a CPU that stalls for longer than a tick causes a miss.
-"""
+RESPONSIVE = "responsive at cron time"
+"""What a worker logs, with the time, if it could have claimed that time with half a tick to spare."""
 
 MISSED_WARNING = re.compile(r"job 'tick' missed its (?:run at|runs from (?P<first>\S+) to) (?P<last>\S+): ")
 
@@ -64,6 +64,7 @@ class Record:
         outages: When the servers were down or recovering, or the whole fleet was paused, in Unix seconds.
         ticks: The cron times to check, in Unix seconds. See :meth:`end_ticks`.
         reported_missed: The cron times that a worker has logged as missed.
+        responsive: By worker, the cron times at which it logged :data:`RESPONSIVE`.
         memory_mib: The memory of each process over time.
         exits: How each process ended that was told to: its exit code.
         faults: What was done to the processes, for the report.
@@ -75,6 +76,7 @@ class Record:
     outages: list[tuple[float, float]] = field(default_factory=list)
     ticks: range = range(0)
     reported_missed: set[int] = field(default_factory=set)
+    responsive: dict[str, set[int]] = field(default_factory=dict)
     memory_mib: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
     exits: dict[str, int] = field(default_factory=dict)
     faults: list[str] = field(default_factory=list)
@@ -84,8 +86,9 @@ class Record:
         if ran := [int(task.name) for task in self.runs if task.kind == "tick"]:
             self.ticks = range(min(ran), max(ran) + 1, TICK_SECONDS)
 
-    def read_log(self, text: str) -> None:
-        """Record the misses that a worker's log reports. The job's history keeps only the last few of an outage."""
+    def read_log(self, worker: str, text: str) -> None:
+        """Record when a worker was responsive, and the misses it reports. The job's history keeps only the last few."""
+        self.responsive[worker] = {int(due) for due in re.findall(rf"{RESPONSIVE} (\d+)\n", text)}
         for warning in MISSED_WARNING.finditer(text):
             first = datetime.fromisoformat(warning["first"] or warning["last"])
             last = datetime.fromisoformat(warning["last"])
@@ -136,14 +139,24 @@ class Record:
         return found
 
     def _missed_ticks(self) -> list[str]:
-        """More cron times missed outside the outages than a busy machine explains."""
+        """Cron times that had to run, and did not."""
         if not self.ticks:
             return ["the cron job never ran"]
-        healthy = [due for due in self.ticks if not self._is_in_outage(due)]
-        missed = [due for due in healthy if Task("tick", str(due)) not in self.runs]
-        if len(missed) <= len(healthy) * MISSED_SHARE_MAX:
-            return []
-        return [f"{len(missed)} of {len(healthy)} cron times did not run: {missed}, outside the outages {self.outages}"]
+        missed = [due for due in self._required_ticks() if Task("tick", str(due)) not in self.runs]
+        return [f"cron times were missed although a worker was ready: {missed}"] if missed else []
+
+    def _required_ticks(self) -> list[int]:
+        """Return the cron times that may not be missed.
+
+        Cron catches up only on the latest time, so a time may be missed if no worker can claim it before the next is
+        due: in an outage, or while every worker is stalled by its CPU or by the cluster's disks.
+        """
+
+        def has_ready_worker(due: int) -> bool:
+            recent = {due - back * TICK_SECONDS for back in range(READY_TICKS)}
+            return any(recent <= times for times in self.responsive.values())
+
+        return [due for due in self.ticks if has_ready_worker(due) and not self._is_in_outage(due)]
 
     def _is_in_outage(self, due: int) -> bool:
         return any(began - TICK_SECONDS <= due <= ended for began, ended in self.outages)
@@ -171,5 +184,6 @@ class Record:
         tops = {name: f"{course[len(course) // 4]:.0f}>{course[-1]:.0f}" for name, course in self.memory_mib.items()}
         return (
             f"{len(self.faults)} faults, {len(self.outages)} outages; {kinds}; {again} done again by a new holder, "
-            f"{unsure} of unknown outcome; MiB: {', '.join(f'{name} {top}' for name, top in sorted(tops.items()))}"
+            f"{unsure} of unknown outcome; {len(self._required_ticks())} of {len(self.ticks)} cron times had to run; "
+            f"MiB: {', '.join(f'{name} {top}' for name, top in sorted(tops.items()))}"
         )

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.campaigns.soak.record import Record, Run, Task
+from tests.campaigns.soak.record import RESPONSIVE, Record, Run, Task
 
 SECONDS = 40
 
@@ -53,10 +53,20 @@ def miss_a_time(record: Record) -> None:
     del record.runs[Task("tick", "1012")]
 
 
+def responsive_log(times: range) -> str:
+    return "".join(f"INFO root {RESPONSIVE} {due}\n" for due in times)
+
+
+def miss_a_time_beside_a_ready_worker(record: Record) -> None:
+    miss_a_time(record)
+    record.read_log("ada", "job 'tick' missed its run at 1970-01-01T00:16:52Z: no process")
+    record.read_log("bob", responsive_log(range(1010, 1013)))
+
+
 def miss_and_report_ten_times(record: Record) -> None:
     for due in range(1020, 1030):
         del record.runs[Task("tick", str(due))]
-    record.read_log("job 'tick' missed its runs from 1970-01-01T00:17:00Z to 1970-01-01T00:17:09Z: no process")
+    record.read_log("ada", "job 'tick' missed its runs from 1970-01-01T00:17:00Z to 1970-01-01T00:17:09Z: no process")
 
 
 def keep_memory(record: Record) -> None:
@@ -83,7 +93,7 @@ def test_soak_checker_accepts_a_clean_record() -> None:
         (repeat_a_message_under_one_right, "message c1:4 was done 2 times"),
         (handle_a_message_late, "message c1:4 was handled at revision 500, after number 19"),
         (miss_a_time, "tick 1012 is lost"),
-        (miss_and_report_ten_times, "10 of 40 cron times did not run"),
+        (miss_a_time_beside_a_ready_worker, "although a worker was ready: [1012]"),
         (keep_memory, "the memory of ada grew"),
         (end_with_an_error, "ada ended with 1"),
         (see_a_promise_broken, "two owners"),
@@ -99,6 +109,7 @@ def test_soak_checker_detects_each_kind_of_violation(harm: Callable[[Record], No
 def test_soak_checker_accepts_reported_misses_during_an_outage() -> None:
     record = good_soak()
     miss_and_report_ten_times(record)
+    record.read_log("bob", responsive_log(range(1000, 1040)))
     record.outages.append((1020.5, 1029.5))
     assert record.check() == []
 
@@ -110,8 +121,9 @@ def test_soak_checker_rejects_an_unreported_miss_during_an_outage() -> None:
     assert record.check() == ["tick 1012 is lost"]
 
 
-def test_soak_checker_accepts_one_reported_miss_outside_an_outage() -> None:
+@pytest.mark.parametrize("responsive", [range(1000, 1012), range(1011, 1040)], ids=["stalled", "recovering"])
+def test_soak_checker_accepts_a_reported_miss_if_no_worker_was_ready(responsive: range) -> None:
     record = good_soak()
-    miss_a_time(record)
-    record.read_log("job 'tick' missed its run at 1970-01-01T00:16:52Z: no process")
+    miss_a_time_beside_a_ready_worker(record)
+    record.read_log("bob", responsive_log(responsive))
     assert record.check() == []
